@@ -14,7 +14,7 @@ mod tcp;
 use std::{fmt::Debug, future::Future, str::FromStr};
 
 use bytes::Bytes;
-use quorate_wire::ErrorBody;
+use quorate_wire::{ErrorBody, ErrorCode};
 
 /// A store under load. All clients of a run share one driver, and call it concurrently.
 pub(crate) trait Driver: Debug + Send + Sync + 'static {
@@ -38,8 +38,27 @@ pub(crate) trait Driver: Debug + Send + Sync + 'static {
         context: Option<&Self::Context>,
     ) -> impl Future<Output = Result<Option<Self::Context>, ErrorBody>> + Send;
 
+    /// Reads up to `count` records in the order of their keys, from `key` on. Returns the values of the
+    /// first.
+    fn scan(
+        &self,
+        _key: &str,
+        _count: u8,
+    ) -> impl Future<Output = Result<Vec<Bytes>, ErrorBody>> + Send {
+        async { Err(unsupported("workload e runs against quorate and etcd")) }
+    }
+
+    /// Adds one to a counter.
+    fn increment(&self, _key: &str) -> impl Future<Output = Result<(), ErrorBody>> + Send {
+        async { Err(unsupported("workload counter runs against quorate")) }
+    }
+
     /// Closes the connections.
     fn close(&self) -> impl Future<Output = ()> + Send;
+}
+
+fn unsupported(message: &str) -> ErrorBody {
+    ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
 
 /// The result of a read.

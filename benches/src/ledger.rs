@@ -18,6 +18,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::value;
 
@@ -30,6 +31,8 @@ const UNCERTAIN_MAX: usize = 100_000;
 pub(crate) struct Ledger {
     acknowledged: Vec<AtomicU64>,
     uncertain: Mutex<Uncertain>,
+    /// How many increments were acknowledged, and how many have an unknown outcome.
+    increments: [AtomicU64; 2],
     /// The first sequence number that this run puts into values. Lower numbers come from earlier
     /// runs, and are not checked.
     first: u64,
@@ -57,6 +60,7 @@ impl Ledger {
         Self {
             acknowledged: (0..records).map(|_| AtomicU64::new(0)).collect(),
             uncertain: Mutex::default(),
+            increments: <_>::default(),
             first,
         }
     }
@@ -80,6 +84,22 @@ impl Ledger {
         if uncertain.count <= UNCERTAIN_MAX {
             uncertain.by_record.entry(record).or_default().push(number);
         }
+    }
+
+    /// Records an increment, which was acknowledged or has ended with `error`.
+    pub(crate) fn count(&self, error: Option<&ErrorBody>) {
+        if error.is_none_or(|error| error.code == ErrorCode::UnknownOutcome) {
+            self.increments[usize::from(error.is_some())].fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the lowest and the highest right sum of all increments.
+    pub(crate) fn counted(&self) -> [u64; 2] {
+        let [sure, unknown] = self
+            .increments
+            .each_ref()
+            .map(|count| count.load(Ordering::Relaxed));
+        [sure, sure + unknown]
     }
 
     /// Checks the values that a read returned for anomalies. `known` is the record's highest sequence

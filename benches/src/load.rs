@@ -20,9 +20,9 @@ use tokio::{
 #[cfg(feature = "etcd")]
 use crate::driver::etcd::Etcd;
 use crate::{
-    driver::{Driver, TargetStore, http::Http, quorate::Quorate, redis::Redis},
+    driver::{Driver, ReadValues, TargetStore, http::Http, quorate::Quorate, redis::Redis},
     keys::KeyChooser,
-    ledger::Ledger,
+    ledger::{Ledger, ReadCheck},
     live::{Live, progress_bar},
     machine::{self, Processes},
     options::{OpMix, RunOptions},
@@ -143,8 +143,8 @@ async fn run_with_driver<D: Driver>(
     report.nodes = processes.names();
     let names = KeyNames::new(run.records, started);
     let inserts_max = match run.workload {
-        OpMix::D => run.inserts_max,
-        OpMix::A | OpMix::B | OpMix::C | OpMix::F | OpMix::Put | OpMix::Get => 0,
+        OpMix::D | OpMix::E => run.inserts_max,
+        OpMix::A | OpMix::B | OpMix::C | OpMix::F | OpMix::Put | OpMix::Get | OpMix::Counter => 0,
     };
     let shared = Arc::new(RunState {
         run: run.clone(),
@@ -155,11 +155,21 @@ async fn run_with_driver<D: Driver>(
         stats: Mutex::new(OpStats::new()),
     });
     let workers = load_records(&shared).await?;
+    let counts = run.verify && run.workload == OpMix::Counter;
+    let sum_before = if counts {
+        sum_of_counters(&shared).await?
+    } else {
+        0
+    };
     // Reset the usage counters, so that the CPU time and disk writes of loading the records are not reported.
     processes.usage();
     measure(&shared, workers, &mut processes, dir, &mut report).await?;
     if run.verify {
-        report.lost = Some(verify(&shared).await?);
+        report.lost = Some(if counts {
+            verify_counters(&shared, sum_before).await?
+        } else {
+            verify(&shared).await?
+        });
         report.total.add(&shared.stats(|stats| stats.clone()));
     }
     shared.driver.close().await;
@@ -179,7 +189,7 @@ async fn load_records<D: Driver>(
     for number in 0..run.clients {
         let worker = LoadClient {
             shared: shared.clone(),
-            owned: Vec::with_capacity((run.records - number).div_ceil(run.clients)),
+            owned: Vec::with_capacity(run.records.div_ceil(run.clients)),
             all: all.clone(),
             own: own.clone(),
             rng: Pcg64Mcg::seed_from_u64(number as u64),
@@ -205,6 +215,9 @@ async fn load_own_records<D: Driver>(
         worker.shared.names.first_number(),
         worker.shared.run.clients,
     );
+    if worker.shared.run.workload == OpMix::Counter {
+        return Ok(worker);
+    }
     for record in (number..worker.shared.run.records).step_by(clients) {
         let (newest, context) = read_newest(&worker.shared, record).await?;
         worker.shared.ledger.acknowledge(record, newest);
@@ -417,20 +430,57 @@ async fn verify<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> 
     Ok(lost)
 }
 
-/// Reads a record before or after the measurement, with retries. Returns the sequence number of its
+/// Counts the acknowledged increments that the counters lack. A sum that is too high counts as a duplicate.
+async fn verify_counters<D: Driver>(shared: &RunState<D>, before: u64) -> Result<u64, ErrorBody> {
+    let added = sum_of_counters(shared).await?.saturating_sub(before);
+    let [least, most] = shared.ledger.counted();
+    terminal::note(&format!(
+        "the counters have grown by {added}; {least} increments were acknowledged, and {} unknown",
+        most - least
+    ));
+    let duplicated = most < added;
+    shared.stats(|stats| {
+        stats.checked(ReadCheck {
+            duplicated,
+            ..ReadCheck::default()
+        });
+    });
+    Ok(least.saturating_sub(added))
+}
+
+async fn sum_of_counters<D: Driver>(shared: &RunState<D>) -> Result<u64, ErrorBody> {
+    let mut sum = 0;
+    for record in 0..shared.run.records {
+        for value in read_patiently(shared, record).await?.values {
+            sum += String::from_utf8_lossy(&value)
+                .parse::<u64>()
+                .map_err(internal)?;
+        }
+    }
+    Ok(sum)
+}
+
+/// Reads a record before or after the measurement. Returns the sequence number of its
 /// newest value (0 if it has none), and the context.
 async fn read_newest<D: Driver>(
     shared: &RunState<D>,
     record: usize,
 ) -> Result<(u64, Option<D::Context>), ErrorBody> {
+    let seen = read_patiently(shared, record).await?;
+    let verdict = shared.ledger.check(record, &seen.values, 0);
+    shared.stats(|stats| stats.checked(verdict));
+    Ok((verdict.newest, seen.context))
+}
+
+/// Reads a record, with retries.
+async fn read_patiently<D: Driver>(
+    shared: &RunState<D>,
+    record: usize,
+) -> Result<ReadValues<D::Context>, ErrorBody> {
     let mut attempts = 0;
     loop {
         match shared.driver.read(&shared.names.key(record)).await {
-            Ok(seen) => {
-                let verdict = shared.ledger.check(record, &seen.values, 0);
-                shared.stats(|stats| stats.checked(verdict));
-                return Ok((verdict.newest, seen.context));
-            }
+            Ok(seen) => return Ok(seen),
             Err(body) if attempts == ATTEMPTS_MAX => return Err(body),
             Err(_) => sleep(RETRY_PAUSE).await,
         }

@@ -41,12 +41,16 @@ pub(crate) enum OpMix {
     C,
     /// 95 % gets of the newest records, 5 % new records.
     D,
+    /// 95 % reads of 1 to 100 neighbouring records, which count as gets, and 5 % new records.
+    E,
     /// Half gets, half gets that are followed by a put of the same record.
     F,
     /// Puts only.
     Put,
     /// Gets only.
     Get,
+    /// Increments of counters that all clients share; they count as puts.
+    Counter,
 }
 
 impl OpMix {
@@ -114,13 +118,18 @@ pub(crate) struct RunOptions {
     /// The mix of operations.
     #[arg(long, value_enum)]
     pub(crate) workload: OpMix,
-    /// Bucket to use; created with the default settings if it does not exist.
-    #[arg(long, default_value = "bench")]
+    /// Bucket to use; created if it does not exist. In a sorted bucket, the records are one collection.
+    /// Workload e uses bench-sorted, and counter uses bench-counter.
+    #[arg(
+        long,
+        default_value = "bench",
+        default_value_ifs = [("workload", "e", "bench-sorted"), ("workload", "counter", "bench-counter")]
+    )]
     pub(crate) bucket: String,
     /// Number of records; missing ones are written before the measurement starts.
     #[arg(long, default_value_t = 10_000)]
     pub(crate) records: usize,
-    /// Most records that workload d may insert; each takes 8 bytes in this process.
+    /// Most records that workloads d and e may insert; each takes 8 bytes in this process.
     #[arg(long, default_value_t = 1_000_000)]
     pub(crate) inserts_max: usize,
     /// Size of each value, 16 bytes or more; with a range like 100..4KiB, each put draws a size.
@@ -289,7 +298,11 @@ impl RunOptions {
         let late = self.fault.as_ref().and_then(Schedule::last);
         let wrong = [
             (self.clients == 0, "--clients is at least 1"),
-            (self.records < self.clients, &*needs_records),
+            (
+                self.records < self.clients && self.workload != OpMix::Counter,
+                &*needs_records,
+            ),
+            (self.records == 0, "--records is at least 1"),
             (self.value_bytes.min < VALUE_BYTES_MIN, &*too_small),
             (self.duration.is_zero(), "--duration is above zero"),
             (self.rate == Some(0), "--rate is above zero"),
@@ -330,7 +343,14 @@ impl RunOptions {
     pub(crate) fn dist(&self) -> KeyDist {
         let usual = match self.workload {
             OpMix::D => KeyDist::Latest,
-            OpMix::A | OpMix::B | OpMix::C | OpMix::F | OpMix::Put | OpMix::Get => KeyDist::Zipf,
+            OpMix::A
+            | OpMix::B
+            | OpMix::C
+            | OpMix::E
+            | OpMix::F
+            | OpMix::Put
+            | OpMix::Get
+            | OpMix::Counter => KeyDist::Zipf,
         };
         self.key_dist.unwrap_or(usual)
     }

@@ -52,7 +52,7 @@ impl<D> RunState<D> {
     }
 }
 
-/// Tracks the records that workload d inserts. Gets ask only for records below the first unfinished
+/// Tracks the records that workloads d and e insert. Gets ask only for records below the first unfinished
 /// insert.
 #[derive(Debug)]
 pub(crate) struct Inserts {
@@ -119,7 +119,9 @@ impl<D: Driver> LoadClient<D> {
                 OpMix::Put => self.put(due).await,
                 OpMix::A if dice < 50 => self.put(due).await,
                 OpMix::B if dice < 5 => self.put(due).await,
-                OpMix::D if dice < 5 => self.insert(due).await,
+                OpMix::D | OpMix::E if dice < 5 => self.insert(due).await,
+                OpMix::E => self.scan(due).await,
+                OpMix::Counter => self.increment(due).await,
                 OpMix::F if dice < 50 => self.change(due).await,
                 OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Get => {
                     self.get(due).await;
@@ -131,6 +133,33 @@ impl<D: Driver> LoadClient<D> {
     async fn get(&mut self, due: Instant) {
         let record = self.all.next(&mut self.rng, self.shared.count());
         self.read(record, due).await;
+    }
+
+    /// Reads a range of records, and checks the first.
+    async fn scan(&mut self, due: Instant) {
+        let shared = &*self.shared;
+        let record = self.all.next(&mut self.rng, shared.count());
+        let (known, started) = (shared.ledger.acknowledged(record), Instant::now());
+        let count = self.rng.random_range(1..=100);
+        let values = shared.driver.scan(&shared.names.key(record), count).await;
+        shared.stats(|stats| match values {
+            Ok(values) => {
+                stats.done(OpKind::Get, due.elapsed(), started.elapsed());
+                stats.checked(shared.ledger.check(record, &values, known));
+            }
+            Err(body) => stats.failed(&body),
+        });
+    }
+
+    async fn increment(&mut self, due: Instant) {
+        let shared = &*self.shared;
+        let (record, started) = (self.all.next(&mut self.rng, shared.count()), Instant::now());
+        let outcome = shared.driver.increment(&shared.names.key(record)).await;
+        shared.ledger.count(outcome.as_ref().err());
+        shared.stats(|stats| match outcome {
+            Ok(()) => stats.done(OpKind::Put, due.elapsed(), started.elapsed()),
+            Err(body) => stats.failed(&body),
+        });
     }
 
     /// Reads a record. Returns its newest sequence number and its context, or `None` after an error.
@@ -193,7 +222,7 @@ impl<D: Driver> LoadClient<D> {
         };
         self.owned.push(owned);
         drop(self.write(self.owned.len() - 1, due).await);
-        // Workload d writes each new record only once, so the client can forget the record now.
+        // Each new record is written only once, so the client can forget the record now.
         self.owned.pop();
         self.shared.inserts(|inserts| inserts.end(number));
     }

@@ -21,13 +21,14 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use quorate_ring::Phase;
 use quorate_wire::{
-    BucketChange, BucketOptions, BucketRequest, ExplainRequest, MaintenanceReply,
+    BucketChange, BucketOptions, BucketRequest, ErrorCode, ExplainRequest, MaintenanceReply,
     MaintenanceRequest, Request, Response, RingRequest,
 };
 pub use quorate_wire::{
     BucketInfo, ClusterStatus, CompactionStatus, CopyState, Explanation, HintStatus, HintsReport,
-    Mode, NodeState, NodeStatus, PairStatus, PlanMove, PlanNode, RepairReport, ReplicaReport,
-    RingPlan, RingStatus, ScrubStatus, StagedChange, TransferRow, UnderReplicated,
+    IndexBuild, IndexInfo, Mode, NodeState, NodeStatus, PairStatus, PlanMove, PlanNode,
+    RepairReport, ReplicaReport, RingPlan, RingStatus, ScrubStatus, StagedChange, TermKind,
+    TransferRow, UnderReplicated,
 };
 
 use crate::{
@@ -36,6 +37,9 @@ use crate::{
     error::{Error, Result},
     ops::millis,
 };
+
+/// The pause between two questions whether an index is built.
+const INDEX_POLL: Duration = Duration::from_millis(200);
 
 /// The handle for administrative operations, returned by [`Client::admin`].
 ///
@@ -123,6 +127,58 @@ impl Admin {
         ask!(self, request.within(0), Effect::Once, Response::Bucket(_) => ())
     }
 
+    /// Creates an index on the field that a JSON pointer such as `/address/city` names, and returns the
+    /// bucket's settings. The nodes build the index in the background.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: quorate_client::admin::Admin) -> quorate_client::Result<()> {
+    /// use quorate_client::admin::TermKind;
+    ///
+    /// admin.create_index("users", "by-email", "/email", TermKind::Text).await?;
+    /// admin.wait_for_index("users", "by-email").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// [`Conflict`](crate::ErrorCode::Conflict) if the bucket has an index of this name, and
+    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if it has eight, or counters.
+    pub async fn create_index(
+        &self,
+        bucket: &str,
+        name: &str,
+        pointer: &str,
+        kind: TermKind,
+    ) -> Result<BucketInfo> {
+        let index = IndexInfo {
+            name: name.to_owned(),
+            pointer: pointer.to_owned(),
+            kind,
+            id: 0,
+        };
+        let request = BucketChange::CreateIndex(index).of(bucket);
+        ask!(self, request.within(0), Effect::Once, Response::Bucket(bucket) => bucket)
+    }
+
+    /// Waits, without a limit, until enough nodes have built an index for it to answer queries.
+    pub async fn wait_for_index(&self, bucket: &str, name: &str) -> Result<()> {
+        loop {
+            match self.0.find(bucket, name).limit(1).page().await {
+                Err(error) if error.code() == ErrorCode::IndexBuilding => {
+                    tokio::time::sleep(INDEX_POLL).await;
+                }
+                page => return page.map(drop),
+            }
+        }
+    }
+
+    /// Drops an index. The nodes delete its entries in the background.
+    pub async fn drop_index(&self, bucket: &str, name: &str) -> Result<()> {
+        let request = BucketChange::DropIndex(name.to_owned()).of(bucket);
+        ask!(self, request.within(0), Effect::Once, Response::Bucket(_) => ())
+    }
+
     /// Returns the settings of a bucket.
     pub async fn bucket(&self, name: &str) -> Result<BucketInfo> {
         let request = BucketRequest::Show {
@@ -152,9 +208,20 @@ impl Admin {
 
     /// Returns where a key lives, and which versions each replica and fallback holds.
     pub async fn explain(&self, bucket: &str, key: impl AsRef<[u8]>) -> Result<Explanation> {
+        self.explain_item(bucket, key, []).await
+    }
+
+    /// As [`explain`](Self::explain), for an item of a sorted bucket.
+    pub async fn explain_item(
+        &self,
+        bucket: &str,
+        key: impl AsRef<[u8]>,
+        sort: impl AsRef<[u8]>,
+    ) -> Result<Explanation> {
         let request = Request::Explain(ExplainRequest {
             bucket: bucket.to_owned(),
             key: Bytes::copy_from_slice(key.as_ref()),
+            sort: Bytes::copy_from_slice(sort.as_ref()),
             timeout_ms: 0,
         });
         ask!(self, request, Effect::Read, Response::Explained(explanation) => explanation)
@@ -300,6 +367,12 @@ impl BucketSettings {
     /// Sets how concurrent writes are handled; the default keeps them as siblings. Fixed at creation.
     pub const fn mode(mut self, mode: Mode) -> Self {
         self.0.mode = Some(mode);
+        self
+    }
+
+    /// Makes each key a collection of items in the order of their sort keys. Fixed at creation.
+    pub const fn sorted(mut self) -> Self {
+        self.0.sorted = Some(true);
         self
     }
 

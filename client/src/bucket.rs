@@ -1,6 +1,7 @@
 //! The handle of a bucket, from which every operation on keys starts.
 
 use bytes::Bytes;
+use quorate_wire::Source;
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -11,6 +12,7 @@ use crate::{
         batch::Batch,
         get::Get,
         keys::Keys,
+        query::Query,
         update::Update,
         write::{Delete, Put},
     },
@@ -51,6 +53,36 @@ impl Client {
     /// Short for [`Bucket::delete`].
     pub fn delete(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Delete {
         Delete::delete(self.bucket(bucket).0, key.as_ref())
+    }
+
+    /// Short for [`Bucket::items`].
+    pub fn items(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Query {
+        self.bucket(bucket).items(key)
+    }
+
+    /// Short for [`Bucket::find`].
+    pub fn find(&self, bucket: impl Into<String>, index: impl Into<String>) -> Query {
+        self.bucket(bucket).find(index)
+    }
+
+    /// Short for [`Bucket::add`].
+    pub fn add(
+        &self,
+        bucket: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        member: impl AsRef<[u8]>,
+    ) -> Put {
+        self.bucket(bucket).add(key, member)
+    }
+
+    /// Short for [`Bucket::remove`].
+    pub fn remove(
+        &self,
+        bucket: impl Into<String>,
+        key: impl AsRef<[u8]>,
+        member: impl AsRef<[u8]>,
+    ) -> Delete {
+        self.bucket(bucket).remove(key, member)
     }
 }
 
@@ -135,8 +167,61 @@ impl Bucket {
         Delete::delete(self.0.clone(), key.as_ref())
     }
 
-    /// Adds to a number in a strong bucket. The value is a 64-bit signed integer as decimal text, and a
-    /// missing key counts as 0. An increment that would overflow is refused.
+    /// Reads a range of the items of a key, in a sorted bucket. The cost follows the number of items that
+    /// are read, and of the deleted ones between them.
+    ///
+    /// ```no_run
+    /// # async fn example(orders: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let newest = orders.items("anna").reverse().limit(20).page().await?;
+    /// let deleted = orders.items("anna").to("2025").delete().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn items(&self, key: impl AsRef<[u8]>) -> Query {
+        let key = Bytes::copy_from_slice(key.as_ref());
+        Query::new(self.0.clone(), Source::Items(key))
+    }
+
+    /// Finds keys by a field of their JSON values, in the order of that field. Each hit is read again, so it
+    /// has the term. The query asks every node. [`Admin::create_index`](crate::admin::Admin::create_index)
+    /// makes the index.
+    ///
+    /// ```no_run
+    /// # async fn example(users: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// if let Some(user) = users.find("by-email").eq("anna@example.org").next().await {
+    ///     println!("{:?}", user?.key());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn find(&self, index: impl Into<String>) -> Query {
+        Query::new(self.0.clone(), Source::Index(index.into()))
+    }
+
+    /// Adds a member to the set of a key, in a sorted bucket. The member is the sort key of an empty value.
+    /// This needs no read, and can be repeated without limit.
+    ///
+    /// ```no_run
+    /// # async fn example(tags: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// tags.add("post1", "rust").send().await?;
+    /// tags.remove("post1", "draft").send().await?;
+    /// let count = tags.items("post1").count().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn add(&self, key: impl AsRef<[u8]>, member: impl AsRef<[u8]>) -> Put {
+        let put = self.put(key, Bytes::new()).sort(member);
+        put.applied_as(quorate_wire::Update::Add)
+    }
+
+    /// Removes a member from a set: [deletes](Self::delete) its item. With siblings, a concurrent add wins.
+    pub fn remove(&self, key: impl AsRef<[u8]>, member: impl AsRef<[u8]>) -> Delete {
+        self.delete(key).sort(member)
+    }
+
+    /// Adds to a number in a counter bucket or a strong bucket. The value is a 64-bit signed integer as
+    /// decimal text, and a missing key counts as 0. A counter needs no majority, and wraps around. A strong
+    /// bucket gives each increment its own sum, and refuses one that would overflow.
     ///
     /// ```no_run
     /// # async fn example(counters: quorate_client::Bucket) -> quorate_client::Result<()> {

@@ -22,13 +22,15 @@ use crate::{
     routing::Preference,
     table::Route,
 };
-use quorate_wire::{ErrorBody, ErrorCode, Frame, Limit, Request, Response};
+use quorate_wire::{ErrorBody, ErrorCode, Frame, Limit, Request, Response, Source};
 
 /// An operation gives up after this many errors that may be specific to the node that was asked.
 const FEW: u32 = 3;
 /// The timeout sent to a node is shorter than the client's by at most this margin, so that the node's
 /// answer arrives before the client gives up.
 const MARGIN_MAX: Duration = Duration::from_millis(100);
+/// A query is sent to a second node this much later than a get.
+const PAGE_TIME: Duration = Duration::from_millis(250);
 
 /// What happens if an operation is sent twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -370,7 +372,9 @@ impl Call<'_> {
         if alone {
             return self.wait_until(flight, self.deadline).await;
         }
-        let stalled_at = flight.started + flight.link.limit();
+        // A page is more work than the gets by which a node's usual time is known.
+        let is_page = matches!(self.request, Request::Query(_));
+        let stalled_at = flight.started + flight.link.limit() + PAGE_TIME * u32::from(is_page);
         let outcome = self.wait_until(flight, stalled_at.min(self.deadline)).await;
         // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, Try::Slow)
@@ -455,6 +459,10 @@ fn route(request: &Request) -> Route<'_> {
         Request::Get(get) => Route::Key(&get.bucket, &get.key),
         Request::Put(write) | Request::Delete(write) => Route::Key(&write.bucket, &write.key),
         Request::Explain(explain) => Route::Key(&explain.bucket, &explain.key),
+        Request::Query(query) => match &query.source {
+            Source::Items(key) => Route::Key(&query.bucket, key),
+            Source::Index(_) => Route::Any,
+        },
         Request::Keys(_)
         | Request::Bucket(_)
         | Request::Ring
@@ -471,6 +479,7 @@ fn bytes_of(request: &Request) -> usize {
         }
         Request::Get(_)
         | Request::Keys(_)
+        | Request::Query(_)
         | Request::Explain(_)
         | Request::Bucket(_)
         | Request::Ring
@@ -489,11 +498,13 @@ fn stamp(request: &mut Request, left: Duration, again: bool, now_ms: u64) {
         Request::Put(write) | Request::Delete(write) => {
             write.timeout_ms = left;
             write.retry |= again;
+            write.resent |= again;
             if write.issued_ms == 0 && !write.retry {
                 write.issued_ms = now_ms;
             }
         }
         Request::Keys(keys) => keys.timeout_ms = left,
+        Request::Query(query) => query.timeout_ms = left,
         Request::Explain(explain) => explain.timeout_ms = left,
         Request::Bucket(bucket) => bucket.timeout_ms = left,
         Request::Maintenance(request) => request.timeout_ms = left,

@@ -24,7 +24,7 @@ pub enum Retry {
     Never,
     /// Nothing was applied, and the cause may be temporary. Retry after a pause.
     AfterPause,
-    /// Repeat the write unchanged, with this [operation id](crate::Write::op_id). It is applied once.
+    /// Repeat the write unchanged, with [this operation id](crate::Write::again). It is applied once.
     SameOperation(OpId),
     /// The change may have been applied, and repeating it could apply it twice. Read the current
     /// state before you retry.
@@ -43,7 +43,7 @@ pub enum Retry {
 ///         Err(error) => error,
 ///     };
 ///     match error.retry() {
-///         Retry::SameOperation(id) => increment = increment.op_id(id),
+///         Retry::SameOperation(id) => increment = increment.again(id),
 ///         Retry::AfterPause => tokio::time::sleep(std::time::Duration::from_secs(1)).await,
 ///         _ => return Err(error),
 ///     }
@@ -91,6 +91,7 @@ impl Error {
             ErrorCode::Unavailable,
             ErrorCode::Overloaded,
             ErrorCode::Stale,
+            ErrorCode::IndexBuilding,
         ];
         match (self.outcome(), self.op_id) {
             // A retry helps only if no limit is named. A limit means that the key no longer remembers

@@ -44,6 +44,26 @@
 //!
 //! A [`Session`] keeps the contexts for you. Its reads show its own writes, whatever `r` and `w` are.
 //!
+//! # Collections, sets, counters and indexes
+//!
+//! In a sorted bucket, each key is a collection of *items* in the order of their sort keys. An item is
+//! read and written like any key. A set is a collection of empty values.
+//!
+//! ```no_run
+//! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
+//! client.put("chat", "room7", "hello").sort("2026-12-27T10:00").send().await?;
+//! let mut newest = client.items("chat", "room7").prefix("2026").reverse().limit(50);
+//! while let Some(item) = newest.next().await {
+//!     let item = item?;
+//!     println!("{:?}: {:?}", item.sort(), item.value()?);
+//! }
+//! client.add("tags", "post1", "rust").send().await?;
+//! client.bucket("likes").increment("post1", 1).send().await?;
+//! let in_oslo = client.find("users", "by-city").eq("Oslo").limit(20).page().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
 //! # Errors and retries
 //!
 //! The client retries on other nodes, after random pauses, until the timeout of the operation: five
@@ -103,6 +123,7 @@ pub use crate::{
         batch::{Batch, Operation},
         get::{Get, Got},
         keys::{KeyPage, Keys},
+        query::{Item, ItemPage, Query},
         update::Update,
         write::{Delete, Put, Write, Written, kind},
     },

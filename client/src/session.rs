@@ -85,7 +85,17 @@ impl Client {
 impl Session {
     /// Forgets a key, so that the next read may return older versions.
     pub fn forget(&self, bucket: &str, key: impl AsRef<[u8]>) {
-        self.seen().forget(&bucket_key(bucket, key.as_ref()));
+        self.forget_item(bucket, key, []);
+    }
+
+    /// Forgets an item of a sorted bucket.
+    pub fn forget_item(&self, bucket: &str, key: impl AsRef<[u8]>, sort: impl AsRef<[u8]>) {
+        let [key, sort] = [key.as_ref(), sort.as_ref()].map(Bytes::copy_from_slice);
+        self.forget_record(&(bucket.to_owned(), key, sort));
+    }
+
+    pub(crate) fn forget_record(&self, name: &BucketKey) {
+        self.seen().forget(name);
     }
 
     /// Returns the number of keys that the session remembers.
@@ -141,20 +151,19 @@ impl Session {
 
     /// Returns the causal contexts that this session has seen for a key. The next read must be at
     /// least as new as each of them.
-    pub(crate) fn marks(&self, bucket: &str, key: &[u8]) -> Vec<Mark> {
-        self.seen().marks(&bucket_key(bucket, key))
+    pub(crate) fn marks(&self, name: &BucketKey) -> Vec<Mark> {
+        self.seen().marks(name)
     }
 
     /// Records the causal context that a read returned. It replaces `sent`, the contexts that the
     /// session sent with that read.
     pub(crate) fn read(
         &self,
-        bucket: &str,
-        key: &[u8],
+        name: &BucketKey,
         sent: &[Mark],
         context: Option<&Context>,
     ) -> Result<()> {
-        let read = self.seen().read(&bucket_key(bucket, key), sent, context);
+        let read = self.seen().read(name, sent, context);
         read.map_err(|_| {
             let message = "what this session wrote is with fallbacks, and no replica has it yet";
             ErrorBody::new(ErrorCode::Stale, message).into()
@@ -163,19 +172,18 @@ impl Session {
 
     /// Records that the application never saw the values that this causal context covers, so that the
     /// session's writes do not replace them.
-    pub(crate) fn unread(&self, bucket: &str, key: &[u8], context: Option<&Bytes>) {
-        self.seen().unread(&bucket_key(bucket, key), context);
+    pub(crate) fn unread(&self, name: &BucketKey, context: Option<&Bytes>) {
+        self.seen().unread(name, context);
     }
 
     /// Returns false if the session holds so many causal contexts for the key that a read must merge
     /// them before the next write.
-    pub(crate) fn has_room(&self, bucket: &str, key: &[u8]) -> bool {
-        self.seen().has_room(&bucket_key(bucket, key))
+    pub(crate) fn has_room(&self, name: &BucketKey) -> bool {
+        self.seen().has_room(name)
     }
 
     /// Counts a write to this key as in progress, until the returned guard is dropped.
-    pub(crate) fn begin(self, bucket: &str, key: &[u8]) -> Result<Writing> {
-        let key = bucket_key(bucket, key);
+    pub(crate) fn begin(self, key: BucketKey) -> Result<Writing> {
         let Ok(context) = self.seen().register_write(&key) else {
             let message = "too many writes of this key are under way in this session";
             return Err(ErrorBody::overloaded(Limit::SessionContexts, message).into());
@@ -223,8 +231,4 @@ impl Drop for Writing {
     fn drop(&mut self) {
         self.session.seen().end_write(&self.key);
     }
-}
-
-fn bucket_key(bucket: &str, key: &[u8]) -> BucketKey {
-    (bucket.to_owned(), Bytes::copy_from_slice(key))
 }

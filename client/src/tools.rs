@@ -3,8 +3,8 @@
 
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
-    ErrorBody, ErrorCode, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest, Request,
-    Response, RingRequest, RingStatus, WriteReply,
+    ErrorBody, ErrorCode, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest, QueryReply,
+    Request, Response, RingRequest, RingStatus, WriteReply,
 };
 use tokio::time::Instant;
 
@@ -13,7 +13,7 @@ use crate::{
     client::Client,
     error::{Error, Result},
     ids::OpId,
-    ops::{get::Get, keys::Keys, write::Write},
+    ops::{get::Get, keys::Keys, query::Query, write::Write},
 };
 
 /// Sends a get, and returns the node's raw reply.
@@ -29,6 +29,11 @@ pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
 /// Fetches one page of a listing.
 pub async fn page(keys: &Keys) -> Result<KeysReply> {
     keys.reply().await
+}
+
+/// Fetches one page of a query.
+pub async fn query(query: &Query) -> Result<QueryReply> {
+    query.reply().await
 }
 
 /// Sends a maintenance request, which must not be `Drain`.

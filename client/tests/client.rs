@@ -332,6 +332,7 @@ async fn keys_are_listed_page_by_page() {
             let from = keys.cursor.first().copied().unwrap_or(0);
             let until = (from + u8::try_from(keys.limit.min(3)).unwrap()).min(10);
             let key = |n: u8| KeyItem {
+                sort: <_>::default(),
                 key: Bytes::copy_from_slice(&[b'p', n]),
                 digest: None,
             };

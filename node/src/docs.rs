@@ -1,5 +1,5 @@
-//! The chapters of the documentation: operations, reference, consistency, protocols, limits,
-//! releases, architecture and transcripts.
+//! The chapters of the documentation: operations, reference, consistency, modelling data, protocols,
+//! limits, releases, architecture and transcripts.
 //!
 //! The texts are the files in `node/docs`. Tests compare them with the code: commands, HTTP
 //! requests, metrics, configuration and bytes. Links between chapters have two targets, files in a
@@ -31,6 +31,11 @@ pub mod reference {
 /// What reads and writes guarantee.
 pub mod consistency {
     #![doc = include_str!("../docs/consistency.md")]
+}
+
+/// Collections, sets, counters and indexes.
+pub mod data {
+    #![doc = include_str!("../docs/data.md")]
 }
 
 /// Requests over HTTP.

@@ -26,7 +26,8 @@
 //! | 6, 33, 44 | `gc` |
 //! | 7, 34, 48 once more | `quarantine` |
 //! | 34 of a node that left | `gc` |
-//! | 41 | counters are not offered |
+//! | 41 | no story: the counter oracle in every run with counters |
+//! | the work of queries and of comparing collections | `collections` |
 //!
 //! Quorate does not survive a disk that acknowledges a write but keeps the old version (the other
 //! half of case 27): the node then mints a dot without knowing its previous one. For such runs, use
@@ -40,6 +41,7 @@ mod availability;
 mod buckets;
 mod clients;
 mod clocks;
+mod collections;
 mod cuts;
 mod deltas;
 mod gc;

@@ -2,9 +2,11 @@
 
 mod behaviour;
 pub(crate) mod bucket_changes;
+pub(crate) mod counters;
 pub mod history;
 mod listings;
 pub mod operator;
+pub mod queries;
 pub mod redis;
 pub mod strong;
 pub mod workload;

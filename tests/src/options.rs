@@ -5,6 +5,7 @@
 //! `nemesis`), so every failure of an oracle is a bug.
 
 mod basics;
+mod data;
 mod extras;
 mod faults;
 mod features;
@@ -16,7 +17,7 @@ use quorate_core::{cluster::buckets::DEFAULT_BUCKET, runtime::limits::Limits};
 use quorate_ring::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::extras::Extras;
+pub use self::{data::DataOptions, extras::Extras};
 use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.
@@ -360,6 +361,8 @@ pub struct Options {
     pub extras: Extras,
     /// When one node dies permanently; `None` if every crashed node restarts.
     pub loss: Option<Loss>,
+    /// Which of collections, indexes, counters and sets the clients use.
+    pub data: DataOptions,
     /// What the clients of strong (linearizable) keys do.
     pub strong: StrongOptions,
     /// The names of fault classes that are still drawn but not injected. So a failing run can be simplified
@@ -369,6 +372,9 @@ pub struct Options {
 
 /// The name of the last-write-wins bucket.
 pub const LWW_BUCKET: &str = "latest";
+
+/// The name of the bucket whose items the clients use in a run with collections.
+pub const SORTED_BUCKET: &str = "items";
 
 /// The name of the strong bucket.
 pub const STRONG_BUCKET: &str = "agreed";
@@ -412,6 +418,7 @@ impl Options {
             .with_patient_strong_clients()
             .with_lost_nodes()
             .with_small_rings()
+            .with_data()
     }
 
     /// Adds faults of whole data directories, which strike one node. Switches off other damage to
@@ -435,14 +442,19 @@ impl Options {
     /// node qualifies, because the ring may shrink to two members.
     #[must_use]
     pub const fn may_be_wrong(&self, node: usize) -> bool {
-        let needs_time = self.lww || self.workload.mortal > 0 || self.strong.clients > 0;
+        let needs_time =
+            self.lww || self.workload.mortal > 0 || self.strong.clients > 0 || self.data.counters;
         !needs_time || (node == 0 && self.ring_interval.is_none())
     }
 
     /// Returns the name of the bucket that clients use.
     #[must_use]
     pub const fn bucket(&self) -> &'static str {
-        if self.lww { LWW_BUCKET } else { DEFAULT_BUCKET }
+        match (self.data.collections, self.lww) {
+            (1.., _) => SORTED_BUCKET,
+            (0, true) => LWW_BUCKET,
+            (0, false) => DEFAULT_BUCKET,
+        }
     }
 
     /// Returns true if every message arrives soon, unless its link is cut.

@@ -79,6 +79,8 @@ pub fn run(options: Options, print: bool) -> Report {
         world.queue.plan(pause, Event::Operator);
     }
     world.list_some();
+    world.query_some();
+    world.count_some();
     world.plan_drain();
     world.plan_define();
     world.plan_strong();
@@ -145,6 +147,7 @@ impl World {
         self.read_everything();
         self.read_strong()?;
         self.strong.check()?;
+        self.read_counters()?;
         self.agree()?;
         // Wait until nodes have dropped their unanswered repair requests, which time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
@@ -153,6 +156,7 @@ impl World {
         self.scrub_everything()?;
         self.verify_everything()?;
         self.list_everything()?;
+        self.query_everything()?;
         // Wait until all recoveries of damaged records have ended. They time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
         self.last_words()?;
@@ -317,7 +321,7 @@ impl World {
             let Some(page) = self.listed.take() else {
                 continue;
             };
-            listed.extend(page.items.into_iter().map(|item| item.key));
+            listed.extend(page.items.into_iter().map(|item| item.name()));
             let Some(next) = page.cursor else { break };
             cursor = next;
         }
@@ -330,7 +334,7 @@ impl World {
                 continue;
             };
             let siblings = record.container.siblings();
-            let name = &self.workload.keys()[place(key)];
+            let name = self.workload.name(key);
             for (_, sibling) in siblings.filter(|(_, sibling)| sibling.value.is_some()) {
                 may.insert(name.clone());
                 if sibling.expires_at_ms.is_none() {
@@ -484,6 +488,8 @@ impl World {
         }
         faults.extend(self.workload.counts.faults());
         faults.extend(self.kept.named());
+        faults.extend(self.queries.named());
+        faults.extend(self.counters.named());
         faults.extend(self.node_loss.named());
         Report {
             seed: self.options.seed,

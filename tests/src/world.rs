@@ -8,6 +8,7 @@ pub mod clock;
 mod codec;
 pub mod disk;
 mod disk_answers;
+mod event;
 pub mod event_queue;
 pub mod layout;
 pub mod net;
@@ -24,25 +25,24 @@ use quorate_core::{
     message::{Message, Principal, Role, wire},
     node::Node,
     runtime::{api::Output, event::Event as NodeEvent},
-    storage::{Command, Completion},
 };
 use quorate_ring::{Member, NodeId, Ring};
 use quorate_store::memory::Image;
 use quorate_wire::{KeysReply, Request, Response, Verified};
 
+pub use self::event::{Event, Payload, Relief};
 use crate::{
     clients::{
         bucket_changes::BucketChanges,
+        counters::CounterClients,
         history::{History, Seen},
         operator::Operator,
+        queries::Queries,
         redis::RedisQueues,
-        strong::{StrongClients, StrongOpId},
+        strong::StrongClients,
         workload::{Attempt, Call, Heard, Workload},
     },
-    faults::{
-        nemesis::{Fault, Nemesis},
-        node_loss::NodeLoss,
-    },
+    faults::{nemesis::Nemesis, node_loss::NodeLoss},
     options::Options,
     oracle::{
         Broken, bounds,
@@ -70,96 +70,6 @@ use crate::{
         trace::{Trace, fingerprint, weight},
     },
 };
-
-/// An event in the simulation's queue.
-#[derive(Debug)]
-pub enum Event {
-    /// A message arrives.
-    Deliver {
-        /// The index of the sending node.
-        from: usize,
-        /// The index of the receiving node.
-        to: usize,
-        /// The message.
-        payload: Payload,
-    },
-    /// A client's request arrives.
-    Request(Box<Attempt>),
-    /// A client receives the answer to one of its attempts, or an error.
-    Hear(u64, Heard),
-    /// A node's timer fires. The second field counts the node's starts, so that a timer from before a restart
-    /// is ignored.
-    Timer(usize, u32),
-    /// A node's disk finishes a commit. The second field counts the node's starts, so that a commit from
-    /// before a restart is ignored.
-    Disk(usize, u32),
-    /// A node's disk carries out a read or a scan. The second field counts the node's starts, so that a read
-    /// from before a restart is ignored.
-    Read(usize, u32, Box<Command>),
-    /// A node receives the results of store commands from its disk. The second field counts the node's
-    /// starts, so that results from before a restart are ignored.
-    Told(usize, u32, Vec<Completion>),
-    /// A client begins an operation.
-    Operation,
-    /// A client that still awaits the answer to a write sends the same write to a second node. The field is
-    /// the serial number of the first request.
-    Again(u64),
-    /// A client lists keys.
-    List,
-    /// The nemesis chooses a fault.
-    Strike,
-    /// A planned fault begins.
-    Fault(Fault),
-    /// A fault ends.
-    Relief(Relief),
-    /// The oracles check the invariants that must hold at any time.
-    Audit,
-    /// An operator changes the ring.
-    Operator,
-    /// A node learns that a client cancels an attempt.
-    Cancel(usize, u64),
-    /// An operator drains a node, or puts it back into service.
-    Drain,
-    /// A client creates, changes or drops a bucket.
-    Define,
-    /// A client begins an operation on a strong key.
-    Strong(usize),
-    /// A Redis command for a strong key arrives at a node.
-    Command(usize, usize, StrongOpId),
-    /// A node answers a request that it made for its queued Redis commands. The fields are the node, how
-    /// often it has been started, the key, and the response.
-    Answer(usize, u32, usize, Box<Response>),
-    /// A client no longer waits for the answer to a Redis command.
-    GiveUp(StrongOpId),
-}
-
-/// A message in flight.
-#[derive(Clone, Debug)]
-pub enum Payload {
-    /// The message as encoded bytes.
-    Encoded(Bytes),
-    /// The message as a Rust value, when encoding is off.
-    Plain(Box<Message>),
-}
-
-/// The action that ends an injected fault.
-#[derive(Debug)]
-pub enum Relief {
-    /// The process starts, unless it is up.
-    Start(usize),
-    /// The process continues, if it was not restarted since the pause.
-    Resume(usize, u32),
-    /// The links work again.
-    Mend(Vec<(usize, usize)>),
-    /// The disk has its usual speed again.
-    Disk(usize),
-    /// The reads of the disk no longer hang.
-    Reads(usize),
-    /// A full disk accepts writes again.
-    Space(usize),
-    /// A nearly full disk has plenty of space again.
-    Room(usize),
-}
 
 /// The complete state of a run.
 #[derive(Debug)]
@@ -256,6 +166,10 @@ pub struct World {
     pub(crate) bucket_changes: BucketChanges,
     /// Clients of strong keys.
     pub(crate) strong: StrongClients,
+    /// Clients of counters and sets.
+    pub(crate) counters: CounterClients,
+    /// Clients that send queries.
+    pub queries: Queries,
     /// The queues in which Redis commands wait on each node.
     pub(crate) redis_queues: RedisQueues,
     /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
@@ -343,6 +257,8 @@ impl World {
             node_loss: NodeLoss::new(&options),
             bucket_changes: BucketChanges::new(&options),
             strong: StrongClients::new(&options, layout.strong),
+            counters: CounterClients::new(&options),
+            queries: Queries::new(options.seed),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
             health: Health::new(count),
@@ -357,6 +273,7 @@ impl World {
             options,
         };
         world.history.clocks_differ = world.options.may_be_wrong(1);
+        world.history.has_terms = world.options.data.indexed;
         world.trace.line(0, format_args!("{:?}", world.options));
         for node in 0..world.processes.len() {
             world.start(node);
@@ -405,6 +322,8 @@ impl World {
             Event::Operator => self.operate(),
             Event::Cancel(node, serial) => self.cancel(node, serial),
             Event::List => self.list_some(),
+            Event::Query => self.query_some(),
+            Event::Count => self.count_some(),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
             Event::Strong(client) => self.strong_operation(client),
@@ -482,6 +401,12 @@ impl World {
         }
         if let Some(strong) = self.workload.strong(serial) {
             self.strong_heard(strong, serial, &heard);
+        }
+        let call = self.workload.call(serial);
+        if let Some(Call::Query(asked)) = &call {
+            self.query_heard(asked, &heard);
+        } else if let Some(Call::Count(op)) = call {
+            self.count_heard(op, &heard);
         }
         let next = self.workload.heard(serial, heard, &mut self.history);
         if let Some(attempt) = next {
@@ -703,6 +628,7 @@ impl World {
         self.check_asked(from, to, &message);
         self.answers.note(&message);
         self.writes.note(&message);
+        self.check_work(&message);
         let receiver = &self.processes[to];
         if self.processes[from].links.get(&receiver.id) != Some(&receiver.address) {
             // No process listens at that address.

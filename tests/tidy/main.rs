@@ -81,6 +81,7 @@ const LAYERS: &[&[&str]] = &[
     &["runtime"],
     &["gc", "hints", "request"],
     &["strong"],
+    &["query"],
     &["request/begin", "request/recover"],
     &["sync"],
     &["lifecycle"],

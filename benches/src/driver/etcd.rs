@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use etcd_client::{Client, Compare, CompareOp, Txn, TxnOp};
+use etcd_client::{Client, Compare, CompareOp, GetOptions, Txn, TxnOp};
 use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::driver::{Driver, ReadValues};
@@ -117,6 +117,20 @@ impl Driver for Etcd {
             let message = format!("{key} has changed since revision {revision}");
             Err(ErrorBody::new(ErrorCode::Conflict, message))
         }
+    }
+
+    async fn scan(&self, key: &str, count: u8) -> Result<Vec<Bytes>, ErrorBody> {
+        let range = GetOptions::new().with_from_key().with_limit(count.into());
+        let answer = self.next_connection().get(key, Some(range)).await;
+        let first = answer
+            .map_err(unknown_outcome)?
+            .take_kvs()
+            .into_iter()
+            .next();
+        Ok(first
+            .map(|found| found.into_key_value().1.into())
+            .into_iter()
+            .collect())
     }
 
     async fn close(&self) {}

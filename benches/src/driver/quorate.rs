@@ -4,18 +4,22 @@ use std::path::Path;
 
 use bytes::Bytes;
 use quorate_client::{Client, Context, Profile, admin::BucketSettings, tools};
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Mode};
 
 use crate::{
     driver::{Driver, ReadValues},
-    options::RunOptions,
+    options::{OpMix, RunOptions},
 };
+
+/// The key whose items are the records, in a sorted bucket.
+const COLLECTION: &str = "records";
 
 /// A client of one bucket, with the quorums of the run.
 #[derive(Debug)]
 pub(crate) struct Quorate {
     client: Client,
     bucket: String,
+    is_sorted: bool,
     r: Option<u8>,
     w: Option<u8>,
 }
@@ -25,24 +29,38 @@ impl Quorate {
     pub(crate) async fn connect(profile: &Path, run: &RunOptions) -> Result<Self, ErrorBody> {
         let connect = async {
             let client = Client::connect(&Profile::load(profile)?).await?;
-            match client.admin().bucket(&run.bucket).await {
+            let settings = match run.workload {
+                OpMix::E => BucketSettings::new().sorted(),
+                OpMix::Counter => BucketSettings::new().mode(Mode::Counter),
+                OpMix::A | OpMix::B | OpMix::C | OpMix::D | OpMix::F | OpMix::Put | OpMix::Get => {
+                    BucketSettings::new()
+                }
+            };
+            let bucket = match client.admin().bucket(&run.bucket).await {
                 Err(error) if error.code() == ErrorCode::UnknownBucket => {
-                    client
-                        .admin()
-                        .create_bucket(&run.bucket, BucketSettings::new())
-                        .await?
+                    client.admin().create_bucket(&run.bucket, settings).await?
                 }
                 found => found?,
             };
-            Ok(client)
+            Ok((client, bucket.sorted))
         };
-        let client = connect.await.map_err(tools::body)?;
+        let (client, is_sorted) = connect.await.map_err(tools::body)?;
         Ok(Self {
             client,
             bucket: run.bucket.clone(),
+            is_sorted,
             r: run.r,
             w: run.w,
         })
+    }
+
+    /// Returns the key and the sort key of a record.
+    fn name<'a>(&self, record: &'a str) -> (&'a str, &'a str) {
+        if self.is_sorted {
+            (COLLECTION, record)
+        } else {
+            (record, "")
+        }
     }
 }
 
@@ -50,7 +68,8 @@ impl Driver for Quorate {
     type Context = Context;
 
     async fn read(&self, key: &str) -> Result<ReadValues<Context>, ErrorBody> {
-        let mut get = self.client.get(&*self.bucket, key);
+        let (key, sort) = self.name(key);
+        let mut get = self.client.get(&*self.bucket, key).sort(sort);
         if let Some(r) = self.r {
             get = get.r(r);
         }
@@ -68,7 +87,12 @@ impl Driver for Quorate {
         value: Bytes,
         context: Option<&Context>,
     ) -> Result<Option<Context>, ErrorBody> {
-        let mut put = self.client.put(&*self.bucket, key, value).context(context);
+        let (key, sort) = self.name(key);
+        let mut put = self
+            .client
+            .put(&*self.bucket, key, value)
+            .sort(sort)
+            .context(context);
         if let Some(w) = self.w {
             put = put.w(w);
         }
@@ -76,6 +100,36 @@ impl Driver for Quorate {
         // Reusing this context is safe although it covers all siblings: each record has one writer,
         // so they are that writer's own failed writes.
         Ok(Some(Context::from_bytes(written.context)))
+    }
+
+    async fn scan(&self, key: &str, count: u8) -> Result<Vec<Bytes>, ErrorBody> {
+        let mut query = self
+            .client
+            .items(&*self.bucket, COLLECTION)
+            .from(key)
+            .limit(count.into());
+        if let Some(r) = self.r {
+            query = query.r(r);
+        }
+        let first = query.next().await.transpose().map_err(tools::body)?;
+        while let Some(item) = query.next().await {
+            item.map_err(tools::body)?;
+        }
+        let siblings = first.into_iter().flat_map(|first| first.siblings);
+        Ok(siblings.map(|sibling| sibling.value).collect())
+    }
+
+    async fn increment(&self, key: &str) -> Result<(), ErrorBody> {
+        let (key, sort) = self.name(key);
+        let mut increment = self
+            .client
+            .bucket(&*self.bucket)
+            .increment(key, 1)
+            .sort(sort);
+        if let Some(w) = self.w {
+            increment = increment.w(w);
+        }
+        increment.send().await.map(drop).map_err(tools::body)
     }
 
     async fn close(&self) {

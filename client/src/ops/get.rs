@@ -93,6 +93,12 @@ impl Get {
         self
     }
 
+    /// Reads the item with this sort key, in a sorted bucket.
+    pub fn sort(mut self, sort: impl AsRef<[u8]>) -> Self {
+        self.request.sort = Bytes::copy_from_slice(sort.as_ref());
+        self
+    }
+
     /// Sets how many nodes must answer: 1 to the bucket's n. Strong buckets refuse this option.
     pub const fn r(mut self, r: u8) -> Self {
         self.request.r = Some(r);
@@ -136,15 +142,19 @@ impl Get {
         let Some(session) = &target.session else {
             return ask(target, request).await;
         };
-        let (bucket, key) = (&target.bucket, request.key.clone());
-        let sent = session.marks(bucket, &key);
+        let name = (
+            target.bucket.clone(),
+            request.key.clone(),
+            request.sort.clone(),
+        );
+        let sent = session.marks(&name);
         let seen = sent.iter().map(|mark| mark.context.as_bytes().clone());
         request.seen = seen.collect();
         let reply = match ask(target, request.clone()).await {
             Err(error) if !sent.is_empty() && error.code() == ErrorCode::BadContext => {
                 // The session's causal contexts are invalid because the bucket was dropped and
                 // created again. Forget them, and read again without them.
-                session.forget(bucket, &key);
+                session.forget_record(&name);
                 request.seen = Vec::new();
                 ask(target, request).await?
             }
@@ -154,9 +164,9 @@ impl Get {
         // need not remember a context for them.
         if reply.version.is_none() {
             let context = reply.context.clone().map(Context::from_bytes);
-            session.read(bucket, &key, &sent, context.as_ref())?;
+            session.read(&name, &sent, context.as_ref())?;
             if self.is_unseen {
-                session.unread(bucket, &key, reply.context.as_ref());
+                session.unread(&name, reply.context.as_ref());
             }
         }
         Ok(reply)

@@ -14,12 +14,12 @@ use crate::{
 };
 
 /// The most keys that a node puts into a page.
-const PAGE_MAX: u32 = 1_000;
+pub(super) const PAGE_MAX: u32 = 1_000;
 
 /// A listing of keys, from [`Bucket::keys`](crate::Bucket::keys).
 ///
 /// A listing is not a snapshot. It shows each key at most once, and may miss keys that are written or
-/// deleted meanwhile. It never asks fallbacks.
+/// deleted meanwhile. It never asks fallbacks. In a sorted bucket, it shows a key once for each of its items.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is listed until `stream` or `page` is called"]
 pub struct Keys {
@@ -34,6 +34,8 @@ pub struct Keys {
 pub struct KeyPage {
     /// At most 1,000 keys. A page may be short or empty although more keys follow.
     pub keys: Vec<Bytes>,
+    /// The sort key that goes with each key. They are empty unless the bucket is sorted.
+    pub sorts: Vec<Bytes>,
     /// The cursor for the next page. The listing has ended only when this is `None`.
     pub next: Option<Cursor>,
 }
@@ -90,7 +92,7 @@ impl Keys {
             let Some(listing) = listing.filter(|listing| listing.limit > 0) else {
                 return Ok::<_, Error>(None);
             };
-            let KeyPage { keys, next } = listing.page().await?;
+            let KeyPage { keys, next, .. } = listing.page().await?;
             let left = listing.limit.saturating_sub(keys.len() as u64);
             let rest = next.map(|next| listing.after(&next).limit(left));
             Ok(Some((stream::iter(keys).map(Ok), rest)))
@@ -116,8 +118,14 @@ impl Keys {
     /// errors of [every operation](Error#errors-of-every-operation). A limit of 0 is invalid.
     pub async fn page(&self) -> Result<KeyPage> {
         let reply = self.reply().await?;
+        let (keys, sorts) = reply
+            .items
+            .into_iter()
+            .map(|item| (item.key, item.sort))
+            .unzip();
         Ok(KeyPage {
-            keys: reply.items.into_iter().map(|item| item.key).collect(),
+            keys,
+            sorts,
             next: reply.cursor.map(Cursor::from_bytes),
         })
     }

@@ -3,6 +3,7 @@
 pub(crate) mod batch;
 pub(crate) mod get;
 pub(crate) mod keys;
+pub(crate) mod query;
 mod target;
 pub(crate) mod update;
 pub(crate) mod write;

@@ -38,6 +38,13 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         }
     }
 
+    /// Updates the item with this sort key, in a sorted bucket.
+    pub fn sort(mut self, sort: impl AsRef<[u8]>) -> Self {
+        self.get = self.get.sort(&sort);
+        self.put = self.put.sort(sort);
+        self
+    }
+
     /// Sets how many nodes must answer the read, as [`Get::r`] does.
     pub fn r(mut self, r: u8) -> Self {
         self.get = self.get.r(r);

@@ -46,7 +46,8 @@ pub struct Written {
     pub op_id: OpId,
     /// In strong buckets: the key's version after the write.
     pub version: Option<u64>,
-    /// After an [`increment`](crate::Bucket::increment): the new number.
+    /// After an [`increment`](crate::Bucket::increment): the new number. That of a counter is one replica's
+    /// view, so two increments may return the same number.
     pub sum: Option<i64>,
     context: Context,
     /// All siblings of the key if another write has left one of them; otherwise empty.
@@ -95,7 +96,9 @@ impl Written {
 
 fn has_other_values(reply: &WriteReply, op_id: OpId) -> bool {
     let mut values = reply.siblings.iter().filter(|version| !version.tombstone);
-    reply.version.is_none() && values.any(|version| version.op_id != op_id.as_bytes()[..])
+    reply.version.is_none()
+        && reply.number.is_none()
+        && values.any(|version| version.op_id != op_id.as_bytes()[..])
 }
 
 /// A [`Put`] or a [`Delete`]. Each clone that is sent is a write of its own, unless
@@ -180,6 +183,12 @@ impl<Kind> Write<Kind> {
             is_contradictory: false,
             kind: PhantomData,
         }
+    }
+
+    /// Writes the item with this sort key, in a sorted bucket. A sort key has at most 1,024 bytes.
+    pub fn sort(mut self, sort: impl AsRef<[u8]>) -> Self {
+        self.request.sort = Bytes::copy_from_slice(sort.as_ref());
+        self
     }
 
     /// Replaces exactly the values that this context covers. It takes `&got.context` as it is: `None`
@@ -267,6 +276,15 @@ impl<Kind> Write<Kind> {
         self
     }
 
+    /// Repeats a write whose outcome was unknown, under its [operation id](Self::op_id).
+    ///
+    /// A counter needs to be told so. It then keeps a note of the increment, and counts it once however
+    /// late the first attempt arrives. With the id alone, it knows only the last 128 increments of each node.
+    pub const fn again(mut self, id: OpId) -> Self {
+        self.request.resent = true;
+        self.op_id(id)
+    }
+
     /// Sets the timeout of the write, including all retries, instead of the client's default.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.target.timeout = Some(timeout);
@@ -285,6 +303,7 @@ impl<Kind> Write<Kind> {
     /// - [`TooManySiblings`](crate::ErrorCode::TooManySiblings): a write must merge the siblings first.
     /// - [`BadContext`](crate::ErrorCode::BadContext): the context is damaged, or belongs to another key.
     /// - [`OpIdReused`](crate::ErrorCode::OpIdReused): another write of this key had the same id.
+    /// - [`CounterFull`](crate::ErrorCode::CounterFull): the counter must be folded first.
     /// - The errors of [every operation](Error#errors-of-every-operation).
     pub async fn send(self) -> Result<Written> {
         let value = self.request.value.clone();
@@ -300,16 +319,22 @@ impl<Kind> Write<Kind> {
             ));
         }
         let session = self.target.session.clone();
-        let (bucket, key) = (&self.target.bucket, &self.request.key);
+        let name = |request: &WriteRequest| {
+            (
+                request.bucket.clone(),
+                request.key.clone(),
+                request.sort.clone(),
+            )
+        };
         if session
             .as_ref()
-            .is_some_and(|session| !session.has_room(bucket, key))
+            .is_some_and(|session| !session.has_room(&name(&self.request)))
         {
             // The session holds too many causal contexts for this key, one for each concurrent write.
             // A read merges them into one.
             Box::pin(self.read()).await?;
         }
-        let begun = session.map(|session| session.begin(&self.target.bucket, &self.request.key));
+        let begun = session.map(|session| session.begin(name(&self.request)));
         let writing = begun.transpose()?;
         if !self.has_own_context
             && self.request.condition != Condition::IfAbsent
@@ -340,6 +365,7 @@ impl<Kind> Write<Kind> {
         let target = &mut self.target;
         let deadline = Instant::now() + target.client.timeout(target.timeout);
         let reply = Get::new(target.clone(), &self.request.key)
+            .sort(&self.request.sort)
             .unseen()
             .reply()
             .await;

@@ -12,8 +12,8 @@ use lru::LruCache;
 use crate::ids::{Context, OpId};
 use quorate_wire::{SeenKey, request::SEEN_MAX};
 
-/// A bucket and a key.
-pub(crate) type BucketKey = (String, Bytes);
+/// A bucket, a key and a sort key.
+pub(crate) type BucketKey = (String, Bytes, Bytes);
 
 /// A causal context that the session has seen. Later reads of the key must be at least as new.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -182,9 +182,10 @@ impl Seen {
         let floors = self.floors.iter().rev();
         floors
             .filter(|(_, floor)| !floor.marks.is_empty())
-            .map(|((bucket, key), floor)| SeenKey {
+            .map(|((bucket, key, sort), floor)| SeenKey {
                 bucket: bucket.clone(),
                 key: key.clone(),
+                sort: sort.clone(),
                 settled: floor.marks.iter().all(|mark| mark.settled),
                 unread: floor.marks.iter().any(|mark| mark.unread),
                 contexts: floor
@@ -199,7 +200,7 @@ impl Seen {
     /// Adds the keys and causal contexts that another session has seen.
     pub(crate) fn add(&mut self, keys: Vec<SeenKey>) {
         for seen in keys {
-            let name = (seen.bucket, seen.key);
+            let name = (seen.bucket, seen.key, seen.sort);
             for context in seen.contexts {
                 let mark = Mark {
                     context: Context::from_bytes(context),
@@ -217,7 +218,11 @@ mod tests {
     use super::*;
 
     fn name(key: &'static str) -> BucketKey {
-        ("b".to_owned(), Bytes::from_static(key.as_bytes()))
+        (
+            "b".to_owned(),
+            Bytes::from_static(key.as_bytes()),
+            Bytes::new(),
+        )
     }
 
     fn context(text: &'static str) -> Context {

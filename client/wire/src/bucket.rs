@@ -15,7 +15,35 @@ words! {
         Lww = "lww",
         /// A majority of the replicas agrees on each write, so each key is linearizable.
         Strong = "strong",
+        /// Each key is an integer. Concurrent increments add up, without a majority.
+        Counter = "counter",
     }
+}
+
+words! {
+    /// Which JSON values an index holds, and how it orders them.
+    #[derive(Default)]
+    pub enum TermKind {
+        /// Strings, ordered by their UTF-8 bytes.
+        #[default]
+        Text = "text",
+        /// Numbers, ordered by size.
+        Number = "number",
+    }
+}
+
+/// A secondary index of a bucket.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IndexInfo {
+    /// Name of the index, unique in its bucket.
+    pub name: String,
+    /// The JSON pointer (RFC 6901) to the indexed field, such as `/address/city`.
+    pub pointer: String,
+    /// The type of the field, or of its elements if it is an array.
+    pub kind: TermKind,
+    /// The cluster chooses this id when it creates the index, and never uses it again.
+    #[serde(default)]
+    pub id: u64,
 }
 
 /// A request about buckets.
@@ -48,6 +76,10 @@ pub enum BucketChange {
     Set(BucketOptions),
     /// Drops the bucket and all its keys.
     Drop,
+    /// Adds an index, which the nodes then build. Fails with `conflict` if its name is taken.
+    CreateIndex(IndexInfo),
+    /// Drops the index of this name.
+    DropIndex(String),
 }
 
 impl BucketChange {
@@ -65,6 +97,8 @@ impl BucketChange {
             Self::Create(_) => "create",
             Self::Set(_) => "set",
             Self::Drop => "drop",
+            Self::CreateIndex(_) => "index create",
+            Self::DropIndex(_) => "index drop",
         }
     }
 }
@@ -87,6 +121,9 @@ pub struct BucketOptions {
     pub sloppy: Option<bool>,
     /// How concurrent writes are handled; fixed at creation.
     pub mode: Option<Mode>,
+    /// Whether each key is a collection of items with sort keys; fixed at creation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sorted: Option<bool>,
     /// Default time to live in milliseconds; zero means forever.
     pub ttl_ms: Option<u64>,
     /// Largest value in bytes.
@@ -120,6 +157,12 @@ pub struct BucketInfo {
     pub sloppy: bool,
     /// How concurrent writes are handled.
     pub mode: Mode,
+    /// Whether each key is a collection of items with sort keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub sorted: bool,
+    /// The secondary indexes, in the order of their creation.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub indexes: Vec<IndexInfo>,
     /// Default time to live in milliseconds; zero means forever.
     pub ttl_ms: u64,
     /// Largest value in bytes.

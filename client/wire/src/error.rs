@@ -15,6 +15,10 @@ words! {
         InvalidArgument = "invalid_argument",
         /// No such bucket.
         UnknownBucket = "unknown_bucket",
+        /// No such index.
+        UnknownIndex = "unknown_index",
+        /// Too few nodes have built the index yet.
+        IndexBuilding = "index_building",
         /// The context is forged or damaged, or belongs to another key or cluster.
         BadContext = "bad_context",
         /// This release does not support the request yet.
@@ -33,6 +37,8 @@ words! {
         Conflict = "conflict",
         /// A write without a causal context was refused, because the key has too many siblings.
         TooManySiblings = "too_many_siblings",
+        /// A counter has its maximum of shares or notes, until it is folded; nothing was applied.
+        CounterFull = "counter_full",
         /// The operation id was used before for another operation.
         OpIdReused = "op_id_reused",
         /// The certificate's role does not permit this.
@@ -49,12 +55,13 @@ impl ErrorCode {
         match self {
             Self::InvalidArgument
             | Self::UnknownBucket
+            | Self::UnknownIndex
             | Self::BadContext
             | Self::NotAvailableYet => 2,
             Self::NotFound => 3,
             Self::UnknownOutcome => 4,
-            Self::Unavailable | Self::Overloaded | Self::Stale => 5,
-            Self::Conflict | Self::TooManySiblings | Self::OpIdReused => 6,
+            Self::Unavailable | Self::Overloaded | Self::Stale | Self::IndexBuilding => 5,
+            Self::Conflict | Self::TooManySiblings | Self::OpIdReused | Self::CounterFull => 6,
             Self::Denied => 7,
             Self::Internal => 1,
         }

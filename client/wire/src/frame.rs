@@ -45,6 +45,8 @@ pub mod kind {
     pub const RING: u16 = 7;
     /// [`Request::Status`](crate::Request::Status).
     pub const STATUS: u16 = 8;
+    /// [`Request::Query`](crate::Request::Query).
+    pub const QUERY: u16 = 9;
     /// [`Request::Maintenance`](crate::Request::Maintenance).
     pub const MAINTENANCE: u16 = 23;
     /// [`Request::RingChange`](crate::Request::RingChange).
@@ -73,6 +75,8 @@ pub mod kind {
     pub const RING_CHANGED: u16 = 131;
     /// [`Response::Bucket`](crate::Response::Bucket).
     pub const BUCKET_IS: u16 = 109;
+    /// [`Response::Found`](crate::Response::Found).
+    pub const FOUND: u16 = 110;
     /// [`Response::Plan`](crate::Response::Plan).
     pub const PLAN: u16 = 132;
     /// Any message between nodes.

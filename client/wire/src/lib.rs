@@ -11,6 +11,8 @@ pub mod frame;
 pub mod hello;
 pub mod limit;
 pub mod maintenance;
+pub mod name;
+pub mod query;
 pub mod request;
 pub mod response;
 pub mod ring;
@@ -18,19 +20,23 @@ pub mod session;
 pub mod version;
 mod words;
 
-pub use bucket::{BucketChange, BucketInfo, BucketOptions, BucketRequest, Mode};
+pub use bucket::{
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, Mode, TermKind,
+};
 pub use codec::{DecodeError, decode_body};
 pub use error::{ErrorBody, ErrorCode};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
 pub use hello::{Hello, HelloError, HelloReply};
 pub use limit::Limit;
 pub use maintenance::*;
+pub use name::Name;
+pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WriteRequest,
 };
 pub use response::{
-    AgreementReport, ClusterStatus, CopyState, Explanation, GetReply, HintReport, KeyItem,
-    KeysReply, NodeState, NodeStatus, ReplicaReport, Response, RingReply, RoundReport,
+    AgreementReport, ClusterStatus, CopyState, Explanation, GetReply, HintReport, IndexBuild,
+    KeyItem, KeysReply, NodeState, NodeStatus, ReplicaReport, Response, RingReply, RoundReport,
     UnderReplicated, WriteReply,
 };
 pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};

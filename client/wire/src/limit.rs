@@ -55,7 +55,7 @@ words! {
         ClockSkew = "clock_skew",
         /// The node must reserve a further range of timestamps on disk before it can issue one.
         StampLease = "stamp_lease",
-        /// A key in a strong bucket no longer remembers this operation id, so a retry cannot learn
+        /// A strong key or a counter no longer remembers this operation id, so a retry cannot learn
         /// the outcome.
         RememberedOperations = "remembered_operations",
         /// A joining node has not reported that it holds no data, so the ring plan cannot be committed yet.

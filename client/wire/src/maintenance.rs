@@ -201,6 +201,9 @@ pub struct QuarantineRow {
     pub bucket: Option<String>,
     /// The record's key.
     pub key: Bytes,
+    /// The sort key, in a sorted bucket.
+    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
+    pub sort: Bytes,
     /// When the record was quarantined, in Unix milliseconds by the node's clock.
     pub since_ms: u64,
     /// Why the record was quarantined; `None` if the entry is damaged.
@@ -305,6 +308,9 @@ pub struct Difference {
     pub bucket: String,
     /// The key.
     pub key: Bytes,
+    /// The sort key, in a sorted bucket.
+    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
+    pub sort: Bytes,
     /// What is wrong with the copy.
     pub what: Defect,
 }

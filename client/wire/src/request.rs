@@ -9,7 +9,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{bucket::BucketRequest, maintenance::MaintenanceRequest, ring::RingRequest};
+use super::{
+    bucket::BucketRequest, maintenance::MaintenanceRequest, query::QueryRequest, ring::RingRequest,
+};
 
 /// A request; the variant determines the kind of the frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +24,8 @@ pub enum Request {
     Delete(WriteRequest),
     /// List one page of a bucket's keys.
     Keys(KeysRequest),
+    /// Read one page of a collection's items, or of the hits in an index.
+    Query(QueryRequest),
     /// Show the copy of each replica of a key.
     Explain(ExplainRequest),
     /// Create, change, show, list or drop buckets.
@@ -44,6 +48,9 @@ pub struct GetRequest {
     pub bucket: String,
     /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
+    /// The item's sort key, in a sorted bucket: at most 1,024 bytes.
+    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
+    pub sort: Bytes,
     /// Replicas that must answer; the bucket's `r` if absent.
     #[serde(default)]
     pub r: Option<u8>,
@@ -81,19 +88,23 @@ pub enum Condition {
     IfAbsent,
 }
 
-/// What a write does to the value. Buckets that are not strong support only `Set`.
+/// What a write does to the value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Update {
     /// Replaces or deletes the value.
     #[default]
     #[serde(rename = "set")]
     Set,
-    /// Adds the request's `value`, a decimal integer, to the stored number.
+    /// Adds the request's `value`, a decimal integer, to the stored number. In strong and counter buckets.
     #[serde(rename = "increment")]
     Increment,
-    /// Appends the request's `value` to the stored value.
+    /// Appends the request's `value` to the stored value. In strong buckets.
     #[serde(rename = "append")]
     Append,
+    /// Makes an item a member of its set: writes the empty value, in place of the empty values that the
+    /// coordinator has. In sorted buckets.
+    #[serde(rename = "add")]
+    Add,
     /// Leaves the value unchanged: a linearizable read that has to run a Paxos round. Used between
     /// nodes only.
     #[serde(rename = "read")]
@@ -111,6 +122,9 @@ pub struct WriteRequest {
     pub bucket: String,
     /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
+    /// The item's sort key, in a sorted bucket: at most 1,024 bytes.
+    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
+    pub sort: Bytes,
     /// The value; absent only in a delete.
     #[serde(default)]
     pub value: Option<Bytes>,
@@ -132,6 +146,10 @@ pub struct WriteRequest {
     /// it has been applied.
     #[serde(default)]
     pub retry: bool,
+    /// True if the sender knows of an earlier attempt that may have been applied. A counter then keeps a
+    /// note of this operation until it is folded.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resent: bool,
     /// The cluster's time at the first attempt, in Unix milliseconds; the same in every retry. Zero
     /// if unknown: then the first node that receives the request uses its own time.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -195,6 +213,9 @@ pub struct ExplainRequest {
     pub bucket: String,
     /// The key: 1 to 4,096 bytes.
     pub key: Bytes,
+    /// The item's sort key, in a sorted bucket: at most 1,024 bytes.
+    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
+    pub sort: Bytes,
     /// Milliseconds left until the request's deadline.
     pub timeout_ms: u32,
 }

@@ -8,6 +8,8 @@ use super::{
     bucket::BucketInfo,
     error::ErrorBody,
     maintenance::MaintenanceReply,
+    name::Name,
+    query::QueryReply,
     ring::{RingPlan, RingStatus},
     version::Version,
     words::words,
@@ -22,6 +24,8 @@ pub enum Response {
     Written(WriteReply),
     /// A page of keys.
     Keys(KeysReply),
+    /// A page of a query.
+    Found(QueryReply),
     /// The copy of a key on each replica.
     Explained(Explanation),
     /// The bucket that was shown, created, changed or dropped.
@@ -104,6 +108,9 @@ pub struct WriteReply {
 pub struct KeyItem {
     /// The key.
     pub key: Bytes,
+    /// The sort key. A sorted bucket lists each of its items.
+    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
+    pub sort: Bytes,
     /// A hash that changes whenever the key's values do: the sum of the XXH3-64 hashes of their dots
     /// (version ids). Absent if too many copies are damaged; then the key may not exist.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -324,6 +331,28 @@ pub struct NodeStatus {
     /// The earliest expiry among the node's certificates, in Unix seconds; zero if unknown.
     #[serde(skip_serializing_if = "is_no_count")]
     pub certificate_expires: u64,
+    /// The indexes that the node has not built yet.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub building: Vec<IndexBuild>,
+}
+
+impl KeyItem {
+    /// Returns the key with the sort key.
+    #[must_use]
+    pub fn name(&self) -> Name {
+        Name::new(self.key.clone(), self.sort.clone())
+    }
+}
+
+/// An index that a node has not built yet.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IndexBuild {
+    /// Name of the bucket.
+    pub bucket: String,
+    /// Name of the index.
+    pub index: String,
+    /// How much of its token space the node has read, 0 to 99.
+    pub percent: u8,
 }
 
 impl NodeStatus {

@@ -24,6 +24,9 @@ pub struct SeenKey {
     pub bucket: String,
     /// The key.
     pub key: Bytes,
+    /// The sort key, in a sorted bucket.
+    #[serde(default, skip_serializing_if = "Bytes::is_empty")]
+    pub sort: Bytes,
     /// The causal contexts that the session has seen for this key; opaque to clients.
     pub contexts: Vec<Bytes>,
     /// True if the key's own replicas have these versions; false if perhaps only fallback nodes do.

@@ -7,11 +7,12 @@ use proptest::prelude::*;
 use quorate_ring::Phase;
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, ClusterStatus, Condition, CopyState, DecodeError,
-    ErrorBody, ErrorCode, ExplainRequest, Explanation, FrameReader, GetReply, GetRequest, Hello,
-    HelloReply, KeyItem, KeysReply, KeysRequest, Limit, MaintenanceReply, MaintenanceRequest, Mode,
-    NodeStatus, PairStatus, RepairReport, ReplicaReport, Request, Response, RingReply, RingRequest,
-    SeenKey, SessionToken, StagedChange, Update, Version, WriteReply, WriteRequest, decode_body,
-    frame, frame::kind,
+    ErrorBody, ErrorCode, ExplainRequest, Explanation, FoundItem, FrameReader, GetReply,
+    GetRequest, Hello, HelloReply, KeyItem, KeysReply, KeysRequest, Limit, MaintenanceReply,
+    MaintenanceRequest, Mode, NodeStatus, PairStatus, QueryReply, QueryRequest, Range,
+    RepairReport, ReplicaReport, Request, Response, RingReply, RingRequest, SeenKey, SessionToken,
+    Source, StagedChange, Update, Version, WriteReply, WriteRequest, decode_body, frame,
+    frame::kind,
 };
 
 fn hex(bytes: &[u8]) -> String {
@@ -71,13 +72,36 @@ fn write() -> WriteRequest {
 }
 
 fn requests() -> Vec<(Request, &'static str)> {
-    [requests_for_keys(), requests_for_buckets_and_nodes()].concat()
+    let query = Request::Query(QueryRequest {
+        bucket: "b".to_owned(),
+        source: Source::Items(bytes("k")),
+        range: Range {
+            prefix: Some(bytes("p")),
+            ..Range::default()
+        },
+        reverse: true,
+        cursor: Bytes::new(),
+        limit: 10,
+        r: None,
+        timeout_ms: 500,
+    });
+    let golden = "4a000000090000010100000000000000\
+             86a66275636b6574a162a6736f7572636581a56974656d73c4016ba572616e676581a670\
+             7265666978c40170a772657665727365c3a56c696d69740aaa74696d656f75745f6d73cd\
+             01f4";
+    [
+        requests_for_keys(),
+        requests_for_buckets_and_nodes(),
+        vec![(query, golden)],
+    ]
+    .concat()
 }
 
 fn requests_for_keys() -> Vec<(Request, &'static str)> {
     vec![
         (
             Request::Get(GetRequest {
+                sort: Bytes::new(),
                 bucket: "b".to_owned(),
                 key: bytes("k"),
                 r: Some(2),
@@ -92,6 +116,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
         ),
         (
             Request::Get(GetRequest {
+                sort: Bytes::new(),
                 bucket: "b".to_owned(),
                 key: bytes("k"),
                 r: None,
@@ -138,6 +163,7 @@ fn a_request_is_taken_back_under_its_id() {
 fn what_a_session_has_seen_has_these_bytes() {
     let token = SessionToken {
         keys: vec![SeenKey {
+            sort: Bytes::new(),
             bucket: "b".to_owned(),
             key: bytes("k"),
             contexts: vec![bytes("c")],
@@ -172,6 +198,7 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
         ),
         (
             Request::Explain(ExplainRequest {
+                sort: Bytes::new(),
                 bucket: "b".to_owned(),
                 key: bytes("k"),
                 timeout_ms: 500,
@@ -234,6 +261,8 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
 
 fn bucket() -> BucketInfo {
     BucketInfo {
+        sorted: false,
+        indexes: Vec::new(),
         id: None,
         name: "b".to_owned(),
         n: 3,
@@ -252,7 +281,27 @@ fn bucket() -> BucketInfo {
 }
 
 fn responses() -> Vec<(Response, &'static str)> {
-    [answers_for_keys(), answers_for_buckets_and_nodes()].concat()
+    let found = Response::Found(QueryReply {
+        items: vec![FoundItem {
+            sort: bytes("s"),
+            siblings: vec![version()],
+            context: bytes("c"),
+            ..FoundItem::default()
+        }],
+        cursor: None,
+        examined: 2,
+    });
+    let golden = "7c0000006e0000010100000000000000\
+             83a56974656d739183a4736f7274c40173a87369626c696e67739185a3646f74a3613a31\
+             a576616c7565c40176a9746f6d6273746f6e65c2ad7772697474656e5f61745f6d7305a5\
+             6f705f6964c41030313233343536373839616263646566a7636f6e74657874c40163a663\
+             7572736f72c0a86578616d696e656402";
+    [
+        answers_for_keys(),
+        answers_for_buckets_and_nodes(),
+        vec![(found, golden)],
+    ]
+    .concat()
 }
 
 fn answers_for_keys() -> Vec<(Response, &'static str)> {
@@ -293,6 +342,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
         (
             Response::Keys(KeysReply {
                 items: vec![KeyItem {
+                    sort: Bytes::new(),
                     key: bytes("k"),
                     digest: None,
                 }],
@@ -527,12 +577,12 @@ fn missing_fields_of_a_request_get_their_defaults() {
     );
 }
 
-/// Returns the body of a frame with one more field, `"sort": [1, {"x": nil}]`.
+/// Returns the body of a frame with one more field, `"site": [1, {"x": nil}]`.
 fn with_unknown_field(frame: &[u8]) -> Vec<u8> {
     let mut body = frame[frame::HEADER_BYTES..].to_vec();
     assert!((0x80..0x8f).contains(&body[0]), "a short map");
     body[0] += 1;
-    body.extend_from_slice(b"\xa4sort\x92\x01\x81\xa1x\xc0");
+    body.extend_from_slice(b"\xa4site\x92\x01\x81\xa1x\xc0");
     body
 }
 
@@ -541,12 +591,12 @@ fn a_request_with_an_unknown_field_is_refused() {
     for (request, _) in requests() {
         let body = with_unknown_field(&request_bytes(&request));
         let error = Request::decode(request.kind(), &body).unwrap_err();
-        assert!(error.to_string().contains("`sort`"), "{request:?}: {error}");
+        assert!(error.to_string().contains("`site`"), "{request:?}: {error}");
     }
-    // {"action": {"scrub": {"start": true, "sort": 1}}, "timeout_ms": 5}
-    let nested = b"\x82\xa6action\x81\xa5scrub\x82\xa5start\xc3\xa4sort\x01\xaatimeout_ms\x05";
+    // {"action": {"scrub": {"start": true, "site": 1}}, "timeout_ms": 5}
+    let nested = b"\x82\xa6action\x81\xa5scrub\x82\xa5start\xc3\xa4site\x01\xaatimeout_ms\x05";
     let error = Request::decode(kind::MAINTENANCE, nested).unwrap_err();
-    assert!(error.to_string().contains("`sort`"), "{error}");
+    assert!(error.to_string().contains("`site`"), "{error}");
 }
 
 #[test]
@@ -620,6 +670,8 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                 (update, if_version),
             )| {
                 WriteRequest {
+                    sort: Bytes::new(),
+                    resent: false,
                     bucket,
                     key,
                     value,

@@ -22,6 +22,7 @@ pub mod identity;
 mod lifecycle;
 pub mod message;
 pub mod node;
+mod query;
 pub mod quorum;
 pub mod rebalance;
 mod replica;

@@ -385,6 +385,8 @@ pub(crate) enum Shortcut {
     Replaces,
     /// The command deletes the key, whatever its present value is.
     Deletes,
+    /// The command needs to know only whether the key has a value, so siblings do not stop it.
+    Presence,
     /// The command adds this amount to a number.
     Adds(i64),
 }
@@ -425,6 +427,16 @@ impl KeyCommand {
             bytes,
             is_listed: false,
         }
+    }
+
+    /// Returns the command of this name on one key. `None` if there is no such command.
+    #[must_use]
+    pub fn named(name: &str, rest: Words) -> Option<Self> {
+        let command = COMMANDS.iter().find(|command| command.name == name)?;
+        let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
+            return None;
+        };
+        Some(Self::new(command, apply, rest))
     }
 
     /// Builds a command that names only one key and is not split per key, as in a transaction. `MGET`

@@ -208,39 +208,69 @@ pub(crate) fn draw<T: Clone>(
         .collect())
 }
 
+/// The arguments of `HSCAN`, `SSCAN` or `ZSCAN` after the key.
+#[derive(Debug, Default)]
+pub struct ScanOptions {
+    /// Zero for the first page.
+    pub cursor: u64,
+    /// The glob pattern that the names must match.
+    pub pattern: Option<Bytes>,
+    /// The wanted size of the page; zero if the client has named none.
+    pub count: i64,
+    /// True if the reply has no values.
+    pub names_only: bool,
+}
+
+impl ScanOptions {
+    /// Parses the arguments, of which there is at least one.
+    ///
+    /// # Errors
+    ///
+    /// If the cursor is no number, or an option is unknown or invalid.
+    pub fn parse(rest: &[Bytes]) -> Result<Self, Reply> {
+        let cursor = std::str::from_utf8(&rest[0])
+            .ok()
+            .and_then(|text| text.parse().ok());
+        let mut parsed = Self {
+            cursor: cursor.ok_or_else(|| Reply::error("invalid cursor"))?,
+            ..Self::default()
+        };
+        let mut options = rest[1..].iter();
+        while let Some(option) = options.next() {
+            if is(option, "match") {
+                parsed.pattern = Some(options.next().ok_or_else(syntax)?.clone());
+            } else if is(option, "count") {
+                parsed.count = integer(options.next().ok_or_else(syntax)?)?;
+                if parsed.count < 1 {
+                    return Err(syntax());
+                }
+            } else if is(option, "novalues") {
+                parsed.names_only = true;
+            } else {
+                return Err(syntax());
+            }
+        }
+        Ok(parsed)
+    }
+}
+
 /// Returns the reply to `HSCAN`, `SSCAN` or `ZSCAN`: all matching elements in one page, as Redis does
 /// for small collections.
 pub(crate) fn scanned(
     rest: Rest<'_>,
     items: impl Iterator<Item = (Bytes, Option<Reply>)>,
 ) -> Result<Reply, Reply> {
-    let invalid = || Reply::error("invalid cursor");
-    let cursor = std::str::from_utf8(&rest[0]).map_err(|_| invalid())?;
-    cursor.parse::<u64>().map_err(|_| invalid())?;
-    let mut pattern = None;
-    let mut names_only = false;
-    let mut options = rest[1..].iter();
-    while let Some(option) = options.next() {
-        if is(option, "match") {
-            pattern = Some(options.next().ok_or_else(syntax)?);
-        } else if is(option, "count") {
-            let count = integer(options.next().ok_or_else(syntax)?)?;
-            if count < 1 {
-                return Err(syntax());
-            }
-        } else if is(option, "novalues") {
-            names_only = true;
-        } else {
-            return Err(syntax());
-        }
-    }
+    let options = ScanOptions::parse(rest)?;
     let mut found = Vec::new();
-    for (name, value) in items {
-        if pattern.is_none_or(|pattern| glob::matches(pattern, &name)) {
+    for (name, value) in items.filter(|_| options.cursor == 0) {
+        if options
+            .pattern
+            .as_ref()
+            .is_none_or(|pattern| glob::matches(pattern, &name))
+        {
             found.push(Reply::Bulk(name));
-            found.extend(value.filter(|_| !names_only));
+            found.extend(value.filter(|_| !options.names_only));
         }
     }
-    let all = if cursor == "0" { found } else { Vec::new() };
-    Ok(Reply::Array(vec![Reply::text("0"), Reply::Array(all)]))
+    Ok(Reply::Array(vec![Reply::text("0"), Reply::Array(found)]))
 }

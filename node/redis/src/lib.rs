@@ -5,13 +5,17 @@
 //! applies every command that waits for the key, and writes the result under the condition that the
 //! key has not changed.
 //!
+//! In a sorted bucket, each field of a hash and each member of a set is an item with a queue of its own:
+//! [`plan`] splits a command into such steps.
+//!
 //! This crate does no IO and reads no clock. The server owns the sockets.
 
 pub mod command;
 mod commands;
 pub mod glob;
+pub mod plan;
 pub mod queue;
 pub mod resp;
 pub mod value;
 
-pub use self::commands::{Env, no_time};
+pub use self::commands::{Env, ScanOptions, no_time};

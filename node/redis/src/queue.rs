@@ -15,7 +15,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_wire::{
-    ErrorBody, ErrorCode, GetReply, GetRequest, Request, Response, Update, WriteReply, WriteRequest,
+    ErrorBody, ErrorCode, GetReply, GetRequest, Mode, Name, Request, Response, Update, Version,
+    WriteReply, WriteRequest,
 };
 
 use crate::{
@@ -83,8 +84,8 @@ enum QueuePhase<W> {
 #[derive(Debug)]
 pub struct KeyQueue<W> {
     bucket: String,
-    key: Bytes,
-    is_strong: bool,
+    name: Name,
+    mode: Mode,
     waiting: VecDeque<Submission<W>>,
     phase: QueuePhase<W>,
     /// The key's state after this queue's last write, which saves the next read.
@@ -100,11 +101,11 @@ pub struct KeyQueue<W> {
 impl<W> KeyQueue<W> {
     /// Returns an empty queue for a key.
     #[must_use]
-    pub const fn new(bucket: String, key: Bytes, is_strong: bool) -> Self {
+    pub const fn new(bucket: String, name: Name, mode: Mode) -> Self {
         Self {
             bucket,
-            key,
-            is_strong,
+            name,
+            mode,
             waiting: VecDeque::new(),
             phase: QueuePhase::Idle,
             known: None,
@@ -147,12 +148,31 @@ impl<W> KeyQueue<W> {
         while ask.is_none() && !self.waiting.is_empty() {
             let most = if self.singly == 0 { JOBS_MAX } else { 1 };
             self.singly = self.singly.saturating_sub(1);
-            let count = self.waiting.len().min(most);
+            let count = self.alike().min(most);
             let jobs = self.waiting.drain(..count).collect();
             self.losses = 0;
             ask = self.begin(jobs, env, &mut done);
         }
         QueueTurn { ask, done }
+    }
+
+    /// Returns how many of the first waiting submissions may share a request. A counter cannot be written
+    /// as a value, so its increments share one only with each other.
+    fn alike(&mut self) -> usize {
+        let jobs = &*self.waiting.make_contiguous();
+        if self.mode != Mode::Counter {
+            return jobs.len();
+        }
+        let adds = |job: &Submission<W>| additions(std::slice::from_ref(job)).is_some();
+        let alike = jobs
+            .chunk_by(|a, b| adds(a) == adds(b))
+            .next()
+            .unwrap_or_default();
+        let alike = &alike[..alike.len().min(JOBS_MAX)];
+        let mut counts = (1..=alike.len()).rev();
+        counts
+            .find(|count| !adds(&alike[0]) || additions(&alike[..*count]).is_some())
+            .unwrap_or(1)
     }
 
     fn begin(
@@ -165,7 +185,7 @@ impl<W> KeyQueue<W> {
         if let Some(base) = self.known.take() {
             return self.apply(jobs, base, env, false, done);
         }
-        if self.is_strong && !watched {
+        if matches!(self.mode, Mode::Strong | Mode::Counter) && !watched {
             if let Some(numbers) = additions(&jobs) {
                 return Some(self.add(jobs, numbers, env));
             }
@@ -181,7 +201,8 @@ impl<W> KeyQueue<W> {
         self.phase = QueuePhase::Reading(jobs);
         Request::Get(GetRequest {
             bucket: self.bucket.clone(),
-            key: self.key.clone(),
+            key: self.name.key.clone(),
+            sort: self.name.sort.clone(),
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         })
@@ -190,7 +211,8 @@ impl<W> KeyQueue<W> {
     fn write(&self, env: &mut Env) -> WriteRequest {
         WriteRequest {
             bucket: self.bucket.clone(),
-            key: self.key.clone(),
+            key: self.name.key.clone(),
+            sort: self.name.sort.clone(),
             op_id: env.op_id(),
             issued_ms: env.time_ms.unwrap_or(0),
             timeout_ms: TIMEOUT_MS,
@@ -274,25 +296,28 @@ impl<W> KeyQueue<W> {
             (QueuePhase::Reading(jobs), Response::Got(reply)) => {
                 let (base, problem) = self.base(reply);
                 let (jobs, refused) = if problem.is_some() {
-                    jobs.into_iter().partition(deletes)
+                    jobs.into_iter().partition(needs_no_value)
                 } else {
                     (jobs, Vec::new())
                 };
                 if let Some(problem) = problem {
                     fail(refused, &problem, done);
                 }
-                // If the key has siblings or a damaged value, all commands but deletes have been
-                // failed above. Deletes can run, because they do not need the value.
+                // If the key has siblings or a damaged value, only the commands that do not need
+                // the value are left.
                 return self.apply(jobs, base, env, true, done);
             }
             (QueuePhase::Writing(jobs, answers, entry), Response::Written(reply)) => {
-                self.known = self.is_strong.then(|| after(entry, &reply));
+                self.known = (self.mode == Mode::Strong).then(|| after(entry, &reply));
                 done.extend(jobs.into_iter().map(|job| job.waiter).zip(answers));
             }
             (QueuePhase::Adding(jobs, numbers), Response::Written(reply)) => {
-                let mut sum = reply.number.unwrap_or_default() - numbers.iter().sum::<i64>();
+                let mut sum = reply
+                    .number
+                    .unwrap_or_default()
+                    .wrapping_sub(numbers.iter().sum());
                 for (job, number) in jobs.into_iter().zip(numbers) {
-                    sum += number;
+                    sum = sum.wrapping_add(number);
                     done.push((job.waiter, Ok(Some(vec![Reply::Integer(sum)]))));
                 }
             }
@@ -339,8 +364,7 @@ impl<W> KeyQueue<W> {
     /// Converts a read into the key's state. Also returns an error if the key has siblings or a damaged
     /// value; it can then only be deleted.
     fn base(&self, reply: GetReply) -> (Base, Option<Reply>) {
-        let count = reply.siblings.len();
-        let mut problem = (count > 1).then(|| conflicting(count));
+        let mut problem = conflict(&self.name.sort, &reply.siblings);
         let mut entry = KeyState::default();
         if let Some(first) = reply.siblings.into_iter().next() {
             entry.expires_at_ms = first.expires_at_ms;
@@ -355,15 +379,34 @@ impl<W> KeyQueue<W> {
         let base = Base {
             entry,
             version: reply.version,
-            context: reply.context.filter(|_| !self.is_strong),
+            context: reply.context.filter(|_| self.mode != Mode::Strong),
         };
         (base, problem)
     }
 }
 
-/// Returns true if the submission's first command deletes the key, whatever its value is.
-fn deletes<W>(job: &Submission<W>) -> bool {
-    job.steps.first().map(|step| step.known) == Some(Shortcut::Deletes)
+/// Returns true if the submission's first command works whatever the key's value is.
+fn needs_no_value<W>(job: &Submission<W>) -> bool {
+    let first = job.steps.first();
+    first.is_some_and(|step| matches!(step.known, Shortcut::Deletes | Shortcut::Presence))
+}
+
+/// Returns the error for a command that needs the value of a record with these siblings, if it has none. The
+/// siblings of a field or member are no conflict if they are equal.
+#[must_use]
+pub fn conflict(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
+    let (count, Some((_, field))) = (siblings.len(), sort.split_first()) else {
+        return (siblings.len() > 1).then(|| conflicting(siblings.len()));
+    };
+    siblings
+        .iter()
+        .any(|other| other.value != siblings[0].value)
+        .then(|| {
+            let field = field.escape_ascii();
+            Reply::Error(format!(
+                "SIBLINGS the field '{field}' has {count} conflicting values; HSET replaces them"
+            ))
+        })
 }
 
 /// Returns the error for a command that finds siblings instead of one value.
@@ -389,7 +432,7 @@ fn additions<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
     let number = |job: &Submission<W>| match &job.steps[..] {
         [step] => match step.known {
             Shortcut::Adds(number) => Some(number),
-            Shortcut::Nothing | Shortcut::Replaces | Shortcut::Deletes => None,
+            Shortcut::Nothing | Shortcut::Replaces | Shortcut::Deletes | Shortcut::Presence => None,
         },
         _ => None,
     };

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::{
     budget::MemoryBudget,
-    estimates::{AnswerSizes, bytes_of},
+    estimates::{AnswerSizes, read_bytes},
     metrics::Metrics,
     pool::{ByteLease, BytePool, SMALL_BYTES},
 };
@@ -45,11 +45,10 @@ impl Buffers {
         }
     }
 
-    /// Replaces the answer to a get by a refusal if the node has no room for it, or if it would exceed
-    /// the `room` of its connection.
+    /// Replaces the answer to a get or query by a refusal if the node has no room for it, or if it would
+    /// exceed the `room` of its connection.
     pub(super) fn check(&self, response: &mut Response, room: usize, metrics: &Metrics) {
-        if let Response::Got(got) = response
-            && let bytes @ TINY_BYTES.. = bytes_of(&got.siblings)
+        if let bytes @ TINY_BYTES.. = read_bytes(response)
             && (room < bytes || self.answers.is_exhausted())
         {
             *response = Response::Error(no_memory(Limit::AnswerBytes, metrics));
@@ -64,7 +63,8 @@ impl Buffers {
         self.answers.charge(data.len()).attach(data)
     }
 
-    /// Reserves the `expected` bytes for a get from HTTP or Redis, runs `ask`, and counts the answer.
+    /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `ask`, and counts the
+    /// answer.
     pub(super) async fn get<E, F: Future<Output = Result<Response, E>>>(
         &self,
         expected: usize,

@@ -1,7 +1,7 @@
 //! Estimates the size of an answer before its request starts, from recent answers of the same kind.
 //!
-//! Each bucket has one estimate for gets, and one for writes, whose answers hold only the values of
-//! concurrent writers. So large values in one bucket do not slow down the requests for another.
+//! Each bucket has one estimate for gets, one for queries, and one for writes, whose answers hold only the
+//! values of concurrent writers. So large values in one bucket do not slow down the requests for another.
 
 use std::{
     hash::BuildHasher as _,
@@ -9,7 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{Request, Response, Version};
+use quorate_wire::{FoundItem, Request, Response, Version};
 use rustc_hash::FxBuildHasher;
 
 /// Buckets are hashed to this many estimates of each kind. Those that share one get their common mean.
@@ -32,6 +32,7 @@ impl BucketSlot {
             Request::Get(get) => &get.bucket,
             Request::Put(write) | Request::Delete(write) => &write.bucket,
             Request::Keys(keys) => &keys.bucket,
+            Request::Query(query) => &query.bucket,
             Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring
@@ -48,6 +49,7 @@ impl BucketSlot {
 #[derive(Debug)]
 pub(super) struct AnswerSizes {
     reads: Vec<AtomicUsize>,
+    pages: Vec<AtomicUsize>,
     writes: Vec<AtomicUsize>,
 }
 
@@ -56,6 +58,7 @@ impl AnswerSizes {
         let all = |first| (0..SLOTS).map(|_| AtomicUsize::new(first)).collect();
         Self {
             reads: all(FIRST_ESTIMATE),
+            pages: all(FIRST_ESTIMATE),
             writes: all(0),
         }
     }
@@ -71,6 +74,9 @@ impl AnswerSizes {
                 write.value.as_ref().map_or(0, Bytes::len),
             );
         }
+        if let Request::Query(_) = request {
+            return self.pages[slot].load(Ordering::Relaxed);
+        }
         let is_write = matches!(request, Request::Put(_) | Request::Delete(_));
         let means = if is_write { &self.writes } else { &self.reads };
         means[slot].load(Ordering::Relaxed)
@@ -81,6 +87,7 @@ impl AnswerSizes {
     pub(super) fn lower(&self, bucket: Option<BucketSlot>) {
         if let Some(BucketSlot(slot)) = bucket {
             add_sample(&self.reads[slot], 0);
+            add_sample(&self.pages[slot], 0);
             add_sample(&self.writes[slot], 0);
         }
     }
@@ -89,6 +96,8 @@ impl AnswerSizes {
     pub(super) fn learn(&self, BucketSlot(slot): BucketSlot, response: &Response) {
         if let Response::Got(got) = response {
             add_sample(&self.reads[slot], bytes_of(&got.siblings));
+        } else if let Response::Found(_) = response {
+            add_sample(&self.pages[slot], read_bytes(response));
         } else if let Response::Written(written) = response {
             add_sample(&self.writes[slot], bytes_of(&written.siblings));
         }
@@ -107,6 +116,17 @@ fn add_sample(mean: &AtomicUsize, bytes: usize) {
         (before * (samples - 1) + bytes) / samples,
         Ordering::Relaxed,
     );
+}
+
+/// The size of what a get or a query has read; zero for other answers.
+pub(super) fn read_bytes(response: &Response) -> usize {
+    if let Response::Got(got) = response {
+        bytes_of(&got.siblings)
+    } else if let Response::Found(page) = response {
+        page.items.iter().map(FoundItem::bytes).sum()
+    } else {
+        0
+    }
 }
 
 /// The total size of the values of these versions.

@@ -383,14 +383,14 @@ impl Host {
         }
     }
 
-    /// Like [`ask`](Self::ask), but a get first waits for the memory that its answer will need.
+    /// Like [`ask`](Self::ask), but a get or query first waits for the memory that its answer will need.
     pub(super) async fn ask_paced(
         self: &Arc<Self>,
         request: Request,
         from: &Principal,
     ) -> Result<Response, oneshot::error::RecvError> {
         let expected = self.buffers.sizes.expect(&request);
-        if let Request::Get(_) = request {
+        if let Request::Get(_) | Request::Query(_) = request {
             let ask = || self.ask(request, from);
             return self.buffers.get(expected, &self.metrics, ask).await;
         }

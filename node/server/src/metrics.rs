@@ -50,14 +50,16 @@ pub(super) enum Op {
     Put = 1,
     Delete = 2,
     Keys = 3,
-    Admin = 4,
+    Query = 4,
+    Admin = 5,
 }
 
-const OPS: [(Op, &str); 5] = [
+const OPS: [(Op, &str); 6] = [
     (Op::Get, "get"),
     (Op::Put, "put"),
     (Op::Delete, "delete"),
     (Op::Keys, "keys"),
+    (Op::Query, "query"),
     (Op::Admin, "admin"),
 ];
 
@@ -68,6 +70,7 @@ impl Op {
             Request::Put(_) => Self::Put,
             Request::Delete(_) => Self::Delete,
             Request::Keys(_) => Self::Keys,
+            Request::Query(_) => Self::Query,
             Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring
@@ -80,11 +83,13 @@ impl Op {
 
 /// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its
 /// client.
-const OUTCOMES: [&str; 16] = [
+const OUTCOMES: [&str; 19] = [
     "ok",
     "not_found",
     "invalid_argument",
     "unknown_bucket",
+    "unknown_index",
+    "index_building",
     "bad_context",
     "not_available_yet",
     "unknown_outcome",
@@ -93,6 +98,7 @@ const OUTCOMES: [&str; 16] = [
     "overloaded",
     "conflict",
     "too_many_siblings",
+    "counter_full",
     "op_id_reused",
     "denied",
     "internal",
@@ -106,6 +112,7 @@ fn outcome(response: &Response) -> usize {
         Response::Got(_)
         | Response::Written(_)
         | Response::Keys(_)
+        | Response::Found(_)
         | Response::Explained(_)
         | Response::Bucket(_)
         | Response::Buckets(_)
@@ -156,7 +163,7 @@ pub(super) struct Metrics {
     pub(super) background: Background,
     pub(super) hints: HintMetrics,
     answers: AnswerMetrics,
-    reads: Reads,
+    pub(super) reads: Reads,
     pub(super) gossip: GossipMetrics,
     pub(super) cluster: ClusterMetrics,
     repairs: [Counter; 2],

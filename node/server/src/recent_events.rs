@@ -12,6 +12,7 @@ use std::{collections::VecDeque, sync::Mutex};
 use quorate_core::{message::BucketId, runtime::event::Event, storage::RecordKey};
 use quorate_gossip::{Event as Membership, State};
 use quorate_ring::NodeId;
+use quorate_wire::Name;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
@@ -47,7 +48,8 @@ pub(super) struct Names<'a> {
 impl Names<'_> {
     /// Returns the JSON of an event about one key.
     fn of_key(&self, kind: &str, key: &RecordKey) -> Value {
-        let mut json = view::json(BucketKeyView::new(&(self.bucket)(key.bucket), &key.key));
+        let (bucket, (key, sort)) = ((self.bucket)(key.bucket), key.parts());
+        let mut json = view::json(BucketKeyView::new(&bucket, &Name::new(key, sort)));
         json["kind"] = json!(kind);
         json
     }
@@ -146,6 +148,9 @@ fn told(event: &Event, names: &Names<'_>) -> Option<Value> {
         }
         Event::Rebuilding { transfers } => {
             json!({ "kind": "rebuilding", "transfers": transfers })
+        }
+        Event::IndexBuilt { bucket, index } => {
+            json!({ "kind": "index_built", "bucket": bucket, "index": index })
         }
         Event::Rebuilt => json!({ "kind": "rebuilt" }),
         Event::RefillWaits { node } => json!({ "kind": "refill_waits", "node": name(*node) }),

@@ -59,6 +59,11 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             let (bucket, key) = (key.bucket.0, mark(&key.key));
             tracing::debug!(bucket, key, %stamp, "a record has a timestamp in the future");
         }
+        Event::Queried {
+            examined,
+            read,
+            found,
+        } => metrics.reads.queried([*examined, *read, *found]),
         Event::Agreement { step } => metrics.agreement(step.as_str()),
         Event::FallbackUsed { .. } | Event::HintDelivered { .. } | Event::HintLost { .. } => {
             report_hint(event, name, metrics);
@@ -80,6 +85,7 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::Compared { .. }
         | Event::TreeCorrected { .. }
         | Event::Scrubbed { .. }
+        | Event::IndexBuilt { .. }
         | Event::Collected { .. }
         | Event::DroppedRemoved { .. }
         | Event::GcBlocked { .. } => report_background(event, name, metrics),
@@ -128,6 +134,10 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::Collected { .. } | Event::DroppedRemoved { .. } | Event::GcBlocked { .. } => {
             report_removal(event, name, metrics);
+        }
+        Event::IndexBuilt { bucket, index } => {
+            metrics.background.indexes_built.inc();
+            tracing::info!(bucket, index, "an index is built");
         }
         Event::TreeCorrected { leaves } => {
             metrics.background.corrected(*leaves);

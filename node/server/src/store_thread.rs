@@ -80,17 +80,8 @@ pub(super) fn read(reader: &FjallReader, command: Command) -> Completion {
         Command::Scan {
             ticket,
             table,
-            start,
-            end,
-            items_max,
-            bytes_max,
+            bounds,
         } => {
-            let bounds = Bounds {
-                start,
-                end,
-                items_max,
-                bytes_max,
-            };
             let page = reader.scan(table, &bounds);
             Completion::Scanned {
                 ticket,

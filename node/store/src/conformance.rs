@@ -90,12 +90,7 @@ fn delete(table: Table, key: &str) -> Write {
 }
 
 fn bounds(start: &str, end: &str, items_max: usize, bytes_max: usize) -> Bounds {
-    Bounds {
-        start: bytes(start),
-        end: bytes(end),
-        items_max,
-        bytes_max,
-    }
+    Bounds::new(bytes(start), bytes(end), items_max, bytes_max)
 }
 
 fn keys(page: &Page) -> Vec<&str> {
@@ -403,15 +398,11 @@ fn any_write() -> impl Strategy<Value = Write> {
 
 fn any_step() -> impl Strategy<Value = Step> {
     let end = prop_oneof![Just(Bytes::new()), any_key()];
-    let bounds =
-        (any_key(), end, 0..9usize, 0..60usize).prop_map(|(start, end, items_max, bytes_max)| {
-            Bounds {
-                start,
-                end,
-                items_max,
-                bytes_max,
-            }
-        });
+    let bounds = (any_key(), end, 0..9usize, 0..60usize, any::<bool>());
+    let bounds = bounds.prop_map(|(start, end, items_max, bytes_max, reverse)| Bounds {
+        reverse,
+        ..Bounds::new(start, end, items_max, bytes_max)
+    });
     let persist = prop_oneof![Just(Persist::Now), Just(Persist::Later)];
     prop_oneof![
         10 => (proptest::collection::vec(any_write(), 1..6), persist)

@@ -5,7 +5,8 @@
 //! commits; this is called amnesia.
 
 use bytes::Bytes;
-use quorate_core::storage::{Table, Unreadable, Write};
+pub use quorate_core::storage::Bounds;
+use quorate_core::storage::{Table, Unreadable, Write, key::successor};
 
 /// An ordered map of bytes per table.
 pub trait Engine {
@@ -14,7 +15,7 @@ pub trait Engine {
     /// [pieces](quorate_core::storage::pieces).
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Unreadable>;
 
-    /// Reads keys in ascending order. A scan stops before the first damaged item; it fails only if
+    /// Reads keys in order. A scan stops before the first damaged item; it fails only if
     /// the very first item is damaged.
     fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable>;
 
@@ -37,36 +38,6 @@ pub enum Persist {
     Later,
 }
 
-/// Which part of a table to scan.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Bounds {
-    /// The first key, included.
-    pub start: Bytes,
-    /// The key to stop before; empty means the end of the table.
-    pub end: Bytes,
-    /// The maximum number of key-value pairs that the scan returns.
-    pub items_max: usize,
-    /// The scan stops once its items add up to this many bytes.
-    pub bytes_max: usize,
-}
-
-impl Bounds {
-    /// Returns bounds that scan the whole table.
-    pub fn everything() -> Self {
-        Self {
-            start: Bytes::new(),
-            end: Bytes::new(),
-            items_max: usize::MAX,
-            bytes_max: usize::MAX,
-        }
-    }
-
-    /// Whether the bounds exclude every key.
-    pub(crate) fn is_empty(&self) -> bool {
-        self.items_max == 0 || (!self.end.is_empty() && self.end <= self.start)
-    }
-}
-
 /// One page of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
@@ -74,6 +45,68 @@ pub struct Page {
     pub items: Vec<(Bytes, Bytes)>,
     /// Whether the scanned range may have more items after the last one in this page.
     pub more: bool,
+}
+
+/// A scan for one bucket jumps after it has passed this many bytes of other buckets, counting 256 more for
+/// each record. A jump costs about as much.
+const JUMP_AFTER_BYTES: usize = 4 << 10;
+
+/// Carries out a scan for an engine.
+///
+/// `range` returns the entries between two keys in ascending order, with the size of each value. `load`
+/// returns the whole value of an entry, or `None` if it has been deleted since.
+pub(crate) fn scan<V, E, I: DoubleEndedIterator<Item = Result<(Bytes, V, usize), E>>>(
+    bounds: &Bounds,
+    range: impl Fn(&Bytes, &Bytes) -> I,
+    load: impl Fn(&Bytes, V) -> Result<Option<Bytes>, E>,
+) -> Result<Page, E> {
+    let (mut page, mut bytes) = (Page::default(), 0);
+    let jump = |from: &Bytes| match &bounds.only {
+        Some(only) => only.next(from),
+        None => Some(from.clone()),
+    };
+    let open = |from: &Bytes| {
+        let start = jump(from).filter(|start| bounds.end.is_empty() || *start < bounds.end)?;
+        Some(range(&start, &bounds.end))
+    };
+    let (mut entries, mut passed) = (open(&bounds.start).filter(|_| bounds.items_max > 0), 0);
+    while let Some(open_entries) = &mut entries
+        && let Some(entry) = if bounds.reverse {
+            open_entries.next_back()
+        } else {
+            open_entries.next()
+        }
+    {
+        if bounds.items_max <= page.items.len() || bounds.bytes_max <= bytes {
+            page.more = true;
+            break;
+        }
+        let item = entry.and_then(|(key, value, size)| {
+            if bounds.only.as_ref().is_none_or(|only| only.wants(&key)) {
+                passed = 0;
+                return Ok(load(&key, value)?.map(|value| (key, value)));
+            }
+            passed += size + 256;
+            if passed < JUMP_AFTER_BYTES {
+                return Ok(None);
+            }
+            (entries, passed) = (open(&successor(&key)), 0);
+            Ok(Some((key, Bytes::new())))
+        });
+        match item {
+            Ok(Some((key, value))) => {
+                bytes += key.len() + value.len();
+                page.items.push((key, value));
+            }
+            Ok(None) => {}
+            Err(error) if page.items.is_empty() => return Err(error),
+            Err(_) => {
+                page.more = true;
+                break;
+            }
+        }
+    }
+    Ok(page)
 }
 
 /// Why a commit failed.

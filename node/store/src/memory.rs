@@ -21,7 +21,7 @@ use quorate_core::storage::{
 };
 use rand::Rng;
 
-use crate::engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused};
+use crate::engine::{self, Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused};
 
 /// The engine can undo at least this many synced commits, to simulate a crash that damages the journal.
 const HISTORY_MAX: usize = 64;
@@ -49,6 +49,7 @@ pub struct Image {
     hints: Map,
     trees: Map,
     pieces: Map,
+    index: Map,
     unreadable: BTreeSet<(Table, Bytes)>,
     sequence: u64,
     mark: u64,
@@ -329,7 +330,9 @@ impl MemoryEngine {
             Write::Put { table, key, value } => {
                 let fault = match table {
                     Table::Objects => self.armed.put.take(),
-                    Table::Meta | Table::Hints | Table::Trees | Table::Pieces => None,
+                    Table::Meta | Table::Hints | Table::Trees | Table::Pieces | Table::Index => {
+                        None
+                    }
                 };
                 let other = match fault {
                     Some(Astray::Lost) => return None,
@@ -382,39 +385,26 @@ impl Engine for MemoryEngine {
     }
 
     fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
-        let mut page = Page::default();
-        if bounds.is_empty() {
-            return Ok(page);
-        }
-        let end = if bounds.end.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(bounds.end.clone())
+        let range = |start: &Bytes, end: &Bytes| {
+            let end = Some(end.clone()).filter(|end| !end.is_empty());
+            let range = (
+                Bound::Included(start.clone()),
+                end.map_or(Bound::Unbounded, Bound::Excluded),
+            );
+            self.image
+                .table(table)
+                .range(range)
+                .map(move |(key, value)| {
+                    if self.image.is_unreadable(table, key) {
+                        let reason = "simulated damage".into();
+                        return Err(Unreadable { reason });
+                    }
+                    Ok((key.clone(), value, value.len()))
+                })
         };
-        let mut bytes = 0;
-        for (key, value) in self
-            .image
-            .table(table)
-            .range((Bound::Included(bounds.start.clone()), end))
-        {
-            if bounds.items_max <= page.items.len() || bounds.bytes_max <= bytes {
-                page.more = true;
-                break;
-            }
-            if self.image.is_unreadable(table, key) {
-                if page.items.is_empty() {
-                    return Err(Unreadable {
-                        reason: "simulated damage".into(),
-                    });
-                }
-                page.more = true;
-                break;
-            }
-            let value = self.image.whole(table, key, value);
-            bytes += key.len() + value.len();
-            page.items.push((key.clone(), value));
-        }
-        Ok(page)
+        engine::scan(bounds, range, |key, value| {
+            Ok(Some(self.image.whole(table, key, value)))
+        })
     }
 
     fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
@@ -455,6 +445,7 @@ impl Image {
             Table::Hints => &self.hints,
             Table::Trees => &self.trees,
             Table::Pieces => &self.pieces,
+            Table::Index => &self.index,
         }
     }
 
@@ -465,6 +456,7 @@ impl Image {
             Table::Hints => &mut self.hints,
             Table::Trees => &mut self.trees,
             Table::Pieces => &mut self.pieces,
+            Table::Index => &mut self.index,
         }
     }
 

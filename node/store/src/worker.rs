@@ -113,19 +113,8 @@ impl<E: Engine> Worker<E> {
                 Command::Scan {
                     ticket,
                     table,
-                    start,
-                    end,
-                    items_max,
-                    bytes_max,
-                } => {
-                    let bounds = Bounds {
-                        start,
-                        end,
-                        items_max,
-                        bytes_max,
-                    };
-                    Uncompleted::Scan(ticket, table, bounds)
-                }
+                    bounds,
+                } => Uncompleted::Scan(ticket, table, bounds),
             });
         }
         assert!(pending.len() <= GROUP_COMMANDS_MAX);

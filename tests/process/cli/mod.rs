@@ -3,6 +3,7 @@
 mod advice;
 mod backup;
 mod cut;
+mod data;
 mod disks;
 mod hardship;
 mod import;

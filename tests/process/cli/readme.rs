@@ -9,6 +9,7 @@ use quorate_harness::{Dev, Ports, bash};
 
 const README: &str = include_str!("../../../README.md");
 const OPERATIONS: &str = include_str!("../../../node/docs/operations.md");
+const DATA: &str = include_str!("../../../node/docs/data.md");
 const LIBRARY: &str = include_str!("../../../client/src/lib.rs");
 
 /// A command, and the expected lines of its output.
@@ -97,19 +98,27 @@ fn act(dir: &Path, profile: Option<&str>, story: &[Step<'_>], place: impl Fn(&st
     }
 }
 
-#[test]
-fn the_story_in_the_readme_is_true() {
-    let dev = Dev::start();
-    let five_minutes = story(README, "Five minutes");
+/// Runs commands that name the nodes of `quorate dev` by their usual ports.
+fn act_on(dev: &Dev, story: &[Step<'_>]) {
     let place = |command: &str| {
         (1..=3).fold(command.to_owned(), |command, number| {
             let shown = format!("127.0.0.1:{}", 7_399 + number);
             command.replace(&shown, &dev.address(number))
         })
     };
-    act(dev.dir.path(), None, &five_minutes, place);
-    let change = story(OPERATIONS, "Change the ring");
-    act(dev.dir.path(), None, &change, str::to_owned);
+    act(dev.dir.path(), None, story, place);
+}
+
+#[test]
+fn the_story_in_the_readme_is_true() {
+    let dev = Dev::start();
+    act_on(&dev, &story(README, "Five minutes"));
+    act_on(&dev, &story(OPERATIONS, "Change the ring"));
+}
+
+#[test]
+fn the_recipes_for_modelling_data_work() {
+    act_on(&Dev::start(), &story(DATA, "Five recipes"));
 }
 
 /// Stops the processes that a failed test has left running, when it is dropped.

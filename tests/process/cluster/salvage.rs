@@ -82,11 +82,8 @@ fn what_an_old_directory_held_is_offered_back_and_never_comes_back_by_itself() {
     dev.node("start", 2);
 }
 
-/// Returns a cluster in which n2 has quarantined a key that no other node knows.
-///
-/// The restored directory compares its records with the others until the ring gives it up, a moment after
-/// its start. If that has spread the key, there is nothing to salvage, and the result is `None`.
-fn with_a_lone_key_in_quarantine() -> Option<Dev> {
+#[test]
+fn what_nobody_else_knows_is_restored_with_everything() {
     let dev = Dev::start();
     put(&dev, "known", "to all");
     dev.wait_until_settled();
@@ -110,18 +107,8 @@ fn with_a_lone_key_in_quarantine() -> Option<Dev> {
     copy_dir(&saved, &data(&dev, 2));
     dev.node("start", 2);
     wait_until_rebuilt(&dev, "n2", &before);
-    if let Some(spread) = value(&dev, "alone", "3") {
-        assert_eq!(spread, "precious");
-        return None;
-    }
+    assert_eq!(value(&dev, "alone", "3"), None);
     wait_until("it is counted", || row(&dev, "n2")["quarantined"] == 1);
-    Some(dev)
-}
-
-#[test]
-fn what_nobody_else_knows_is_restored_with_everything() {
-    let dev = (0..4).find_map(|_| with_a_lone_key_in_quarantine());
-    let dev = dev.expect("the key is usually quarantined before it spreads");
     let missing = ("precious".to_owned(), "missing".to_owned());
     assert_eq!(quarantined(&dev, "alone"), [missing]);
     let all = dev.run(&["salvage", "n2", "--restore", "--all"]).json;

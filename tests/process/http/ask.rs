@@ -74,7 +74,13 @@ impl HttpClient {
         self.ask("DELETE", path, headers, b"")
     }
 
-    fn ask(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &[u8]) -> HttpResponse {
+    pub(crate) fn ask(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> HttpResponse {
         let mut bytes = self
             .head(method, path, headers, Some(body.len()))
             .into_bytes();

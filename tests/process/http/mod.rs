@@ -3,6 +3,7 @@
 mod ask;
 mod busy;
 mod hanging_reads;
+mod items;
 
 use ask::{HttpClient, HttpResponse};
 use quorate_harness::{Dev, signal, wait_until};

@@ -13,7 +13,10 @@ use quorate_core::{
 use quorate_wire::{GetReply, Request};
 
 use crate::{
-    clients::workload::{Attempt, Call},
+    clients::{
+        history::place,
+        workload::{Attempt, Call},
+    },
     oracle::{Ruling, covers},
     process::{CLUSTER, CONTEXT_SECRET, Input},
     world::{Event, World},
@@ -50,10 +53,7 @@ impl World {
         if get.seen.is_empty() {
             return Ok(());
         }
-        let mut keys = self.layout.record_keys.iter();
-        let key = keys
-            .find(|known| known.key == get.key)
-            .expect("the workload reads only its own keys");
+        let key = &self.layout.record_keys[place(read.key)];
         let open = |sealed: &Bytes| {
             let secret = ContextKey::new(CONTEXT_SECRET);
             let opened = secret.open(CLUSTER, key, sealed);
@@ -68,10 +68,7 @@ impl World {
         // While a ring grows, reads ask the old ring, which may have fewer than n members.
         let newest = self.rings.newest();
         let rings = newest.old.iter().chain([&newest.ring]);
-        let owners = rings.map(|ring| {
-            self.owners_in(ring, crate::clients::history::place(read.key))
-                .len()
-        });
+        let owners = rings.map(|ring| self.owners_in(ring, place(read.key)).len());
         let owners = owners.min().unwrap_or_default();
         let answer = covers::SessionAnswer {
             key: read.key,

@@ -169,8 +169,13 @@ pub struct History {
     /// True if the clocks of most nodes may be wrong. Then nodes may forget recent operation ids as if
     /// they were old.
     pub clocks_differ: bool,
+    /// True if values are JSON with [`terms`].
+    pub has_terms: bool,
     search: u32,
 }
+
+/// The terms of values, in ascending order. Some are prefixes of others.
+pub const TERMS: [&str; 7] = ["", "a", "a\0", "a\0b", "ab", "b", "é"];
 
 /// The upper 64 bits of every operation id that the workload issues. They tell these ids from all others.
 const ID_TAG: u128 = 0x5175_6f72_6174_6521 << 64;
@@ -196,8 +201,33 @@ impl History {
         let index = u32::try_from(self.ops.len()).expect("a run has fewer operations");
         let index = OpIndex(index);
         op.value = (!op.delete).then(|| value(index, op.value_bytes));
+        if let Some(value) = &mut op.value
+            && !self.terms(index, op.value_bytes).is_empty()
+        {
+            let terms = self
+                .terms(index, op.value_bytes)
+                .join("\",\"")
+                .replace('\0', "\\u0000");
+            let json = format!(r#"{{"op":{},"terms":["{terms}"]}}"#, index.0);
+            *value = format!("{json:0$}", op.value_bytes).into();
+            op.value_bytes = value.len();
+        }
         self.ops.push(op);
         index
+    }
+
+    /// Returns the terms of the value that an operation writes. Some values are no JSON, and have none.
+    #[must_use]
+    pub fn terms(&self, index: OpIndex, bytes: usize) -> Vec<&'static str> {
+        let hash = xxh3_64_with_seed(&index.0.to_le_bytes(), 1).to_le_bytes();
+        let count = [1, 1, 1, 1, 2, 3, 0][usize::from(hash[0]) % 7];
+        let term = |byte: &u8| TERMS[usize::from(*byte) % TERMS.len()];
+        let is_indexed = self.has_terms && bytes < 10_000;
+        hash[1..]
+            .iter()
+            .take(if is_indexed { count } else { 0 })
+            .map(term)
+            .collect()
     }
 
     /// Returns the operation with this number.

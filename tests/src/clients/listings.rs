@@ -3,7 +3,6 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use quorate_ring::Token;
 use quorate_wire::{KeysReply, KeysRequest, Request};
 
 use crate::{
@@ -12,7 +11,7 @@ use crate::{
         workload::{Call, R_DEFAULT},
     },
     oracle::{Ruling, listing, session::Read},
-    world::{Event, World, layout::TOKEN_SEED, rng::Rng},
+    world::{Event, World, rng::Rng},
 };
 
 const TIMEOUT_MS: u32 = 1_000;
@@ -48,11 +47,13 @@ impl World {
     /// value.
     pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> Ruling {
         for read in reads {
-            let name = &self.workload.keys()[place(read.key)];
-            let token = Token::of(TOKEN_SEED, self.options.bucket(), name);
-            let cursor = Bytes::from([&token.get().to_be_bytes(), &name[..]].concat());
+            let (name, record) = (
+                self.workload.name(read.key),
+                &self.layout.record_keys[place(read.key)],
+            );
+            let cursor = Bytes::from([&record.token.to_be_bytes(), &record.key[..]].concat());
             let is_within = page.cursor.as_ref().is_none_or(|end| cursor <= end);
-            if is_within && !page.items.iter().any(|item| item.key == name) {
+            if is_within && !page.items.iter().any(|item| item.name() == name) {
                 listing::left_out(&self.history, &self.session, read, self.now)?;
             }
         }

@@ -10,7 +10,7 @@ use quorate_redis::{
     queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
     resp::{Reply, Words},
 };
-use quorate_wire::{Request, Response};
+use quorate_wire::{Mode, Name, Request, Response};
 
 use crate::{
     clients::{
@@ -137,7 +137,11 @@ impl World {
             .entry((node, key))
             .or_insert_with(|| {
                 is_new = true;
-                KeyQueue::new(STRONG_BUCKET.to_owned(), name(key), true)
+                KeyQueue::new(
+                    STRONG_BUCKET.to_owned(),
+                    Name::plain(name(key)),
+                    Mode::Strong,
+                )
             });
         queue.push(job);
         if is_new {

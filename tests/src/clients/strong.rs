@@ -4,7 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_wire::{Condition, ErrorCode, GetRequest, Request, Response, Update, WriteRequest};
+use quorate_wire::{
+    Condition, ErrorCode, GetRequest, QueryRequest, Range, Request, Response, Source, Update,
+    WriteRequest,
+};
 
 use quorate_core::{
     message::{BucketId, Message},
@@ -229,8 +232,22 @@ pub(crate) fn name(key: usize) -> Bytes {
     Bytes::from(format!("strong-{key}"))
 }
 
-fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32) -> Request {
+/// Returns the request for an operation. In a sorted bucket, a key has one item, which half of the reads
+/// query.
+fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, is_sorted: bool) -> Request {
     let (bucket, key) = (STRONG_BUCKET.to_owned(), name(key));
+    if *deed == Deed::Get && is_sorted && op.is_multiple_of(2) {
+        return Request::Query(QueryRequest {
+            bucket,
+            source: Source::Items(key),
+            range: Range::default(),
+            reverse: false,
+            cursor: Bytes::new(),
+            limit: 2,
+            r: None,
+            timeout_ms,
+        });
+    }
     if *deed == Deed::Get {
         return Request::Get(GetRequest {
             bucket,
@@ -321,7 +338,13 @@ impl World {
             op,
             key,
             deed: deed.clone(),
-            request: request(op, key, &deed, self.strong.options.timeout_ms),
+            request: request(
+                op,
+                key,
+                &deed,
+                self.strong.options.timeout_ms,
+                self.options.data.collections > 0 && self.faulty,
+            ),
             attempts: 0,
             serial: 0,
             doubtful: false,
@@ -414,6 +437,11 @@ impl World {
                 let value = reply.siblings.first().and_then(|only| only.value.clone());
                 Told::Value(value, reply.version)
             }
+            Response::Found(page) => match page.items.first() {
+                Some(item) => Told::Value(item.siblings[0].value.clone(), item.version),
+                None if page.cursor.is_none() => Told::Value(None, None),
+                None => return Ok(()),
+            },
             Response::Written(reply) => Told::Done(reply.version, reply.number),
             // A conflict ends the operation only if it answers the latest retry. Otherwise a later retry may
             // still take effect.
@@ -477,7 +505,7 @@ impl World {
         };
         open.doubtful |= !certain;
         let (key, answered, doubtful) = (open.key, open.answered, open.doubtful);
-        let is_read = matches!(open.request, Request::Get(_));
+        let is_read = matches!(open.request, Request::Get(_) | Request::Query(_));
         if !answered {
             let options = &self.strong.options;
             if !is_read && open.attempts < ATTEMPTS_MAX && self.strong.rng.chance(options.retry) {

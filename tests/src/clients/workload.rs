@@ -11,7 +11,9 @@ use std::{collections::BTreeMap, rc::Rc};
 use bytes::Bytes;
 use quorate_core::storage::trie::leaf_of;
 use quorate_ring::Token;
-use quorate_wire::{Condition, ErrorCode, GetRequest, Request, Response, Version, WriteRequest};
+use quorate_wire::{
+    Condition, ErrorCode, GetRequest, Name, Request, Response, Version, WriteRequest, name,
+};
 
 use crate::{
     clients::{
@@ -19,7 +21,10 @@ use crate::{
         strong::StrongOpId,
     },
     options::{Options, WorkloadOptions},
-    oracle::session::{Read, Session},
+    oracle::{
+        pages::Asked,
+        session::{Read, Session},
+    },
     world::{
         clock::unix_ms,
         layout::TOKEN_SEED,
@@ -47,6 +52,17 @@ fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
     });
 }
 
+/// Returns the stored name of an item. Sort keys are all short strings of the lowest, a middle and the
+/// highest byte, so many are prefixes of others, and so are the keys.
+fn item(number: usize, collections: usize) -> Bytes {
+    let (mut rest, mut sort) = (number / collections, Vec::new());
+    while rest > 0 {
+        sort.push([0, b'c', u8::MAX][(rest - 1) % 3]);
+        rest = (rest - 1) / 3;
+    }
+    name::of_item("c".repeat(1 + number % collections).as_bytes(), &sort)
+}
+
 /// The client operation for which a request is sent. Oracles use it to check the answer.
 #[derive(Clone, Debug)]
 pub enum Call {
@@ -55,6 +71,10 @@ pub enum Call {
     /// A listing of keys. For each key, it carries the writes that a quorum read had to see when the listing
     /// began.
     List(Rc<[Read]>),
+    /// A page of a collection or of an index.
+    Query(Rc<Asked>),
+    /// An operation on a counter or a set, with its number.
+    Count(usize),
     /// A put or delete.
     Write(OpIndex),
     /// A different put that reuses the id of this acknowledged operation.
@@ -157,6 +177,7 @@ pub struct Workload {
     replicas: u8,
     bucket: &'static str,
     sloppy: bool,
+    is_sorted: bool,
     keys: Vec<Bytes>,
     contexts: Vec<BTreeMap<u32, Seen>>,
     waiting: BTreeMap<u64, Attempt>,
@@ -191,6 +212,12 @@ impl Workload {
             neighbours_first(&mut names, options.bucket());
         }
         names.truncate(work.keys);
+        let collections = options.data.collections;
+        if collections > 0 {
+            names = (0..work.keys)
+                .map(|number| item(number, collections))
+                .collect();
+        }
         Self {
             aim: None,
             contexts: vec![BTreeMap::new(); work.clients],
@@ -198,6 +225,7 @@ impl Workload {
             replicas: options.replicas,
             bucket: options.bucket(),
             sloppy: options.sloppy,
+            is_sorted: collections > 0,
             options: work,
             keys: names,
             waiting: BTreeMap::new(),
@@ -210,7 +238,7 @@ impl Workload {
         }
     }
 
-    /// Returns the bytes of every key.
+    /// Returns the bytes of every key; of an item, its stored name.
     #[must_use]
     pub fn keys(&self) -> &[Bytes] {
         &self.keys
@@ -225,6 +253,11 @@ impl Workload {
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.waiting.len()
+    }
+
+    /// Returns what a pending attempt is sent for.
+    pub(crate) fn call(&self, serial: u64) -> Option<Call> {
+        Some(self.waiting.get(&serial)?.call.clone())
     }
 
     /// Returns the operation on a strong key to which a pending attempt belongs, if any.
@@ -424,7 +457,8 @@ impl Workload {
         }
         let request = Request::Put(WriteRequest {
             bucket: self.bucket.to_owned(),
-            key: self.key(op.key),
+            key: self.name(op.key).key,
+            sort: self.name(op.key).sort,
             value: Some(Bytes::from_static(b"another value under the same id")),
             w: (op.w != W_DEFAULT).then_some(op.w),
             // If the first write had a strict quorum, use one again. Otherwise this write might reach only
@@ -464,7 +498,8 @@ impl Workload {
         let timeout_ms = self.timeout_ms();
         let request = Request::Get(GetRequest {
             bucket: self.bucket.to_owned(),
-            key: self.key(read.key),
+            key: self.name(read.key).key,
+            sort: self.name(read.key).sort,
             r,
             pr: None,
             seen: Vec::new(),
@@ -487,7 +522,8 @@ impl Workload {
         }
         let write = WriteRequest {
             bucket: self.bucket.to_owned(),
-            key: self.key(op.key),
+            key: self.name(op.key).key,
+            sort: self.name(op.key).sort,
             value: op.value.clone(),
             context: context(op),
             w: (op.w != W_DEFAULT).then_some(op.w),
@@ -511,8 +547,15 @@ impl Workload {
         self.attempt(client, target, budget, Call::Write(index), request)
     }
 
-    fn key(&self, key: u32) -> Bytes {
-        self.keys[place(key)].clone()
+    /// Returns the key and the sort key with this number.
+    #[must_use]
+    pub fn name(&self, key: u32) -> Name {
+        let stored = &self.keys[place(key)];
+        if !self.is_sorted {
+            return Name::plain(stored.clone());
+        }
+        let (key, sort) = name::split(stored);
+        Name { key, sort }
     }
 
     fn timeout_ms(&mut self) -> u32 {
@@ -620,6 +663,8 @@ impl Workload {
             | Call::Define(_)
             | Call::Reuse(_)
             | Call::List(_)
+            | Call::Query(_)
+            | Call::Count(_)
             | Call::Strong(..)
             | Call::Queue(..) => {
                 return;
@@ -645,6 +690,7 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
         Response::Got(reply) => Some((&reply.siblings, reply.context.as_ref())),
         Response::Written(reply) => Some((&reply.siblings, Some(&reply.context))),
         Response::Keys(_)
+        | Response::Found(_)
         | Response::Explained(_)
         | Response::Bucket(_)
         | Response::Buckets(_)

@@ -440,6 +440,7 @@ impl World {
         let known = if node == 0 { &self.known[..] } else { &[] };
         self.processes[node].start(self.now, &self.ring, &self.options, known);
         self.check_stored_tree(node);
+        self.check_entries(node);
         self.begin_life(node);
         self.note_health();
         self.handle_outputs(node);

@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorate_core::runtime::limits::Limits;
 
 use super::{
-    Classes, DiskOptions, Extras, MS, NemesisOptions, NetOptions, Options, StrongOptions,
-    TreeOptions, US, WorkloadOptions,
+    Classes, DataOptions, DiskOptions, Extras, MS, NemesisOptions, NetOptions, Options,
+    StrongOptions, TreeOptions, US, WorkloadOptions,
 };
 use crate::world::rng::Rng;
 
@@ -55,6 +55,7 @@ impl Options {
             extras: Extras::NONE,
             loss: None,
             strong: StrongOptions::NONE,
+            data: DataOptions::default(),
             muted: Vec::new(),
         }
     }

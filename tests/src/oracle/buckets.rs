@@ -98,7 +98,7 @@ impl Buckets {
         let fits = |wish: &Wish| match wish.change {
             BucketChange::Create(_) => old.is_none(),
             BucketChange::Set(_) => old.is_some(),
-            BucketChange::Drop => false,
+            BucketChange::Drop | BucketChange::CreateIndex(_) | BucketChange::DropIndex(_) => false,
         };
         if wish.is_none_or(|wish| wish.name != *name || !fits(wish)) {
             return fail(format!(

@@ -383,6 +383,8 @@ impl World {
             Call::Reuse(_)
             | Call::Operate
             | Call::List(_)
+            | Call::Query(_)
+            | Call::Count(_)
             | Call::Define(_)
             | Call::Strong(..)
             | Call::Queue(..) => return None,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
+use quorate_wire::Name;
 
 use super::{
     Broken, Ruling, excuse_if,
@@ -13,10 +13,10 @@ use crate::clients::history::{History, OpIndex, place};
 const PROMISE: &str = "listing (P1)";
 
 /// Compares the keys of a whole listing with the keys that it must contain, and those that it may contain.
-pub fn compare(listed: &[Bytes], must: &BTreeSet<Bytes>, may: &BTreeSet<Bytes>, at: u64) -> Ruling {
-    let unique: BTreeSet<Bytes> = listed.iter().cloned().collect();
-    let missing: Vec<&Bytes> = must.difference(&unique).collect();
-    let extra: Vec<&Bytes> = unique.difference(may).collect();
+pub fn compare(listed: &[Name], must: &BTreeSet<Name>, may: &BTreeSet<Name>, at: u64) -> Ruling {
+    let unique: BTreeSet<Name> = listed.iter().cloned().collect();
+    let missing: Vec<&Name> = must.difference(&unique).collect();
+    let extra: Vec<&Name> = unique.difference(may).collect();
     if missing.is_empty() && extra.is_empty() && unique.len() == listed.len() {
         return Ok(());
     }

@@ -14,6 +14,7 @@ use quorate_core::{
         Message, ReplicaState, RpcId, Verdict,
         gc::{GcMessage, GcReadiness},
         ring::{Progress, RingMessage},
+        sync::TreeMessage,
     },
     node::Node,
     runtime::event::Event as NodeEvent,
@@ -193,6 +194,14 @@ impl World {
                 id,
                 verdict: Verdict::Durable | Verdict::Stored,
             } => self.receipt(node, machine.view().config(), to, *id),
+            Message::Forwarded { response, .. } => {
+                self.counters.note_answer(response);
+                Ok(())
+            }
+            Message::Tree {
+                body: TreeMessage::Push { .. } | TreeMessage::Pulled { .. },
+                ..
+            } => self.speaks(node, machine.view().config(), "spreads records"),
             Message::Replicate { .. } => self.sends(node, machine.view().config(), what),
             Message::Fetched {
                 state: ReplicaState::Present(_) | ReplicaState::Known,

@@ -14,11 +14,13 @@ use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::{
-    runtime::event::Event as NodeEvent,
+    runtime::event::{Event as NodeEvent, Mark},
     storage::{Table, format, format::Record},
     versions::{ContextKey, Dot, OpId, SEEN_MAX},
 };
-use quorate_wire::{ErrorCode, MaintenanceReply, QuarantineReason, Response, Verified, WriteReply};
+use quorate_wire::{
+    ErrorCode, GetReply, MaintenanceReply, QuarantineReason, Response, Verified, WriteReply,
+};
 
 use quorate_ring::ClusterConfig;
 
@@ -62,6 +64,15 @@ impl World {
         }
         self.message_oracle.note(node, event, self.now);
         match event {
+            NodeEvent::Minted { key, op, .. } if key.bucket != self.layout.bucket => {
+                self.counters.minted(op.id, self.now);
+                false
+            }
+            NodeEvent::Reached(mark) => {
+                self.counters.folds += u64::from(*mark == Mark::FoldAgreed);
+                self.queries.walks += u64::from(*mark == Mark::LeafWalked);
+                false
+            }
             NodeEvent::Minted {
                 key,
                 dot,
@@ -133,7 +144,8 @@ impl World {
             | NodeEvent::WithinReach { .. }
             | NodeEvent::MemberMoved { .. }
             | NodeEvent::MemberForgotten { .. }
-            | NodeEvent::Reached(_)
+            | NodeEvent::IndexBuilt { .. }
+            | NodeEvent::Queried { .. }
             | NodeEvent::Ready => false,
         }
     }
@@ -295,7 +307,14 @@ impl World {
             (Call::List(reads), Response::Keys(page)) => {
                 self.check_page(reads, page).map(|()| None)
             }
-            (Call::Read(_) | Call::List(_) | Call::Reuse(_), Response::Error(_))
+            (Call::Query(asked), Response::Found(page)) => {
+                self.check_found(asked, page).map(|()| None)
+            }
+            (Call::Count(op), _) => self.check_count(*op, response).map(|()| None),
+            (
+                Call::Read(_) | Call::List(_) | Call::Query(_) | Call::Reuse(_),
+                Response::Error(_),
+            )
             | (Call::Operate | Call::Queue(..), _) => Ok(None),
             (Call::Reuse(index), Response::Written(_)) => {
                 if self.remembers_operations(self.history.op(*index).key) {
@@ -315,19 +334,31 @@ impl World {
             (Call::Read(read), Response::Got(reply)) => {
                 self.check_cover(attempt, reply)?;
                 availability::found(read.key, reply, self.now)?;
-                let listing = self.listing(read.key, response)?;
-                let seen = self.seen(&listing, reply.context.as_ref());
-                let primaries = reply.answered - reply.fallbacks;
-                self.kept.read += u64::from(reply.fallbacks > 0);
-                self.check_expiry(read.started, &listing, seen.as_ref())?;
-                self.check_read(read, primaries, reply.fallbacks, &listing, seen.as_ref())?;
-                Ok(seen)
+                self.check_got(read, reply)
             }
-            (Call::Read(_) | Call::List(_) | Call::Write(_) | Call::Reuse(_), _) => {
+            (
+                Call::Read(_) | Call::List(_) | Call::Query(_) | Call::Write(_) | Call::Reuse(_),
+                _,
+            ) => {
                 let detail = format!("{:?} was answered by {response:?}", attempt.call);
                 Err(Broken::new("no phantom (P8)", self.now, detail))
             }
         }
+    }
+
+    /// Checks what a get or a query has shown of one key.
+    pub(crate) fn check_got(
+        &mut self,
+        read: &Read,
+        reply: &GetReply,
+    ) -> Result<Option<Seen>, Broken> {
+        let listing = self.listing(read.key, &Response::Got(reply.clone()))?;
+        let seen = self.seen(&listing, reply.context.as_ref());
+        let primaries = reply.answered - reply.fallbacks;
+        self.kept.read += u64::from(reply.fallbacks > 0);
+        self.check_expiry(read.started, &listing, seen.as_ref())?;
+        self.check_read(read, primaries, reply.fallbacks, &listing, seen.as_ref())?;
+        Ok(seen)
     }
 
     /// Maps each sibling in an answer to the write that created it, and runs the checks that apply to every
@@ -616,6 +647,10 @@ impl World {
 
     /// Checks the invariants that hold at any time.
     pub(crate) fn audit(&mut self) {
+        if self.faulty {
+            let node = self.queries.some_node(self.processes.len());
+            self.check_entries(node);
+        }
         let mut rulings = Vec::new();
         for process in self.processes.iter().filter(|process| process.is_up()) {
             rulings.push(bounds::levels(&process.name, &process.levels(), self.now));

@@ -15,7 +15,11 @@ use crate::{
     clients::history::place,
     options::{Extras, Options, STRONG_BUCKET},
     oracle::{Ruling, maintenance},
-    world::{Event, World, rng::Rng},
+    world::{
+        Event, World,
+        layout::{COUNTER_BUCKET, SET_BUCKET},
+        rng::Rng,
+    },
 };
 
 const SECOND: u64 = 1_000_000_000;
@@ -213,8 +217,10 @@ impl World {
             // until all replicas have answered, and a replica of a strong key may have missed the last Paxos
             // round.
             let mut found = page.differences.iter();
-            let waits =
-                found.any(|found| found.what == Defect::Suspect || found.bucket == STRONG_BUCKET);
+            let waits = found.any(|found| {
+                found.what == Defect::Suspect
+                    || [STRONG_BUCKET, COUNTER_BUCKET, SET_BUCKET].contains(&&found.bucket[..])
+            });
             if waits && self.now < limit {
                 continue;
             }

@@ -11,7 +11,7 @@ use crate::options::Options;
 type Knob = (&'static str, fn(&mut Options));
 
 /// All removable faults, in the order in which shrinking tries to remove them.
-const KNOBS: [Knob; 51] = [
+const KNOBS: [Knob; 54] = [
     ("crash", |o| o.muted.push("crash")),
     ("power_cut", |o| o.muted.push("power_cut")),
     ("pause", |o| o.muted.push("pause")),
@@ -68,6 +68,9 @@ const KNOBS: [Knob; 51] = [
     ("drains", |o| o.drain_interval = None),
     ("buckets", |o| o.bucket_interval = None),
     ("lost_joiner", |o| o.classes.lost_joiner = false),
+    ("collections", |o| o.data.collections = 0),
+    ("indexes", |o| o.data.indexed = false),
+    ("counters", |o| o.data.counters = false),
     ("lost_node", |o| o.loss = None),
 ];
 

@@ -9,9 +9,14 @@ use quorate_core::{
     storage::RecordKey,
 };
 use quorate_ring::{ClusterConfig, Member, NodeId, Partitions, Placement, Ring, Token};
-use quorate_wire::{BucketOptions, Mode};
+use quorate_wire::{BucketOptions, Mode, name};
 
-use crate::options::{LWW_BUCKET, Options, STRONG_BUCKET};
+use crate::options::{LWW_BUCKET, Options, SORTED_BUCKET, STRONG_BUCKET};
+
+/// The name of the bucket of counters.
+pub const COUNTER_BUCKET: &str = "counters";
+/// The name of the bucket of sets.
+pub const SET_BUCKET: &str = "sets";
 
 const PARTITIONS: u32 = 64;
 /// The seed of the hash that maps keys to ring tokens.
@@ -69,7 +74,8 @@ impl Layout {
     }
 
     fn place(&mut self, key: &Bytes, options: &Options) {
-        let token = Token::of(self.ring.seed(), options.bucket(), key);
+        let (hashed, _) = RecordKey::new(0, self.bucket, key.clone()).parts();
+        let token = Token::of(self.ring.seed(), options.bucket(), &hashed);
         let owners: Vec<usize> = self
             .ring
             .owners(token, Placement::new(options.replicas))
@@ -94,9 +100,14 @@ impl Layout {
         let token = Token::of(self.ring.seed(), STRONG_BUCKET, key);
         let owners = self.ring.owners(token, Placement::new(replicas));
         let bucket = self.strong.expect("the run has strong keys");
+        let item = bucket.is_sorted().then(|| name::of_item(key, &[]));
         (
             owners.iter().map(|id| self.index(*id)).collect(),
-            RecordKey::new(token.get(), bucket, Bytes::copy_from_slice(key)),
+            RecordKey::new(
+                token.get(),
+                bucket,
+                item.unwrap_or_else(|| Bytes::copy_from_slice(key)),
+            ),
         )
     }
 
@@ -144,7 +155,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
 }
 
 /// Returns the buckets of every run: the default one, and one with last-write-wins. In some runs there
-/// is a strong one as well.
+/// are more.
 ///
 /// # Panics
 ///
@@ -170,14 +181,34 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     catalogue
         .set(DEFAULT_BUCKET, &options, most)
         .expect("the first bucket may be changed");
-    if run.strong.clients > 0 {
+    let is_sorted = run.data.collections > 0;
+    for (is_used, name, mode, sorted) in [
+        (
+            run.strong.clients > 0,
+            STRONG_BUCKET,
+            Mode::Strong,
+            is_sorted,
+        ),
+        (
+            is_sorted,
+            SORTED_BUCKET,
+            if run.lww { Mode::Lww } else { Mode::Siblings },
+            true,
+        ),
+        (run.data.counters, COUNTER_BUCKET, Mode::Counter, false),
+        (run.data.counters, SET_BUCKET, Mode::Siblings, true),
+    ] {
         let options = BucketOptions {
-            mode: Some(Mode::Strong),
+            mode: Some(mode),
+            sorted: Some(sorted),
+            sloppy: (mode != Mode::Strong).then_some(sloppy),
             ..BucketOptions::default()
         };
-        catalogue
-            .create(author, STRONG_BUCKET, &options, most)
-            .expect("a bucket of that name and mode can be made");
+        if is_used {
+            catalogue
+                .create(author, name, &options, most)
+                .expect("a bucket of that name and mode can be made");
+        }
     }
     catalogue
 }

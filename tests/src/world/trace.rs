@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_core::message::AnnounceAnswer;
 use quorate_core::message::ForwardRequest;
 use quorate_core::message::ScanRequest;
-use quorate_core::message::{Message, ReplicaState, RpcId, ring::RingMessage};
+use quorate_core::message::{Message, ReplicaState, RpcId, query::QueryMessage, ring::RingMessage};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The running hash of all events of a run, and whether they are printed.
@@ -102,6 +102,7 @@ pub fn fingerprint(message: &Message) -> u64 {
             let weight = body.weight() as u64;
             name(28, *id, &weight.to_le_bytes())
         }
+        Message::Query { id, body } => name(36, *id, &Head::of(body).bytes),
         Message::Gc { id, body } => name(29, *id, &Head::of(body).bytes),
         Message::Strong { id, body } => name(31, *id, &Head::of(body).bytes),
         Message::Members { members } => name(26, RpcId(0), members),
@@ -173,6 +174,14 @@ pub fn weight(message: &Message) -> usize {
                 let parts = [&write.value, &write.context];
                 parts.into_iter().flatten().map(Bytes::len).sum()
             }
+            Message::Query {
+                body: QueryMessage::Rows(answer),
+                ..
+            } => answer
+                .rows
+                .iter()
+                .map(|row| 12 + row.place.len() + row.record.len())
+                .sum(),
             Message::Tree { body, .. } => body.weight(),
             Message::Hint { body, .. } => body.weight(),
             Message::Maintenance { body, .. } => body.weight(),

@@ -20,7 +20,8 @@ use std::{
 use bytes::Bytes;
 use quorate_ring::{ClusterConfig, NodeId, Placement};
 use quorate_wire::{
-    BucketInfo, BucketOptions, ErrorBody, ErrorCode, Limit, Mode, UnderReplicated, decode_body,
+    BucketInfo, BucketOptions, ErrorBody, ErrorCode, IndexInfo, Limit, Mode, UnderReplicated,
+    decode_body,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -34,6 +35,10 @@ pub const BUCKET_NAME_BYTES_MAX: usize = 64;
 pub const VALUE_BYTES_MAX: u32 = 4 << 20;
 /// The highest value to which a bucket's limit on the siblings of a key (`siblings_max`) can be set.
 pub const SIBLINGS_MAX: u32 = 1_000;
+/// Maximum number of indexes of one bucket.
+pub const INDEXES_MAX: usize = 8;
+/// Maximum length of the JSON pointer of an index, in bytes.
+const POINTER_BYTES_MAX: usize = 256;
 /// Name of the bucket that always exists.
 pub const DEFAULT_BUCKET: &str = "default";
 
@@ -75,6 +80,22 @@ impl Bucket {
     #[must_use]
     pub fn is_strong(&self) -> bool {
         self.info.mode == Mode::Strong
+    }
+
+    /// Returns the index of that name.
+    ///
+    /// # Errors
+    ///
+    /// `unknown_index`, with the command that lists the indexes.
+    pub fn index(&self, name: &str) -> Result<&IndexInfo, ErrorBody> {
+        let found = self.info.indexes.iter().find(|index| index.name == name);
+        found.ok_or_else(|| {
+            let (bucket, name) = (&self.info.name, shorten(name));
+            let message = format!(
+                "bucket {bucket:?} has no index {name:?}; see `quorate index list {bucket}`"
+            );
+            ErrorBody::new(ErrorCode::UnknownIndex, message)
+        })
     }
 }
 
@@ -128,6 +149,8 @@ fn default_info(name: &str) -> BucketInfo {
         pw: 0,
         sloppy: true,
         mode: Mode::Siblings,
+        sorted: false,
+        indexes: Vec::new(),
         ttl_ms: 0,
         value_bytes_max: 1 << 20,
         siblings_warn: 25,
@@ -224,7 +247,7 @@ impl Catalogue {
     /// True if this catalogue includes the creation of the bucket with this id, even if it was
     /// dropped since.
     fn has_known(&self, id: u64) -> bool {
-        let maker = id >> COUNT_BITS;
+        let maker = (id & !BucketId::SORTED) >> COUNT_BITS;
         let last = self.made.get(&maker).copied().unwrap_or(0);
         id & ((1 << COUNT_BITS) - 1) <= last
     }
@@ -313,20 +336,82 @@ impl Catalogue {
         let n = options.n.unwrap_or_else(|| info.n.min(replicas_limit));
         fit(&mut info, n);
         info.mode = options.mode.unwrap_or(info.mode);
+        info.sorted = options.sorted.unwrap_or(false);
         check_options(&info, options)?;
         info.sloppy = info.mode != Mode::Strong;
         apply(&mut info, options);
         check(&info, replicas_limit)?;
-        let maker = author.get() % MAKERS;
-        let made = self.made.entry(maker).or_default();
-        *made += 1;
+        let sorted = if info.sorted { BucketId::SORTED } else { 0 };
         let entry = CatalogueEntry {
-            id: maker << COUNT_BITS | *made,
+            id: self.new_id(author) | sorted,
             info: Arc::new(info.clone()),
         };
         self.entries.insert(name.to_owned(), entry);
         self.index();
         Ok(info)
+    }
+
+    /// Returns an id that no bucket and no index has had.
+    fn new_id(&mut self, author: NodeId) -> u64 {
+        let maker = author.get() % MAKERS;
+        let made = self.made.entry(maker).or_default();
+        *made += 1;
+        maker << COUNT_BITS | *made
+    }
+
+    /// Adds an index to a bucket, under a new id.
+    ///
+    /// # Errors
+    ///
+    /// If the bucket does not exist or has counters, the index is invalid, or its name is taken.
+    pub fn create_index(
+        &mut self,
+        author: NodeId,
+        name: &str,
+        index: &IndexInfo,
+    ) -> Result<BucketInfo, ErrorBody> {
+        let bucket = self.find(name)?;
+        check_index(&bucket.info, index)?;
+        if let Ok(IndexInfo { name: taken, .. }) = bucket.index(&index.name) {
+            let message = format!("bucket {name:?} has an index {taken:?} already");
+            return Err(ErrorBody::new(ErrorCode::Conflict, message));
+        }
+        let (mut info, id) = (Arc::unwrap_or_clone(bucket.info), self.new_id(author));
+        info.indexes.push(IndexInfo {
+            id,
+            ..index.clone()
+        });
+        Ok(self.replace(info))
+    }
+
+    /// Drops an index.
+    ///
+    /// # Errors
+    ///
+    /// If the bucket or the index does not exist.
+    pub fn drop_index(&mut self, name: &str, index: &str) -> Result<BucketInfo, ErrorBody> {
+        let bucket = self.find(name)?;
+        let id = bucket.index(index)?.id;
+        let mut info = Arc::unwrap_or_clone(bucket.info);
+        info.indexes.retain(|index| index.id != id);
+        Ok(self.replace(info))
+    }
+
+    /// Returns the buckets that have indexes.
+    pub(crate) fn indexed(&self) -> BTreeMap<BucketId, Arc<BucketInfo>> {
+        let buckets = self
+            .by_id
+            .iter()
+            .filter(|(_, info)| !info.indexes.is_empty());
+        buckets.map(|(id, info)| (*id, Arc::clone(info))).collect()
+    }
+
+    fn replace(&mut self, info: BucketInfo) -> BucketInfo {
+        if let Some(entry) = self.entries.get_mut(&info.name) {
+            entry.info = Arc::new(info.clone());
+        }
+        self.index();
+        info
     }
 
     /// Changes a bucket's settings.
@@ -353,14 +438,13 @@ impl Catalogue {
                 info.mode
             )));
         }
+        if options.sorted.is_some_and(|sorted| sorted != info.sorted) {
+            return Err(invalid("whether a bucket is sorted is fixed at creation"));
+        }
         check_options(&info, options)?;
         apply(&mut info, options);
         check(&info, replicas_limit)?;
-        if let Some(entry) = self.entries.get_mut(name) {
-            entry.info = Arc::new(info.clone());
-        }
-        self.index();
-        Ok(info)
+        Ok(self.replace(info))
     }
 
     /// Drops a bucket. Its name may be used again, for a new bucket with other keys.
@@ -426,10 +510,39 @@ fn shorten(name: &str) -> String {
 
 /// Checks the name of a bucket. The error says which names are valid.
 pub fn check_name(name: &str) -> Result<(), ErrorBody> {
+    check_name_of("a bucket", name)
+}
+
+fn check_name_of(what: &str, name: &str) -> Result<(), ErrorBody> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
     if name.is_empty() || name.len() > BUCKET_NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(invalid(format!(
-            "a bucket's name is 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+            "{what}'s name is 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+        )));
+    }
+    Ok(())
+}
+
+/// Checks an index that a bucket is to get.
+fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), ErrorBody> {
+    check_name_of("an index", &index.name)?;
+    let pointer = &index.pointer;
+    let mut escapes = pointer.split('~').skip(1);
+    let is_pointer = (pointer.is_empty() || pointer.starts_with('/'))
+        && escapes.all(|rest| rest.starts_with(['0', '1']));
+    if !is_pointer || pointer.len() > POINTER_BYTES_MAX {
+        return Err(invalid(format!(
+            "{:?} is no JSON pointer of at most {POINTER_BYTES_MAX} bytes, such as /address/city. In a \
+             field's name, write ~0 for ~ and ~1 for /",
+            shorten(pointer)
+        )));
+    }
+    if bucket.mode == Mode::Counter {
+        return Err(invalid("a bucket of counters has no indexes"));
+    }
+    if bucket.indexes.len() >= INDEXES_MAX {
+        return Err(invalid(format!(
+            "a bucket has at most {INDEXES_MAX} indexes"
         )));
     }
     Ok(())

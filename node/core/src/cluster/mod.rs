@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
 use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Placement, Ring, Token};
-use quorate_wire::{ErrorBody, ErrorCode, Limit};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
 
 use crate::{
     cluster::{
@@ -382,10 +382,11 @@ impl Cluster {
         names
     }
 
-    /// Returns the record key for a client's key in a bucket.
-    pub(crate) fn record_key(&self, bucket: &Bucket, key: &Bytes) -> RecordKey {
+    /// Returns the record key for a client's key and sort key in a bucket.
+    pub(crate) fn record_key(&self, bucket: &Bucket, key: &Bytes, sort: &[u8]) -> RecordKey {
         let token = Token::of(self.ring.seed(), &bucket.info.name, key);
-        RecordKey::new(token.get(), bucket.id, key.clone())
+        let item = bucket.info.sorted.then(|| name::of_item(key, sort));
+        RecordKey::new(token.get(), bucket.id, item.unwrap_or_else(|| key.clone()))
     }
 
     /// Returns the message that sends a record to a replica. `generation` is this node's write generation
@@ -446,12 +447,4 @@ pub(crate) fn takes_part(config: &ClusterConfig, node: NodeId) -> bool {
 /// need a quorum.
 pub(crate) fn rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
     (Arc::new(config.reading()), config.other().map(Arc::new))
-}
-
-/// Formats a key for a message: quoted if it is text of at most 64 bytes, and else by its length.
-pub(crate) fn show_key(key: &[u8]) -> String {
-    match std::str::from_utf8(key) {
-        Ok(text) if text.len() <= 64 => format!("{text:?}"),
-        Ok(_) | Err(_) => format!("of {} bytes", key.len()),
-    }
 }

@@ -86,6 +86,12 @@
 //! collection. They cannot be filtered out, since a node cannot tell them from entries of versions
 //! that it has not seen yet.
 //!
+//! # Counters
+//!
+//! A counter gains a share with each epoch, and a note with each retry. The same rounds *fold* the old ones
+//! into one sum, also while the counter is busy: the owners vote only on that part, and store their vote.
+//! After the fence they vote again, because a hint may have changed the part in between.
+//!
 //! Not decided here: what is durable (the store), who is a member (`quorate_ring`), and where hints
 //! are (`hints`).
 
@@ -98,7 +104,7 @@ mod voter;
 pub(crate) use self::{
     queue::{GcCandidate, WAITING_MAX},
     round::TombstoneGc,
-    rules::is_due,
+    rules::proposal,
 };
 
 #[cfg(test)]

@@ -9,45 +9,31 @@ use std::collections::BTreeMap;
 use crate::{
     message::gc::{Candidate, Goal},
     storage::{RecordKey, generations::slot_of},
-    versions::{Container, digest},
+    versions::{Container, counter::Counter},
 };
 
 /// Maximum number of keys that wait for a GC round.
 pub(crate) const WAITING_MAX: usize = 16_384;
 
-/// A key whose tombstones, or whose obsolete clock entries (closed epochs), may be collected.
+/// A record from which garbage collection may remove something.
 #[derive(Clone, Debug)]
 pub(crate) struct GcCandidate {
-    pub(crate) address: RecordKey,
-    digest: u128,
-    pub(super) goal: Goal,
-    pub(super) touched_at_ms: u64,
-    /// Number of clock entries that can be dropped.
-    pub(super) closed: usize,
+    pub(super) address: RecordKey,
+    pub(crate) state: Container,
 }
 
 impl GcCandidate {
-    /// Returns the record as a GC candidate. `None` if it has a live value and no obsolete clock entry.
+    /// Returns the record as a GC candidate. `None` if it has a live value and no obsolete clock entry,
+    /// share or note.
     pub(crate) fn of(address: &RecordKey, container: &Container) -> Option<Self> {
-        let closed = container.closed_epochs().len();
-        let goal = if container.is_all_tombstones() {
-            Goal::Collect
-        } else if closed > 0 {
-            Goal::Compact
-        } else {
-            return None;
-        };
-        Some(Self {
-            closed,
+        let may_fold = |counter: &Counter| counter.shares.len() > 1 || !counter.notes.is_empty();
+        let has_garbage = container.is_all_tombstones()
+            || !container.closed_epochs().is_empty()
+            || container.counter().is_some_and(may_fold);
+        has_garbage.then(|| Self {
             address: address.clone(),
-            digest: digest(container),
-            goal,
-            touched_at_ms: container.touched_at_ms(),
+            state: container.clone(),
         })
-    }
-
-    pub(crate) const fn is_tombstone(&self) -> bool {
-        matches!(self.goal, Goal::Collect)
     }
 }
 
@@ -62,19 +48,18 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Counts the candidates of a scanned page, and queues those that are due for a GC round.
+    /// Counts the candidates of a scanned page, and queues the `proposal` of those that are due.
     pub(crate) fn found(
         &mut self,
         candidates: Vec<GcCandidate>,
-        is_due: impl Fn(&GcCandidate) -> bool,
+        proposal: impl Fn(&GcCandidate) -> Option<(u128, Goal)>,
     ) {
         for key in candidates {
-            self.met += u64::from(key.is_tombstone());
-            if !is_due(&key) || self.count >= WAITING_MAX {
+            self.met += u64::from(key.state.is_all_tombstones());
+            let Some(entry) = proposal(&key).filter(|_| self.count < WAITING_MAX) else {
                 continue;
-            }
+            };
             let slot = self.waiting.entry(slot_of(key.address.token)).or_default();
-            let entry = (key.digest, key.goal);
             self.count += usize::from(slot.insert(key.address, entry).is_none());
         }
     }
@@ -90,17 +75,19 @@ impl Queue {
     }
 
     /// Takes the candidates for the next GC round, from the first key-space slot after `last` that
-    /// has any. Wraps around.
-    pub(crate) fn take(&mut self, last: u8) -> Option<(u8, Vec<Candidate>)> {
+    /// has any, at most `keys_max`. Wraps around.
+    pub(crate) fn take(&mut self, last: u8, keys_max: usize) -> Option<(u8, Vec<Candidate>)> {
         let after = last.checked_add(1).into_iter();
         let mut after = after.flat_map(|next| self.waiting.range(next..));
         let slot = after.next().or_else(|| self.waiting.iter().next());
         let slot = *slot?.0;
         let keys = self.waiting.get_mut(&slot)?;
-        let mut taken = Vec::new();
-        while taken.len() < ROUND_KEYS_MAX
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        while taken.len() < keys_max.clamp(1, ROUND_KEYS_MAX)
+            && bytes < ROUND_BYTES_MAX
             && let Some((address, (digest, goal))) = keys.pop_first()
         {
+            bytes += address.key.len();
             taken.push(Candidate {
                 place: address,
                 digest,
@@ -134,8 +121,11 @@ impl Queue {
     }
 }
 
-/// Maximum number of keys in one GC round.
-pub(crate) const ROUND_KEYS_MAX: usize = 64;
+/// Maximum number of keys in one GC round. Each round's fence delays the writes in its slot, and a
+/// collection lies in one slot.
+pub(crate) const ROUND_KEYS_MAX: usize = 1_024;
+/// A GC round takes no more keys once they have this many bytes.
+const ROUND_BYTES_MAX: usize = 512 << 10;
 
 #[cfg(test)]
 mod tests {
@@ -164,12 +154,12 @@ mod tests {
         queue.give_back(3, many);
         queue.give_back(255, vec![candidate(255, 0)]);
         assert_eq!(queue.waiting(), 101);
-        let (slot, taken) = queue.take(0).unwrap();
-        assert_eq!((slot, taken.len()), (3, ROUND_KEYS_MAX));
-        assert_eq!(queue.take(3).unwrap().0, 255);
-        let (slot, taken) = queue.take(255).unwrap();
+        let (slot, taken) = queue.take(0, 64).unwrap();
+        assert_eq!((slot, taken.len()), (3, 64));
+        assert_eq!(queue.take(3, 64).unwrap().0, 255);
+        let (slot, taken) = queue.take(255, 64).unwrap();
         assert_eq!((slot, taken.len()), (3, 36));
-        assert!(queue.take(3).is_none());
+        assert!(queue.take(3, 64).is_none());
         assert_eq!(queue.waiting(), 0);
     }
 }

@@ -16,10 +16,15 @@ use super::{queue::Queue, voter::GcVoter};
 use crate::{
     message::{
         Class, Message, RpcId,
-        gc::{Candidate, GcMessage, GcReadiness},
+        gc::{Candidate, GcMessage, GcReadiness, Goal},
     },
-    runtime::{context::Cx, event::Event, notice::News},
+    runtime::{
+        context::Cx,
+        event::{Event, Mark},
+        notice::News,
+    },
     storage::generations::Generations,
+    versions::counter::FoldRound,
 };
 
 /// Pause between two checks for keys that are due for GC.
@@ -34,6 +39,8 @@ const TRIES_MAX: u32 = 4;
 enum GcStep {
     Vote,
     Fence,
+    /// The second vote, only on folds.
+    VoteAgain,
     Commit,
 }
 
@@ -141,17 +148,27 @@ impl TombstoneGc {
             self.next = cx.now.mono + BLOCKED;
             return self.is_blocked(cx, node, UNCLEAN);
         }
-        let Some((slot, candidates)) = self.candidates.take(self.last) else {
+        let Some((slot, candidates)) = self
+            .candidates
+            .take(self.last, cx.limits.replica_keys_max / 4)
+        else {
             return;
         };
         self.last = slot;
         let mut waiting: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         waiting.extend(members.into_iter().map(|node| (node, Vec::new())));
         let mut keys = Vec::new();
-        for candidate in candidates {
+        let (epoch, mut number) = (cx.cluster.ring.epoch().get(), None);
+        for mut candidate in candidates {
             let owners = cx.cluster.owners(&candidate.place);
             if owners.first() != Some(&cx.cluster.me) {
                 continue;
+            }
+            if let Goal::Fold(base) = &mut candidate.goal {
+                let Some(number) = *number.get_or_insert_with(|| cx.replica.fold_number()) else {
+                    continue;
+                };
+                base.round = FoldRound { epoch, number };
             }
             for owner in &owners {
                 if let Some(wanted) = waiting.get_mut(owner) {
@@ -184,7 +201,7 @@ impl TombstoneGc {
         };
         let readiness = match (&round.step, answer) {
             (
-                GcStep::Vote,
+                GcStep::Vote | GcStep::VoteAgain,
                 GcMessage::Voted {
                     readiness,
                     generation,
@@ -195,7 +212,9 @@ impl TombstoneGc {
                 let Some(asked) = round.waiting.remove(&from) else {
                     return;
                 };
-                round.generation = round.generation.max(generation);
+                if matches!(round.step, GcStep::Vote) {
+                    round.generation = round.generation.max(generation);
+                }
                 let agreed = agreed.into_iter().chain(std::iter::repeat(false));
                 let asked = asked.into_iter().zip(agreed);
                 let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
@@ -233,16 +252,17 @@ impl TombstoneGc {
         let Some(round) = &mut self.round else {
             return;
         };
+        let refused = std::mem::take(&mut round.refused);
+        let mut at = 0..;
+        round
+            .keys
+            .retain(|_| at.next().is_some_and(|at| !refused.contains(&at)));
+        if round.keys.is_empty() {
+            return self.end(cx);
+        }
+        let is_fold = |key: &Key| matches!(key.candidate.goal, Goal::Fold(_));
         match round.step {
             GcStep::Vote => {
-                let refused = std::mem::take(&mut round.refused);
-                let mut at = 0..;
-                round
-                    .keys
-                    .retain(|_| at.next().is_some_and(|at| !refused.contains(&at)));
-                if round.keys.is_empty() {
-                    return self.end(cx);
-                }
                 // All owners hold exactly these records. Choose a write generation (fencing token) above
                 // every member's, so that they will refuse all copies of records that were read before now.
                 round.generation = Generations::next(round.generation, round.epoch);
@@ -250,15 +270,18 @@ impl TombstoneGc {
                 let members = cx.cluster.ring.members().iter();
                 round.waiting = members.map(|member| (member.id, Vec::new())).collect();
             }
-            GcStep::Fence => {
+            GcStep::Fence if round.keys.iter().any(is_fold) => {
+                round.step = GcStep::VoteAgain;
+                round.wait_for_owners(is_fold);
+            }
+            GcStep::Fence | GcStep::VoteAgain => {
                 // All members now refuse older copies of these records, so the owners may delete
                 // the tombstones.
-                round.step = GcStep::Commit;
-                for (at, key) in round.keys.iter().enumerate() {
-                    for owner in &key.owners {
-                        round.waiting.entry(*owner).or_default().push(at);
-                    }
+                if round.keys.iter().any(is_fold) {
+                    cx.out.event(Event::Reached(Mark::FoldAgreed));
                 }
+                round.step = GcStep::Commit;
+                round.wait_for_owners(|_| true);
             }
             GcStep::Commit => return self.end(cx),
         }
@@ -299,6 +322,15 @@ impl TombstoneGc {
 }
 
 impl GcRound {
+    /// Makes the owners of the `wanted` keys the members whose answers the next step needs.
+    fn wait_for_owners(&mut self, wanted: impl Fn(&Key) -> bool) {
+        for (at, key) in self.keys.iter().enumerate().filter(|(_, key)| wanted(key)) {
+            for owner in &key.owners {
+                self.waiting.entry(*owner).or_default().push(at);
+            }
+        }
+    }
+
     /// Sends the GC round's current request to the members that have not answered it.
     fn ask(&mut self, cx: &mut Cx<'_>) {
         let patience = self.waiting.keys().map(|node| cx.patience(*node)).max();
@@ -315,10 +347,11 @@ impl GcRound {
         let (epoch, slot, generation) = (self.epoch, self.slot, self.generation);
         let candidates = keys.iter().map(|at| self.keys[*at].candidate.clone());
         match self.step {
-            GcStep::Vote => GcMessage::Vote {
+            GcStep::Vote | GcStep::VoteAgain => GcMessage::Vote {
                 epoch,
                 slot,
                 candidates: candidates.collect(),
+                again: matches!(self.step, GcStep::VoteAgain),
             },
             GcStep::Fence => GcMessage::Fence {
                 epoch,

@@ -11,17 +11,21 @@ use quorate_ring::{NodeId, NodeUuid, Voter};
 use quorate_wire::Limit;
 
 use crate::{
-    gc::GcCandidate,
+    gc::{GcCandidate, proposal},
     message::{
         Message, RpcId, Verdict,
         gc::{Candidate, GcMessage, GcReadiness, Goal},
         hint::HintMessage,
         ring::{Progress, RingMessage},
     },
-    node::fixture::{Fixture, member, node},
+    node::fixture::{Fixture, member, node, record},
     runtime::event::Event,
     storage::generations::{Generations, slot_of},
-    versions::digest,
+    versions::{
+        Actor, Container, OpHash,
+        counter::{Answer, Counter, Increment},
+        digest,
+    },
 };
 
 /// Returns a node that is the first owner of a deleted key with an old enough tombstone, and the key.
@@ -45,7 +49,9 @@ fn scan(fixture: &mut Fixture, key: &str) {
         .parts
         .gc
         .candidates
-        .found(vec![found], |_| true);
+        .found(vec![found], |found| {
+            Some((digest(&found.state), Goal::Collect))
+        });
     fixture.pass(1_100);
 }
 
@@ -150,6 +156,73 @@ fn a_tombstone_stays_while_an_owner_has_another_state() {
     assert!(fixture.stored(&key).is_some());
 }
 
+/// Returns a node that has proposed to fold the only share of a counter, which a fallback has made, and the
+/// key. The owners have agreed, and all members are fenced.
+fn folding() -> (Fixture, String) {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
+    let key = fixture.key_with(|_, owners| owners[0] == node(1));
+    let (address, mut counter) = (fixture.place(&key), Counter::default());
+    let actor = Actor {
+        uuid: NodeUuid::new(77),
+        epoch: 1,
+    };
+    let increment = Increment {
+        op: OpHash::new(1),
+        amount: 5,
+    };
+    counter
+        .count(actor, (increment, 1), true, 1, |_| Answer::Acknowledged)
+        .unwrap();
+    let state = Container::of_counter(counter);
+    fixture.plant(&key, record(&address, state.clone()));
+    let found = GcCandidate::of(&address, &state).unwrap();
+    let proposed = proposal(&fixture.node.shared.cx(), &found);
+    fixture
+        .node
+        .parts
+        .gc
+        .candidates
+        .found(vec![found], |_| proposed.clone());
+    fixture.pass(1_100);
+    for _ in ["vote", "fence"] {
+        let mut questions = sent(&mut fixture);
+        // Questions that were repeated come last.
+        questions.truncate(2);
+        for question in questions {
+            agree(&mut fixture, question);
+        }
+    }
+    (fixture, key)
+}
+
+#[test]
+fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
+    for agrees in [true, false] {
+        let (mut fixture, key) = folding();
+        let mut votes = sent(&mut fixture);
+        assert!(
+            votes
+                .iter()
+                .all(|(_, (_, vote))| matches!(vote, GcMessage::Vote { again: true, .. }))
+        );
+        agree(&mut fixture, votes.remove(0));
+        let (from, (id, _)) = votes.remove(0);
+        let body = GcMessage::Voted {
+            readiness: GcReadiness::Good,
+            generation: 0,
+            agreed: vec![agrees],
+        };
+        fixture.answer(from, Message::Gc { id, body });
+        let state = fixture.stored(&key).unwrap().container;
+        let counter = state.counter().unwrap();
+        assert_eq!(
+            (counter.value(), counter.shares.is_empty()),
+            (Some(5), agrees)
+        );
+    }
+}
+
 #[test]
 fn a_member_that_is_down_blocks_collection() {
     let (mut fixture, key) = deleted();
@@ -214,6 +287,7 @@ fn a_young_tombstone_is_needed_for_late_retries() {
     for (age, expected) in [(Duration::from_hours(1), false), (Duration::ZERO, true)] {
         fixture.node.shared.cluster.limits.tombstone_age = age;
         let vote = GcMessage::Vote {
+            again: false,
             epoch,
             slot,
             candidates: candidates.clone(),

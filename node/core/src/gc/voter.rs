@@ -17,7 +17,7 @@ use crate::{
         Class, Message, RpcId,
         gc::{Candidate, GcMessage, GcReadiness, Goal},
     },
-    replica::{Caller, Done, GcRequest, Held, Job},
+    replica::{Caller, DamageId, Done, FoldVote, GcRequest, Held, Job},
     runtime::{context::Cx, event::Event},
     storage::{RecordKey, format::KeyVote},
     versions::{Container, digest},
@@ -36,6 +36,8 @@ enum VoterWork {
         /// new write generation (the fencing token of tombstone GC) must not be lower, because a
         /// deleted key's rounds and versions restart from it.
         floor: u64,
+        /// True for the second vote on folds.
+        again: bool,
     },
     Commit {
         generation: u64,
@@ -59,6 +61,8 @@ pub(crate) struct GcVoter {
     /// For each slot (1/256 of the key space), the last accepted GC request to raise its write
     /// generation (fencing token): the node that asked, and the new value.
     fenced: BTreeMap<u8, (NodeId, u64)>,
+    /// For each slot and initiator, the last damage that this node had found at its first vote.
+    voted: BTreeMap<(u8, NodeId), DamageId>,
 }
 
 impl GcVoter {
@@ -84,9 +88,18 @@ impl GcVoter {
         let good = readiness == GcReadiness::Good;
         match body {
             GcMessage::Vote {
-                slot, candidates, ..
+                slot,
+                candidates,
+                again,
+                ..
             } => {
-                if !good {
+                // A record that was damaged between two votes may have passed on a state without the first.
+                let damage = cx.replica.last_damage();
+                let is_void = again && self.voted.get(&(slot, from)) != Some(&damage);
+                if !again {
+                    self.voted.insert((slot, from), damage);
+                }
+                if !good || is_void {
                     let body = GcMessage::Voted {
                         readiness,
                         generation: cx.replica.generations.of(slot),
@@ -99,6 +112,7 @@ impl GcVoter {
                     asked: candidates.iter().take(ROUND_KEYS_MAX).cloned().collect(),
                     agreed: BTreeSet::new(),
                     floor: 0,
+                    again,
                 };
                 self.start(cx, from, id, making, candidates);
             }
@@ -138,6 +152,7 @@ impl GcVoter {
         self.next += 1;
         let task = self.next;
         let commits = matches!(making, VoterWork::Commit { .. });
+        let is_first = matches!(making, VoterWork::Vote { again: false, .. });
         let open = Task {
             from,
             rpc,
@@ -147,13 +162,18 @@ impl GcVoter {
         self.tasks.insert(task, open);
         for candidate in candidates {
             let address = candidate.place;
-            let job = if commits {
-                Job::Gc(GcRequest {
+            let job = match candidate.goal {
+                Goal::Fold(base) if commits => Job::Fold(base),
+                Goal::Fold(base) => Job::VoteOnFold(Box::new(FoldVote {
+                    base: *base,
+                    part: candidate.digest,
+                    is_first,
+                })),
+                Goal::Collect | Goal::Compact if commits => Job::Gc(GcRequest {
                     digest: candidate.digest,
-                    goal: candidate.goal,
-                })
-            } else {
-                Job::Read
+                    deletes: candidate.goal == Goal::Collect,
+                }),
+                Goal::Collect | Goal::Compact => Job::Read,
             };
             cx.submit_for(Caller::Gc(task), &address, job);
         }
@@ -177,6 +197,9 @@ impl GcVoter {
                 });
             }
             (VoterWork::Commit { done, .. }, Done::Stored { .. }) => *done += 1,
+            (VoterWork::Vote { agreed, .. }, Done::Stored { durable: true }) => {
+                agreed.insert(address.clone());
+            }
             (
                 VoterWork::Vote {
                     asked,
@@ -186,9 +209,8 @@ impl GcVoter {
                 },
                 Done::Read(held),
             ) => {
-                let mut asked = asked.iter();
-                let candidate = asked.find(|asked| asked.place == *address);
-                if candidate.is_some_and(|candidate| agrees(cx, &held, candidate)) {
+                let at = asked.binary_search_by(|asked| asked.place.cmp(address));
+                if at.is_ok_and(|at| agrees(cx, &held, &asked[at])) {
                     agreed.insert(address.clone());
                     let of_key = |container| floor_of(cx, address, container);
                     *floor = (*floor).max(held.container().map_or(0, of_key));
@@ -213,6 +235,7 @@ impl GcVoter {
                 asked,
                 agreed,
                 floor,
+                ..
             } => GcMessage::Voted {
                 readiness: GcReadiness::Good,
                 generation: cx.replica.generations.of(slot).max(floor),
@@ -267,6 +290,7 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
     let ripe = match candidate.goal {
         Goal::Collect => container.is_all_tombstones() && is_old(cx, container.touched_at_ms()),
         Goal::Compact => true,
+        Goal::Fold(_) => false,
     };
     // A Paxos promise above the tombstone's round means that a proposer is about to replace it.
     let open = |vote: KeyVote| {

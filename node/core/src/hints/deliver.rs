@@ -152,7 +152,11 @@ impl Operation for DeliverOp {
             return self.wait();
         };
         let refused = match verdict {
-            Verdict::Durable if clock.dominates(stored.record.container.clock()) => {
+            // The owner may have folded shares of a counter that the hint still has.
+            Verdict::Durable
+                if clock.dominates(stored.record.container.clock())
+                    || stored.record.container.counter().is_some() =>
+            {
                 silent.remove(&from);
                 if silent.is_empty() {
                     let record = stored.bytes.clone();

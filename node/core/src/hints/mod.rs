@@ -30,7 +30,7 @@ use crate::{
     message::hint::HintTotals,
     replica::{HintSum, OpKey, Replica},
     runtime::{context::Cx, event::Event, notice::HintOutcome, outbox::Purpose, resend::Resend},
-    storage::{Command, RecordKey, ScanResult, Table},
+    storage::{Bounds, Command, RecordKey, ScanResult, Table},
 };
 
 /// Maximum and minimum number of hints in one batch of deliveries.
@@ -250,10 +250,7 @@ impl Hints {
         let command = Command::Scan {
             ticket,
             table: Table::Hints,
-            start: self.next.clone(),
-            end: Bytes::new(),
-            items_max: PAGE_ITEMS,
-            bytes_max: PAGE_BYTES,
+            bounds: Bounds::new(self.next.clone(), Bytes::new(), PAGE_ITEMS, PAGE_BYTES),
         };
         cx.out.scan(Purpose::Hints, command);
     }

@@ -166,11 +166,35 @@ pub(crate) enum QuarantineStep {
     Beginning,
     /// The quarantine waits for the replica's jobs in progress to end.
     AwaitingJobs,
-    /// The next page of records to quarantine is due, from this key of this table.
-    Due(Table, Bytes),
-    Reading(Table, Bytes, Ticket),
+    /// The next page of records to quarantine is due.
+    Due(Unread),
+    Reading(Unread, Ticket),
     /// A page of records is being moved. Contains where the next page begins; `None` after the last.
-    Writing(Option<(Table, Bytes)>),
+    Writing(Option<Unread>),
+}
+
+/// The records that a quarantine has yet to read.
+#[derive(Clone, Debug)]
+pub(crate) struct Unread {
+    pub(crate) table: Table,
+    pub(crate) start: Bytes,
+    /// Set if the store cannot read on at `start`. The rest of that Merkle leaf, which may be a whole
+    /// collection, is then read backwards from this key.
+    pub(crate) back_from: Option<Bytes>,
+}
+
+impl Unread {
+    pub(crate) const fn from(table: Table, start: Bytes) -> Self {
+        Self {
+            table,
+            start,
+            back_from: None,
+        }
+    }
+
+    pub(crate) const fn all(table: Table) -> Self {
+        Self::from(table, Bytes::from_static(&[0]))
+    }
 }
 
 /// The progress of moving this node's outdated records into quarantine, where they are no longer served.
@@ -291,8 +315,13 @@ pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes) -> bool 
     });
     decoded.is_some_and(|(quarantined, replica)| {
         let held = |dot| replica.container.siblings().any(|(known, _)| known == dot);
-        !replica.suspect
-            && replica.container.clock().dominates(quarantined.clock())
-            && quarantined.siblings().all(|(dot, _)| held(dot))
+        let has_all = match replica.container.counter().zip(quarantined.counter()) {
+            Some((live, old)) => live.includes(old),
+            None => {
+                replica.container.clock().dominates(quarantined.clock())
+                    && quarantined.siblings().all(|(dot, _)| held(dot))
+            }
+        };
+        !replica.suspect && has_all
     })
 }

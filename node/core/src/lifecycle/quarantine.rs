@@ -23,25 +23,30 @@ use quorate_wire::{Limit, QuarantineReason};
 use crate::{
     identity::state::Lifecycle,
     lifecycle::{
-        directory::{Directory, NEVER, QuarantineStep},
+        directory::{Directory, NEVER, QuarantineStep, Unread},
         rebuild::Rebuild,
     },
-    message::{Message, hint::HintMessage, maintenance::MaintenanceMessage, ring::RingMessage},
+    message::{
+        Message, hint::HintMessage, maintenance::MaintenanceMessage, query::QueryMessage,
+        ring::RingMessage,
+    },
     runtime::{
         context::Cx,
         event::Event,
         notice::News,
         outbox::{Purpose, Then},
     },
+    storage::key::successor,
     storage::{
-        Command, RecordKey, Table, Ticket, Unreadable, Write,
+        Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write,
+        gap::token_of,
         generations::META_GENERATIONS_KEY,
         pieces,
         quarantine::{self, Quarantined},
         trees,
-        trie::{LEAVES, leaf_of},
+        trie::leaf_of,
     },
-    sync::merkle::forest::{edge, successor},
+    sync::merkle::forest::edge,
 };
 
 /// Maximum number of records that one store write moves into the quarantine.
@@ -119,7 +124,7 @@ impl Directory {
         if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.run
             && cx.replica.load() == (0, 0)
         {
-            *step = QuarantineStep::Due(Table::Objects, Bytes::from_static(&[0]));
+            *step = QuarantineStep::Due(Unread::all(Table::Objects));
             self.read_for_quarantine(cx);
         }
     }
@@ -128,21 +133,22 @@ impl Directory {
         let Some((_, step)) = &mut self.quarantine.run else {
             return;
         };
-        let QuarantineStep::Due(table, start) = step else {
+        let QuarantineStep::Due(unread) = step else {
             return;
         };
-        let ticket = cx.out.ticket();
-        let (table, start) = (*table, start.clone());
-        *step = QuarantineStep::Reading(table, start.clone(), ticket);
+        let (ticket, table) = (cx.out.ticket(), unread.table);
+        let end = unread.back_from.clone().unwrap_or_default();
+        let bounds = Bounds {
+            reverse: unread.back_from.is_some(),
+            ..Bounds::new(unread.start.clone(), end, BATCH_ITEMS, BATCH_BYTES)
+        };
+        *step = QuarantineStep::Reading(unread.clone(), ticket);
         cx.out.scan(
             Purpose::Quarantine,
             Command::Scan {
                 ticket,
                 table,
-                start,
-                end: Bytes::new(),
-                items_max: BATCH_ITEMS,
-                bytes_max: BATCH_BYTES,
+                bounds,
             },
         );
     }
@@ -155,22 +161,15 @@ impl Directory {
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let (why, table, start) = match &self.quarantine.run {
-            Some((why, QuarantineStep::Reading(table, start, asked))) if *asked == ticket => {
-                (*why, *table, start.clone())
+        let (why, unread) = match &self.quarantine.run {
+            Some((why, QuarantineStep::Reading(unread, asked))) if *asked == ticket => {
+                (*why, unread)
             }
             Some(_) | None => return,
         };
-        let then = match &page {
-            Ok(page) => page.last().filter(|_| more).map(|(key, _)| successor(key)),
-            Err(_) => past_the_unreadable(table, &start),
-        };
-        let then = then.map(|start| (table, start));
-        let hints = (Table::Hints, Bytes::from_static(&[0]));
-        let then = match then {
-            None if table == Table::Objects => Some(hints),
-            then => then,
-        };
+        let table = unread.table;
+        let hints = (table == Table::Objects).then(|| Unread::all(Table::Hints));
+        let then = rest_after(unread, &page, more).or(hints);
         let mut writes = Vec::new();
         for (store_key, record) in page.unwrap_or_default() {
             writes.extend(quarantine_writes(cx, why, table, &store_key, &record));
@@ -188,12 +187,7 @@ impl Directory {
         self.write_quarantine(cx, writes, then);
     }
 
-    fn write_quarantine(
-        &mut self,
-        cx: &mut Cx<'_>,
-        writes: Vec<Write>,
-        then: Option<(Table, Bytes)>,
-    ) {
+    fn write_quarantine(&mut self, cx: &mut Cx<'_>, writes: Vec<Write>, then: Option<Unread>) {
         if let Some((_, step)) = &mut self.quarantine.run {
             *step = QuarantineStep::Writing(then);
         }
@@ -210,8 +204,8 @@ impl Directory {
         };
         match step {
             QuarantineStep::Beginning => *step = QuarantineStep::AwaitingJobs,
-            QuarantineStep::Writing(Some((table, start))) => {
-                *step = QuarantineStep::Due(*table, start.clone());
+            QuarantineStep::Writing(Some(unread)) => {
+                *step = QuarantineStep::Due(unread.clone());
                 self.read_for_quarantine(cx);
             }
             QuarantineStep::Writing(None) => self.finish_quarantine(cx),
@@ -226,7 +220,7 @@ impl Directory {
     pub(crate) fn quarantine_not_written(&mut self, cx: &Cx<'_>) {
         if let Some((_, step)) = &mut self.quarantine.run {
             if matches!(step, QuarantineStep::Writing(_)) {
-                *step = QuarantineStep::Due(Table::Objects, Bytes::from_static(&[0]));
+                *step = QuarantineStep::Due(Unread::all(Table::Objects));
             }
             self.quarantine.next = cx.now.mono + NO_ROOM;
         }
@@ -260,7 +254,7 @@ fn quarantine_writes(
 ) -> Vec<Write> {
     let parsed = match table {
         Table::Hints => RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key)),
-        Table::Objects | Table::Meta | Table::Trees | Table::Pieces => {
+        Table::Objects | Table::Meta | Table::Trees | Table::Pieces | Table::Index => {
             RecordKey::parse(store_key).map(|key| (None, key))
         }
     };
@@ -294,11 +288,28 @@ fn quarantine_writes(
     writes
 }
 
-/// The store key at which to continue after an unreadable range; `None` if nothing follows.
-fn past_the_unreadable(table: Table, start: &Bytes) -> Option<Bytes> {
-    let token = RecordKey::parse(start).map_or(0, |key| key.token);
-    let next = leaf_of(token) + 1;
-    (table == Table::Objects && next < LEAVES).then(|| edge(next))
+/// Returns what is left of a table after a page; `None` if nothing is.
+fn rest_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<Unread> {
+    let (table, start) = (unread.table, unread.start.clone());
+    let last = page
+        .iter()
+        .flatten()
+        .last()
+        .filter(|_| more)
+        .map(|(key, _)| key);
+    let next_leaf = edge(leaf_of(token_of(&start)) + 1);
+    let back_from = match (last, &unread.back_from) {
+        (Some(last), None) => return Some(Unread::from(table, successor(last))),
+        (Some(last), Some(_)) => Some(last.clone()),
+        (None, None) if page.is_err() && table == Table::Objects => Some(next_leaf),
+        (None, None) => return None,
+        (None, Some(_)) => return (!next_leaf.is_empty()).then(|| Unread::from(table, next_leaf)),
+    };
+    Some(Unread {
+        table,
+        start,
+        back_from,
+    })
 }
 
 /// True for messages that only the local store can answer.
@@ -306,6 +317,10 @@ pub(crate) const fn reads_the_store(message: &Message) -> bool {
     matches!(
         message,
         Message::Scan(_)
+            | Message::Query {
+                body: QueryMessage::Ask(_),
+                ..
+            }
             | Message::Tree { .. }
             | Message::Ring {
                 message: RingMessage::Pull(_),

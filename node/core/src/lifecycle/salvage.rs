@@ -18,11 +18,11 @@ use crate::{
         context::Cx,
         outbox::{Purpose, Then},
     },
+    storage::key::successor,
     storage::{
-        Command, Table, Ticket, Unreadable, Write,
+        Bounds, Command, Table, Ticket, Unreadable, Write,
         quarantine::{QUARANTINE_END, QUARANTINE_PREFIX, Quarantined},
     },
-    sync::merkle::forest::successor,
 };
 
 /// Maximum number of quarantine pages that this node reads for other nodes at once. Its own count of
@@ -130,10 +130,7 @@ impl Directory {
             Command::Scan {
                 ticket,
                 table,
-                start,
-                end,
-                items_max,
-                bytes_max: QUARANTINE_BYTES_MAX,
+                bounds: Bounds::new(start, end, items_max, QUARANTINE_BYTES_MAX),
             },
         );
     }

@@ -118,6 +118,7 @@ fn a_directory_that_is_refused_gets_another_name() {
 fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
     let mut fixture = Fixture::with(3, None);
     let body = GcMessage::Vote {
+        again: false,
         epoch: fixture.node.view().config().epoch,
         slot: 0,
         candidates: Vec::new(),

@@ -3,15 +3,17 @@
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
-use crate::storage::RecordKey;
+use crate::{storage::RecordKey, versions::counter::Base};
 
 /// What garbage collection does with a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Goal {
     /// Delete the record, which holds only tombstones.
     Collect,
     /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
     Compact,
+    /// Give a counter this base, in place of the shares and notes that it sums up.
+    Fold(Box<Base>),
 }
 
 /// A GC candidate: a key, and the state that every owner must have.
@@ -19,9 +21,9 @@ pub enum Goal {
 pub struct Candidate {
     /// The key.
     pub place: RecordKey,
-    /// Digest of the record's versions and clock.
+    /// Digest of the record's versions and clock; for a fold, of the part that is folded.
     pub digest: u128,
-    /// Whether to delete the record or to compact its clock.
+    /// What happens to the record.
     pub goal: Goal,
 }
 
@@ -78,8 +80,11 @@ pub enum GcMessage {
         epoch: RingEpoch,
         /// The slot (1/256 of the key space) that contains all the candidate keys.
         slot: u8,
-        /// The keys proposed for garbage collection, limited to those that the receiver owns.
+        /// The keys proposed for garbage collection, limited to those that the receiver owns. Ascending.
         candidates: Vec<Candidate>,
+        /// True for the second vote on folds, after the fence.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        again: bool,
     },
     /// The answer to `Vote`.
     Voted {

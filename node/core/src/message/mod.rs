@@ -11,6 +11,7 @@ mod basics;
 pub mod gc;
 pub mod hint;
 pub mod maintenance;
+pub mod query;
 pub mod ring;
 pub mod strong;
 pub mod sync;
@@ -27,8 +28,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, ScannedKey, Verdict};
 use self::{
-    gc::GcMessage, hint::HintMessage, maintenance::MaintenanceMessage, ring::RingMessage,
-    strong::StrongMessage, sync::TreeMessage,
+    gc::GcMessage, hint::HintMessage, maintenance::MaintenanceMessage, query::QueryMessage,
+    ring::RingMessage, strong::StrongMessage, sync::TreeMessage,
 };
 pub use crate::storage::BucketId;
 use crate::{
@@ -121,6 +122,13 @@ pub enum Message {
         end: Option<RecordKey>,
         /// The reason, if the scan failed.
         error: Option<String>,
+    },
+    /// Reads a range of items, or of the entries of an index.
+    Query {
+        /// The request's id, which the answer repeats; zero if the message needs no answer.
+        id: RpcId,
+        /// The request or answer.
+        body: QueryMessage,
     },
     /// Asks a node for its status.
     Status {

@@ -17,6 +17,8 @@ use crate::{
 pub const ASK_MAX: usize = 64;
 /// Maximum number of Merkle leaves in one request.
 pub const ASK_LEAVES_MAX: usize = 32;
+/// Maximum number of chunks in one request.
+pub const ASK_CHUNKS_MAX: usize = 64;
 /// Maximum number of keys in one request or batch of records.
 pub const PARCEL_KEYS_MAX: usize = 64;
 /// Approximate size at which a batch of records is closed, in bytes.
@@ -72,6 +74,15 @@ pub struct LeafKey {
     pub place: RecordKey,
     /// A summary of the node's record of the key.
     pub holds: Holds,
+}
+
+/// A range of keys. An absent bound is open.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyRange {
+    /// The range begins after this key.
+    pub after: Option<RecordKey>,
+    /// The last key, included.
+    pub until: Option<RecordKey>,
 }
 
 /// The state of anti-entropy with one peer, for all buckets with one placement (replication factor).
@@ -130,8 +141,8 @@ pub enum TreeMessage {
         placement: Placement,
         /// The numbers of the leaves, in ascending order.
         leaves: Vec<u32>,
-        /// Continue after this key.
-        after: Option<RecordKey>,
+        /// Only the keys in this range.
+        range: KeyRange,
     },
     /// The answer to `AskLeaves`: the keys in the requested Merkle leaves, in order.
     Leaves {
@@ -141,6 +152,23 @@ pub enum TreeMessage {
         more: bool,
         /// True if keys are missing, because a part of the store cannot be listed.
         blind: bool,
+    },
+    /// Asks for the sums of consecutive ranges of keys (*chunks*) in these leaves, which have too many keys
+    /// to list them all.
+    AskChunks {
+        /// The placement (replication factor) of the buckets whose keys are summed up.
+        placement: Placement,
+        /// The numbers of the leaves, in ascending order.
+        leaves: Vec<u32>,
+        /// The first chunk begins after this key.
+        after: Option<RecordKey>,
+        /// The last key of each chunk. `None` for the chunk that runs to the end of the leaves.
+        ends: Vec<Option<RecordKey>>,
+    },
+    /// The answer to `AskChunks`.
+    Chunks {
+        /// The sums of the first chunks. Chunks that were too large or unreadable are left out at the end.
+        sums: Vec<u64>,
     },
     /// Asks a peer for its records of these keys.
     Pull {
@@ -203,6 +231,10 @@ impl TreeMessage {
                 });
                 8 + entries.sum::<usize>()
             }
+            Self::AskChunks { leaves, ends, .. } => {
+                40 + leaves.len() * 5 + ends.iter().flatten().map(place).sum::<usize>()
+            }
+            Self::Chunks { sums } => 8 + sums.len() * 9,
             Self::Pull { places } => places.iter().map(place).sum(),
             Self::Pulled { records } => {
                 let records = records.iter().map(|(at, state, _)| match state {

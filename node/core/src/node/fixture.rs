@@ -138,7 +138,7 @@ pub(crate) fn shared(members: usize) -> Shared {
 pub(crate) fn address(cluster: &Cluster, key: &str) -> RecordKey {
     let bucket = cluster.catalogue.find("default").expect("it always exists");
     let key = Bytes::copy_from_slice(key.as_bytes());
-    cluster.record_key(&bucket, &key)
+    cluster.record_key(&bucket, &key, &[])
 }
 
 /// Encodes a record that holds these versions of the key.
@@ -494,17 +494,20 @@ impl Fixture {
             Command::Scan {
                 ticket,
                 table,
-                start,
-                end,
-                items_max,
-                bytes_max,
+                bounds,
             } => {
-                let from = self.disk.range((table, start)..);
+                let (end, items_max, bytes_max) = (bounds.end, bounds.items_max, bounds.bytes_max);
+                let from = self.disk.range((table, bounds.start)..);
                 let within = from
                     .take_while(|((at, key), _)| *at == table && (end.is_empty() || *key < end));
-                let mut items: Vec<_> = within
+                let mut keys: Vec<_> = within.map(|((_, key), _)| key).collect();
+                if bounds.reverse {
+                    keys.reverse();
+                }
+                let mut items: Vec<_> = keys
+                    .into_iter()
                     .take(items_max + 1)
-                    .filter_map(|((_, key), _)| Some((key.clone(), self.read(table, key)?)))
+                    .filter_map(|key| Some((key.clone(), self.read(table, key)?)))
                     .collect();
                 let mut bytes = 0;
                 let fit = items.iter().take(items_max).take_while(|(key, value)| {

@@ -23,6 +23,7 @@ use crate::{
     lifecycle::{directory::Directory, generations::not_come_back},
     message::{Message, Principal, maintenance::ScrubProgress},
     node::parts::Parts,
+    query::{indexes::Indexes, serve::RowScans},
     rebalance::change::RingChange,
     request::{
         begin::{admit, refusal},
@@ -73,6 +74,8 @@ impl Node {
         let parts = Parts {
             operations: Operations::default(),
             listings: LocalScans::default(),
+            rows: RowScans::default(),
+            indexes: Indexes::new(stored.indexes.as_ref(), now.mono),
             forward_dedup: ForwardDedup::default(),
             hints: Hints::new(now.mono),
             sync: AntiEntropy::new(&shared.cluster),
@@ -192,6 +195,7 @@ impl Node {
                         self.shared.clock.written(ticket, false);
                     }
                     Some(Then::Saved) => self.parts.sync.saved(false),
+                    Some(Then::Indexed) => self.parts.indexes.written(cx, ticket, false),
                     Some(_) => {}
                     None => {
                         self.shared.replica.handle_full(ticket);
@@ -240,6 +244,7 @@ impl Node {
                     .hints
                     .deliver_hints(&mut self.shared.cx(), &mut self.parts.operations);
             }
+            self.parts.indexes.timeout(&mut self.shared.cx());
             if self.parts.gc.wakes() <= now {
                 let unclean = self.parts.rebalance.unclean_pending(&self.shared.cx());
                 self.parts.gc.timeout(&mut self.shared.cx(), unclean);
@@ -288,7 +293,8 @@ impl Node {
             self.parts.gc.wakes(),
         ];
         let works = !self.shared.replica.is_quarantining();
-        let background = background.into_iter().filter(|_| works);
+        let background = background.into_iter().chain(self.parts.indexes.wakes());
+        let background = background.filter(|_| works);
         let all = own.into_iter().chain(background);
         all.chain(self.parts.operations.wakes()).min()
     }

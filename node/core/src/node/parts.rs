@@ -25,6 +25,10 @@ use crate::{
         ring::RingMessage, sync::TreeMessage,
     },
     node::view::View,
+    query::{
+        indexes::{self, Indexes},
+        serve::RowScans,
+    },
     rebalance::change::RingChange,
     replica::{Caller, Done, Location, Omissions},
     request::{
@@ -51,6 +55,8 @@ use crate::{
 pub(crate) struct Parts {
     pub(crate) operations: Operations,
     pub(crate) listings: LocalScans,
+    pub(crate) rows: RowScans,
+    pub(crate) indexes: Indexes,
     pub(crate) forward_dedup: ForwardDedup,
     pub(crate) hints: Hints,
     pub(crate) sync: AntiEntropy,
@@ -98,6 +104,7 @@ impl Parts {
             | Request::Put(_)
             | Request::Delete(_)
             | Request::Keys(_)
+            | Request::Query(_)
             | Request::Explain(_)
             | Request::Ring
             | Request::Status
@@ -185,6 +192,7 @@ impl Parts {
                 operations.answer(id, |op| op.on_fetched(cx, from, answer));
             }
             Message::Scan(request) => self.listings.start(cx, from, request),
+            Message::Query { id, body } => self.rows.message(cx, &self.indexes, from, id, body),
             Message::Status { id } => self.report_status(shared, from, id),
             Message::StatusReport { id, status } => {
                 operations.answer(id, |op| op.on_status(cx, from, *status));
@@ -203,6 +211,9 @@ impl Parts {
             } => {
                 operations.answer(id, |op| op.on_tree(cx, from, body));
             }
+            // A data directory that is not accepted may hold deleted values, and must not spread them.
+            Message::Tree { body, .. }
+                if !cx.may_acknowledge() && !matches!(body, TreeMessage::AskRoots { .. }) => {}
             Message::Tree { id, body } => self.sync.message(cx, from, id, body),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.maintain(shared, from, id, body),
@@ -223,9 +234,7 @@ impl Parts {
             Message::Announce { who, left, heard } => {
                 self.directory.announced(cx, from, &who, left, &heard);
             }
-            Message::Announced(answer) => {
-                self.directory.announcement_answered(cx, from, answer);
-            }
+            Message::Announced(answer) => self.directory.announcement_answered(cx, from, answer),
             Message::Heartbeat { id } => cx.tell_clock(from, id),
             Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
@@ -310,6 +319,7 @@ impl Parts {
                 shared.replica.forget_cached();
                 shared.replica.restore_pieces(shared.out.tickets());
                 self.sync.lost(gap);
+                self.indexes.lost(shared.cluster.now.mono);
                 self.damage_totals.found += 1;
             }
         }
@@ -354,6 +364,7 @@ impl Parts {
                 shared.out.event(Event::Refilled);
             }
             Then::Saved => self.sync.saved(true),
+            Then::Indexed => self.indexes.written(cx, ticket, true),
             Then::Nothing => {}
         }
     }
@@ -380,6 +391,8 @@ impl Parts {
             }
             Some(Purpose::Inspection) => self.inspections.scanned(cx, ticket, &page, more),
             Some(Purpose::Listing) => self.listings.scanned(cx, ticket, page, more),
+            Some(Purpose::Query) => self.rows.scanned(cx, &self.indexes, ticket, page, more),
+            Some(Purpose::Indexes) => self.indexes.scanned(cx, ticket, &page, more),
             Some(Purpose::Transfer) => self.rebalance.scanned(cx, ticket, page, more),
             Some(Purpose::Comparison(key)) => self.operations.notice(cx, key, Notice::Page(page)),
             Some(Purpose::Cleanup) => {
@@ -400,7 +413,15 @@ impl Parts {
         }
         // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
         // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
+        let indexes = indexes::ids(&shared.cluster);
         let before = shared.cluster.adopt(config);
+        let catalogue = &shared.cluster.catalogue;
+        shared.replica.set_indexed(catalogue.indexed());
+        shared
+            .replica
+            .occupancy
+            .forget(|bucket| catalogue.is_dropped(bucket));
+        self.indexes.changed(&shared.cluster, &indexes);
         shared.cx().expect_clocks();
         shared.cx().lease_stamps();
         // Mark the peers' writes in progress as begun under the old ring, before any new write is
@@ -475,6 +496,7 @@ impl Parts {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
                 self.listings = LocalScans::default();
+                self.rows = RowScans::default();
                 self.rebalance.stop_transfers();
                 shared.out.refuse_unacknowledged(Limit::Quarantining);
                 operations.forget_copies(shared.cluster.me);
@@ -487,6 +509,7 @@ impl Parts {
                 // records, before the node serves again.
                 self.sync = AntiEntropy::new(&shared.cluster);
                 self.gc.candidates = Queue::default();
+                self.indexes.lost(now);
                 self.hints.forget_all(now);
                 self.refresh(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());
@@ -574,6 +597,8 @@ impl Parts {
             shared,
             operations: &self.operations,
             listings: &self.listings,
+            rows: &self.rows,
+            indexes: &self.indexes,
             hints: &self.hints,
             sync: &self.sync,
             inspections: &self.inspections,

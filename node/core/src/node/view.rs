@@ -17,6 +17,7 @@ use crate::{
     identity::state::Lifecycle,
     lifecycle::directory::Directory,
     message::{BucketId, hint::HintTotals, ring::Progress, sync::PairReport},
+    query::{indexes::Indexes, serve::RowScans},
     rebalance::change::RingChange,
     request::{admin::status, local_scan::LocalScans, recover::DamageTotals},
     runtime::{
@@ -37,6 +38,8 @@ pub struct View<'a> {
     pub(crate) shared: &'a Shared,
     pub(crate) operations: &'a Operations,
     pub(crate) listings: &'a LocalScans,
+    pub(crate) rows: &'a RowScans,
+    pub(crate) indexes: &'a Indexes,
     pub(crate) hints: &'a Hints,
     pub(crate) sync: &'a AntiEntropy,
     pub(crate) inspections: &'a Inspections,
@@ -347,6 +350,11 @@ impl<'a> View<'a> {
                 self.shared.cluster.limits.repairs_max,
             ),
             (
+                "queries",
+                self.rows.len(),
+                self.shared.cluster.limits.queries_max,
+            ),
+            (
                 "scans",
                 self.listings.len(),
                 self.shared.cluster.limits.scans_max,
@@ -417,6 +425,7 @@ impl<'a> View<'a> {
                 .must_rebuild(self.shared.replica.identity())
                 || self.is_rebuilding(),
             behind_keys,
+            building: self.indexes.building(&self.shared.cluster),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);
                 (self.shared.cluster.name(peer), ago.as_secs())

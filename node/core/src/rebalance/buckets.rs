@@ -72,6 +72,8 @@ impl RingChange {
             BucketChange::Create(options) => next.create(me, name, options, limit)?,
             BucketChange::Set(options) => next.set(name, options, limit)?,
             BucketChange::Drop => next.drop_bucket(name)?,
+            BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,
+            BucketChange::DropIndex(index) => next.drop_index(name, index)?,
         };
         let VotersUp { up, all } = self.voters_up(cx, directory, &cx.cluster.config);
         if 2 * up <= all {

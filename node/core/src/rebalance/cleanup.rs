@@ -18,12 +18,13 @@ use crate::{
         operation::Operations,
         outbox::{Purpose, Then},
     },
+    storage::key::successor,
     storage::{
         RecordKey, Ticket, Unreadable, Write,
         generations::{Generations, slot_of},
         ring::META_CLEAN_KEY,
     },
-    sync::{merkle::forest::successor, pull::scan_objects, push::PushOp},
+    sync::{pull::scan_objects, push::PushOp},
 };
 
 /// Maximum number of records that the cleanup sends to their owners at once.

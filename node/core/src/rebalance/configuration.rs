@@ -17,6 +17,7 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Staged, Token};
 use crate::{
     cluster::takes_part,
     lifecycle::{directory::Directory, generations::leaving},
+    message::query::{QueryMessage, RowSource, RowsRequest},
     message::{
         Message, RpcId, ScanRequest,
         hint::HintMessage,
@@ -92,6 +93,13 @@ impl RingChange {
                 body:
                     HintMessage::Store { epoch, key, .. } | HintMessage::Deliver { epoch, key, .. },
             } => (*id, *epoch, Some(key.token)),
+            Message::Query {
+                id,
+                body: QueryMessage::Ask(RowsRequest { epoch, source, .. }),
+            } => match source {
+                RowSource::Items(collection) => (*id, *epoch, Some(collection.token)),
+                RowSource::Index(_) => (*id, *epoch, None),
+            },
             Message::Scan(ScanRequest { id, epoch, .. })
             | Message::Ring {
                 id,
@@ -123,6 +131,7 @@ impl RingChange {
             | Message::BaseMissing { .. }
             | Message::Fetched { .. }
             | Message::Scanned { .. }
+            | Message::Query { .. }
             | Message::Status { .. }
             | Message::StatusReport { .. }
             | Message::Ring { .. }

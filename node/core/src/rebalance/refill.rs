@@ -21,7 +21,7 @@ use crate::{
         operation::{Flow, Operations},
         outbox::Then,
     },
-    storage::{Ticket, gap::Gap},
+    storage::{Ticket, gap::Gap, index},
     sync::pull::{PullOp, Range},
 };
 
@@ -118,11 +118,15 @@ fn tasks(cx: &Cx<'_>) -> Vec<Range> {
 }
 
 /// Deletes the stored markers of all lost token ranges (gaps), now that they are refetched. If the
-/// disk is full, the next call of `drive` tries again.
+/// disk is full, the next call of `drive` tries again. The lost block may have held entries of indexes, so a
+/// later process must not take them for built.
 fn close(cx: &mut Cx<'_>) {
     if !cx.out.is_writing(|then| matches!(then, Then::Refilled(_))) {
         for gap in &cx.cluster.gaps {
-            cx.out.persist(vec![gap.close()], Then::Refilled(*gap));
+            cx.out.persist(
+                vec![gap.close(), index::forget_built()],
+                Then::Refilled(*gap),
+            );
         }
     }
 }

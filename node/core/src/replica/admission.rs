@@ -27,6 +27,7 @@ pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Re
     };
     // A write with a last-write-wins timestamp replaces the only version, so it creates no sibling.
     if intent.write.stamp.is_none()
+        && local.counter().is_none()
         && let Some(value) = &intent.write.value
     {
         check_siblings(local, intent, value.len())?;
@@ -84,6 +85,7 @@ mod tests {
 
     fn intent(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) -> Intent {
         Intent {
+            effect: crate::replica::job::Effect::Version,
             write: write(id, value),
             base: None,
             generation: 0,

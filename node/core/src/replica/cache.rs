@@ -13,6 +13,7 @@ use std::{collections::VecDeque, sync::Arc};
 use bytes::Bytes;
 use quorate_ring::NodeId;
 use rustc_hash::FxBuildHasher;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{held::Stored, location::Location};
 use crate::storage::RecordKey;
@@ -22,12 +23,15 @@ const RECORD_BYTES: usize = 1_200;
 /// A record is not cached if it is larger than the cache's capacity divided by this number.
 const SHARE: usize = 16;
 
-/// The key of the cache's hash map: the record's token and, for a hint, the replica it is meant for.
+/// The key of the cache's hash map: a hash of the record's key and, for a hint, the replica it is meant for.
 /// Unlike a `Location`, it needs no allocation. On a collision, the later record replaces the earlier.
 type CacheKey = (u64, Option<NodeId>);
 
 fn cache_key(location: &Location) -> CacheKey {
-    (location.key.token, location.hint_for)
+    let RecordKey { token, bucket, key } = &location.key;
+    // The items of a collection have one token.
+    let item = bucket.is_sorted().then(|| xxh3_64(key));
+    (token ^ item.unwrap_or(0), location.hint_for)
 }
 
 #[derive(Debug)]

@@ -9,7 +9,7 @@ use super::{
     job::{ActiveKey, Caller, Done, GcRequest, Refusal},
     location::Location,
 };
-use crate::{message::gc::Goal, storage::format::KeyVote, versions::digest};
+use crate::{storage::format::KeyVote, versions::digest};
 
 impl Replica {
     /// Deletes a tombstone or drops old clock entries, if the record is durable, is not suspected of
@@ -40,12 +40,12 @@ impl Replica {
         if digest(container) != agreed.digest {
             return self.not_collected(location, caller);
         }
-        entry.latest = match agreed.goal {
-            Goal::Collect if !container.is_all_tombstones() => {
+        entry.latest = match agreed.deletes {
+            true if !container.is_all_tombstones() => {
                 return self.not_collected(location, caller);
             }
-            Goal::Collect => Held::Absent,
-            Goal::Compact => hold(&location.key, container.compacted(), false),
+            true => Held::Absent,
+            false => hold(&location.key, container.compacted(), false),
         };
         let done = Done::GcRequest(stored);
         self.done.push_back((caller, location.clone(), done));

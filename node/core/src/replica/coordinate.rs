@@ -9,12 +9,12 @@ use smallvec::SmallVec;
 use super::{
     Replica, admission,
     held::{Held, hold},
-    job::{ActiveKey, Caller, Done, Intent, Refusal, Waits},
+    job::{ActiveKey, Caller, Done, Effect, Intent, Refusal, Waits},
     location::Location,
 };
 use crate::{
     storage::format,
-    versions::{Coordinated, ExpiredLimits, OpId, coordinate, receive},
+    versions::{Container, Coordinated, ExpiredLimits, OpId, coordinate, receive},
 };
 
 impl Replica {
@@ -61,25 +61,36 @@ impl Replica {
             Some((container, changed)) => (Some(container), changed),
             None => (None, false),
         };
-        admission::check(local.as_deref(), &intent)?;
+        let seen = local.as_deref();
+        let is_member = intent.effect == Effect::Member;
+        let others = seen
+            .filter(|_| is_member)
+            .and_then(Container::without_members);
+        let others = others.as_ref().or(seen);
+        admission::check(others, &intent)?;
         let kept = ExpiredLimits {
             count: intent.siblings_max,
             bytes: intent.siblings_bytes_max,
         };
-        let seen = local.as_deref();
-        let rest = seen.and_then(|local| local.without_spent(intent.write.now_ms, kept));
+        let rest = others.and_then(|local| local.without_spent(intent.write.now_ms, kept));
         let is_known = seen.is_some_and(|local| local.knows(intent.write.op).is_some());
         let retry = is_known.then(|| intent.write.clone());
         let mut named = SmallVec::<[OpId; 2]>::from_slice(&intent.write.context.seen);
         named.push(intent.write.op);
-        match coordinate(rest.as_ref().or(seen), &mut self.minter, intent.write) {
+        let coordinated = match intent.effect {
+            Effect::Count(counting) => self.count(seen, &intent.write, counting)?,
+            Effect::Version | Effect::Member => {
+                coordinate(rest.as_ref().or(others), &mut self.minter, intent.write)
+            }
+        };
+        match coordinated {
             Coordinated::Minted {
                 dot,
                 container,
                 rule,
             } => {
                 // The owners are unlikely to include what a fallback holds.
-                let before = seen.filter(|_| !location.is_hint());
+                let before = seen.filter(|_| !location.is_hint() && container.counter().is_none());
                 let delta = before.map(|before| container.since(before, &named));
                 entry.latest = hold(&location.key, container, suspect);
                 let Held::Present(stored) = &entry.latest else {

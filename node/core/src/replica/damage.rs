@@ -69,6 +69,11 @@ impl Damages {
         self.known.len()
     }
 
+    /// Returns the id of the newest damage.
+    pub(super) const fn last(&self) -> DamageId {
+        DamageId(self.last)
+    }
+
     /// Returns the id of the record's damage, or `None` if no damage is known.
     pub(super) fn id(&self, location: &Location) -> Option<DamageId> {
         self.known.get(location).map(|known| known.id)

@@ -220,6 +220,9 @@ impl HintIndex {
             | Job::ReadLatest
             | Job::Quarantine(..)
             | Job::Gc(_)
+            | Job::VoteOnFold(_)
+            | Job::Fold(_)
+            | Job::Unindex(_)
             | Job::Remove
             | Job::MergeSynced(_)
             | Job::Expire { .. }

@@ -14,9 +14,11 @@ use super::{
     vote::{Agreed, Proposal, Voted},
 };
 use crate::{
-    message::{RpcId, gc::Goal},
+    message::RpcId,
     storage::{Ticket, format::Record, pieces},
-    versions::{Clock, Container, Dot, ReceiveError, Rule, VersionWrite, strong::Round},
+    versions::{
+        Clock, Container, Dot, ReceiveError, Rule, VersionWrite, counter::Base, strong::Round,
+    },
 };
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
@@ -123,6 +125,7 @@ impl Caller {
 #[derive(Debug)]
 pub(crate) struct Intent {
     pub(crate) write: VersionWrite,
+    pub(crate) effect: Effect,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
     pub(crate) base: Option<Container>,
     /// The write generation when `base` was read. Collecting tombstones raises this counter, so an
@@ -138,6 +141,37 @@ pub(crate) struct Intent {
     /// The write's condition. It is checked against the key's merged state, just before the new version
     /// is created.
     pub(crate) precondition: Precondition,
+}
+
+/// What a write does to a key that is not strong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// Adds a version, in place of those that the context covers.
+    Version,
+    /// Like `Version`, but also in place of the empty values that the coordinator has.
+    Member,
+    /// Increments a counter, or with `None` deletes what the context has seen of it.
+    Count(Option<Counting>),
+}
+
+/// The arguments of an increment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Counting {
+    pub(crate) amount: i64,
+    /// No earlier attempt has a date before this one, in unix milliseconds.
+    pub(crate) sent_ms: u64,
+    /// How many of its last increments the share lists.
+    pub(crate) listed: usize,
+}
+
+/// A request to vote on the fold of a counter.
+#[derive(Debug)]
+pub(crate) struct FoldVote {
+    pub(crate) base: Base,
+    /// The hash of the part that the initiator would fold.
+    pub(crate) part: u128,
+    /// False for the vote after the fence.
+    pub(crate) is_first: bool,
 }
 
 /// A condition for a write.
@@ -180,6 +214,12 @@ pub(crate) enum Job {
     /// Carries out garbage collection, if the record is still in the state that the owners agreed
     /// on.
     Gc(GcRequest),
+    /// Votes on the fold of a counter. [`Done::Stored`] means yes.
+    VoteOnFold(Box<FoldVote>),
+    /// Gives a counter the base that its owners have agreed on.
+    Fold(Box<Base>),
+    /// Deletes this entry of an index, unless the record has its term. There is no result.
+    Unindex(Bytes),
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
     /// Paxos phase 2 on a strong key: accepts a proposed state. The clock is its base, as in [`Merge`]. The
@@ -253,6 +293,12 @@ pub(crate) enum Refusal {
         bytes_max: usize,
     },
     PreconditionFailed,
+    /// The counter has its maximum of shares or notes.
+    CounterFull,
+    /// The context of a counter's delete has seen more than this replica.
+    BehindContext,
+    /// The context of a counter's delete was read before the last vote on a fold.
+    OutdatedContext,
     EqualDotsDiffer,
     /// The state to merge was read before tombstones in its token range were collected. Read it again.
     OldGeneration,
@@ -444,7 +490,8 @@ pub(crate) fn next_ticket(tickets: &mut u64) -> Ticket {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GcRequest {
     pub(crate) digest: u128,
-    pub(crate) goal: Goal,
+    /// True to delete the record, false to compact its clock.
+    pub(crate) deletes: bool,
 }
 
 impl Job {
@@ -483,6 +530,9 @@ impl Job {
             | Self::Remove
             | Self::Promise(_)
             | Self::Recover(..)
+            | Self::VoteOnFold(_)
+            | Self::Fold(_)
+            | Self::Unindex(_)
             | Self::Gc(_) => None,
         }
     }

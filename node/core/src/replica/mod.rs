@@ -16,7 +16,9 @@ mod answer;
 mod cache;
 mod collect;
 mod coordinate;
+mod counter;
 mod damage;
+mod entries;
 mod expiry;
 mod held;
 mod hint_queries;
@@ -30,7 +32,7 @@ mod vote;
 mod withdraw;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
     ops::RangeInclusive,
     sync::Arc,
 };
@@ -39,7 +41,7 @@ use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 use smallvec::SmallVec;
 
-use quorate_wire::Limit;
+use quorate_wire::{BucketInfo, Limit};
 
 use self::{
     cache::RecordCache,
@@ -53,13 +55,14 @@ use crate::{
     identity::{Identity, state::Lifecycle},
     runtime::limits::Limits,
     storage::{
-        Command, RecordKey, Ticket, Unreadable, Write,
+        BucketId, Command, RecordKey, Ticket, Unreadable, Write,
         format::Record,
         generations::{Generations, slot_of},
         pieces,
-        trie::{first_token, leaf_of},
+        scan::Occupancy,
+        trie::leaf_of,
     },
-    versions::{Minter, receive},
+    versions::{Dot, Minter, counter::Answer, receive},
 };
 
 pub(crate) use self::{
@@ -67,8 +70,8 @@ pub(crate) use self::{
     held::{Held, Stored},
     hints::HintSum,
     job::{
-        Caller, Done, GcRequest, Intent, Job, Merge, Omissions, OpKey, Precondition, RecordChange,
-        Refusal,
+        Caller, Counting, Done, Effect, FoldVote, GcRequest, Intent, Job, Merge, Omissions, OpKey,
+        Precondition, RecordChange, Refusal,
     },
     location::Location,
     vote::{Agreed, Proposal, Voted},
@@ -101,6 +104,15 @@ pub(crate) struct Replica {
     entries: BTreeMap<Location, Box<ActiveKey>>,
     cache: RecordCache,
     hints: HintIndex,
+    /// Where each bucket may have records.
+    pub(crate) occupancy: Occupancy,
+    /// The buckets that have indexes.
+    indexed: BTreeMap<BucketId, Arc<BucketInfo>>,
+    /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
+    /// so they must become notes when they leave the list of their share.
+    unanswered: BTreeMap<Dot, Answer>,
+    /// For each Merkle leaf, how many writes of its records are in progress.
+    writing: BTreeMap<u32, usize>,
     /// The store commands in progress, by command id: their purpose, record, and size in bytes.
     #[expect(clippy::disallowed_types, reason = "it is never iterated")]
     tickets: std::collections::HashMap<Ticket, (StoreWork, Location, usize), FxBuildHasher>,
@@ -135,6 +147,10 @@ impl Replica {
             entries: BTreeMap::new(),
             cache: RecordCache::new(limits.recent_bytes_max),
             hints: HintIndex::new(limits),
+            occupancy: Occupancy::default(),
+            indexed: BTreeMap::new(),
+            unanswered: BTreeMap::new(),
+            writing: BTreeMap::new(),
             tickets: <_>::default(),
             store_bytes: 0,
             queued_bytes: 0,
@@ -199,6 +215,11 @@ impl Replica {
         self.damages.len()
     }
 
+    /// Returns a number that changes whenever this node finds a damaged record.
+    pub(crate) const fn last_damage(&self) -> DamageId {
+        self.damages.last()
+    }
+
     /// Takes the next notification that the store has completed a write of a record.
     pub(crate) fn poll_change(&mut self) -> Option<RecordChange> {
         self.changes.pop_front()
@@ -226,20 +247,19 @@ impl Replica {
         is_record.then(|| leaf_of(location.key.token))
     }
 
-    /// Returns the writes in progress to the records of a Merkle leaf, each with the record's durable
-    /// state.
-    pub(crate) fn writes(
-        &self,
-        leaf: u32,
-    ) -> impl Iterator<Item = (&RecordKey, &Held, &WriteInFlight)> {
-        let first = Location::own(RecordKey::first(first_token(leaf).unwrap_or(u64::MAX)));
-        let entries = self.entries.range(first..);
-        let entries = entries.take_while(move |(location, _)| leaf_of(location.key.token) == leaf);
-        let records = entries.filter(|(location, _)| !location.is_hint());
-        records.flat_map(|(location, entry)| {
-            let writes = entry.writes.iter();
-            writes.map(move |write| (&location.key, &entry.durable, write))
-        })
+    /// True if a record of this Merkle leaf is being written.
+    pub(crate) fn is_writing(&self, leaf: u32) -> bool {
+        self.writing.contains_key(&leaf)
+    }
+
+    /// Returns the key, the durable state and the new state of the record that the store command `ticket`
+    /// writes. `None` if another record of its Merkle leaf is being written too.
+    pub(crate) fn lone_write(&self, ticket: Ticket) -> Option<(&RecordKey, &Held, &Held)> {
+        let (_, location, _) = self.tickets.get(&ticket)?;
+        let entry = self.entries.get(location)?;
+        let write = entry.writes.iter().find(|write| write.ticket == ticket)?;
+        let is_alone = self.writing.get(&leaf_of(location.key.token)) == Some(&entry.writes.len());
+        is_alone.then_some((&location.key, &entry.durable, &write.state))
     }
 
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
@@ -417,7 +437,7 @@ impl Replica {
             return false;
         };
         self.store_bytes -= bytes;
-        self.hints.ended(&location, bytes);
+        self.ended(pending, &location, bytes);
         match pending {
             StoreWork::Lease { uuid, end } => self.lease_stored(uuid, end),
             StoreWork::Key => {
@@ -459,7 +479,7 @@ impl Replica {
             return false;
         };
         self.store_bytes -= bytes;
-        self.hints.ended(&location, bytes);
+        self.ended(pending, &location, bytes);
         self.renew_epochs();
         if matches!(pending, StoreWork::Lease { .. }) {
             self.extending = false;
@@ -478,6 +498,20 @@ impl Replica {
         }
         self.put_back(location, entry);
         true
+    }
+
+    /// Stops counting a write that the store has completed or refused.
+    fn ended(&mut self, work: StoreWork, location: &Location, bytes: usize) {
+        self.hints.ended(location, bytes);
+        if work == StoreWork::Key
+            && !location.is_hint()
+            && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
     }
 
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
@@ -618,6 +652,19 @@ impl Replica {
                 self.collect(tickets, entry, location, caller, agreed);
                 Waits::No
             }
+            Job::VoteOnFold(vote) => match self.vote_on_fold(entry, location, caller, &vote) {
+                Waits::No => Waits::No,
+                waits @ (Waits::ForNextWrite | Waits::ForWhatIsThere | Waits::ForVote(..)) => {
+                    self.insist(waits, true, &mut next.must_sync)
+                }
+            },
+            Job::Fold(base) => self.fold(entry, location, caller, *base),
+            Job::Unindex(stale) => {
+                if is_idle {
+                    self.unindex(tickets, entry, location, stale);
+                }
+                Waits::No
+            }
             Job::Promise(round) => {
                 let voted = self.promise(entry, location, round);
                 self.vote(location, caller, voted)
@@ -663,6 +710,11 @@ impl Replica {
             Some(_) | None => pieces::writes(key, new, entry.on_disk()),
         };
         entry.damaged = None;
+        if !location.is_hint() {
+            self.write_entries(entry, location, &mut writes);
+            self.occupancy.note(&location.key);
+            *self.writing.entry(leaf_of(location.key.token)).or_default() += 1;
+        }
         writes.extend(with);
         // The whole record stays in memory until the write completes, however little of it is written. So
         // does the durable one that it replaces.

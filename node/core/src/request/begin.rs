@@ -14,7 +14,7 @@ use quorate_wire::{
 use crate::{
     cluster::buckets::check_quorum,
     message::{ForwardRequest, Principal, Role},
-    quorum::Threshold,
+    query::{self, page::QueryOp},
     request::{
         KEYS_PAGE_MAX,
         admin::{
@@ -23,11 +23,8 @@ use crate::{
             status::{self, AllStatus},
         },
         forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
-        read::{ReadFor, ReadOp, ReadRules},
         scan::{ScanArguments, ScanOp, parse_cursor},
-        validate::{
-            Arrival, EventualWrite, ValidWrite, invalid, locate, no_quorum_options, seen, validate,
-        },
+        validate::{Arrival, EventualWrite, ValidWrite, invalid, locate, seen, validate},
         write::{CoordinatorRole, WriteOp},
     },
     runtime::{
@@ -35,6 +32,7 @@ use crate::{
         operation::Operations,
     },
     strong,
+    versions::Clock,
 };
 
 /// Returns the bytes that a request adds to the node's load. `Err` names the limit that refuses it.
@@ -68,12 +66,13 @@ pub(crate) fn refusal(limit: Limit, request: &Request) -> ErrorBody {
 fn size(request: &Request) -> (usize, &'static str) {
     match request {
         Request::Put(write) | Request::Delete(write) => (
-            write.key.len() + write.value.as_ref().map_or(0, Bytes::len),
+            write.key.len() + write.sort.len() + write.value.as_ref().map_or(0, Bytes::len),
             "; nothing was applied",
         ),
         Request::Bucket(_) | Request::RingChange(_) => (0, "; nothing was changed"),
         Request::Get(_)
         | Request::Keys(_)
+        | Request::Query(_)
         | Request::Explain(_)
         | Request::Ring
         | Request::Status
@@ -81,11 +80,15 @@ fn size(request: &Request) -> (usize, &'static str) {
     }
 }
 
-/// True for gets, puts, deletes and key listings, which a client can send to any other node instead.
+/// True for gets, puts, deletes, listings and queries, which a client can send to any other node instead.
 const fn is_data(request: &Request) -> bool {
     matches!(
         request,
-        Request::Get(_) | Request::Put(_) | Request::Delete(_) | Request::Keys(_)
+        Request::Get(_)
+            | Request::Put(_)
+            | Request::Delete(_)
+            | Request::Keys(_)
+            | Request::Query(_)
     )
 }
 
@@ -111,6 +114,7 @@ fn needed_role(request: &Request) -> Role {
         Request::RingChange(change) if !change.action.is_query() => Role::Admin,
         Request::Get(_)
         | Request::Keys(_)
+        | Request::Query(_)
         | Request::Explain(_)
         | Request::Bucket(_)
         | Request::Ring
@@ -145,9 +149,14 @@ pub(crate) fn begin(
         Request::Put(write) => client_write(write, Arrival::Put),
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Keys(keys) => begin_keys(cx, operations, origin, keys),
+        Request::Query(request) => {
+            let key = cx.out.op_key();
+            operations.run(key, QueryOp::start(cx, key, origin, &request)?);
+            Ok(())
+        }
         Request::Maintenance(request) => maintenance::begin(cx, operations, origin, request),
         Request::Explain(explain) => {
-            let (_, address) = locate(cx, &explain.bucket, &explain.key)?;
+            let (_, address) = locate(cx, &explain.bucket, &explain.key, &explain.sort)?;
             let key = cx.out.op_key();
             let deadline = cx.cluster.deadline(explain.timeout_ms);
             let op = ExplainOp::start(cx, key, origin, address, deadline);
@@ -189,30 +198,16 @@ fn begin_get(
     origin: Origin,
     get: &GetRequest,
 ) -> Result<(), ErrorBody> {
-    let (bucket, address) = locate(cx, &get.bucket, &get.key)?;
+    let (bucket, address) = locate(cx, &get.bucket, &get.key, &get.sort)?;
     let deadline = cx.cluster.deadline(get.timeout_ms);
-    if bucket.is_strong() {
-        if get.r.is_some() || get.pr.is_some() {
-            return Err(no_quorum_options(&bucket));
-        }
-        return strong::begin::read(cx, operations, origin, bucket, address, deadline);
-    }
-    let info = &bucket.info;
-    let (r, pr) = (get.r.unwrap_or(info.r), get.pr.unwrap_or(info.pr));
-    check_quorum("r", r, 1, info.n)?;
-    check_quorum("pr", pr, 0, info.n)?;
-    let rules = ReadRules {
-        threshold: Threshold::count(r, pr),
-        sloppy: info.sloppy,
-        trusts_absence: true,
+    let rules = query::get::rules(&bucket, get.r, get.pr)?;
+    let seen = if bucket.is_strong() {
+        Clock::new()
+    } else {
+        seen(cx, &address, get)?
     };
-    let seen = seen(cx, &address, get)?;
-    let reader = ReadFor::Client { origin, seen };
-    let key = cx.out.op_key();
-    operations.run(
-        key,
-        ReadOp::start(cx, key, reader, address, rules, deadline)?,
-    );
+    let (key, op) = query::get::start(cx, origin, address, (rules, seen), deadline)?;
+    operations.begin(key, op);
     Ok(())
 }
 
@@ -238,7 +233,7 @@ pub(crate) fn begin_forwarded(
     let deadline = cx.now.mono + budget.min(cx.limits.timeout_max);
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
-        let token = cx.cluster.record_key(&bucket, &write.key).token;
+        let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
         // The sender's write generation is outdated: it has missed a tombstone collection. Refuse the
         // write, which might bring a deleted value back.
         if generation < cx.replica.generation(token) {
@@ -280,7 +275,7 @@ fn begin_write(
             cx.refuse_stale(node, rpc);
             return Ok(());
         }
-        (None, Origin::Client { .. }) => {
+        (None, Origin::Client { .. } | Origin::Query { .. }) => {
             let coordinators = Coordinators::eventual(cx, write.address, write.sloppy);
             let op = ForwardOp::new(key, origin, original, coordinators, deadline);
             operations.run(key, op.start(cx)?);

@@ -17,7 +17,6 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest};
 
 use crate::{
-    cluster::show_key,
     message::{Class, ForwardRequest, Message, Principal, RpcId},
     replica::OpKey,
     request::timing::LATE_MS,
@@ -160,6 +159,7 @@ impl ForwardOp {
     /// Records an attempt at `node`, and returns the RPC id that the node's answer will carry.
     fn note_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
         self.write.retry |= !self.tried.is_empty();
+        self.write.resent |= !self.tried.is_empty();
         let round = self.round;
         self.round = round.wrapping_add(1);
         self.tried.push((round, node));
@@ -273,7 +273,7 @@ impl ForwardOp {
         if says_all {
             return error;
         }
-        let key = show_key(&self.write.key);
+        let key = &self.coordinators.address;
         let message = format!(
             "{} coordinators were asked to write key {key}, and one said: {error}. Another may \
              have applied it. Retry with the same operation id",
@@ -286,7 +286,7 @@ impl ForwardOp {
     /// strong read, the error is `unavailable`.
     fn unknown(&self, message: String) -> ErrorBody {
         if matches!(self.write.update, Update::Read | Update::Expire) {
-            let key = show_key(&self.write.key);
+            let key = &self.coordinators.address;
             let message = format!("the replicas of key {key} have not agreed in time; try again");
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
@@ -376,7 +376,7 @@ impl Operation for ForwardOp {
         if self.deadline <= now {
             let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
             let names = cx.cluster.names(tried).join(", ");
-            let key = show_key(&self.write.key);
+            let key = &self.coordinators.address;
             // The coordinator has the same deadline, so its own error cannot arrive in time. If this
             // node's disk is full, name that in the message as a possible cause.
             let full = if cx.cluster.surroundings.disk_low {
@@ -402,9 +402,10 @@ impl Operation for ForwardOp {
     /// Looks up the owners again after a ring change.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
-            self.coordinators.owners = cx
+            let address = cx
                 .cluster
-                .owners(&cx.cluster.record_key(&bucket, &self.write.key));
+                .record_key(&bucket, &self.write.key, &self.write.sort);
+            self.coordinators.owners = cx.cluster.owners(&address);
         }
         if self.tried.is_empty() {
             self.again = cx.now.mono;

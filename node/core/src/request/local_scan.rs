@@ -7,10 +7,12 @@ use quorate_ring::NodeId;
 
 use crate::{
     message::{BucketId, Class, Message, RpcId, ScanRequest, ScannedKey},
-    runtime::{context::Cx, limits::Limits, outbox::Purpose},
+    runtime::{context::Cx, outbox::Purpose},
     storage::{
-        Command, RecordKey, Table, Ticket, Unreadable,
+        Bounds, Command, RecordKey, Table, Ticket, Unreadable,
         format::{self, Record},
+        key::successor,
+        scan::OneBucket,
     },
 };
 
@@ -61,7 +63,7 @@ impl LocalScans {
             return cx.out.send(from, Class::Data, answer);
         }
         let ticket = cx.out.ticket();
-        let (scan, command) = LocalScan::start(from, ticket, request, cx.limits);
+        let (scan, command) = LocalScan::start(from, ticket, request, cx);
         self.running.insert(ticket, scan);
         cx.out.scan(Purpose::Listing, command);
     }
@@ -89,6 +91,8 @@ struct LocalScan {
     caller: NodeId,
     rpc: RpcId,
     bucket: BucketId,
+    /// Lets the store pass over the records of other buckets.
+    only: OneBucket,
     prefix: Bytes,
     limit: usize,
     /// The first and the last token of the range to scan.
@@ -108,12 +112,7 @@ struct LocalScan {
 impl LocalScan {
     /// Returns a new scan for `request`, and the store command that reads its first page. The
     /// caller must submit that command.
-    fn start(
-        caller: NodeId,
-        ticket: Ticket,
-        request: ScanRequest,
-        limits: &Limits,
-    ) -> (Self, Command) {
+    fn start(caller: NodeId, ticket: Ticket, request: ScanRequest, cx: &Cx<'_>) -> (Self, Command) {
         let ScanRequest {
             id,
             bucket,
@@ -135,14 +134,15 @@ impl LocalScan {
             caller,
             rpc: id,
             bucket,
+            only: cx.replica.occupancy.only(bucket),
             prefix,
             limit: (limit as usize).clamp(1, ANSWER_ITEMS),
             tokens: (first, last),
             end,
             items: Vec::new(),
             bytes: 0,
-            records: limits.listing_records_max,
-            record_bytes: limits.listing_bytes_max,
+            records: cx.limits.listing_records_max,
+            record_bytes: cx.limits.listing_bytes_max,
             reached: Bytes::new(),
         };
         let command = scan.step(ticket, start);
@@ -194,10 +194,15 @@ impl LocalScan {
         Command::Scan {
             ticket,
             table: Table::Objects,
-            start,
-            end: self.end.clone(),
-            items_max: STEP_ITEMS.min(self.records),
-            bytes_max: STEP_BYTES,
+            bounds: Bounds {
+                only: Some(self.only.clone()),
+                ..Bounds::new(
+                    start,
+                    self.end.clone(),
+                    STEP_ITEMS.min(self.records),
+                    STEP_BYTES,
+                )
+            },
         }
     }
 
@@ -219,7 +224,7 @@ impl LocalScan {
         let Some(key) = RecordKey::parse(store_key) else {
             return;
         };
-        if key.bucket != self.bucket || !key.key.starts_with(&self.prefix) {
+        if key.bucket != self.bucket || !key.parts().0.starts_with(&self.prefix) {
             return;
         }
         let record = format::decode(&key, value).map(|record| {
@@ -248,12 +253,4 @@ impl LocalScan {
         };
         cx.out.send(self.caller, Class::Data, message);
     }
-}
-
-/// Returns the smallest key above `key`.
-fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
 }

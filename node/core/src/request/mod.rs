@@ -19,11 +19,10 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use quorate_wire::Version;
+pub use quorate_wire::name::KEY_BYTES_MAX;
 
 use crate::versions::{Dot, Sibling};
 
-/// Maximum length of a key in bytes.
-pub const KEY_BYTES_MAX: usize = 4_096;
 /// Maximum number of keys in one page.
 pub const KEYS_PAGE_MAX: u32 = 1_000;
 

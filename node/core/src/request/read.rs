@@ -22,12 +22,12 @@ use std::{
 };
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 
 use super::version;
 use crate::{
-    cluster::{hybrid_clock::no_time, show_key},
+    cluster::hybrid_clock::no_time,
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, hint::HintMessage},
     quorum::{Quorum, StandIns, Threshold},
@@ -426,13 +426,16 @@ impl ReadOp {
     /// the read can go on.
     ///
     /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
-    /// its tombstone was collected; or the missing clock entries were compacted away.
+    /// its tombstone was collected; or the missing clock entries were compacted or folded away.
     fn look_further(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
         let seen = self.seen().filter(|seen| !seen.is_empty())?.clone();
-        let mut found = Clock::new();
+        let (mut found, mut is_folded) = (Clock::new(), false);
         let known = self.asked.values().filter_map(FetchState::known);
         for outline in known.filter_map(FetchedCopy::outline) {
             found.join(outline.clock());
+            is_folded |= outline
+                .counter()
+                .is_some_and(|counter| counter.base.upto_ms > 0);
         }
         if found.dominates(&seen) {
             return None;
@@ -442,7 +445,8 @@ impl ReadOp {
             return Some(self.wait());
         }
         let later = |(actor, n): (Actor, u64)| {
-            n <= found.get(actor) || actor.epoch < found.highest(actor.uuid).0
+            let is_gone = is_folded && found.get(actor) == 0 || actor.uuid == NodeUuid::ANY;
+            n <= found.get(actor) || actor.epoch < found.highest(actor.uuid).0 || is_gone
         };
         let all = self
             .quorum
@@ -461,7 +465,7 @@ impl ReadOp {
              (no answer from: {}). Try again when they are back",
             self.counted(),
             self.quorum.owners().len(),
-            show_key(&self.address.key),
+            &self.address,
             cx.cluster.names(silent).join(", "),
         );
         self.end(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
@@ -507,7 +511,7 @@ impl ReadOp {
              Try again, or ask for fewer with a lower r",
             self.replicas_answered(),
             self.quorum.owners().len(),
-            show_key(&self.address.key),
+            &self.address,
             self.quorum.needed(),
             cx.cluster.names(others).join(", "),
         );
@@ -540,24 +544,27 @@ impl ReadOp {
     }
 
     fn reply(&self, cx: &Cx<'_>, merged: &Container) -> Result<GetReply, ErrorBody> {
-        let live = merged.live_values(cx.time_for(merged).ok_or_else(no_time)?);
-        let seal = || {
-            cx.cluster
-                .context_key
-                .seal(cx.cluster.id, &self.address, &merged.context())
-        };
         Ok(GetReply {
-            siblings: live
-                .map(|(dot, sibling)| version(dot, sibling, true))
-                .collect(),
-            context: (!merged.clock().is_empty()).then(seal),
             asked: u8::try_from(self.asked.len()).unwrap_or(u8::MAX),
             answered: u8::try_from(self.counted()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallbacks_answered()).unwrap_or(u8::MAX),
-            version: None,
-            share: None,
+            ..got(cx, &self.address, merged)?
         })
     }
+}
+
+/// Returns what a client sees of a state that is not strong.
+pub(crate) fn got(cx: &Cx<'_>, key: &RecordKey, state: &Container) -> Result<GetReply, ErrorBody> {
+    let live = state.live_values(cx.time_for(state).ok_or_else(no_time)?);
+    let cluster = cx.cluster;
+    let seal = || cluster.context_key.seal(cluster.id, key, &state.context());
+    Ok(GetReply {
+        siblings: live
+            .map(|(dot, sibling)| version(dot, sibling, true))
+            .collect(),
+        context: (!state.clock().is_empty()).then(seal),
+        ..GetReply::default()
+    })
 }
 
 impl Operation for ReadOp {
@@ -619,7 +626,9 @@ impl Operation for ReadOp {
             Notice::Local(Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_))
             | Notice::Read(_)
             | Notice::SlowRead
-            | Notice::Page(_) => self.wait(),
+            | Notice::Page(_)
+            | Notice::Rows(..)
+            | Notice::Answered(..) => self.wait(),
         }
     }
 

@@ -267,8 +267,10 @@ impl ScanOp {
         let now_ms = cx.time_for(&merged.container);
         let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
         let mut live = merged.container.live_values(now_ms.unwrap_or(0)).peekable();
+        let (key, sort) = key.parts();
         (live.peek().is_some() || !is_sure).then(|| KeyItem {
-            key: key.key.clone(),
+            key,
+            sort,
             digest: is_sure.then(|| listed_digest(live.map(|(dot, _)| dot.to_string()))),
         })
     }

@@ -15,8 +15,8 @@ pub(crate) const LATE_MS: u64 = 250;
 /// How far a sender's clock may be ahead of this node's, in milliseconds.
 const AHEAD_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
 
-/// How far the timestamp in a strong write's operation id (a version 7 UUID) may be ahead of this
-/// node's clock, in milliseconds.
+/// How far the timestamp in the operation id (a version 7 UUID) of a strong write or an increment may be
+/// ahead of this node's clock, in milliseconds.
 const ID_AHEAD_MAX_MS: u64 = 20_000;
 
 /// When a write was first sent, whether it is a retry, and when its value expires.
@@ -73,6 +73,24 @@ impl Timing {
             expires_at_ms,
             lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww()),
         }
+    }
+
+    /// Dates an increment of a counter. Returns a time that is not after the date of any earlier attempt.
+    ///
+    /// A counter forgets increments, and keeps only the newest date among them. So a retry must not look
+    /// younger than its first attempt, whichever of the two times it carries. A date far ahead would make
+    /// all retries look old.
+    pub(super) fn date_increment(&mut self, cx: &Cx<'_>, write: &WriteRequest, op_id: u128) -> u64 {
+        let time_ms = cx.guessed_time_ms();
+        let ahead_ms = cx
+            .cluster_time_ms()
+            .map_or(AHEAD_MAX_MS, |_| ID_AHEAD_MAX_MS);
+        let credible = |ms: u64| Some(ms).filter(|ms| (1..=time_ms + ahead_ms).contains(ms));
+        let in_id = credible(time_in_id(op_id));
+        self.issued_ms = credible(self.issued_ms)
+            .unwrap_or(time_ms)
+            .max(in_id.unwrap_or(0));
+        credible(write.issued_ms).or(in_id).unwrap_or(1)
     }
 
     /// Returns the times of a write to a strong key. Its ttl begins when an owner proposes it.

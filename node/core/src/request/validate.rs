@@ -7,19 +7,17 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, GetRequest, Update, WriteRequest, request::SEEN_MAX,
+    Condition, ErrorBody, ErrorCode, GetRequest, Mode, Update, WriteRequest, name::SORT_BYTES_MAX,
+    request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::{KEY_BYTES_MAX, timing::Timing};
 use crate::{
-    cluster::{
-        buckets::{Bucket, check_quorum},
-        show_key,
-    },
+    cluster::buckets::{Bucket, check_quorum},
     message::Principal,
     quorum::Threshold,
-    replica::Precondition,
+    replica::{Counting, Effect, Precondition},
     runtime::context::Cx,
     storage::RecordKey,
     versions::{Clock, Context, OpId, Stamp, strong::apply},
@@ -43,7 +41,7 @@ pub(crate) enum ValidWrite {
     Strong(StrongWrite),
 }
 
-/// A put or delete in an eventually consistent bucket: one that keeps siblings, or uses last-write-wins.
+/// A write in a bucket that is not strong.
 #[derive(Debug)]
 pub(crate) struct EventualWrite {
     pub(crate) bucket: Bucket,
@@ -53,6 +51,9 @@ pub(crate) struct EventualWrite {
     pub(crate) context: Context,
     /// The value to write; none for a delete.
     pub(crate) value: Option<Bytes>,
+    pub(crate) effect: Effect,
+    /// True if an earlier attempt may have been applied, and not only the operation id be old.
+    pub(crate) is_resent: bool,
     pub(crate) precondition: Precondition,
     pub(crate) timing: Timing,
     pub(crate) w: u8,
@@ -98,7 +99,15 @@ pub(crate) fn validate(
         (Arrival::Delete, Some(_)) => return Err(invalid("a delete has no value")),
         _ => {}
     }
-    let (bucket, address) = locate(cx, &request.bucket, &request.key)?;
+    let (bucket, address) = locate(cx, &request.bucket, &request.key, &request.sort)?;
+    if request.update == Update::Add {
+        if !bucket.info.sorted {
+            return Err(not_sorted(&bucket));
+        }
+        if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
+            return Err(invalid("the member of a set has the empty value"));
+        }
+    }
     let id = request.op_id[..].try_into();
     let id = id.map_err(|_| invalid("an operation id is 16 bytes long"))?;
     let context = match &request.context {
@@ -133,12 +142,7 @@ fn eventual(
     request: &mut WriteRequest,
 ) -> Result<EventualWrite, ErrorBody> {
     let info = &parts.bucket.info;
-    if request.update != Update::Set || request.if_version.is_some() {
-        return Err(invalid(format!(
-            "bucket {:?} is not strong: it knows no versions, increment or append",
-            info.name
-        )));
-    }
+    let mut effect = effect(cx, &parts, request)?;
     let size = request.value.as_ref().map_or(0, Bytes::len);
     if size > info.value_bytes_max as usize {
         return Err(invalid(format!(
@@ -149,12 +153,17 @@ fn eventual(
     let (w, pw) = (request.w.unwrap_or(info.w), request.pw.unwrap_or(info.pw));
     check_quorum("w", w, 1, info.n)?;
     check_quorum("pw", pw, 0, info.n)?;
-    let timing = Timing::of(cx, &parts.bucket, request, parts.op.id);
+    let mut timing = Timing::of(cx, &parts.bucket, request, parts.op.id);
+    if let Effect::Count(Some(counting)) = &mut effect {
+        counting.sent_ms = timing.date_increment(cx, request, parts.op.id);
+    }
     // Store the send and expiry times in the request, for nodes to which it is forwarded. If this node
     // does not know the cluster's time, leave that to the next coordinator.
-    if cx.cluster_time_ms().is_some() {
+    // A counter has its own expiry, and its retries must not get a newer date.
+    let is_counter = matches!(effect, Effect::Count(_));
+    if cx.cluster_time_ms().is_some() && !(is_counter && request.resent) {
         request.issued_ms = timing.issued_ms;
-        request.expires_at_ms = timing.expires_at_ms;
+        request.expires_at_ms = timing.expires_at_ms.filter(|_| !is_counter);
         request.retry = timing.retry;
     }
     Ok(EventualWrite {
@@ -162,6 +171,8 @@ fn eventual(
         // advisory, so a retry that drops or adds it is still the same request.
         request_hash: request_hash(request, Condition::None),
         value: request.value.clone(),
+        effect,
+        is_resent: request.resent,
         precondition: match request.condition {
             Condition::None => Precondition::None,
             Condition::IfMatch => Precondition::Match,
@@ -178,6 +189,40 @@ fn eventual(
     })
 }
 
+/// Returns what a write does in a bucket that is not strong, if the bucket's mode allows it.
+fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+    let refuse = |why| {
+        Err(invalid(format!(
+            "bucket {:?} {why}",
+            parts.bucket.info.name
+        )))
+    };
+    let is_counter = parts.bucket.info.mode == Mode::Counter;
+    let has_ttl = request.ttl_ms.is_some() || request.expires_at_ms.is_some();
+    match request.update {
+        _ if request.if_version.is_some() => refuse("is not strong: it knows no versions"),
+        Update::Append | Update::Read | Update::Expire => {
+            refuse("is not strong: it knows no append")
+        }
+        Update::Increment if !is_counter => refuse(
+            "is not strong and has no counters: an increment needs the mode counter or strong",
+        ),
+        Update::Set if !is_counter => Ok(Effect::Version),
+        Update::Add if !is_counter => Ok(Effect::Member),
+        _ if has_ttl => refuse("has counters, which take their ttl from the bucket"),
+        _ if request.condition == Condition::IfMatch => {
+            refuse("has counters, which know no if-match")
+        }
+        Update::Increment => Ok(Effect::Count(Some(Counting {
+            amount: amount(request.value.as_deref())?,
+            sent_ms: 0,
+            listed: cx.limits.counter_listed,
+        }))),
+        _ if request.value.is_some() => refuse("has counters: increment them, or delete them"),
+        Update::Set | Update::Add => Ok(Effect::Count(None)),
+    }
+}
+
 fn strong(
     cx: &Cx<'_>,
     parts: CommonParts,
@@ -191,7 +236,8 @@ fn strong(
     let value = request.value.clone();
     let update = match request.update {
         Update::Set => apply::Update::Set(value),
-        Update::Append => {
+        // An empty suffix creates the item, and leaves a value as it is.
+        Update::Append | Update::Add => {
             apply::Update::Append(value.ok_or_else(|| invalid("append needs a value"))?)
         }
         Update::Increment => apply::Update::Increment(amount(value.as_deref())?),
@@ -209,7 +255,8 @@ fn strong(
     let command = apply::StrongCommand {
         op: parts.op,
         request_hash: request_hash(request, request.condition),
-        keeps_expiry: request.ttl_ms.is_none() && request.update != Update::Set,
+        keeps_expiry: request.ttl_ms.is_none()
+            && !matches!(request.update, Update::Set | Update::Add),
         update,
         condition,
         expires_at_ms: timing.expires_at_ms,
@@ -279,6 +326,7 @@ pub(crate) fn locate(
     cx: &Cx<'_>,
     bucket: &str,
     key: &Bytes,
+    sort: &[u8],
 ) -> Result<(Bucket, RecordKey), ErrorBody> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         let length = key.len();
@@ -287,8 +335,32 @@ pub(crate) fn locate(
         )));
     }
     let bucket = cx.cluster.catalogue.find(bucket)?;
-    let address = cx.cluster.record_key(&bucket, key);
+    if !sort.is_empty() && !bucket.info.sorted {
+        return Err(not_sorted(&bucket));
+    }
+    check_sort_key(sort)?;
+    let address = cx.cluster.record_key(&bucket, key, sort);
     Ok((bucket, address))
+}
+
+/// Checks the length of a sort key.
+pub(crate) fn check_sort_key(sort: &[u8]) -> Result<(), ErrorBody> {
+    if sort.len() > SORT_BYTES_MAX {
+        let length = sort.len();
+        return Err(invalid(format!(
+            "a sort key is at most {SORT_BYTES_MAX} bytes long, not {length}"
+        )));
+    }
+    Ok(())
+}
+
+/// Returns the error for a request about items in a bucket that has none.
+pub(crate) fn not_sorted(bucket: &Bucket) -> ErrorBody {
+    invalid(format!(
+        "bucket {:?} is not sorted: it has no sort keys, items or sets. Make one that has with \
+         `quorate bucket create NAME --sorted`",
+        bucket.info.name
+    ))
 }
 
 /// Verifies the signed causal contexts in a get. Returns the clock of all versions that the client's
@@ -312,7 +384,7 @@ fn open(cx: &Cx<'_>, address: &RecordKey, sealed: &[u8]) -> Result<Context, Erro
     let cluster = cx.cluster;
     let opened = cluster.context_key.open(cluster.id, address, sealed);
     opened.map_err(|error| {
-        let key = show_key(&address.key);
+        let key = &address;
         let message = format!("bad context for key {key}: {error}; read the key again");
         ErrorBody::new(ErrorCode::BadContext, message)
     })

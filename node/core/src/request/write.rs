@@ -39,7 +39,7 @@ use super::{
 use crate::{
     message::{Class, RpcId, Verdict},
     quorum::{Nodes, Quorum, Threshold},
-    replica::{Done, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
+    replica::{Done, Effect, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
         event::Event,
@@ -48,7 +48,10 @@ use crate::{
         resend::Resend,
     },
     storage::generations::slot_of,
-    versions::{Container, Dot, Stamp, VersionWrite},
+    versions::{
+        Container, Dot, Stamp, VersionWrite,
+        counter::{Answer, Counter},
+    },
 };
 
 /// The role in which a node coordinates a write.
@@ -171,7 +174,7 @@ impl WriteOp {
         if let Origin::Client { .. } = self.origin {
             self.request = Some(Box::new(request));
         }
-        if self.write.timing.retry || !self.may_go_on() {
+        if self.write.timing.retry || self.write.is_resent || !self.may_go_on() {
             match self.ask(cx) {
                 Some(read) => return vec![read],
                 None => {
@@ -267,13 +270,18 @@ impl WriteOp {
             written_at_ms: write.timing.issued_ms,
             expires_at_ms: write.timing.expires_at_ms,
             stamp,
-            repeated: write.timing.retry,
+            // Each retry costs a counter a note, so there only a known attempt makes one.
+            repeated: match write.effect {
+                Effect::Count(_) => write.is_resent,
+                Effect::Version | Effect::Member => write.timing.retry,
+            },
             // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
             // forgotten.
             now_ms: cx.cluster_time_ms().unwrap_or(0),
         };
         let intent = Intent {
             write: version,
+            effect: write.effect,
             base,
             generation,
             siblings_max: write.bucket.info.siblings_max as usize,
@@ -475,10 +483,18 @@ impl WriteOp {
             op_id: Bytes::copy_from_slice(&self.write.op.id.to_be_bytes()),
             time_ms: now_ms,
             version: None,
-            number: None,
+            number: container.counter().and_then(Counter::value),
         };
+        self.note_answer(cx, Answer::Acknowledged);
         cx.reply(self.origin, Response::Written(reply));
         Flow::Over
+    }
+
+    /// Tells the replica how an increment has ended.
+    fn note_answer(&self, cx: &mut Cx<'_>, answer: Answer) {
+        if let WritePhase::Replicating { dot: Some(dot), .. } = self.phase {
+            cx.replica.answered(dot, answer);
+        }
     }
 
     /// Tries to cancel the write. True if no version was created, and none will be.
@@ -522,6 +538,7 @@ impl WriteOp {
     }
 
     fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
+        self.note_answer(cx, Answer::Missing);
         cx.reply(self.origin, Response::Error(error));
         Flow::Over
     }
@@ -593,7 +610,9 @@ impl Operation for WriteOp {
                 self.count(cx.cluster.me, durable);
                 self.check(cx)
             }
-            Notice::Local(Done::Refused(Refusal::Unreadable)) if !self.asked => {
+            Notice::Local(Done::Refused(Refusal::Unreadable | Refusal::BehindContext))
+                if !self.asked =>
+            {
                 self.ask_first(cx, spawn)
             }
             // Tombstones were collected during the read, so its result may hold deleted values.
@@ -624,7 +643,9 @@ impl Operation for WriteOp {
             Notice::Local(Done::Read(held)) => self.refreshed(cx, &held),
             Notice::Local(Done::GcRequest(_) | Done::Strong(_))
             | Notice::Repaired(_)
-            | Notice::Page(_) => self.wait(),
+            | Notice::Page(_)
+            | Notice::Rows(..)
+            | Notice::Answered(..) => self.wait(),
         }
     }
 

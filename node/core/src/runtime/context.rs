@@ -26,6 +26,7 @@ use crate::{
         event::Event,
         governor::{Governor, RequestKind},
         limits::Limits,
+        notice::Notice,
         outbox::Outbox,
     },
     storage::{RecordKey, generations::slot_of},
@@ -44,6 +45,12 @@ pub(crate) enum Origin {
     Peer {
         node: NodeId,
         rpc: RpcId,
+    },
+    /// A query of this node, which reads an item as a client would.
+    Query {
+        query: OpKey,
+        number: usize,
+        bytes: usize,
     },
 }
 
@@ -93,6 +100,7 @@ impl Shared {
         let generations = options.stored_ring.generations();
         let (identity, durable) = (options.identity, options.durable_writes);
         let mut replica = Replica::new(identity, durable, &options.limits, generations);
+        replica.set_indexed(cluster.catalogue.indexed());
         replica.mint_apart(NodeUuid::new(rng.random()));
         let mut shared = Self {
             cluster,
@@ -153,18 +161,22 @@ impl Cx<'_> {
         *self.load
     }
 
-    /// Counts a large record that a get has read as part of its request, until the reply.
-    ///
-    /// # Errors
-    ///
-    /// If the requests in progress hold too much already. The get must then end with this error.
+    /// Counts a large record that a get has read as part of its request, like [`hold`](Self::hold).
     pub(crate) fn hold_for(
         &mut self,
         origin: &mut Origin,
         record: &Stored,
     ) -> Result<(), ErrorBody> {
-        let size = record.bytes.len();
-        if let Origin::Client { bytes, .. } = origin
+        self.hold(origin, record.bytes.len())
+    }
+
+    /// Counts what a get or a query has read as part of its request, until the reply.
+    ///
+    /// # Errors
+    ///
+    /// If the requests in progress hold too much already. The read must then end with this error.
+    pub(crate) fn hold(&mut self, origin: &mut Origin, size: usize) -> Result<(), ErrorBody> {
+        if let Origin::Client { bytes, .. } | Origin::Query { bytes, .. } = origin
             && size > self.limits.full_max as usize
         {
             // A get's own records do not count here, so that one of any size can be read.
@@ -198,6 +210,15 @@ impl Cx<'_> {
             Origin::Peer { node, rpc } => {
                 self.out
                     .send(node, Class::Data, Message::Forwarded { id: rpc, response });
+            }
+            Origin::Query {
+                query,
+                number,
+                bytes,
+            } => {
+                self.load.bytes -= bytes;
+                self.out
+                    .notify(query, Notice::Answered(number, Box::new(response)));
             }
         }
     }

@@ -137,6 +137,22 @@ pub enum Event {
     },
     /// This node has refilled a damaged block of its store with the records of all other replicas.
     Refilled,
+    /// This node has built an index, so its answers count for queries.
+    IndexBuilt {
+        /// Name of the bucket.
+        bucket: String,
+        /// Name of the index.
+        index: String,
+    },
+    /// This node has answered a page of a query.
+    Queried {
+        /// Records looked at.
+        examined: u64,
+        /// How many of them needed a read of their own.
+        read: u64,
+        /// Items in the page.
+        found: u64,
+    },
     /// A cleanup pass removed records of dropped buckets.
     DroppedRemoved {
         /// Number of records.
@@ -239,6 +255,12 @@ pub enum Mark {
     PageMergedInParts,
     /// A read asked a fallback, but then got its quorum from the owners, and now waits for a read repair.
     ReadOutranFallback,
+    /// Two replicas compare a wide Merkle leaf by the sums of its chunks.
+    LeafWalked,
+    /// A comparison has left a wide Merkle leaf alone, because it was walked a moment ago.
+    LeafRests,
+    /// The owners of a counter have agreed on a fold.
+    FoldAgreed,
 }
 
 /// A step of Paxos for a key of a strongly consistent bucket.

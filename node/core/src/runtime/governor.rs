@@ -89,10 +89,12 @@ pub(crate) enum Work {
     Expiry = 2,
     /// Receiving the data that a ring change moves here.
     Transfer = 3,
+    /// Building an index, or deleting one.
+    Index = 4,
 }
 
 /// Names of the jobs, indexed by `Work`.
-pub(crate) const WORKS: [&str; 4] = ["compare", "scrub", "expiry", "transfer"];
+pub(crate) const WORKS: [&str; 5] = ["compare", "scrub", "expiry", "transfer", "index"];
 
 /// Measures the latency of client requests, and limits background work accordingly.
 #[derive(Debug)]

@@ -46,6 +46,16 @@ pub struct Limits {
     /// Bytes that a replica reads for one answer to a listing. A few large values take as long as
     /// many small ones.
     pub listing_bytes_max: usize,
+    /// Records that a query examines for one page. Then it returns a cursor, even with no item.
+    pub query_records_max: usize,
+    /// Records that a query asks of an owner at once.
+    pub query_step_max: usize,
+    /// Queries whose records this node reads from its store at once (`queries`).
+    pub queries_max: usize,
+    /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks.
+    pub chunk_records: usize,
+    /// How many of its last increments a share of a counter lists, to recognise their retries.
+    pub counter_listed: usize,
     /// If a record's values exceed this many bytes, a replica may leave them out of its answer to a
     /// digest read. A read of several replicas sends one full read, and digest reads to the others.
     pub full_max: u32,
@@ -112,6 +122,11 @@ impl Default for Limits {
             scans_max: 64,
             listing_records_max: 50_000,
             listing_bytes_max: 32 << 20,
+            query_records_max: 10_000,
+            query_step_max: 1_000,
+            queries_max: 1_024,
+            chunk_records: 512,
+            counter_listed: 128,
             full_max: 4 << 10,
             siblings_bytes_max: 2 * VALUE_BYTES_MAX,
             timeout_max: Duration::from_mins(10),

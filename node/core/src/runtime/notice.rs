@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
-use quorate_wire::ErrorBody;
+use quorate_wire::{ErrorBody, Response};
 
 use crate::{
+    message::query::RowsAnswer,
     replica::{Done, OpKey},
     storage::{RecordKey, Unreadable},
     versions::Container,
@@ -32,6 +33,10 @@ pub(crate) enum Notice {
     Repaired(Repaired),
     /// A page of this node's records that the operation has asked for.
     Page(Result<Vec<(Bytes, Bytes)>, Unreadable>),
+    /// An owner's answer to a query. It is a notice, because it may start reads.
+    Rows(NodeId, RowsAnswer),
+    /// The answer to a get that a query has started, with the number that the query gave it.
+    Answered(usize, Box<Response>),
 }
 
 /// How a repair of one replica ended.

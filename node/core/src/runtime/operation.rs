@@ -233,7 +233,8 @@ impl Operations {
         }
     }
 
-    fn begin(&mut self, key: OpKey, operation: Box<dyn Operation>) {
+    /// Runs an operation of any type.
+    pub(crate) fn begin(&mut self, key: OpKey, operation: Box<dyn Operation>) {
         if let Flow::Until(wake) = operation.wait() {
             if let Some(address) = operation.proposes() {
                 self.proposers.insert(address.clone(), key);
@@ -328,7 +329,7 @@ impl Operations {
     pub(crate) fn cancel(&mut self, cx: &mut Cx<'_>, ids: &BTreeSet<RequestId>) {
         let cancelled = |operation: &dyn Operation| match operation.origin() {
             Some(Origin::Client { id, .. }) => ids.contains(&id),
-            Some(Origin::Peer { .. }) | None => false,
+            Some(Origin::Peer { .. } | Origin::Query { .. }) | None => false,
         };
         self.each(cx, |operation, cx| {
             cancelled(operation).then(|| operation.give_up(cx))

@@ -34,6 +34,10 @@ pub(crate) enum Purpose {
     Inspection,
     /// To list keys for a client.
     Listing,
+    /// To answer a query.
+    Query,
+    /// To build an index, or to delete the entries of a dropped one.
+    Indexes,
     /// To send a range of records to its new owner.
     Transfer,
     /// To find out which records of a transfer this node already holds, so that the source can skip
@@ -72,6 +76,8 @@ pub(crate) enum Then {
     Stamps,
     /// Tell anti-entropy that its batch of Merkle leaf hashes is on disk.
     Saved,
+    /// Go on building or sweeping the indexes.
+    Indexed,
     Nothing,
 }
 

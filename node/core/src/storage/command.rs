@@ -8,6 +8,8 @@
 
 use bytes::Bytes;
 
+use super::scan::Bounds;
+
 /// Key in [`Table::Meta`] that marks a loss of data. The store sets it as soon as it notices the
 /// loss, so that a crash cannot hide it. Delete it in the batch that stores the node's new
 /// identity.
@@ -39,16 +41,19 @@ pub enum Table {
     Trees = 4,
     /// The [pieces](super::pieces) of the records in `Objects`. A read or scan of `Objects` includes them.
     Pieces = 5,
+    /// The entries of [secondary indexes](super::index), written in the same batches as the records.
+    Index = 6,
 }
 
 impl Table {
     /// All tables.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
         Self::Objects,
         Self::Meta,
         Self::Hints,
         Self::Trees,
         Self::Pieces,
+        Self::Index,
     ];
 }
 
@@ -127,20 +132,14 @@ pub enum Command {
         /// Applied in order: the last write to a key wins.
         writes: Vec<Write>,
     },
-    /// Reads a range of keys in ascending order.
+    /// Reads a range of keys in order.
     Scan {
         /// The id of this scan, which the store returns in the completion.
         ticket: Ticket,
         /// The table to scan.
         table: Table,
-        /// The first key of the range, included.
-        start: Bytes,
-        /// The end of the range, excluded. Empty for the end of the table.
-        end: Bytes,
-        /// Maximum number of key-value pairs that the scan returns.
-        items_max: usize,
-        /// The scan stops once its items add up to this many bytes. It always returns at least one item.
-        bytes_max: usize,
+        /// The range, its direction, and the size of the page.
+        bounds: Bounds,
     },
 }
 
@@ -154,11 +153,11 @@ impl Command {
         }
     }
 
-    /// True for scans, and for reads that no client waits for. They must not crowd out other reads.
+    /// True for the reads and scans that no client waits for. They must not crowd out other reads.
     pub const fn is_background(&self) -> bool {
         match self {
             Self::Read { background, .. } => *background,
-            Self::Scan { .. } => true,
+            Self::Scan { bounds, .. } => !bounds.is_urgent,
             Self::Write { .. } => false,
         }
     }
@@ -168,7 +167,7 @@ impl Command {
         match self {
             Self::Read { key, .. } => key.len(),
             Self::Write { writes, .. } => writes.iter().map(Write::bytes).sum(),
-            Self::Scan { start, end, .. } => start.len() + end.len(),
+            Self::Scan { bounds, .. } => bounds.start.len() + bounds.end.len(),
         }
     }
 }
@@ -195,7 +194,7 @@ pub enum Completion {
     Scanned {
         /// The id of the scan command.
         ticket: Ticket,
-        /// The items in ascending order. If a later item is damaged, the scan ends before it, and a
+        /// The items in the order of the scan. If a later item is damaged, the scan ends before it, and a
         /// scan that starts there returns the error.
         items: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         /// True if the range may contain more items after the last one.

@@ -18,6 +18,7 @@
 //! The checksum detects accidents. It does not protect against an attacker who can write to the
 //! disk.
 
+mod counter;
 mod strong;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -45,11 +46,12 @@ const FLAG_FORGOTTEN: u8 = 2;
 const FLAG_VOTE: u8 = 4;
 /// The bytes are a delta, and the body ends with its base.
 const FLAG_DELTA: u8 = 8;
-/// Three bits of the flags byte hold the record's mode: siblings, last write wins, or strong.
+/// Three bits of the flags byte hold the record's mode: siblings, last write wins, strong, or counter.
 const MODE_MASK: u8 = 0x70;
 const MODE_SIBLINGS: u8 = 0x00;
 const MODE_LATEST: u8 = 0x10;
 const MODE_STRONG: u8 = 0x20;
+const MODE_COUNTER: u8 = 0x30;
 const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
 /// The version's value is the next piece.
@@ -220,10 +222,13 @@ fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
     if !pieces.is_empty() {
         pieces::put_list(&mut out, &pieces);
     }
-    codec::put_clock(&mut out, container.clock());
-    codec::put_count(&mut out, container.siblings().len());
+    // The clock and the version of a counter follow from the state of its mode.
+    let nothing = Container::new();
+    let versions = container.counter().map_or(container, |_| &nothing);
+    codec::put_clock(&mut out, versions.clock());
+    codec::put_count(&mut out, versions.siblings().len());
     let mut ends = SmallVec::new();
-    for (dot, sibling) in container.siblings() {
+    for (dot, sibling) in versions.siblings() {
         put_sibling(&mut out, container, dot, sibling);
         ends.push(out.len());
     }
@@ -264,6 +269,7 @@ fn bytes_likely(container: &Container) -> usize {
     let page = if page.is_empty() { 0 } else { page.len() + 16 };
     let recent = page + tail.len() * RECENT_BYTES + 8 + forgotten;
     let mode = 8 + container.strong().map_or(0, strong::bytes_likely);
+    let mode = mode + container.counter().map_or(0, counter::bytes_likely);
     HEADER_BYTES + codec::clock_bytes(container.clock()) + 2 + values + recent + mode
 }
 
@@ -280,6 +286,10 @@ fn put_mode(out: &mut BytesMut, mode: &ModeState) -> u8 {
             strong::put_strong(out, state);
             MODE_STRONG
         }
+        ModeState::Counter(state) => {
+            counter::put(out, state);
+            MODE_COUNTER
+        }
     }
 }
 
@@ -292,6 +302,7 @@ fn read_mode(reader: &mut Reader<'_>, code: u8, page: &mut Bytes) -> Result<Mode
             round: stamp()?,
             state: Box::new(strong::read_strong(reader, &std::mem::take(page))?),
         },
+        MODE_COUNTER => ModeState::Counter(Box::new(counter::read(reader)?)),
         _ => return Err(Malformed),
     })
 }

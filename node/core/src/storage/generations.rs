@@ -243,7 +243,7 @@ mod tests {
         let read = Generations::from_bytes(&record).unwrap();
         assert_eq!((read.of(7), read.of(8)), (high, 4 << 32));
         assert_eq!(generations.raise_all(RingEpoch::new(4)).len(), SLOTS);
-        assert_eq!(generations.raise_all(RingEpoch::new(4)), []);
+        assert!(generations.raise_all(RingEpoch::new(4)).is_empty());
     }
 
     #[test]

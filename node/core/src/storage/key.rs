@@ -3,13 +3,28 @@
 //! Everything that depends on the parts of a key is in this file: the order of records, their keys in
 //! the store, and the bytes that bind a checksum, a context or a hash to one record.
 
+use std::fmt;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::NodeId;
+use quorate_wire::name;
 use serde::{Deserialize, Serialize};
 
 /// Identifies a bucket for ever. The name of a dropped bucket may be reused, its id may not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BucketId(pub u64);
+
+impl BucketId {
+    /// This bit is set in the id of a sorted bucket, so that a record's key can be read without the
+    /// catalogue.
+    pub const SORTED: u64 = 1 << 52;
+
+    /// True if the bucket's keys are collections of items.
+    #[must_use]
+    pub const fn is_sorted(self) -> bool {
+        self.0 & Self::SORTED != 0
+    }
+}
 
 /// Names one record, on every node. Record keys are ordered as their records are in the store.
 ///
@@ -23,7 +38,7 @@ pub struct RecordKey {
     /// The bucket.
     #[serde(rename = "b")]
     pub bucket: BucketId,
-    /// The key that the client chose.
+    /// The key that the client chose. In a sorted bucket, the [name](name::of_item) of the item.
     #[serde(rename = "k")]
     pub key: Bytes,
 }
@@ -39,6 +54,16 @@ impl RecordKey {
     #[must_use]
     pub const fn first(token: u64) -> Self {
         Self::new(token, BucketId(0), Bytes::new())
+    }
+
+    /// Returns the client's key, and the sort key, which is empty unless the bucket is sorted.
+    #[must_use]
+    pub fn parts(&self) -> (Bytes, Bytes) {
+        if self.bucket.is_sorted() {
+            name::split(&self.key)
+        } else {
+            (self.key.clone(), Bytes::new())
+        }
     }
 
     /// Returns the record's key in the `Objects` table. It begins with the token, so that a partition
@@ -100,6 +125,38 @@ impl RecordKey {
         feed(&head);
         feed(&self.key);
     }
+}
+
+/// Names the record in a message, after the word "key".
+impl fmt::Display for RecordKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let show = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+            Ok(text) if text.len() <= 64 => format!("{text:?}"),
+            Ok(_) | Err(_) => format!("of {} bytes", bytes.len()),
+        };
+        let (key, sort) = self.parts();
+        f.write_str(&show(&key))?;
+        if !sort.is_empty() {
+            write!(f, " with sort key {}", show(&sort))?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the lowest store key above `key`.
+#[must_use]
+pub fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// Returns the lowest store key above all that begin with `prefix`. Empty, which stands for the end of a
+/// table, if there is none.
+#[must_use]
+pub fn past_prefix(prefix: &[u8]) -> Bytes {
+    let Some(last) = prefix.iter().rposition(|byte| *byte != u8::MAX) else {
+        return Bytes::new();
+    };
+    [&prefix[..last], &[prefix[last] + 1]].concat().into()
 }
 
 #[cfg(test)]

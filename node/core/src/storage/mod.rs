@@ -9,10 +9,12 @@ pub(crate) mod fact;
 pub mod format;
 pub mod gap;
 pub mod generations;
+pub mod index;
 pub mod key;
 pub mod pieces;
 pub mod quarantine;
 pub(crate) mod ring;
+pub mod scan;
 pub(crate) mod trees;
 pub mod trie;
 
@@ -20,6 +22,7 @@ pub use command::{
     AMNESIA_KEY, Command, Completion, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
 };
 pub use key::{BucketId, RecordKey};
+pub use scan::Bounds;
 
 /// The result of a scan.
 pub(crate) type ScanResult<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;

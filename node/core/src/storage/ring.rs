@@ -32,6 +32,8 @@ pub struct StoredRing {
     pub(crate) pulled: Option<Bytes>,
     pub(crate) clean: Option<Bytes>,
     pub(crate) generations: Generations,
+    /// The list of built indexes, if this node has ever had an index.
+    pub(crate) indexes: Option<Bytes>,
     pub(crate) quarantine: Option<QuarantineReason>,
 }
 
@@ -64,6 +66,7 @@ impl StoredRing {
             acceptor: get(META_ACCEPTOR_KEY)?,
             pulled: get(META_PULLED_KEY)?,
             clean: get(META_CLEAN_KEY)?,
+            indexes: get(super::index::META_BUILT_KEY)?,
             generations: generations.transpose()?.unwrap_or_default(),
         })
     }

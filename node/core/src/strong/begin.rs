@@ -18,13 +18,14 @@ use super::{
 use crate::{
     cluster::{buckets::Bucket, hybrid_clock::no_time},
     message::RpcId,
+    replica::OpKey,
     request::{
         forward::{ClientWrite, Coordinators, ForwardOp},
         validate::StrongWrite,
     },
     runtime::{
         context::{Cx, Origin},
-        operation::{Operation as _, Operations},
+        operation::{Operation, Operations},
     },
     storage::RecordKey,
     versions::strong::apply,
@@ -33,20 +34,18 @@ use crate::{
 /// The time limit of a Paxos proposal that this node starts without a client's request.
 const SETTLING: Duration = Duration::from_secs(5);
 
-/// Starts a client's read.
+/// Starts a client's read, and returns its operation.
 pub(crate) fn read(
     cx: &mut Cx<'_>,
-    operations: &mut Operations,
     origin: Origin,
     bucket: Bucket,
     address: RecordKey,
     deadline: Instant,
-) -> Result<(), ErrorBody> {
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
     check_reach(cx, &address)?;
     let key = cx.out.op_key();
     let op = StrongReadOp::start(cx, key, origin, bucket, address, deadline);
-    operations.run(key, op);
-    Ok(())
+    Ok((key, Box::new(op)))
 }
 
 /// Starts a validated write to a strong key. `original` is the client's request, in case another

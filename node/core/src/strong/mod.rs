@@ -37,7 +37,7 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Update, WriteRequest};
 
 use crate::{
-    cluster::{buckets::Bucket, show_key},
+    cluster::buckets::Bucket,
     message::{Principal, Role},
     quorum::{Quorum, StandIns, Threshold},
     request::{forward::ClientWrite, version},
@@ -50,7 +50,7 @@ use crate::{
 };
 
 /// Returns the Paxos quorum of a key: a majority of its owners, during a ring change in both rings.
-fn majorities(cx: &Cx<'_>, address: &RecordKey) -> Quorum {
+pub(crate) fn majorities(cx: &Cx<'_>, address: &RecordKey) -> Quorum {
     cx.cluster.joint_quorum(address, Threshold::Majority)
 }
 
@@ -64,7 +64,7 @@ fn check_reach(cx: &Cx<'_>, address: &RecordKey) -> Result<(), ErrorBody> {
         .owners
         .iter()
         .partition(|node| cx.cluster.reaches(**node));
-    let (count, key) = (short.owners.len(), show_key(&address.key));
+    let (count, key) = (short.owners.len(), &address);
     let message = format!(
         "{} reaches {} of {count} replicas of key {key}, and a majority has to agree (out of \
          reach: {}); nothing was applied. {}",
@@ -88,9 +88,11 @@ fn internal_write(
         name: String::new(),
         role: Role::Write,
     };
+    let (key, sort) = address.parts();
     let request = WriteRequest {
         bucket: bucket.info.name.clone(),
-        key: address.key.clone(),
+        key,
+        sort,
         op_id: Bytes::from_static(&[0; 16]),
         update,
         if_version,
@@ -111,7 +113,13 @@ fn seal(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
 }
 
 /// Returns the reply to a read, from a state that a quorum has accepted.
-fn got(cx: &Cx<'_>, key: &RecordKey, state: &Container, asked: usize, answered: usize) -> GetReply {
+pub(crate) fn got(
+    cx: &Cx<'_>,
+    key: &RecordKey,
+    state: &Container,
+    asked: usize,
+    answered: usize,
+) -> GetReply {
     // Show a value even if it has expired during the read. It is gone only once the owners have
     // agreed on its deletion. Hiding it earlier would let a later read show it again.
     let live = state

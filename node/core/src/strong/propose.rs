@@ -18,7 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
 use super::{got, majorities, note, seal};
 use crate::{
-    cluster::{hybrid_clock, show_key},
+    cluster::hybrid_clock,
     message::{Class, Message, RpcId, strong::StrongMessage},
     quorum::Quorum,
     replica::{Agreed, Done, Job, OpKey, Proposal, Refusal, Stored, Voted},
@@ -407,7 +407,7 @@ impl ProposeOp {
     }
 
     fn late(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
-        let key = show_key(&self.address.key);
+        let key = &self.address;
         let answered = match &self.phase {
             ProposalPhase::Preparing { promised, .. } => promised.clone(),
             ProposalPhase::Accepting { accepted, .. } => accepted.clone(),
@@ -437,7 +437,7 @@ impl ProposeOp {
         state: &Container,
         accepted: &BTreeSet<NodeId>,
     ) -> Response {
-        let shown = show_key(&self.address.key);
+        let shown = self.address.to_string();
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
         let (number, counted) = match answer {
             OpAnswer::Read => {
@@ -623,6 +623,8 @@ impl Operation for ProposeOp {
             | Notice::Read(_)
             | Notice::Repaired(_)
             | Notice::SlowRead
+            | Notice::Rows(..)
+            | Notice::Answered(..)
             | Notice::Page(_) => self.wait(),
         }
     }
@@ -713,7 +715,7 @@ impl ProposeOp {
         for write in std::mem::take(&mut self.waiting) {
             let name = cx.cluster.name(cx.cluster.me);
             let error = if write.sent {
-                let key = show_key(&self.address.key);
+                let key = &self.address;
                 let message = format!(
                     "{name} cannot finish the write of key {key}: {why}. It may have been applied. \
                      Retry with the same operation id"

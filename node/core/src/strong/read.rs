@@ -17,7 +17,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, Update};
 
 use super::{got, internal_write, majorities, note};
 use crate::{
-    cluster::{buckets::Bucket, show_key},
+    cluster::buckets::Bucket,
     message::{Class, Message, ReplicaState, RpcId, strong::StrongMessage},
     quorum::{Nodes, Quorum},
     replica::{Done, Held, Job, OpKey, Stored},
@@ -402,7 +402,7 @@ impl Operation for StrongReadOp {
             let message = format!(
                 "the replicas of key {} have not agreed in time (answered: {}); a majority has to. Try \
                  again",
-                show_key(&self.address.key),
+                &self.address,
                 cx.cluster.names(answered).join(", "),
             );
             let error = ErrorBody::new(ErrorCode::Unavailable, message);

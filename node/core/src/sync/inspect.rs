@@ -11,10 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
-use super::merkle::{
-    forest::{edge, successor},
-    hash::Hasher,
-};
+use super::merkle::{forest::edge, hash::Hasher};
 use crate::{
     message::{
         Class, Message, RpcId,
@@ -22,8 +19,9 @@ use crate::{
     },
     replica::Held,
     runtime::{context::Cx, outbox::Purpose},
+    storage::key::successor,
     storage::{
-        Command, RecordKey, ScanResult, Table, Ticket,
+        Bounds, Command, RecordKey, ScanResult, Table, Ticket,
         gap::token_of,
         trie::{LEAVES, leaf_of},
     },
@@ -85,10 +83,12 @@ impl Inspections {
         let command = Command::Scan {
             ticket,
             table: Table::Objects,
-            start: page.start.clone(),
-            end: page.end.clone(),
-            items_max: INSPECT_ITEMS_MAX,
-            bytes_max: INSPECT_BYTES_MAX,
+            bounds: Bounds::new(
+                page.start.clone(),
+                page.end.clone(),
+                INSPECT_ITEMS_MAX,
+                INSPECT_BYTES_MAX,
+            ),
         };
         cx.out.scan(Purpose::Inspection, command);
         self.running.insert(ticket, page);

@@ -33,7 +33,7 @@ use crate::{
         operation::{Flow, Operation, Spawned},
         outbox::Purpose,
     },
-    storage::{Command, RecordKey, Table, Ticket, format},
+    storage::{Bounds, Command, RecordKey, Table, Ticket, format},
     sync::merkle::hash::Hasher,
 };
 
@@ -313,6 +313,8 @@ impl Operation for PullOp {
             | Notice::Read(_)
             | Notice::Repaired(_)
             | Notice::SlowRead
+            | Notice::Rows(..)
+            | Notice::Answered(..)
             | Notice::Page(_) => {
                 return self.wait();
             }
@@ -399,10 +401,7 @@ pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end:
     let command = Command::Scan {
         ticket,
         table: Table::Objects,
-        start,
-        end,
-        items_max: PAGE_ITEMS,
-        bytes_max: PAGE_BYTES,
+        bounds: Bounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
     };
     cx.out.scan(purpose, command);
     ticket

@@ -92,9 +92,12 @@ impl Operation for PushOp {
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
         match notice {
             Notice::Local(_) => self.end(cx),
-            Notice::Read(_) | Notice::Repaired(_) | Notice::SlowRead | Notice::Page(_) => {
-                self.wait()
-            }
+            Notice::Read(_)
+            | Notice::Repaired(_)
+            | Notice::SlowRead
+            | Notice::Rows(..)
+            | Notice::Answered(..)
+            | Notice::Page(_) => self.wait(),
         }
     }
 

@@ -28,6 +28,11 @@ pub(crate) fn put_varint(out: &mut BytesMut, mut value: u64) {
     out.put_u8(value as u8);
 }
 
+/// Appends a signed number as a varint, with the sign in its lowest bit.
+pub(crate) fn put_signed(out: &mut BytesMut, value: i64) {
+    put_varint(out, (value << 1 ^ value >> 63).cast_unsigned());
+}
+
 /// Appends a count as a varint.
 pub(crate) fn put_count(out: &mut BytesMut, count: usize) {
     put_varint(out, u64::try_from(count).expect("counts fit 64 bits"));
@@ -113,6 +118,11 @@ impl<'a> Reader<'a> {
         };
         self.rest = rest;
         Ok(value)
+    }
+
+    pub(crate) fn signed(&mut self) -> Result<i64, Malformed> {
+        let bits = self.varint()?;
+        Ok((bits >> 1).cast_signed() ^ -(bits & 1).cast_signed())
     }
 
     fn long_varint(&mut self) -> Result<u64, Malformed> {

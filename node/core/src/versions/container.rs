@@ -12,6 +12,7 @@
 //!
 //! Not decided here: who mints dots, see [`super::coordinate`].
 
+mod counter;
 mod delta;
 mod latest;
 mod recent;
@@ -27,6 +28,7 @@ pub(crate) use self::recent::RecentOps;
 use super::{
     clock::Clock,
     context::Context,
+    counter::Counter,
     dot::{Actor, Dot, OpId, short_hash},
     stamp::Stamp,
     strong::Strong,
@@ -117,6 +119,8 @@ pub enum ModeState {
         /// The key's version number, and the outcomes of its recent operations.
         state: Box<Strong>,
     },
+    /// An integer whose increments add up. The only version, and the clock, are derived from this state.
+    Counter(Box<Counter>),
 }
 
 /// All that one replica knows of one key.
@@ -155,6 +159,10 @@ impl Container {
         clock: Clock,
         recent: RecentOps,
     ) -> Option<Self> {
+        if let ModeState::Counter(counter) = mode {
+            let is_bare = clock.is_empty() && recent == RecentOps::default();
+            return is_bare.then(|| Self::of_counter(*counter));
+        }
         let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b);
         let covered = siblings
             .iter()
@@ -166,7 +174,7 @@ impl Container {
             mode,
         };
         let fits_mode = match container.mode {
-            ModeState::Siblings => true,
+            ModeState::Siblings | ModeState::Counter(_) => true,
             ModeState::Latest { .. } => container.siblings.len() == 1,
             ModeState::Strong { .. } => container.has_strong_shape(),
         };
@@ -242,6 +250,9 @@ impl Container {
     /// if only its id is known. Returns `None` if the operation is unknown.
     #[must_use]
     pub fn knows(&self, op: OpId) -> Option<u32> {
+        if let Some(counter) = self.counter() {
+            return counter.amount_of(op.hash()).map(|_| 0);
+        }
         let live = self.siblings.iter().find(|(_, sibling)| sibling.op == op);
         if let Some((_, sibling)) = live {
             return Some(short_hash(sibling.request_hash));
@@ -271,6 +282,13 @@ impl Container {
         if let Some(strong) = self.strong() {
             return Self::strong_context(strong);
         }
+        if let Some(counter) = self.counter() {
+            return Context {
+                clock: self.clock.clone(),
+                counter: Some(Box::new(counter.seen())),
+                ..Context::default()
+            };
+        }
         let seen = self.siblings.iter().map(|(_, sibling)| sibling.op);
         Context::new(self.clock.clone(), seen.collect()).with_stamp(self.stamp())
     }
@@ -280,16 +298,21 @@ impl Container {
     #[must_use]
     pub const fn stamp(&self) -> Option<Stamp> {
         match self.mode {
-            ModeState::Siblings => None,
+            ModeState::Siblings | ModeState::Counter(_) => None,
             ModeState::Latest { stamp } | ModeState::Strong { round: stamp, .. } => Some(stamp),
         }
     }
 
-    /// Returns a copy with every value replaced by an empty one, for scans and digest reads.
+    /// Returns a copy with every value replaced by an empty one, for scans and digest reads. A counter stays
+    /// whole.
     #[must_use]
     pub fn without_values(&self) -> Self {
         let mut stripped = self.clone();
-        for (_, sibling) in &mut stripped.siblings {
+        for (_, sibling) in stripped
+            .siblings
+            .iter_mut()
+            .filter(|_| self.counter().is_none())
+        {
             sibling.value = sibling.value.as_ref().map(|_| Bytes::new());
         }
         stripped
@@ -303,6 +326,10 @@ impl Container {
     /// If one dot names two different versions.
     pub fn with_digest(&self, digest: &Self) -> Result<Option<Self>, EqualDotsDiffer> {
         let mut other = digest.clone();
+        if other.counter().is_some() {
+            other.sync(self)?;
+            return Ok(Some(other));
+        }
         for (dot, sibling) in &mut other.siblings {
             if sibling.value.is_none() {
                 continue;
@@ -341,6 +368,7 @@ impl Container {
             ModeState::Siblings => self.sync_causal(other, Self::sync_siblings),
             ModeState::Latest { .. } => self.sync_causal(other, Self::sync_latest),
             ModeState::Strong { .. } => Ok(self.sync_strong(other)),
+            ModeState::Counter(_) => Ok(self.sync_counter(other)),
         }
     }
 
@@ -389,7 +417,8 @@ impl Container {
     #[must_use]
     pub fn closed_epochs(&self) -> Vec<Actor> {
         let live = |actor: &Actor| self.siblings.iter().any(|(dot, _)| dot.actor == *actor);
-        let closed = self.clock.closed();
+        // The shares of a counter are folded instead.
+        let closed = self.clock.closed().filter(|_| self.counter().is_none());
         closed.filter(|actor| !live(actor)).collect()
     }
 
@@ -433,6 +462,9 @@ impl Container {
             // A strong value expires when a proposer writes a tombstone, so that all readers agree on
             // the moment.
             return false;
+        }
+        if self.counter().is_some() {
+            return self.change_counter(|counter| counter.expire(before_ms));
         }
         let mut changed = false;
         for (_, sibling) in &mut self.siblings {
@@ -485,8 +517,11 @@ impl Container {
         self.recent.forget_oldest();
     }
 
-    /// Adds a dot to the clock without adding a version.
+    /// Adds the first dot of an actor to the clock without adding a version.
     pub(super) fn cover(&mut self, dot: Dot) {
+        if self.counter().is_some() {
+            self.change_counter(|counter| _ = counter.next_dot(dot.actor));
+        }
         self.clock.insert(dot);
     }
 }

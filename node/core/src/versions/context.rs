@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     clock::Clock,
     codec::{self, Malformed, Reader},
+    counter::{FoldRound, Mark, Seen},
     dot::OpId,
     stamp::Stamp,
 };
@@ -40,6 +41,8 @@ pub struct Context {
     pub seen: Vec<OpId>,
     /// In last-write-wins buckets: the highest timestamp that the writer was shown.
     pub stamp: Option<Stamp>,
+    /// In counter buckets: the state of each share that the writer was shown.
+    pub counter: Option<Box<Seen>>,
 }
 
 /// Why a node refused the causal context that a client sent.
@@ -63,8 +66,11 @@ impl Context {
         seen.sort_unstable();
         seen.dedup();
         seen.truncate(SEEN_MAX);
-        let stamp = None;
-        Self { clock, seen, stamp }
+        Self {
+            clock,
+            seen,
+            ..Self::default()
+        }
     }
 
     /// Sets the highest last-write-wins timestamp that the writer was shown.
@@ -122,6 +128,15 @@ impl ContextKey {
         }
         if let Some(stamp) = context.stamp {
             out.put_u64_le(stamp.get());
+        }
+        if let Some(counter) = &context.counter {
+            for round in [counter.voted, counter.base] {
+                out.put_u64_le(round.epoch);
+                out.put_u64_le(round.number);
+            }
+            for (_, mark) in &counter.shares {
+                codec::put_signed(&mut out, mark.total);
+            }
         }
         let mac = self.mac(cluster, key, &out);
         out.put_slice(&mac);
@@ -186,14 +201,38 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
             id: u128::from_le_bytes(reader.array()?),
         });
     }
-    // The last-write-wins timestamp is an optional last field: it is present if any bytes are left.
-    let stamp = if reader.end().is_err() {
-        Some(Stamp::new(u64::from_le_bytes(reader.array()?)))
-    } else {
-        None
+    // The number of bytes that are left tells the optional last field: a timestamp, or a counter's state.
+    let (stamp, counter) = match reader.remaining() {
+        0 => (None, None),
+        8 => (Some(Stamp::new(u64::from_le_bytes(reader.array()?))), None),
+        _ => (None, Some(Box::new(read_counter(&mut reader, &clock)?))),
     };
     reader.end()?;
-    Ok(Context { clock, seen, stamp })
+    Ok(Context {
+        clock,
+        seen,
+        stamp,
+        counter,
+    })
+}
+
+fn read_counter(reader: &mut Reader<'_>, clock: &Clock) -> Result<Seen, Malformed> {
+    let mut round = || {
+        let epoch = u64::from_le_bytes(reader.array()?);
+        let number = u64::from_le_bytes(reader.array()?);
+        Ok(FoldRound { epoch, number })
+    };
+    let (voted, base) = (round()?, round()?);
+    // The first entry of the clock belongs to the base.
+    let shares = clock.iter().skip(1).map(|(actor, n)| {
+        let total = reader.signed()?;
+        Ok((actor, Mark { n, total }))
+    });
+    Ok(Seen {
+        shares: shares.collect::<Result<_, _>>()?,
+        voted,
+        base,
+    })
 }
 
 /// Compares in constant time, so that the duration does not reveal the first difference.

@@ -114,6 +114,23 @@ impl Minter {
         self.lease_end = lease_end;
     }
 
+    /// Returns the actor under which this node writes to a key with this clock, and why it is a new one.
+    ///
+    /// # Errors
+    ///
+    /// If a new actor is needed, and the durable lease is used up.
+    pub fn actor(
+        &mut self,
+        clock: Option<&Clock>,
+    ) -> Result<(Actor, Option<Rule>), LeaseExhausted> {
+        let rule = rules::coordinating(self.uuid, self.boot_epoch, clock, &Clock::new());
+        let dot = match clock.filter(|_| rule.is_none()) {
+            Some(clock) => next(clock, self.uuid),
+            None => self.fresh()?,
+        };
+        Ok((dot.actor, rule))
+    }
+
     fn fresh(&mut self) -> Result<Dot, LeaseExhausted> {
         let epoch = self.take()?;
         let actor = Actor {

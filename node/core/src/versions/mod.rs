@@ -19,6 +19,7 @@ mod clock;
 pub(crate) mod codec;
 mod container;
 mod context;
+pub mod counter;
 mod digest;
 mod dot;
 mod mint;

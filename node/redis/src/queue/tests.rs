@@ -37,6 +37,7 @@ impl Register {
             }
             Request::Put(write) | Request::Delete(write) => self.write(write),
             Request::Keys(_)
+            | Request::Query(_)
             | Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring
@@ -99,7 +100,7 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
     env.time_ms = Some(1_000);
     let mut replies = Vec::new();
     for command in commands {
-        let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), true);
+        let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         queue.push(job(0, command));
         let mut turn = queue.advance(None, &mut env);
         loop {
@@ -115,7 +116,7 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
 
 /// Queues all commands at once and runs them. Returns their replies, and the number of node requests.
 fn together(register: &mut Register, commands: &[&str]) -> (Vec<Replies>, usize) {
-    let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), true);
+    let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for command in commands {
         queue.push(job(0, command));
     }
@@ -169,7 +170,7 @@ fn a_value_with_a_valid_expiry_is_written_without_a_read() {
 #[test]
 fn many_steps_large_values_and_patterns_are_heavy() {
     let is_light = |command, times, bytes| {
-        let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), true);
+        let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         (0..times).for_each(|_| queue.push(job(0, command)));
         let read = queue.advance(None, &mut Env::new(1)).ask.unwrap();
         let mut register = Register {
@@ -195,7 +196,7 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
     let mut env = Env::new(1);
     env.time_ms = Some(1_000);
     let mut run = |command: &str, siblings: &[Version]| {
-        let mut queue = KeyQueue::new("redis-2".to_owned(), "k".into(), false);
+        let mut queue = KeyQueue::new("redis-2".to_owned(), "k".into(), Mode::Siblings);
         queue.push(job(0, command));
         assert!(matches!(
             queue.advance(None, &mut env).ask,
@@ -298,7 +299,7 @@ fn commands_answer_as_redis_does() {
 fn a_transaction_runs_only_if_the_watched_version_is_still_there() {
     let (mut register, mut env) = (Register::default(), Env::new(1));
     run(&mut register, &["set k 1"]);
-    let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), true);
+    let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for watched in [1, 1] {
         let mut transaction = job(0, "append k x");
         transaction.watched = Some(watched);
@@ -324,7 +325,7 @@ proptest! {
     fn each_command_takes_effect_once(choices in proptest::collection::vec(0_u8..12, 1..200)) {
         let (mut register, mut env) = (Register::default(), Env::new(3));
         let mut queues: Vec<KeyQueue<usize>> =
-            (0..2).map(|_| KeyQueue::new("redis".to_owned(), "k".into(), true)).collect();
+            (0..2).map(|_| KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong)).collect();
         let mut asked: [Option<Request>; 2] = [None, None];
         let (mut sent, mut acknowledged, mut doubtful) = (0, Vec::new(), Vec::new());
         for choice in choices.into_iter().chain([9, 10].repeat(10)) {
@@ -369,7 +370,7 @@ proptest! {
 
 #[test]
 fn without_the_time_no_expiry_is_computed() {
-    let mut queue = KeyQueue::new("b".to_owned(), Bytes::from_static(b"k"), true);
+    let mut queue = KeyQueue::new("b".to_owned(), "k".into(), Mode::Strong);
     let (mut register, mut env) = (Register::default(), Env::new(1));
     queue.push(job(0, "set k a EX 10"));
     let mut turn = queue.advance(None, &mut env);

@@ -15,7 +15,9 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_client::{Context, OpId};
 use quorate_core::message::Principal;
-use quorate_wire::{Condition, ErrorBody, ErrorCode, GetRequest, Limit, Update, WriteRequest};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, GetRequest, Limit, Name, Update, WriteRequest,
+};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -59,10 +61,12 @@ enum BatchVerb {
     Get,
     Put,
     Delete,
-    /// Adds `by` to a number in a strong bucket.
+    /// Adds `by` to a counter, or to a number in a strong bucket.
     Increment,
     /// Appends `value` to a value in a strong bucket.
     Append,
+    /// Adds the member `sort` to a set.
+    Add,
 }
 
 #[derive(Deserialize)]
@@ -72,6 +76,8 @@ struct BatchOperation {
     bucket: String,
     key: Option<String>,
     key_base64: Option<String>,
+    sort: Option<String>,
+    sort_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
     context: Option<String>,
@@ -83,6 +89,8 @@ struct BatchOperation {
     #[serde(default)]
     blind: bool,
     op_id: Option<String>,
+    #[serde(default)]
+    retry: bool,
     r: Option<u8>,
     pr: Option<u8>,
     w: Option<u8>,
@@ -91,10 +99,19 @@ struct BatchOperation {
     ttl: Option<String>,
 }
 
+impl BatchOperation {
+    fn name(&self) -> Result<Name, ErrorBody> {
+        let key = bytes("key", self.key.as_deref(), self.key_base64.as_deref())?;
+        let sort = bytes("sort", self.sort.as_deref(), self.sort_base64.as_deref())?;
+        let key = key.ok_or_else(|| invalid("an operation needs a key"))?;
+        Ok(Name::new(key, sort.unwrap_or_default()))
+    }
+}
+
 /// An operation of a batch that is in progress, or was refused at once.
 struct Begun {
     bucket: String,
-    key: Bytes,
+    key: Name,
     op_id: Option<Bytes>,
     is_conditional: bool,
     /// The probable size of the answer.
@@ -193,6 +210,7 @@ impl Results {
                 (unmet.unwrap_or(status), json)
             }
             other @ (quorate_wire::Response::Keys(_)
+            | quorate_wire::Response::Found(_)
             | quorate_wire::Response::Explained(_)
             | quorate_wire::Response::Bucket(_)
             | quorate_wire::Response::Buckets(_)
@@ -240,15 +258,10 @@ fn begin(
     let bucket = operation.bucket.clone();
     let is_conditional =
         operation.if_match.is_some() || operation.if_absent || operation.if_version.is_some();
-    let key = bytes(
-        "key",
-        operation.key.as_deref(),
-        operation.key_base64.as_deref(),
-    );
-    let request = key.clone().and_then(|key| {
-        let key = key.ok_or_else(|| invalid("an operation needs a key"))?;
-        request(operation, key, timeout_ms, web.host.time_ms())
-    });
+    let key = operation.name();
+    let request = key
+        .clone()
+        .and_then(|key| request(operation, key, timeout_ms, web.host.time_ms()));
     let op_id = match &request {
         Ok(quorate_wire::Request::Put(write) | quorate_wire::Request::Delete(write)) => {
             Some(write.op_id.clone())
@@ -257,7 +270,7 @@ fn begin(
     };
     Begun {
         bucket,
-        key: key.ok().flatten().unwrap_or_default(),
+        key: key.unwrap_or_default(),
         op_id,
         is_conditional,
         expected_bytes: request
@@ -291,7 +304,7 @@ fn context(text: &str) -> Result<Bytes, ErrorBody> {
 
 fn request(
     operation: BatchOperation,
-    key: Bytes,
+    key: Name,
     timeout_ms: u32,
     time_ms: Option<u64>,
 ) -> Result<quorate_wire::Request, ErrorBody> {
@@ -310,16 +323,18 @@ fn request(
         }
         (BatchVerb::Increment, _) => return Err(invalid("an increment has by, and no value")),
         (_, Some(_)) => return Err(invalid("by is for increments")),
+        (BatchVerb::Add, None) => _ = value.get_or_insert_default(),
         (_, None) => {}
     }
     if operation.op == BatchVerb::Get {
         let writes = value.is_some() || conditions > 0 || operation.op_id.is_some();
         if writes || operation.blind || operation.w.is_some() || operation.ttl.is_some() {
-            return Err(invalid("a get takes only bucket, key, r and pr"));
+            return Err(invalid("a get takes only bucket, key, sort, r and pr"));
         }
         return Ok(quorate_wire::Request::Get(GetRequest {
             bucket: operation.bucket,
-            key,
+            key: key.key,
+            sort: key.sort,
             r: operation.r,
             pr: operation.pr,
             seen: Vec::new(),
@@ -347,7 +362,7 @@ fn request(
 
 fn write(
     operation: BatchOperation,
-    key: Bytes,
+    Name { key, sort }: Name,
     value: Option<Bytes>,
     conditions: usize,
     timeout_ms: u32,
@@ -367,6 +382,9 @@ fn write(
         Some(text) => text
             .parse::<OpId>()
             .map_err(|error| invalid(error.to_string()))?,
+        None if operation.retry => {
+            return Err(invalid("retry needs the op_id of the first attempt"));
+        }
         None => new_op_id(time_ms)
             .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?,
     };
@@ -376,6 +394,7 @@ fn write(
     Ok(WriteRequest {
         bucket: operation.bucket,
         key,
+        sort,
         value,
         context: sealed.as_deref().map(context).transpose()?,
         w: operation.w,
@@ -385,11 +404,13 @@ fn write(
         // If the client chose the operation id, this may be a retry, so the node must check for an
         // earlier attempt.
         retry: operation.op_id.is_some(),
+        resent: operation.retry,
         ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
         condition,
         update: match operation.op {
             BatchVerb::Increment => Update::Increment,
             BatchVerb::Append => Update::Append,
+            BatchVerb::Add => Update::Add,
             BatchVerb::Get | BatchVerb::Put | BatchVerb::Delete => Update::Set,
         },
         if_version: operation.if_version,
@@ -405,7 +426,7 @@ mod tests {
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        request(operation, key, 7, None).map_err(|error| error.code)
+        request(operation, Name::plain(key), 7, None).map_err(|error| error.code)
     }
 
     #[test]

@@ -116,10 +116,11 @@ pub(super) async fn buckets(State(web): WebState, headers: HeaderMap) -> JsonRes
 /// `/v1/explain/BUCKET/KEY`: the output of `explain`.
 pub(super) async fn explain(State(web): WebState, request: Request) -> JsonResult {
     let target = KeyPath::of(request.uri(), "/v1/explain/")?;
-    let key = target.key()?;
+    let key = target.name()?;
     let explain = quorate_wire::Request::Explain(ExplainRequest {
         bucket: target.bucket.clone(),
-        key: key.clone(),
+        key: key.key.clone(),
+        sort: key.sort.clone(),
         timeout_ms: TIMEOUT_MS,
     });
     let quorate_wire::Response::Explained(reply) = ask(&web, request.headers(), explain).await?

@@ -9,9 +9,8 @@ use axum::{
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
-use quorate_client::{Context, TextError};
+use quorate_client::{Context, Cursor, TextError};
 use quorate_core::message::Principal;
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, GetRequest, KeysReply, KeysRequest, Version};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -28,7 +27,7 @@ use crate::{
     text::{hex, rfc3339},
     view::{
         self,
-        data::{KeyView, ReadView},
+        data::{NameView, ReadView},
     },
 };
 
@@ -38,11 +37,15 @@ const WRITTEN_AT: HeaderName = HeaderName::from_static("x-quorate-written-at");
 const EXPIRES_AT: HeaderName = HeaderName::from_static("x-quorate-expires-at");
 const DOT: HeaderName = HeaderName::from_static("x-quorate-dot");
 const BYTES: &str = "application/octet-stream";
-const KEYS_LIMIT: u32 = 100;
+/// The size of a page, unless the request has a `limit`.
+pub(super) const PAGE_LIMIT: u32 = 100;
 
-#[derive(Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct GetQuery {
+    /// [`KeyPath`] parses it, because it need not be UTF-8.
+    #[serde(default, rename = "sort")]
+    _sort: IgnoredAny,
     r: Option<u8>,
     pr: Option<u8>,
     timeout: Option<String>,
@@ -55,7 +58,7 @@ pub(super) async fn get(
     request: Request,
 ) -> Result<Response, HttpError> {
     let query: GetQuery = query(request.uri())?;
-    let key = target.key()?;
+    let key = target.name()?;
     let headers = request.headers();
     let got = read(web, principal, &target, &query, brought(headers)?).await?;
     let wanted = ResponseFormat::of(headers);
@@ -107,9 +110,11 @@ async fn read(
     query: &GetQuery,
     seen: Vec<Bytes>,
 ) -> Result<GetReply, HttpError> {
+    let name = target.name()?;
     let request = quorate_wire::Request::Get(GetRequest {
         bucket: target.bucket.clone(),
-        key: target.key()?,
+        key: name.key,
+        sort: name.sort,
         r: query.r,
         pr: query.pr,
         seen,
@@ -128,12 +133,7 @@ pub(super) async fn seen(
     principal: &Principal,
     target: &KeyPath,
 ) -> Result<GetReply, HttpError> {
-    let query = GetQuery {
-        r: None,
-        pr: None,
-        timeout: None,
-    };
-    read(web, principal, target, &query, Vec::new()).await
+    read(web, principal, target, &GetQuery::default(), Vec::new()).await
 }
 
 fn single(version: &Version) -> Response {
@@ -198,14 +198,11 @@ pub(super) async fn keys(
     uri: &Uri,
 ) -> Result<Response, HttpError> {
     let query: KeysQuery = query(uri)?;
-    let cursor = URL_SAFE_NO_PAD.decode(&query.cursor);
     let request = quorate_wire::Request::Keys(KeysRequest {
         bucket: bucket.clone(),
         prefix: bytes_of(uri, "prefix")?,
-        cursor: cursor
-            .map_err(|_| HttpError::bad("that is not a cursor"))?
-            .into(),
-        limit: query.limit.unwrap_or(KEYS_LIMIT),
+        cursor: cursor_of(&query.cursor)?,
+        limit: query.limit.unwrap_or(PAGE_LIMIT),
         r: None,
         timeout_ms: timeout_ms(query.timeout.as_deref())?,
     });
@@ -215,18 +212,27 @@ pub(super) async fn keys(
     Ok(axum::Json(page(&bucket, &reply)).into_response())
 }
 
+/// Parses the parameter `cursor`, which is empty for the first page.
+pub(super) fn cursor_of(text: &str) -> Result<Bytes, HttpError> {
+    let cursor = Cursor::from_text(text).map_err(|_| HttpError::bad("that is not a cursor"))?;
+    Ok(cursor.as_bytes().clone())
+}
+
 fn page(bucket: &str, reply: &KeysReply) -> Value {
     #[derive(Serialize)]
     struct KeysPage<'a> {
         bucket: &'a str,
-        items: Vec<KeyView<'a>>,
+        items: Vec<NameView<'a>>,
         cursor: Option<String>,
     }
-    let items = reply.items.iter().map(|item| KeyView::new(&item.key));
-    let cursor = reply.cursor.as_ref();
+    let items = reply
+        .items
+        .iter()
+        .map(|item| NameView::of(&item.key, &item.sort));
+    let cursor = reply.cursor.clone().map(Cursor::from_bytes);
     view::json(KeysPage {
         bucket,
         items: items.collect(),
-        cursor: cursor.map(|cursor| URL_SAFE_NO_PAD.encode(cursor)),
+        cursor: cursor.map(|cursor| cursor.to_text()),
     })
 }

@@ -17,6 +17,7 @@ mod data;
 mod events;
 mod headers;
 mod page;
+mod query;
 mod refusal;
 mod server;
 mod stall;
@@ -63,6 +64,8 @@ fn router(web: Arc<Web>) -> Router {
     page::routes(Router::new())
         .route("/kv/_batch", post(batch::run).fallback(kv))
         .route("/kv/{*path}", axum::routing::any(kv))
+        .route("/items/{*path}", get(query::items))
+        .route("/index/{*path}", get(query::find))
         .route("/v1/status", get(cluster::status))
         .route("/v1/ring", get(cluster::ring))
         .route("/v1/plan", get(cluster::plan))

@@ -80,15 +80,19 @@ impl HttpError {
 pub(super) const fn status(code: ErrorCode) -> StatusCode {
     match code {
         ErrorCode::InvalidArgument | ErrorCode::BadContext => StatusCode::BAD_REQUEST,
-        ErrorCode::UnknownBucket | ErrorCode::NotFound => StatusCode::NOT_FOUND,
+        ErrorCode::UnknownBucket | ErrorCode::UnknownIndex | ErrorCode::NotFound => {
+            StatusCode::NOT_FOUND
+        }
         ErrorCode::NotAvailableYet => StatusCode::NOT_IMPLEMENTED,
         ErrorCode::UnknownOutcome
         | ErrorCode::Unavailable
         | ErrorCode::Overloaded
-        | ErrorCode::Stale => StatusCode::SERVICE_UNAVAILABLE,
-        ErrorCode::Conflict | ErrorCode::TooManySiblings | ErrorCode::OpIdReused => {
-            StatusCode::CONFLICT
-        }
+        | ErrorCode::Stale
+        | ErrorCode::IndexBuilding => StatusCode::SERVICE_UNAVAILABLE,
+        ErrorCode::Conflict
+        | ErrorCode::TooManySiblings
+        | ErrorCode::OpIdReused
+        | ErrorCode::CounterFull => StatusCode::CONFLICT,
         ErrorCode::Denied => StatusCode::FORBIDDEN,
         ErrorCode::Internal | _ => StatusCode::INTERNAL_SERVER_ERROR,
     }

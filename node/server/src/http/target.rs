@@ -1,4 +1,4 @@
-//! Parses paths and query parameters: bucket, key, prefix and timeout.
+//! Parses paths and query parameters: bucket, key, sort key, prefix and timeout.
 //!
 //! A key consists of arbitrary bytes; those that a URL cannot contain are written as `%XX`. The key
 //! is everything after the bucket's slash, including further slashes.
@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use bytes::Bytes;
+use quorate_wire::Name;
 use serde::de::DeserializeOwned;
 
 use super::refusal::HttpError;
@@ -21,6 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct KeyPath {
     pub(super) bucket: String,
     pub(super) key: Option<Bytes>,
+    /// The parameter `sort`.
+    sort: Bytes,
 }
 
 impl KeyPath {
@@ -37,13 +40,17 @@ impl KeyPath {
         Ok(Self {
             bucket: bucket.map_err(|_| HttpError::bad("a bucket's name is text"))?,
             key: key.map(Bytes::from),
+            sort: bytes_of(uri, "sort")?,
         })
     }
 
-    /// Returns the key, or an error if the path names only a bucket.
-    pub(super) fn key(&self) -> Result<Bytes, HttpError> {
-        let key = self.key.clone();
-        key.ok_or_else(|| HttpError::bad("this needs a key: /kv/BUCKET/KEY"))
+    /// Returns the key and the sort key, or an error if the path names only a bucket.
+    pub(super) fn name(&self) -> Result<Name, HttpError> {
+        let name = self
+            .key
+            .clone()
+            .map(|key| Name::new(key, self.sort.clone()));
+        name.ok_or_else(|| HttpError::bad("this needs a key: /kv/BUCKET/KEY"))
     }
 }
 
@@ -81,11 +88,15 @@ pub(super) fn timeout_ms(text: Option<&str>) -> Result<u32, HttpError> {
 
 /// The bytes of a query parameter, in which a `+` is a space. Empty if the parameter is missing.
 pub(super) fn bytes_of(uri: &Uri, name: &str) -> Result<Bytes, HttpError> {
+    Ok(parameter(uri, name)?.unwrap_or_default())
+}
+
+/// As [`bytes_of`], but `None` if the parameter is missing.
+pub(super) fn parameter(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpError> {
     let mut pairs = uri.query().unwrap_or_default().split('&');
     let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
-    let text = value.unwrap_or_default().replace('+', " ");
-    let bytes = decode(&text).ok_or_else(|| HttpError::bad(BROKEN))?;
-    Ok(bytes.into())
+    let bytes = |text: &str| decode(&text.replace('+', " ")).ok_or_else(|| HttpError::bad(BROKEN));
+    Ok(value.map(bytes).transpose()?.map(Bytes::from))
 }
 
 #[cfg(test)]

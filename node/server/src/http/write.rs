@@ -16,8 +16,8 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use quorate_client::{Context, OpId};
 use quorate_core::message::Principal;
-use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Update, WriteRequest, frame};
-use serde::Deserialize;
+use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Name, Update, WriteRequest, frame};
+use serde::{Deserialize, de::IgnoredAny};
 use tokio::{task::yield_now, time::timeout};
 
 use super::{
@@ -45,6 +45,12 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct WriteQuery {
+    /// [`KeyPath`] parses it, because it need not be UTF-8.
+    #[serde(default, rename = "sort")]
+    _sort: IgnoredAny,
+    /// True if an earlier attempt with this operation id may have been applied.
+    #[serde(default)]
+    retry: bool,
     w: Option<u8>,
     pw: Option<u8>,
     sloppy: Option<bool>,
@@ -58,12 +64,13 @@ struct WriteQuery {
     if_version: Option<u64>,
 }
 
-/// The values of the parameter `op`, which only strong buckets support.
+/// The values of the parameter `op`.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum UpdateName {
     Increment,
     Append,
+    Add,
 }
 
 pub(super) async fn put(
@@ -89,6 +96,7 @@ pub(super) async fn put(
     let (body, _held) = receive(web, request).await?;
     (write.update, write.value) = match query.op {
         None => (Update::Set, Some(body)),
+        Some(UpdateName::Add) => (Update::Add, Some(body)),
         Some(UpdateName::Append) => (Update::Append, Some(body)),
         Some(UpdateName::Increment) => {
             let by = query.by.unwrap_or(1).to_string();
@@ -144,11 +152,18 @@ fn prepare(
             .map_err(|error| HttpError::bad(error.to_string()))?,
         None => new_op_id(web.host.time_ms()).map_err(|error| internal(&error))?,
     };
+    if query.retry && named.is_none() {
+        return Err(HttpError::bad(
+            "retry=true needs the X-Quorate-Op-Id of the first attempt",
+        ));
+    }
+    let Name { key, sort } = target.name()?;
     let ttl = query.ttl.as_deref().map(parse_duration);
     let ttl = ttl.transpose().map_err(HttpError::bad)?;
     Ok(WriteRequest {
         bucket: target.bucket.clone(),
-        key: target.key()?,
+        key,
+        sort,
         context,
         w: query.w,
         pw: query.pw,
@@ -157,6 +172,7 @@ fn prepare(
         // If the client chose the operation id, this may be a retry, so the node must check for an
         // earlier attempt.
         retry: named.is_some(),
+        resent: query.retry,
         ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
         condition,
         if_version: query.if_version,
@@ -284,7 +300,10 @@ async fn send(
     write: WriteRequest,
 ) -> Result<Response, HttpError> {
     let op_id = hex(&write.op_id);
-    let (bucket, key) = (write.bucket.clone(), write.key.clone());
+    let (bucket, key) = (
+        write.bucket.clone(),
+        Name::new(write.key.clone(), write.sort.clone()),
+    );
     let conditional = write.condition != Condition::None || write.if_version.is_some();
     let size = write.value.as_ref().map_or(0, Bytes::len);
     let is_too_large = || {

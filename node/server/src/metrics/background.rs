@@ -23,6 +23,7 @@ pub(crate) struct Background {
     tombstones: [Gauge; 3],
     compacted: Counter,
     dropped: Counter,
+    pub(crate) indexes_built: Counter,
     share: Gauge,
     spent: Family<Label, Counter<f64, AtomicU64>>,
 }
@@ -83,6 +84,11 @@ impl Background {
                 registry,
                 "dropped_bucket_records_removed",
                 "Records removed because their bucket was dropped",
+            ),
+            indexes_built: single(
+                registry,
+                "indexes_built",
+                "Builds of indexes that ended here",
             ),
             share: single(
                 registry,

@@ -1,13 +1,16 @@
-//! Metrics of hedged reads.
+//! Metrics of hedged reads and of queries.
 
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use quorate_core::cluster::hedging::Hedging;
 
 use super::family::family;
 
-/// Counts hedged reads: reads that asked an extra replica because a replica was slow.
+/// The metrics of reads.
 #[derive(Debug)]
-pub(super) struct Reads {
+pub(crate) struct Reads {
+    /// The records that queries have examined, read again, and returned.
+    queried: [Counter; 3],
+    /// Reads that asked an extra replica because a replica was slow.
     hedged: Counter,
     denied: Counter,
 }
@@ -17,9 +20,20 @@ impl Reads {
         let help = "Reads with a slow replica: another one was asked, or the budget was spent";
         let hedges = family::<Counter>(registry, "hedged_reads", help);
         let outcome = |outcome| hedges.get_or_create(&[("outcome", outcome)]).clone();
+        let help = "Records that queries have examined, had to read one by one, and found";
+        let records = family::<Counter>(registry, "query_records", help);
         Self {
+            queried: ["examined", "read", "found"]
+                .map(|what| records.get_or_create(&[("what", what)]).clone()),
             hedged: outcome("asked"),
             denied: outcome("denied"),
+        }
+    }
+
+    /// Counts the records of a page: examined, read one by one, and found.
+    pub(crate) fn queried(&self, counts: [u64; 3]) {
+        for (counter, count) in self.queried.iter().zip(counts) {
+            counter.inc_by(count);
         }
     }
 

@@ -5,19 +5,17 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_client::Context;
 use quorate_redis::{
-    command::{self, KeyCommand, Scope},
-    glob,
+    command, glob,
     queue::{TIMEOUT_MS, conflicting, reply_of},
     resp::Reply,
 };
 use quorate_wire::{
-    Condition, ErrorCode, GetReply, GetRequest, KeysRequest, Request, Response, WriteRequest,
+    Condition, ErrorCode, GetReply, GetRequest, KeysRequest, Name, Request, Response, WriteRequest,
 };
 
 use super::{
     keys::{Database, unexpected},
     session::RedisSession,
-    session::one,
 };
 use crate::config::REDIS_DATABASES;
 
@@ -25,8 +23,6 @@ use crate::config::REDIS_DATABASES;
 const PAGE: u32 = 1_000;
 /// The smallest page size for listing keys. Each page costs a request to every node, however small it is.
 const PAGE_MIN: u32 = 100;
-/// How many keys are deleted or read at the same time.
-const AT_ONCE: usize = 64;
 
 /// One page of keys in the order of their ring tokens, and the token at which the next page begins
 /// (zero after the last page).
@@ -113,9 +109,16 @@ impl RedisSession {
                 token.wrapping_add(1)
             })
         };
+        // A sorted bucket lists each item. The next page skips the rest of the last collection, so that one
+        // may be missed if its first items are all deleted. `probe` finds it.
+        let mut keys: Vec<Bytes> = reply.items.into_iter().map(|item| item.key).collect();
+        if database.kind.is_sorted {
+            keys.extend(self.probe(database, reply.cursor.as_ref()).await?);
+        }
+        keys.dedup();
         Ok(ScanPage {
             next: reply.cursor.as_ref().and_then(next).unwrap_or(0),
-            keys: reply.items.into_iter().map(|item| item.key).collect(),
+            keys,
         })
     }
 
@@ -177,21 +180,22 @@ impl RedisSession {
 
     /// Runs the Redis command `name` on each key, with the key as its only argument.
     async fn each(&self, database: &Database, name: &str, keys: &[Bytes]) -> Vec<Reply> {
-        let words = [Bytes::copy_from_slice(name.as_bytes()), Bytes::new()];
-        let found = command::find(&words).map(|command| (command, command.scope));
-        let Ok((command, Scope::Key(apply) | Scope::Each(apply, ..))) = found else {
-            return Vec::new();
-        };
+        if !database.kind.is_sorted {
+            return self
+                .run_on(
+                    database,
+                    name,
+                    keys.iter().cloned().map(Name::plain).collect(),
+                )
+                .await;
+        }
         let mut replies = Vec::with_capacity(keys.len());
-        for some in keys.chunks(AT_ONCE) {
-            let submit = |key| {
-                let steps = vec![KeyCommand::new(command, apply, Vec::new())];
-                self.front.keys.submit(database, key, steps, None)
-            };
-            let waiting: Vec<_> = some.iter().map(submit).collect();
-            for receiver in waiting {
-                replies.push(one(receiver).await);
-            }
+        for key in keys {
+            replies.push(
+                self.range(database, name, key, &[])
+                    .await
+                    .unwrap_or_else(|error| error),
+            );
         }
         replies
     }
@@ -254,6 +258,7 @@ impl RedisSession {
 
     /// `COPY FROM TO [DB N] [REPLACE]`: one atomic step on each of the two keys.
     async fn copy(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
+        database.kind.check_plain("copy")?;
         let (mut target, mut replaces) = (database.clone(), false);
         let mut options = rest[2..].iter();
         while let Some(option) = options.next() {
@@ -272,6 +277,7 @@ impl RedisSession {
                 return Err(syntax());
             }
         }
+        target.kind.check_plain("copy")?;
         if rest[0] == rest[1] && target.bucket == database.bucket {
             return Err(Reply::error("source and destination objects are the same"));
         }

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::keys::KeyQueues;
+use super::{cursors::ScanCursors, keys::KeyQueues};
 use crate::{host::Host, token::Tokens};
 
 /// The settings of the Redis interface.
@@ -34,6 +34,7 @@ pub(crate) struct Front {
     pub(super) stop: CancellationToken,
     pub(super) connections: Arc<Semaphore>,
     pub(super) strangers: Strangers,
+    pub(super) cursors: ScanCursors,
     sessions: AtomicU64,
 }
 
@@ -55,6 +56,7 @@ impl Front {
             stop,
             connections: Arc::new(Semaphore::new(connections)),
             strangers: Strangers::default(),
+            cursors: ScanCursors::default(),
             sessions: AtomicU64::new(0),
         }
     }

@@ -12,12 +12,13 @@ use quorate_core::message::{Principal, Role};
 use quorate_redis::{
     Env,
     command::KeyCommand,
+    plan::BucketKind,
     queue::{KeyQueue, Replies, Submission, TIMEOUT_MS, reply_of},
     resp::Reply,
 };
 use quorate_wire::{
-    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Mode, Request,
-    Response, frame::VALUE_BYTES_MAX,
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Mode, Name,
+    Request, Response, frame::VALUE_BYTES_MAX,
 };
 use tokio::{
     sync::{Semaphore, oneshot},
@@ -37,12 +38,12 @@ const THREADS_MAX: usize = 4;
 #[derive(Debug)]
 pub(super) struct Database {
     pub(super) bucket: String,
-    pub(super) is_strong: bool,
+    pub(super) kind: BucketKind,
     /// True if the bucket has a default time to live.
     pub(super) has_ttl: bool,
 }
 
-type BucketAndKey = (Arc<str>, Bytes);
+type BucketAndKey = (Arc<str>, Name);
 type ReplySender = oneshot::Sender<Replies>;
 
 /// Returns the error for a response that does not fit its request.
@@ -114,7 +115,7 @@ impl KeyQueues {
     pub(super) fn submit(
         self: &Arc<Self>,
         database: &Database,
-        key: &Bytes,
+        name: Name,
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
     ) -> oneshot::Receiver<Replies> {
@@ -124,13 +125,13 @@ impl KeyQueues {
             steps,
             watched,
         };
-        let place = (Arc::from(&*database.bucket), key.clone());
+        let place = (Arc::from(&*database.bucket), name);
         match self.inner().arrived.entry(place) {
             hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
             hash_map::Entry::Vacant(vacant) => {
                 let place = vacant.key().clone();
                 let bucket = database.bucket.clone();
-                let queue = KeyQueue::new(bucket, key.clone(), database.is_strong);
+                let queue = KeyQueue::new(bucket, place.1.clone(), database.kind.mode);
                 vacant.insert(vec![job]);
                 self.tasks.spawn(self.clone().carry_out(place, queue));
             }
@@ -237,7 +238,10 @@ impl KeyQueues {
         let info = info.map_err(|error| reply_of(&error))?;
         let database = Arc::new(Database {
             bucket: name,
-            is_strong: info.mode == Mode::Strong,
+            kind: BucketKind {
+                mode: info.mode,
+                is_sorted: info.sorted,
+            },
             has_ttl: info.ttl_ms != 0,
         });
         let entry = (Instant::now(), database.clone());

@@ -13,10 +13,14 @@
 //! | `keys` | runs one queue for each key in use, and sends its requests to the node |
 //! | `front` | the limits and tokens that all connections share |
 //! | `database` | commands about several keys, or all |
+//! | `collections` | commands that read a range of a hash or set, in a sorted bucket |
+//! | `cursors` | the cursors of scans of such hashes and sets |
 //! | `about` | commands about the server, such as `INFO` |
 
 mod about;
+mod collections;
 mod connection;
+mod cursors;
 mod database;
 mod front;
 mod keys;

@@ -1,19 +1,17 @@
 //! Checks and dispatches the commands of one connection, and keeps its user, database, protocol version
 //! and transaction.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::{
-    message::{Principal, Role},
-    request::KEY_BYTES_MAX,
-};
+use quorate_core::message::{Principal, Role};
 use quorate_redis::{
     command::{CommandSpec, Joined, KeyCommand, Scope, find, join},
+    plan::Plan,
     queue::{Replies, TIMEOUT_MS, reply_of},
     resp::{Reply, Words, held_by},
 };
-use quorate_wire::{GetRequest, Request, Response};
+use quorate_wire::{GetRequest, Name, Request, Response};
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -29,6 +27,9 @@ use crate::{config::REDIS_DATABASES, pool::SMALL_BYTES};
 /// The interval at which a session checks that its bearer token is still valid.
 const CHECKED_FOR: Duration = Duration::from_secs(10);
 
+/// The most steps of one command that are in progress at a time.
+const STEPS_MAX: usize = 256;
+
 /// The error that tells the caller to close the connection.
 pub(super) struct Over;
 
@@ -37,9 +38,9 @@ pub(super) enum PendingReply {
     Ready(Reply),
     /// The reply of a command on one key.
     One(oneshot::Receiver<Replies>),
-    /// The replies for each key of a multi-key command, how to combine them, and whether the command
-    /// writes.
-    Many(Vec<oneshot::Receiver<Replies>>, Joined, bool),
+    /// The replies for the first steps of a command and the channels of the others, how to combine them, and
+    /// whether the command writes.
+    Many(Vec<Reply>, Vec<oneshot::Receiver<Replies>>, Joined, bool),
     /// The replies of an `EXEC`.
     All(oneshot::Receiver<Replies>),
     /// Not a reply, but a barrier: the sender is notified once all earlier replies are complete.
@@ -74,8 +75,7 @@ impl PendingReply {
                 Ok(replies) => replies.map_or(Reply::NilArray, Reply::Array),
                 Err(error) => error,
             },
-            Self::Many(receivers, joined, writes) => {
-                let mut replies = Vec::with_capacity(receivers.len());
+            Self::Many(mut replies, receivers, joined, writes) => {
                 for receiver in receivers {
                     replies.push(one(receiver).await);
                 }
@@ -254,17 +254,10 @@ impl RedisSession {
         command: &CommandSpec,
         words: Words,
     ) -> Result<Result<PendingReply, Reply>, Over> {
-        let (apply, step, joined) = match command.scope {
-            Scope::Key(apply) => (apply, words.len() - 1, None),
-            Scope::Each(apply, step, joined) => (apply, step, Some(joined)),
+        match command.scope {
+            Scope::Key(_) | Scope::Each(..) => {}
             Scope::Several => return Ok(Err(crossing())),
             Scope::Server => return self.serve(command.name, words).await,
-        };
-        // Check all keys first: if a key were refused later, the other keys would already have changed.
-        let is_wrong = |key: &Bytes| key.is_empty() || key.len() > KEY_BYTES_MAX;
-        if words[1..].iter().step_by(step).any(is_wrong) {
-            let message = format!("a key has 1 to {KEY_BYTES_MAX} bytes");
-            return Ok(Err(Reply::error(&message)));
         }
         let database = match self.database().await {
             Ok(database) => database,
@@ -274,15 +267,58 @@ impl RedisSession {
             let message = format!("bucket {} has a ttl, so every key expires", database.bucket);
             return Ok(Err(Reply::error(&message)));
         }
-        let submit = |words: &[Bytes]| {
-            let steps = vec![KeyCommand::new(command, apply, words[1..].to_vec())];
-            self.front.keys.submit(&database, &words[0], steps, None)
-        };
-        let mut receivers: Vec<_> = words[1..].chunks(step).map(submit).collect();
-        Ok(Ok(match joined {
-            Some(joined) => PendingReply::Many(receivers, joined, command.writes),
-            None => PendingReply::One(receivers.remove(0)),
-        }))
+        Ok(match database.kind.plan(command, &words) {
+            Ok(Plan::Steps(steps, joined)) => {
+                let (replies, mut receivers) = self.submit(&database, steps).await;
+                Ok(match joined {
+                    Some(joined) => PendingReply::Many(replies, receivers, joined, command.writes),
+                    None => PendingReply::One(receivers.remove(0)),
+                })
+            }
+            Ok(Plan::Ranges) => {
+                self.settle().await?;
+                self.ranges(&database, command, &words[1..])
+                    .await
+                    .map(PendingReply::Ready)
+            }
+            Err(refusal) => Err(refusal),
+        })
+    }
+
+    /// Queues independent steps. If they are many, waits for the first ones, so that a single command does
+    /// not overload the node. Returns their replies, and the channels of the others.
+    pub(super) async fn submit(
+        &self,
+        database: &Database,
+        steps: Vec<(Name, KeyCommand)>,
+    ) -> (Vec<Reply>, Vec<oneshot::Receiver<Replies>>) {
+        let (mut replies, mut receivers) = (Vec::new(), VecDeque::new());
+        for (name, step) in steps {
+            if receivers.len() == STEPS_MAX
+                && let Some(oldest) = receivers.pop_front()
+            {
+                replies.push(one(oldest).await);
+            }
+            receivers.push_back(self.front.keys.submit(database, name, vec![step], None));
+        }
+        (replies, receivers.into())
+    }
+
+    /// Runs the command `name` without arguments on each of these records, and returns the replies.
+    pub(super) async fn run_on(
+        &self,
+        database: &Database,
+        name: &str,
+        records: Vec<Name>,
+    ) -> Vec<Reply> {
+        let steps = records
+            .into_iter()
+            .zip(KeyCommand::named(name, Vec::new()).into_iter().cycle());
+        let (mut replies, receivers) = self.submit(database, steps.collect()).await;
+        for receiver in receivers {
+            replies.push(one(receiver).await);
+        }
+        replies
     }
 
     /// Returns the bucket of the selected database.
@@ -395,11 +431,12 @@ impl RedisSession {
             return Ok(PendingReply::Ready(Reply::Array(Vec::new())));
         };
         let database = self.database().await?;
+        database.kind.check_plain("multi")?;
         let version = watched.map(|watched| watched.version);
         let keys = &self.front.keys;
         Ok(PendingReply::All(keys.submit(
             &database,
-            &key,
+            Name::plain(key),
             transaction.steps,
             version,
         )))
@@ -417,8 +454,10 @@ impl RedisSession {
         if self.watched.is_some() {
             return Ok(Reply::OK);
         }
+        let database = self.database().await?;
+        database.kind.check_plain("watch")?;
         let get = Request::Get(GetRequest {
-            bucket: self.database().await?.bucket.clone(),
+            bucket: database.bucket.clone(),
             key: key.clone(),
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()

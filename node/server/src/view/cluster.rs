@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use quorate_ring::Phase;
-use quorate_wire::{BucketInfo, ClusterStatus, NodeState, NodeStatus, PairStatus, RepairReport};
+use quorate_wire::{
+    BucketInfo, ClusterStatus, IndexBuild, NodeState, NodeStatus, PairStatus, RepairReport,
+};
 use serde::Serialize;
 
 use crate::text::rfc3339;
@@ -69,6 +71,7 @@ struct NodeView<'a> {
     uptime_seconds: u64,
     rebuilding: bool,
     draining: bool,
+    building: &'a [IndexBuild],
     mended: u64,
     gaps: u64,
     #[serde(rename = "quarantined")]
@@ -111,6 +114,7 @@ impl<'a> NodeView<'a> {
             uptime_seconds: node.uptime_seconds,
             rebuilding: node.rebuilding,
             draining: node.draining,
+            building: &node.building,
             mended: node.mended,
             gaps: node.gaps,
             quarantine: node.quarantine,

@@ -4,28 +4,66 @@ use std::{collections::BTreeMap, ops::Not};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_client::Context;
-use quorate_wire::{AgreementReport, Explanation, GetReply, Version, WriteReply};
+use quorate_wire::{
+    AgreementReport, Explanation, FoundItem, GetReply, Name, Source, Version, WriteReply,
+};
 use serde::Serialize;
 
 use crate::text::{hex, rfc3339};
 
 /// A key: the field `key` if it is UTF-8, else `key_base64`.
 #[derive(Debug, Serialize)]
-pub enum KeyView<'a> {
-    /// A key that is valid UTF-8.
+enum KeyView<'a> {
     #[serde(rename = "key")]
     Text(&'a str),
-    /// Any other key, in base64.
     #[serde(rename = "key_base64")]
     Base64(String),
 }
 
 impl<'a> KeyView<'a> {
-    /// Encodes the key in base64 unless it is UTF-8.
-    pub fn new(key: &'a [u8]) -> Self {
+    fn new(key: &'a [u8]) -> Self {
         match std::str::from_utf8(key) {
             Ok(text) => Self::Text(text),
             Err(_) => Self::Base64(STANDARD.encode(key)),
+        }
+    }
+}
+
+/// A sort key: the field `sort` if it is UTF-8, else `sort_base64`.
+#[derive(Debug, Serialize)]
+enum SortView<'a> {
+    #[serde(rename = "sort")]
+    Text(&'a str),
+    #[serde(rename = "sort_base64")]
+    Base64(String),
+}
+
+impl<'a> SortView<'a> {
+    fn new(sort: &'a [u8]) -> Self {
+        std::str::from_utf8(sort).map_or_else(|_| Self::Base64(STANDARD.encode(sort)), Self::Text)
+    }
+}
+
+/// A key, and its sort key unless that is empty.
+#[derive(Debug, Serialize)]
+pub struct NameView<'a> {
+    #[serde(flatten)]
+    key: KeyView<'a>,
+    #[serde(flatten)]
+    sort: Option<SortView<'a>>,
+}
+
+impl<'a> NameView<'a> {
+    /// Encodes each part in base64 unless it is UTF-8.
+    pub fn new(name: &'a Name) -> Self {
+        Self::of(&name.key, &name.sort)
+    }
+
+    /// Creates the view from the parts of a name.
+    pub fn of(key: &'a [u8], sort: &'a [u8]) -> Self {
+        Self {
+            key: KeyView::new(key),
+            sort: (!sort.is_empty()).then(|| SortView::new(sort)),
         }
     }
 }
@@ -56,15 +94,15 @@ impl<'a> ValueView<'a> {
 pub struct BucketKeyView<'a> {
     bucket: &'a str,
     #[serde(flatten)]
-    key: KeyView<'a>,
+    key: NameView<'a>,
 }
 
 impl<'a> BucketKeyView<'a> {
     /// Creates the view of `key` in `bucket`.
-    pub fn new(bucket: &'a str, key: &'a [u8]) -> Self {
+    pub fn new(bucket: &'a str, key: &'a Name) -> Self {
         Self {
             bucket,
-            key: KeyView::new(key),
+            key: NameView::new(key),
         }
     }
 }
@@ -130,7 +168,7 @@ pub struct ReadView<'a> {
 
 impl<'a> ReadView<'a> {
     /// Creates the view of a read of `key` in `bucket`.
-    pub fn new(bucket: &'a str, key: &'a [u8], got: &'a GetReply) -> Self {
+    pub fn new(bucket: &'a str, key: &'a Name, got: &'a GetReply) -> Self {
         Self {
             key: BucketKeyView::new(bucket, key),
             found: !got.siblings.is_empty(),
@@ -145,6 +183,33 @@ impl<'a> ReadView<'a> {
                 .context
                 .clone()
                 .map(|bytes| Context::from_bytes(bytes).to_text()),
+        }
+    }
+}
+
+/// An item of a collection, or a hit in an index.
+#[derive(Debug, Serialize)]
+pub struct ItemView<'a> {
+    #[serde(flatten)]
+    key: Option<KeyView<'a>>,
+    #[serde(flatten)]
+    sort: Option<SortView<'a>>,
+    context: String,
+    siblings: Vec<VersionView<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    version: Option<u64>,
+}
+
+impl<'a> ItemView<'a> {
+    /// Creates the view of what a query of `source` has found. An item always has a sort key, a hit a key.
+    pub fn new(source: &Source, item: &'a FoundItem) -> Self {
+        let is_hit = matches!(source, Source::Index(_));
+        Self {
+            key: is_hit.then(|| KeyView::new(&item.key)),
+            sort: (!is_hit || !item.sort.is_empty()).then(|| SortView::new(&item.sort)),
+            context: Context::from_bytes(item.context.clone()).to_text(),
+            siblings: VersionView::all(&item.siblings),
+            version: item.version,
         }
     }
 }
@@ -170,7 +235,7 @@ pub struct WriteView<'a> {
 
 impl<'a> WriteView<'a> {
     /// Creates the view of an acknowledged write of `key` in `bucket`.
-    pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a WriteReply) -> Self {
+    pub fn new(bucket: &'a str, key: &'a Name, reply: &'a WriteReply) -> Self {
         Self {
             key: BucketKeyView::new(bucket, key),
             context: Context::from_bytes(reply.context.clone()).to_text(),
@@ -227,7 +292,7 @@ pub struct ExplainView<'a> {
 
 impl<'a> ExplainView<'a> {
     /// Creates the view of what the replicas hold of `key` in `bucket`.
-    pub fn new(bucket: &'a str, key: &'a [u8], reply: &'a Explanation) -> Self {
+    pub fn new(bucket: &'a str, key: &'a Name, reply: &'a Explanation) -> Self {
         let replicas = reply.replicas.iter().map(|replica| ReplicaView {
             node: &replica.node,
             role: "primary",
@@ -297,6 +362,9 @@ mod tests {
             ],
             "replicas": { "asked": 3, "answered": 2 },
         });
-        assert_eq!(view::json(ReadView::new("b", b"\xff", &got)), expected);
+        assert_eq!(
+            view::json(ReadView::new("b", &Name::plain(vec![0xff]), &got)),
+            expected
+        );
     }
 }

@@ -74,6 +74,11 @@ impl ExportArgs {
     ) -> Result<u8, Failure> {
         let (tally, mut losses) = (BulkTally::default(), TsvLosses::default());
         let bucket = client.admin().bucket(&self.bucket).await?;
+        if bucket.sorted && self.format == ExportFormat::Tsv {
+            return Err(Failure::usage(
+                "tsv has no place for sort keys; export a sorted bucket as jsonl",
+            ));
+        }
         let mut pages = Pages::new(
             client,
             &self.bucket,
@@ -110,7 +115,7 @@ impl ExportArgs {
         out: &mut Out,
         losses: &mut TsvLosses,
     ) -> Result<(), Failure> {
-        let key = &record.key;
+        let key = &record.key.key;
         losses.siblings += u64::from(record.siblings.len() > 1);
         losses.expiring += u64::from(
             record
@@ -127,7 +132,7 @@ impl ExportArgs {
                 losses.leave_out(key, "a CR at the end of its value");
             } else {
                 let entry = TsvLineView {
-                    key: BucketKeyView::new(&self.bucket, key),
+                    key: BucketKeyView::new(&self.bucket, &record.key),
                     value: ValueView::new(value),
                 };
                 out.item_bytes(&[key, &b"\t"[..], value].concat(), || entry)?;

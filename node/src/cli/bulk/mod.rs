@@ -20,6 +20,7 @@ pub(crate) enum BulkCommand {
     #[command(after_help = examples(&[
         "import default default.jsonl",
         "import default users.jsonl --key id",
+        "import orders orders.jsonl --key customer --sort date",
         "import default pairs.tsv --format tsv",
     ]))]
     Import(import::ImportArgs),

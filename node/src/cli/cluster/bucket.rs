@@ -19,11 +19,13 @@ use crate::cli::{
 /// Create, change and show buckets.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BucketCommand {
-    /// Create a bucket; its n and mode cannot be changed later.
+    /// Create a bucket; its n, its mode and --sorted cannot be changed later.
     #[command(after_help = examples(&[
         "bucket create carts",
         "bucket create carts --n 5 --r 3 --w 3",
         "bucket create counters --mode strong",
+        "bucket create orders --sorted",
+        "bucket create likes --mode counter",
     ]))]
     Create {
         /// The bucket's name: 1 to 64 letters, digits, '.', '_' or '-'.
@@ -82,9 +84,13 @@ pub(crate) struct BucketArgs {
     #[arg(long)]
     sloppy: Option<bool>,
     /// Choose how concurrent writes end. siblings: all are kept; lww: the last write wins, and the
-    /// others are lost; strong: each key is linearizable, and needs a majority of its replicas.
+    /// others are lost; strong: each key is linearizable, and needs a majority of its replicas; counter:
+    /// each key is an integer, and increments add up.
     #[arg(long)]
     mode: Option<Mode>,
+    /// Make each key a collection of items, in the order of their sort keys.
+    #[arg(long)]
+    sorted: bool,
     /// Default time to live; 0s means no expiry.
     #[arg(long, value_parser = parse_duration)]
     ttl: Option<Duration>,
@@ -112,6 +118,7 @@ impl From<&BucketArgs> for BucketOptions {
             pw: settings.pw,
             sloppy: settings.sloppy,
             mode: settings.mode,
+            sorted: settings.sorted.then_some(true),
             ttl_ms: ttl,
             value_bytes_max: settings.value_bytes_max,
             siblings_warn: settings.siblings_warn,
@@ -122,6 +129,17 @@ impl From<&BucketArgs> for BucketOptions {
 }
 
 fn bucket_line(bucket: &BucketInfo) -> String {
+    let names: Vec<&str> = bucket
+        .indexes
+        .iter()
+        .map(|index| index.name.as_str())
+        .collect();
+    let indexes = (!names.is_empty()).then(|| format!(" indexes={}", names.join(",")));
+    let sorted = if bucket.sorted { " sorted" } else { "" };
+    settings_line(bucket) + sorted + &indexes.unwrap_or_default()
+}
+
+fn settings_line(bucket: &BucketInfo) -> String {
     let ttl = match bucket.ttl_ms {
         0 => "none".to_owned(),
         ms if ms < 1_000 => format!("{ms}ms"),

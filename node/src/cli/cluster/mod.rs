@@ -2,6 +2,7 @@
 
 mod bucket;
 mod check;
+mod index;
 mod ring;
 mod ring_show;
 mod status;
@@ -20,6 +21,9 @@ pub(crate) enum ClusterCommand {
     /// Create, change and show buckets.
     #[command(subcommand)]
     Bucket(bucket::BucketCommand),
+    /// Create, list and drop secondary indexes.
+    #[command(subcommand)]
+    Index(index::IndexCommand),
     /// Show the state of the nodes, and check whether some may stop.
     #[command(subcommand)]
     Cluster(HealthCommand),
@@ -88,6 +92,7 @@ impl ClusterCommand {
     ) -> Result<u8, Failure> {
         let ended = match self {
             Self::Bucket(bucket) => bucket.run(client, out).await,
+            Self::Index(index) => index.run(client, timeout, out).await,
             Self::Status(status) | Self::Cluster(HealthCommand::Status(status)) => {
                 status.run(client, out).await
             }

@@ -7,7 +7,7 @@ use quorate_server::{
     text::{duration, size},
     view::{self, cluster::StatusView},
 };
-use quorate_wire::{ClusterStatus, NodeState, NodeStatus};
+use quorate_wire::{ClusterStatus, IndexBuild, NodeState, NodeStatus};
 
 use crate::cli::{
     failure::Failure,
@@ -178,6 +178,16 @@ fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
     if node.rebuilding {
         remarks.push(format!(
             "{name} is rebuilding: its copies do not count for reads"
+        ));
+    }
+    for IndexBuild {
+        bucket,
+        index,
+        percent,
+    } in &node.building
+    {
+        remarks.push(format!(
+            "{name} builds index {index} of bucket {bucket}: {percent} %"
         ));
     }
     if node.quarantine > 0 {

@@ -16,12 +16,12 @@ use std::{
 
 use quorate_client::{Client, Context};
 use quorate_server::text::hex;
-use quorate_wire::ErrorCode;
+use quorate_wire::{ErrorCode, Name};
 
 use crate::cli::{
     failure::Failure,
     files::{replace_file, state_dir},
-    terminal::quoting::{program, quote, show_key},
+    terminal::quoting::{program, quote, show_name},
 };
 
 /// When the file of remembered causal contexts reaches this many bytes, it is rewritten and cut to half.
@@ -39,7 +39,7 @@ pub(crate) enum LastAnswer {
 }
 
 /// Remembers the last answer about a key.
-pub(crate) fn remember(client: &Client, bucket: &str, key: &[u8], seen: &LastAnswer) {
+pub(crate) fn remember(client: &Client, bucket: &str, key: &Name, seen: &LastAnswer) {
     if let Some(dir) = state_dir() {
         let name = name(bucket, key);
         // Ignore errors: the command itself has succeeded, and `--context last` reports a missing
@@ -49,7 +49,7 @@ pub(crate) fn remember(client: &Client, bucket: &str, key: &[u8], seen: &LastAns
 }
 
 /// Returns the context of the last answer about a key, or `None` if the key did not exist.
-pub(crate) fn last(client: &Client, bucket: &str, key: &[u8]) -> Result<Option<Context>, Failure> {
+pub(crate) fn last(client: &Client, bucket: &str, key: &Name) -> Result<Option<Context>, Failure> {
     let path = state_dir().map(|dir| dir.join("contexts"));
     let text = path.and_then(|path| fs::read_to_string(path).ok());
     let found = find(
@@ -57,7 +57,7 @@ pub(crate) fn last(client: &Client, bucket: &str, key: &[u8]) -> Result<Option<C
         client.cluster(),
         &name(bucket, key),
     );
-    let shown = show_key(key);
+    let shown = show_name(key);
     let why = match found {
         Ok(LastAnswer::All(context)) => return Ok(Some(context)),
         Ok(LastAnswer::Nothing) => return Ok(None),
@@ -65,7 +65,11 @@ pub(crate) fn last(client: &Client, bucket: &str, key: &[u8]) -> Result<Option<C
         Err(NoContext::Unknown) => format!("there is no last context of key {shown}"),
         Err(NoContext::Foreign) => format!("the last context of key {shown} is of another cluster"),
     };
-    let (bucket, key) = (quote(bucket.as_bytes()), quote(key));
+    let sort = (!key.sort.is_empty()).then(|| format!(" --sort {}", quote(&key.sort)));
+    let (bucket, key) = (
+        quote(bucket.as_bytes()),
+        quote(&key.key) + &sort.unwrap_or_default(),
+    );
     let message = format!(
         "{why}: read it first, with {} get {bucket} {key}",
         program()
@@ -86,11 +90,11 @@ enum NoContext {
     Foreign,
 }
 
-fn name(bucket: &str, key: &[u8]) -> String {
+fn name(bucket: &str, key: &Name) -> String {
     let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 last context");
     hasher.update(&(bucket.len() as u64).to_le_bytes());
     hasher.update(bucket.as_bytes());
-    hasher.update(key);
+    hasher.update(&quorate_wire::name::of_item(&key.key, &key.sort));
     hex(&hasher.finalize().as_bytes()[..16])
 }
 
@@ -167,8 +171,8 @@ mod tests {
     fn the_last_answer_about_a_key_counts_and_other_clusters_do_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("contexts");
-        let (k, l) = (name("b", b"k"), name("b", b"l"));
-        assert_ne!(k, name("bk", b""));
+        let (k, l) = (name("b", &"k".into()), name("b", &"l".into()));
+        assert_ne!(k, name("bk", &"".into()));
         for (cluster, key, seen) in [
             (1, &k, seen("AAAA")),
             (1, &l, LastAnswer::Part),
@@ -182,7 +186,10 @@ mod tests {
         assert_eq!(find(&text, 1, &l), Ok(LastAnswer::Part));
         assert_eq!(find(&text, 2, &k), Ok(LastAnswer::Nothing));
         assert_eq!(find(&text, 3, &k), Err(NoContext::Foreign));
-        assert_eq!(find(&text, 1, &name("b", b"m")), Err(NoContext::Unknown));
+        assert_eq!(
+            find(&text, 1, &name("b", &"m".into())),
+            Err(NoContext::Unknown)
+        );
     }
 
     #[test]
@@ -196,12 +203,18 @@ mod tests {
                 let (path, context) = (&path, &context);
                 scope.spawn(move || {
                     for key in 0..200_u8 {
-                        append(path, 1, &name("b", &[writer, key]), context).unwrap();
+                        append(
+                            path,
+                            1,
+                            &name("b", &Name::plain(vec![writer, key])),
+                            context,
+                        )
+                        .unwrap();
                     }
                 });
             }
         });
-        let last = name("b", b"last");
+        let last = name("b", &"last".into());
         append(&path, 1, &last, &context).unwrap();
         let text = fs::read_to_string(&path).unwrap();
         assert!(text.len() <= CONTEXTS_BYTES_MAX, "{}", text.len());

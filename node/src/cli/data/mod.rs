@@ -1,22 +1,27 @@
-//! `put`, `get`, `delete`, `increment`, `append`, `keys` and `explain`.
+//! The commands that read and write keys and items.
 
+mod explain;
 mod last_context;
+mod query;
+mod target;
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
 use quorate_client::{Client, Context, Error, OpId, Retry, Write, tools};
 use quorate_server::{
     text::{hex, parse_duration, rfc3339, show_value},
-    view::data::{ExplainView, KeyView, ReadView, WriteView},
+    view::data::{NameView, ReadView, WriteView},
 };
-use quorate_wire::{
-    AgreementReport, ErrorCode, Explanation, GetReply, RoundReport, Version, WriteReply,
-};
+use quorate_wire::{ErrorCode, GetReply, Name, Version, WriteReply};
 use serde_json::json;
 
-use self::last_context::LastAnswer;
+use self::{
+    explain::ExplainArgs,
+    last_context::LastAnswer,
+    query::{FindArgs, ItemsArgs},
+    target::KeyArgs,
+};
 use crate::cli::{
     bulk::record::still_exists,
     failure::Failure,
@@ -24,7 +29,7 @@ use crate::cli::{
     terminal::{
         input::{Encoding, ValueInput},
         output::Out,
-        quoting::{program, quote, show_key},
+        quoting::{program, quote, show_name},
     },
 };
 
@@ -36,6 +41,7 @@ pub(crate) enum DataCommand {
         "put default cart milk",
         "put default cart milk,eggs --context last",
         "put default photo --file photo.jpg --w 3",
+        "put orders anna --sort 2026-12-27 books",
     ]))]
     Put(PutArgs),
     /// Read a key.
@@ -49,13 +55,32 @@ pub(crate) enum DataCommand {
     #[command(aliases = ["del", "rm"])]
     #[command(after_help = examples(&["delete default cart", "delete default cart --blind"]))]
     Delete(DeleteArgs),
-    /// Add to a number in a strong bucket.
+    /// Add to a counter, or to a number in a strong bucket.
     #[command(alias = "incr")]
     #[command(after_help = examples(&["increment counters visits", "increment counters stock -5"]))]
     Increment(IncrementArgs),
     /// Append to a value in a strong bucket.
     #[command(after_help = examples(&["append counters log more"]))]
     Append(AppendArgs),
+    /// Add a member to a set, in a sorted bucket.
+    #[command(after_help = examples(&["add tags post1 rust"]))]
+    Add(MemberArgs),
+    /// Remove a member from a set.
+    #[command(after_help = examples(&["remove tags post1 rust"]))]
+    Remove(MemberArgs),
+    /// List, count or delete the items of a key, in the order of their sort keys.
+    #[command(after_help = examples(&[
+        "items orders anna --reverse --limit 20",
+        "items orders anna --prefix 2026-12 --count",
+        "items orders anna --to 2025 --delete",
+    ]))]
+    Items(ItemsArgs),
+    /// Find keys by a field of their JSON values, with an index.
+    #[command(after_help = examples(&[
+        "find users by-city Oslo",
+        "find users by-city --prefix O --limit 10",
+    ]))]
+    Find(FindArgs),
     /// List the keys of a bucket.
     #[command(alias = "ls")]
     #[command(after_help = examples(&["keys default", "keys default --prefix user: --limit 10"]))]
@@ -74,6 +99,10 @@ impl DataCommand {
             Self::Delete(delete) => delete.run(client, out).await.map(|()| 0),
             Self::Increment(increment) => increment.run(client, out).await.map(|()| 0),
             Self::Append(append) => append.run(client, out).await.map(|()| 0),
+            Self::Add(member) => member.add(client, out).await.map(|()| 0),
+            Self::Remove(member) => member.remove(client, out).await.map(|()| 0),
+            Self::Items(items) => items.run(client, out).await.map(|()| 0),
+            Self::Find(find) => find.run(client, out).await.map(|()| 0),
             Self::Keys(keys) => keys.run(client, out).await.map(|()| 0),
             Self::Explain(explain) => explain.run(client, out).await.map(|()| 0),
         }
@@ -117,11 +146,8 @@ pub(crate) struct WriteOptions {
 /// Write a value.
 #[derive(Debug, clap::Args)]
 pub(crate) struct PutArgs {
-    /// The key's bucket; the bucket `default` exists from the start.
-    bucket: String,
-    /// The key, 1 to 4,096 bytes.
-    #[arg(allow_negative_numbers = true)]
-    key: OsString,
+    #[command(flatten)]
+    target: KeyArgs,
     /// The value; `-` reads it from stdin.
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
@@ -137,11 +163,8 @@ pub(crate) struct PutArgs {
 /// Read a key.
 #[derive(Debug, clap::Args)]
 pub(crate) struct GetArgs {
-    /// The key's bucket.
-    bucket: String,
-    /// The key.
-    #[arg(allow_negative_numbers = true)]
-    key: OsString,
+    #[command(flatten)]
+    target: KeyArgs,
     #[command(flatten)]
     encoding: Encoding,
     /// Replicas that must answer; the bucket's r if not given.
@@ -162,11 +185,8 @@ pub(crate) struct GetArgs {
 /// in a strong bucket, delete the current value.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DeleteArgs {
-    /// The key's bucket.
-    bucket: String,
-    /// The key.
-    #[arg(allow_negative_numbers = true)]
-    key: OsString,
+    #[command(flatten)]
+    target: KeyArgs,
     #[command(flatten)]
     encoding: Encoding,
     #[command(flatten)]
@@ -176,32 +196,32 @@ pub(crate) struct DeleteArgs {
     blind: bool,
 }
 
-/// Add to a number in a strong bucket.
+/// Add to a counter, or to a number in a strong bucket. A key that does not exist counts as 0.
 #[derive(Debug, clap::Args)]
 pub(crate) struct IncrementArgs {
-    /// The key's bucket.
-    bucket: String,
-    /// The key. A key that does not exist counts as 0.
-    #[arg(allow_negative_numbers = true)]
-    key: OsString,
+    #[command(flatten)]
+    target: KeyArgs,
     /// What to add; a negative number subtracts.
     #[arg(allow_negative_numbers = true, default_value_t = 1)]
     by: i64,
     #[command(flatten)]
     encoding: Encoding,
+    /// Distinct nodes that must have the increment of a counter on disk; the bucket's w if not given.
+    #[arg(long)]
+    w: Option<u8>,
     /// The id of this operation, 32 hex digits; a repeat with the same id is applied only once.
     #[arg(long)]
     op_id: Option<OpId>,
+    /// Say that an attempt with this --op-id has ended with an unknown outcome. A counter needs to know that.
+    #[arg(long, requires = "op_id")]
+    retry: bool,
 }
 
 /// Append to a value in a strong bucket.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AppendArgs {
-    /// The key's bucket.
-    bucket: String,
-    /// The key.
-    #[arg(allow_negative_numbers = true)]
-    key: OsString,
+    #[command(flatten)]
+    target: KeyArgs,
     /// What to append; `-` reads it from stdin.
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
@@ -225,16 +245,21 @@ pub(crate) struct KeysArgs {
     limit: Option<u64>,
 }
 
-/// Show where a key lives and what each replica holds.
+/// Names a member of a set.
 #[derive(Debug, clap::Args)]
-pub(crate) struct ExplainArgs {
-    /// The key's bucket.
+pub(crate) struct MemberArgs {
+    /// A sorted bucket.
     bucket: String,
-    /// The key.
+    /// The set's key.
     #[arg(allow_negative_numbers = true)]
     key: OsString,
+    /// The member, which is the sort key of an item with the empty value.
+    #[arg(allow_negative_numbers = true)]
+    member: OsString,
     #[command(flatten)]
     encoding: Encoding,
+    #[command(flatten)]
+    options: WriteOptions,
 }
 
 /// Parses the argument of `--context`. Returns `None` for `last` if the last answer about the key
@@ -243,7 +268,7 @@ fn context(
     text: &str,
     client: &Client,
     bucket: &str,
-    key: &[u8],
+    key: &Name,
 ) -> Result<Option<Context>, Failure> {
     if text == "last" {
         return last_context::last(client, bucket, key);
@@ -286,33 +311,32 @@ impl WriteOptions {
     }
 }
 
-/// Sends a write, with the operation id that the user has named, if any.
+/// Sends a write, with the operation id that the user has named, if any. `again` are the options that a
+/// repeat needs besides that id.
 async fn send<Kind>(
     mut write: Write<Kind>,
     op_id: Option<OpId>,
-    seen: Option<&Context>,
+    again: &str,
 ) -> Result<WriteReply, Failure> {
     if let Some(id) = op_id {
         write = write.op_id(id);
     }
     tools::write(write)
         .await
-        .map_err(|error| unwritten(error, seen))
+        .map_err(|error| unwritten(error, again))
 }
 
 /// Converts the error of a write. If the write may have been applied, the message shows how to repeat
 /// it as the same operation. The message spells out the context, because `--context last` may mean
 /// another context by then.
-fn unwritten(error: Error, seen: Option<&Context>) -> Failure {
+fn unwritten(error: Error, again: &str) -> Failure {
     let retry = error.retry();
     let mut failure = Failure::from(error);
     if let Retry::SameOperation(id) = retry {
         failure.details["op_id"] = json!(id.to_string());
-        let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
-        let context = context.unwrap_or_default();
         let message = &mut failure.message;
         *message = format!(
-            "{message}. Read the key, or repeat this with --op-id {id}{context}, which \
+            "{message}. Read the key, or repeat this with --op-id {id}{again}, which \
              applies it once"
         );
     }
@@ -330,61 +354,54 @@ fn seen_by_writer(written: &WriteReply) -> LastAnswer {
     }
 }
 
-impl PutArgs {
-    /// Whether the value is read from stdin.
-    pub(crate) fn reads_stdin(&self) -> bool {
-        self.source.reads_stdin(self.value.as_deref())
-    }
-
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let key = self.source.encoding.bytes(&self.key)?;
-        let value = self.source.value(self.value.as_deref())?;
-        let put = client.put(self.bucket.as_str(), &key, value);
-        let (mut put, seen) = self
-            .options
-            .apply(put, |text| context(text, client, &self.bucket, &key))?;
-        if let Some(ttl) = self.ttl {
-            put = if ttl.is_zero() {
-                put.never_expires()
-            } else {
-                put.ttl(ttl)
-            };
-        }
-        let written = send(put, self.options.op_id, seen.as_ref()).await?;
-        last_context::remember(client, &self.bucket, &key, &seen_by_writer(&written));
-        out.answer(WriteView::new(&self.bucket, &key, &written), || {
-            let mut lines = written_lines(&self.bucket, &key, &written);
-            lines.extend(
-                self.options
-                    .show_context
-                    .then(|| context_line(&written.context)),
-            );
+impl WriteOptions {
+    /// Sends a put or a delete, remembers its context, and prints the answer.
+    async fn send<Kind>(
+        &self,
+        client: &Client,
+        (bucket, key): (&str, &Name),
+        (write, seen): (Write<Kind>, Option<Context>),
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        let context = seen.map(|seen| format!(" --context {}", seen.to_text()));
+        let written = send(
+            write.sort(&key.sort),
+            self.op_id,
+            &context.unwrap_or_default(),
+        )
+        .await?;
+        last_context::remember(client, bucket, key, &seen_by_writer(&written));
+        out.answer(WriteView::new(bucket, key, &written), || {
+            let mut lines = written_lines(bucket, key, &written);
+            lines.extend(self.show_context.then(|| context_line(&written.context)));
             lines
         })
     }
-}
 
-impl DeleteArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let key = self.encoding.bytes(&self.key)?;
-        let delete = client.delete(self.bucket.as_str(), &key);
-        let (mut delete, mut seen) = self.options.apply(delete, |text| {
-            let context = context(text, client, &self.bucket, &key)?;
+    /// Deletes a key or item. Unless it is `blind` or has a context, the delete reads first.
+    async fn delete(
+        &self,
+        client: &Client,
+        bucket: &str,
+        key: &Name,
+        blind: bool,
+        out: &mut Out,
+    ) -> Result<(), Failure> {
+        let (mut delete, mut seen) = self.apply(client.delete(bucket, &key.key), |text| {
+            let context = context(text, client, bucket, key)?;
             // Fail if `--context last` finds no context. The delete would otherwise read the key
             // itself, and remove versions that the user has never seen.
             context.map(Some).ok_or_else(|| {
-                let key = show_key(&key);
+                let key = show_name(key);
                 let message = format!("the last answer about key {key} showed nothing to delete");
                 Failure::new(ErrorCode::NotFound, message)
             })
         })?;
-        let options = &self.options;
-        let told =
-            options.context.is_some() || options.if_match.is_some() || options.if_version.is_some();
-        if !told && !self.blind {
-            let read = client.get(self.bucket.as_str(), &key).send().await?;
+        let told = self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
+        if !told && !blind {
+            let read = client.get(bucket, &key.key).sort(&key.sort).send().await?;
             let is_strong = read.version.is_some();
-            if !is_strong && options.op_id.is_some() {
+            if !is_strong && self.op_id.is_some() {
                 let message = "a delete with an operation id may have been applied before, and \
                     could now delete a newer value. Add the --context of the first attempt, or \
                     --blind";
@@ -395,25 +412,84 @@ impl DeleteArgs {
                 seen = Some(context);
             }
         }
-        let written = send(delete, self.options.op_id, seen.as_ref()).await?;
-        last_context::remember(client, &self.bucket, &key, &seen_by_writer(&written));
-        out.answer(WriteView::new(&self.bucket, &key, &written), || {
-            let mut lines = written_lines(&self.bucket, &key, &written);
-            lines.extend(
-                self.options
-                    .show_context
-                    .then(|| context_line(&written.context)),
-            );
-            lines
-        })
+        self.send(client, (bucket, key), (delete, seen), out).await
+    }
+}
+
+impl PutArgs {
+    /// Whether the value is read from stdin.
+    pub(crate) fn reads_stdin(&self) -> bool {
+        self.source.reads_stdin(self.value.as_deref())
+    }
+
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let (bucket, key) = (
+            self.target.bucket.as_str(),
+            &self.target.name(&self.source.encoding)?,
+        );
+        let put = client.put(bucket, &key.key, self.source.value(self.value.as_deref())?);
+        let put = match self.ttl {
+            None => put,
+            Some(Duration::ZERO) => put.never_expires(),
+            Some(ttl) => put.ttl(ttl),
+        };
+        let put = self
+            .options
+            .apply(put, |text| context(text, client, bucket, key))?;
+        self.options.send(client, (bucket, key), put, out).await
+    }
+}
+
+impl DeleteArgs {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let key = self.target.name(&self.encoding)?;
+        self.options
+            .delete(client, &self.target.bucket, &key, self.blind, out)
+            .await
+    }
+}
+
+impl MemberArgs {
+    fn name(&self) -> Result<Name, Failure> {
+        Ok(Name::new(
+            self.encoding.bytes(&self.key)?,
+            self.encoding.bytes(&self.member)?,
+        ))
+    }
+
+    async fn add(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let (bucket, key) = (self.bucket.as_str(), &self.name()?);
+        let add = client.add(bucket, &key.key, &key.sort);
+        let add = self
+            .options
+            .apply(add, |text| context(text, client, bucket, key))?;
+        self.options.send(client, (bucket, key), add, out).await
+    }
+
+    async fn remove(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        self.options
+            .delete(client, &self.bucket, &self.name()?, false, out)
+            .await
     }
 }
 
 impl IncrementArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let key = self.encoding.bytes(&self.key)?;
-        let write = client.bucket(&self.bucket).increment(&key, self.by);
-        update(&self.bucket, &key, write, self.op_id, out).await
+        let (bucket, key) = (&self.target.bucket, &self.target.name(&self.encoding)?);
+        let mut write = client
+            .bucket(bucket)
+            .increment(&key.key, self.by)
+            .sort(&key.sort);
+        if let Some(w) = self.w {
+            write = write.w(w);
+        }
+        if let Some(id) = self.op_id.filter(|_| self.retry) {
+            write = write.again(id);
+        }
+        let written = send(write, self.op_id, " --retry").await?;
+        out.answer(WriteView::new(bucket, key, &written), || {
+            written_lines(bucket, key, &written)
+        })
     }
 }
 
@@ -424,39 +500,42 @@ impl AppendArgs {
     }
 
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let key = self.source.encoding.bytes(&self.key)?;
+        let (bucket, key) = (
+            &self.target.bucket,
+            &self.target.name(&self.source.encoding)?,
+        );
         let value = self.source.value(self.value.as_deref())?;
-        let write = client.bucket(&self.bucket).append(&key, value);
-        update(&self.bucket, &key, write, self.op_id, out).await
+        let write = client
+            .bucket(bucket)
+            .append(&key.key, value)
+            .sort(&key.sort);
+        let written = send(write, self.op_id, "").await?;
+        out.answer(WriteView::new(bucket, key, &written), || {
+            written_lines(bucket, key, &written)
+        })
     }
 }
 
-async fn update(
-    bucket: &str,
-    key: &[u8],
-    write: quorate_client::Put,
-    named: Option<OpId>,
-    out: &mut Out,
-) -> Result<(), Failure> {
-    let written = send(write, named, None).await?;
-    out.answer(WriteView::new(bucket, key, &written), || {
-        written_lines(bucket, key, &written)
-    })
-}
-
 /// Returns the two commands that read the siblings of a key and replace them with one value.
-fn resolving(bucket: &str, key: &[u8]) -> [String; 2] {
+fn resolving(bucket: &str, name: &Name) -> [String; 2] {
     let (program, bucket) = (program(), quote(bucket.as_bytes()));
-    let (last, merged) = ("--context last", "'<merged value>'");
-    // Make the key usable as a command-line argument: use hex if it contains a NUL byte, and put `--`
-    // before it if it begins with a dash.
-    let (before, key, merged) = match key {
-        key if key.contains(&0) => ("--hex ", hex(key), "'<merged value in hex>'"),
-        [b'-', ..] => ("-- ", quote(key), merged),
-        _ => ("", quote(key), merged),
+    // Make the name usable as command-line arguments: use hex if it contains a NUL byte, and put `--`
+    // before a key that begins with a dash.
+    let is_hex = name.key.contains(&0) || name.sort.contains(&0);
+    let shown = |bytes: &[u8]| if is_hex { hex(bytes) } else { quote(bytes) };
+    let (before, merged) = match name.key.first() {
+        _ if is_hex => ("--hex ", "'<merged value in hex>'"),
+        Some(b'-') => ("-- ", "'<merged value>'"),
+        _ => ("", "'<merged value>'"),
     };
+    let sort = (!name.sort.is_empty()).then(|| format!("--sort {} ", shown(&name.sort)));
+    let (before, key, last) = (
+        sort.unwrap_or_default() + before,
+        shown(&name.key),
+        "--context last",
+    );
     let get = format!("{program} get {before}{bucket} {key}");
-    let put = match before {
+    let put = match before.as_str() {
         "" => format!("{program} put {bucket} {key} {last} {merged}"),
         _ => format!("{program} put {last} {before}{bucket} {key} {merged}"),
     };
@@ -467,19 +546,28 @@ fn context_line(context: &Bytes) -> String {
     format!("context {}", Context::from_bytes(context.clone()).to_text())
 }
 
-fn written_lines(bucket: &str, key: &[u8], written: &WriteReply) -> Vec<String> {
+fn written_lines(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
     let durable = match &written.durable_on[..] {
         [] => format!("in the memory of {}", written.stored_on.join(", ")),
         nodes => format!("durable on {}", nodes.join(", ")),
     };
-    if let Some(version) = written.version {
-        let sum = written.number.map(|sum| sum.to_string());
-        let mut lines: Vec<String> = sum.into_iter().collect();
-        lines.push(format!("ok  version {version}  {durable}"));
+    let version = written
+        .version
+        .map(|version| format!("version {version}  "));
+    let mut lines: Vec<String> = written.number.iter().map(i64::to_string).collect();
+    lines.push(format!("ok  {}{durable}", version.unwrap_or_default()));
+    let values = || {
+        written
+            .siblings
+            .iter()
+            .filter_map(|version| version.value.as_ref())
+    };
+    let count = written.siblings.iter().filter(|v| !v.tombstone).count();
+    // Concurrent adds of one member need no merging.
+    let is_member = !key.sort.is_empty() && count > 1 && values().all(Bytes::is_empty);
+    if written.version.is_some() || is_member {
         return lines;
     }
-    let mut lines = vec![format!("ok  {durable}")];
-    let count = written.siblings.iter().filter(|v| !v.tombstone).count();
     let is_own = |v: &&Version| v.op_id == written.op_id;
     let deletes = written
         .siblings
@@ -500,8 +588,10 @@ fn written_lines(bucket: &str, key: &[u8], written: &WriteReply) -> Vec<String> 
 }
 
 impl GetArgs {
-    async fn read(&self, client: &Client, key: &[u8]) -> Result<GetReply, Failure> {
-        let mut get = client.get(self.bucket.as_str(), key);
+    async fn read(&self, client: &Client, key: &Name) -> Result<GetReply, Failure> {
+        let mut get = client
+            .get(self.target.bucket.as_str(), &key.key)
+            .sort(&key.sort);
         if let Some(r) = self.r {
             get = get.r(r);
         }
@@ -514,19 +604,19 @@ impl GetArgs {
             Some(context) => LastAnswer::All(Context::from_bytes(context.clone())),
             None => LastAnswer::Nothing,
         };
-        last_context::remember(client, &self.bucket, key, &seen);
+        last_context::remember(client, &self.target.bucket, key, &seen);
         Ok(got)
     }
 
     /// Runs `get`. A missing key is not an error, but the exit code is 3.
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
-        let key = self.encoding.bytes(&self.key)?;
+        let (bucket, key) = (&self.target.bucket, self.target.name(&self.encoding)?);
         let got = self.read(client, &key).await?;
         if self.value {
-            let key = show_key(&key);
+            let key = show_name(&key);
             return match got.siblings.as_slice() {
                 [] => {
-                    let message = format!("there is no key {key} in bucket {:?}", self.bucket);
+                    let message = format!("there is no key {key} in bucket {bucket:?}");
                     Err(Failure::new(ErrorCode::NotFound, message))
                 }
                 [one] => {
@@ -543,8 +633,8 @@ impl GetArgs {
                 }
             };
         }
-        out.answer(ReadView::new(&self.bucket, &key, &got), || {
-            let mut lines = got_lines(&self.bucket, &key, &got);
+        out.answer(ReadView::new(bucket, &key, &got), || {
+            let mut lines = got_lines(bucket, &key, &got);
             lines.extend(
                 got.context
                     .iter()
@@ -557,7 +647,7 @@ impl GetArgs {
     }
 }
 
-fn got_lines(bucket: &str, key: &[u8], got: &GetReply) -> Vec<String> {
+fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
     let answered = match got.fallbacks {
         0 => format!("{} of {} replicas answered", got.answered, got.asked),
         some => format!(
@@ -596,93 +686,19 @@ impl KeysArgs {
         let bucket = client.admin().bucket(&self.bucket).await?;
         let mut keys = client.bucket(&self.bucket).keys();
         keys = keys.prefix(self.prefix.as_bytes());
-        if let Some(limit) = self.limit {
-            keys = keys.limit(limit);
-        }
-        let mut keys = keys.stream();
+        let mut left = self.limit.unwrap_or(u64::MAX);
         out.begin_items();
-        while let Some(key) = keys.next().await {
-            let key = key?;
-            out.item(|| KeyView::new(&key), || show_key(&key))?;
+        while left > 0 {
+            let page = keys.clone().limit(left).page().await?;
+            left -= page.keys.len() as u64;
+            for (key, sort) in page.keys.into_iter().zip(page.sorts) {
+                let name = Name { key, sort };
+                out.item(|| NameView::new(&name), || show_name(&name))?;
+            }
+            let Some(next) = page.next else { break };
+            keys = keys.after(&next);
         }
         out.flush()?;
         still_exists(client, &bucket).await
-    }
-}
-
-impl ExplainArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let key = self.encoding.bytes(&self.key)?;
-        let reply = client.admin().explain(&self.bucket, &key).await?;
-        out.answer(ExplainView::new(&self.bucket, &key, &reply), || {
-            explained_lines(&key, &reply)
-        })
-    }
-}
-
-fn explained_lines(key: &[u8], reply: &Explanation) -> Vec<String> {
-    let (key, token, partition) = (show_key(key), reply.token, reply.partition);
-    let mut lines = vec![format!(
-        "key {key}   token 0x{token:016x}   partition {partition}"
-    )];
-    for (number, replica) in (1..).zip(&reply.replicas) {
-        let versions = match (replica.versions.len(), &replica.agreement) {
-            (_, Some(agreement)) => agreement_text(agreement),
-            (0, None) => String::new(),
-            (1, None) => format!("1 version    {}", clock_text(&replica.clock)),
-            (many, None) => format!(
-                "{:<12} {}",
-                format!("{many} versions"),
-                clock_text(&replica.clock)
-            ),
-        };
-        let line = format!(
-            "  {number} {:<8} {:<8} {:<8} {versions}",
-            replica.node, "primary", replica.state,
-        );
-        lines.push(line.trim_end().to_owned());
-    }
-    for hint in &reply.hints {
-        let clock = clock_text(&hint.clock);
-        lines.push(format!(
-            "  hint on {} for {} {clock}",
-            hint.holder, hint.owner
-        ));
-    }
-    if !reply.fallbacks.is_empty() {
-        lines.push(format!("  fallbacks {}", reply.fallbacks.join(", ")));
-    }
-    lines
-}
-
-fn agreement_text(agreement: &AgreementReport) -> String {
-    let round =
-        |round: &RoundReport| format!("round {}.{} of {}", round.epoch, round.number, round.node);
-    let mut text = format!(
-        "version {} from {}",
-        agreement.version,
-        round(&agreement.round)
-    );
-    if !agreement.accepted {
-        text.push_str(", a copy that does not count for a majority");
-    }
-    if agreement.promised != agreement.round {
-        text = format!("{text}; promised {}", round(&agreement.promised));
-    }
-    text
-}
-
-/// Formats a version vector. The first characters of an actor's id suffice to tell actors apart.
-fn clock_text(clock: &[(String, u64)]) -> String {
-    let entries = clock
-        .iter()
-        .map(|(actor, count)| match actor.split_once(':') {
-            Some((id, epoch)) => format!("{}:{epoch}:{count}", id.get(..8).unwrap_or(id)),
-            None => format!("{actor}:{count}"),
-        });
-    let entries: Vec<String> = entries.collect();
-    match entries.as_slice() {
-        [] => String::new(),
-        some => format!("clock {}", some.join(" ")),
     }
 }

@@ -21,15 +21,16 @@ use quorate_server::{
     },
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, QuarantinePage,
+    ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name, QuarantinePage,
     QuarantineReason, QuarantineRow, Version,
 };
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::cli::{
+    bulk::record::amount,
     failure::Failure,
-    terminal::{input::Encoding, output::Out, quoting::show_key},
+    terminal::{input::Encoding, output::Out, quoting::show_name},
 };
 
 /// Show, restore or discard the records that a node has quarantined. Records are quarantined if
@@ -42,7 +43,7 @@ pub(crate) struct SalvageArgs {
     /// Select only the records of one key in this bucket.
     #[arg(requires = "key")]
     bucket: Option<String>,
-    /// The key.
+    /// The key. In a sorted bucket, it selects all its items.
     key: Option<OsString>,
     #[command(flatten)]
     encoding: Encoding,
@@ -291,17 +292,28 @@ async fn put(
     value: &Bytes,
     ttl_ms: Option<u64>,
 ) -> Result<(), ErrorBody> {
-    let name = [&row.id[..], version.dot.as_bytes()].concat();
-    let op_id = OpId::from_bytes(xxh3_128(&name).to_be_bytes());
-    let put = client.put(bucket(row), &row.key, value.clone());
-    let mut put = put.op_id(op_id);
-    if let Some(ttl) = ttl_ms {
+    let seed = [&row.id[..], version.dot.as_bytes()].concat();
+    let op_id = OpId::from_bytes(xxh3_128(&seed).to_be_bytes());
+    let mode = client
+        .admin()
+        .bucket(bucket(row))
+        .await
+        .map_err(tools::body)?
+        .mode;
+    let put = match mode {
+        Mode::Counter => client
+            .bucket(bucket(row))
+            .increment(&row.key, amount(value)?),
+        Mode::Siblings | Mode::Lww | Mode::Strong => {
+            client.put(bucket(row), &row.key, value.clone())
+        }
+    };
+    let mut put = put.sort(&row.sort).op_id(op_id);
+    if let Some(ttl) = ttl_ms.filter(|_| mode != Mode::Counter) {
         put = put.ttl(Duration::from_millis(ttl.max(1)));
     }
-    let bucket = client.admin().bucket(bucket(row)).await;
-    // In a last-write-wins or strong bucket, a put would overwrite the current value, so write only
-    // if the key has none.
-    if bucket.map_err(tools::body)?.mode != Mode::Siblings {
+    // In the other modes, the write would change the current value, so write only if the key has none.
+    if mode != Mode::Siblings {
         put = put.if_absent();
     }
     let written = put.send().await;
@@ -313,7 +325,10 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
     if row.bucket.is_none() || row.versions.is_empty() {
         return Ok(vec![VersionFate::Missing; row.versions.len()]);
     }
-    let explained = client.admin().explain(bucket(row), &row.key).await?;
+    let explained = client
+        .admin()
+        .explain_item(bucket(row), &row.key, &row.sort)
+        .await?;
     let (mut held, mut clock) = (BTreeSet::new(), BTreeMap::new());
     for replica in &explained.replicas {
         held.extend(replica.versions.iter().map(|version| version.dot.as_str()));
@@ -326,6 +341,9 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
     // totally ordered. The version vector cannot show that there: it names only the latest version.
     let replicas = &explained.replicas;
     let is_strong = replicas.iter().any(|replica| replica.agreement.is_some());
+    // The sum of an old copy cannot be merged into a counter, and must not undo its deletion.
+    let is_recounted =
+        !clock.is_empty() && client.admin().bucket(bucket(row)).await?.mode == Mode::Counter;
     let state = |version: &Version| {
         if held.contains(version.dot.as_str()) {
             return VersionFate::Held;
@@ -336,7 +354,7 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
             n.parse()
                 .is_ok_and(|n: u64| known.is_some_and(|known| n <= known))
         });
-        if covered || is_strong {
+        if covered || is_strong || is_recounted {
             VersionFate::Replaced
         } else {
             VersionFate::Missing
@@ -350,13 +368,17 @@ fn bucket(row: &QuarantineRow) -> &str {
     row.bucket.as_deref().unwrap_or_default()
 }
 
+fn name(row: &QuarantineRow) -> Name {
+    Name::new(row.key.clone(), row.sort.clone())
+}
+
 /// Returns why a record was quarantined; empty if the reason cannot be read.
 fn why(row: &QuarantineRow) -> &'static str {
     row.why.map_or("", QuarantineReason::as_str)
 }
 
 fn row_json(row: &QuarantineRow, states: &[VersionFate]) -> Value {
-    let mut json = view::json(BucketKeyView::new(bucket(row), &row.key));
+    let mut json = view::json(BucketKeyView::new(bucket(row), &name(row)));
     json["since"] = json!(rfc3339(row.since_ms));
     json["why"] = json!(why(row));
     json["bytes"] = json!(row.bytes);
@@ -375,7 +397,7 @@ fn row_json(row: &QuarantineRow, states: &[VersionFate]) -> Value {
 
 fn row_lines(row: &QuarantineRow, states: &[VersionFate]) -> Vec<String> {
     let bucket = row.bucket.as_deref().unwrap_or("(dropped)");
-    let mut head = format!("{bucket} {}   {}", show_key(&row.key), why(row));
+    let mut head = format!("{bucket} {}   {}", show_name(&name(row)), why(row));
     if let Some(owner) = &row.hint_for {
         head.extend([", a hint for ", owner]);
     }
@@ -397,7 +419,7 @@ fn row_lines(row: &QuarantineRow, states: &[VersionFate]) -> Vec<String> {
 
 impl SalvageResult {
     fn refuse(&mut self, row: &QuarantineRow, error: &ErrorBody) {
-        let mut json = view::json(BucketKeyView::new(bucket(row), &row.key));
+        let mut json = view::json(BucketKeyView::new(bucket(row), &name(row)));
         json["code"] = json!(error.code.as_str());
         json["message"] = json!(error.message);
         self.refused.push(json);

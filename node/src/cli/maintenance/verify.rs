@@ -10,14 +10,16 @@ use quorate_server::{
     text::{duration, size},
     view::{self, data::BucketKeyView},
 };
-use quorate_wire::{Difference, MaintenanceReply, MaintenanceRequest, UnderReplicated, Verified};
+use quorate_wire::{
+    Difference, MaintenanceReply, MaintenanceRequest, Name, UnderReplicated, Verified,
+};
 use serde_json::{Value, json};
 
 use crate::cli::{
     failure::Failure,
     terminal::{
         output::{Out, OutputFormat, note},
-        quoting::show_key,
+        quoting::show_name,
     },
 };
 
@@ -99,8 +101,12 @@ impl VerifyTotals {
     }
 }
 
+fn name(difference: &Difference) -> Name {
+    Name::new(difference.key.clone(), difference.sort.clone())
+}
+
 fn difference_json(difference: &Difference) -> Value {
-    let mut json = view::json(BucketKeyView::new(&difference.bucket, &difference.key));
+    let mut json = view::json(BucketKeyView::new(&difference.bucket, &name(difference)));
     json["node"] = json!(difference.node);
     json["what"] = json!(difference.what);
     json
@@ -112,7 +118,7 @@ fn difference_line(difference: &Difference) -> String {
         difference.what,
         difference.node,
         difference.bucket,
-        show_key(&difference.key)
+        show_name(&name(difference))
     )
 }
 

@@ -10,10 +10,10 @@ use crate::cli::failure::Failure;
 /// The encoding of key and value on the command line.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Encoding {
-    /// Key and value are written in hex.
+    /// Key, sort key and value are written in hex.
     #[arg(long, conflicts_with = "base64")]
     hex: bool,
-    /// Key and value are written in base64.
+    /// Key, sort key and value are written in base64.
     #[arg(long)]
     base64: bool,
 }

@@ -13,6 +13,7 @@ use std::{
 };
 
 use quorate_server::text::hex;
+use quorate_wire::Name;
 
 /// Splits a line into words. `None` if a quote is not closed.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<OsString>> {
@@ -129,6 +130,14 @@ pub(crate) fn show_key(key: &[u8]) -> String {
         Some(text) if !text.starts_with("$'") && !text.starts_with("--hex ") => text.to_owned(),
         _ if key.contains(&0) => format!("--hex {}", hex(key)),
         _ => dollar_quoted(key),
+    }
+}
+
+/// Formats a key for display, and after a tab its sort key, if it has one.
+pub(crate) fn show_name(name: &Name) -> String {
+    match &name.sort[..] {
+        [] => show_key(&name.key),
+        sort => format!("{}\t{}", show_key(&name.key), show_key(sort)),
     }
 }
 

@@ -9,6 +9,7 @@
 //! | hints | overwrites older hints likewise; a damaged hint counts as lost |
 //! | the node's own state | writes it again from memory. At a start there is no copy: that is amnesia |
 //! | sums of Merkle trees | deletes their seal |
+//! | entries of indexes | notes the smallest gap; after any gap, the node builds its indexes again |
 //!
 //! The damaged file stays in the data directory, under another name.
 
@@ -207,7 +208,7 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
             Some(Table::Meta) if writer.meta.is_some() => {
                 batch.push(delete(Table::Meta, &key[1..]));
             }
-            Some(Table::Meta | Table::Trees | Table::Pieces) | None => {}
+            Some(Table::Meta | Table::Trees | Table::Pieces | Table::Index) | None => {}
         }
     }
     for table in [Table::Objects, Table::Pieces]
@@ -232,6 +233,9 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
             let reason = Bytes::from_static(b"a block with its own state is damaged");
             batch.push(put(Table::Meta, AMNESIA_KEY, reason));
         }
+    }
+    if meets(Table::Index) {
+        batch.push(Gap { first: 0, last: 0 }.open());
     }
     if meets(Table::Trees) {
         batch.push(delete(Table::Trees, SEAL_KEY));

@@ -8,17 +8,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use fjall::{AbstractTree as _, Guard, Keyspace};
+use fjall::{AbstractTree as _, Keyspace};
 use quorate_core::{
     runtime::api::Compaction,
-    storage::{Table, Unreadable, gap::Gap, pieces},
+    storage::{KEY_BYTES_MAX, Table, Unreadable, gap::Gap, pieces},
 };
 
 use super::{
     database::{is_damage, prefixed},
     orders::Orders,
 };
-use crate::engine::{Bounds, Page};
+use crate::engine::{self, Bounds, Page};
 
 /// The pause before a failed read is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -86,19 +86,34 @@ impl FjallReader {
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// Reads a range of keys in ascending order, like [`Engine::scan`](crate::Engine::scan).
+    /// Reads a range of keys in order, like [`Engine::scan`](crate::Engine::scan).
     pub fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
-        if bounds.is_empty() {
-            return Ok(Page::default());
-        }
-        let start = prefixed(table as u8, &bounds.start);
-        let end = if bounds.end.is_empty() {
-            prefixed(table as u8 + 1, &[])
-        } else {
-            prefixed(table as u8, &bounds.end)
+        // A bound may come from a client's cursor, and the engine panics at very long ones. No stored key
+        // lies between a bound and its first bytes, if those are more than any key has.
+        let table_key =
+            |key: &[u8]| prefixed(table as u8, &key[..key.len().min(KEY_BYTES_MAX + 1)]);
+        let end_key = |end: &Bytes| match end[..] {
+            [] => prefixed(table as u8 + 1, &[]),
+            _ => table_key(end),
         };
-        self.read_at(&start, |keyspace| {
-            page(keyspace, keyspace.range(&start[..]..&end[..]), bounds)
+        let first = if bounds.reverse {
+            end_key(&bounds.end)
+        } else {
+            table_key(&bounds.start)
+        };
+        self.read_at(&first, |keyspace| {
+            let range = |start: &Bytes, end: &Bytes| {
+                keyspace
+                    .range(&table_key(start)[..]..&end_key(end)[..])
+                    .map(|entry| {
+                        let (key, value) = entry.into_inner()?;
+                        let size = value.len();
+                        Ok((Bytes::copy_from_slice(&key[1..]), value, size))
+                    })
+            };
+            engine::scan(bounds, range, |key, value| {
+                whole(keyspace, table, key, &value)
+            })
         })
     }
 
@@ -181,56 +196,24 @@ impl FjallReader {
     }
 }
 
-/// Collects the first items, as many as the bounds allow.
-fn page(
+/// Returns a scanned value, with its pieces if it is a record. `None` if the record has been deleted since.
+fn whole(
     keyspace: &Keyspace,
-    items: impl Iterator<Item = Guard>,
-    bounds: &Bounds,
-) -> fjall::Result<Page> {
-    let (mut page, mut bytes) = (Page::default(), 0);
-    for item in items {
-        if page.items.len() >= bounds.items_max || bytes >= bounds.bytes_max {
-            page.more = true;
-            break;
-        }
-        match item
-            .into_inner()
-            .and_then(|(key, value)| whole(keyspace, &key, &value))
-        {
-            Ok(Some((key, value))) => {
-                bytes += key.len() + value.len();
-                page.items.push((key, value));
-            }
-            Ok(None) => {}
-            Err(error) if page.items.is_empty() => return Err(error),
-            Err(_) => {
-                page.more = true;
-                break;
-            }
-        }
-    }
-    Ok(page)
-}
-
-/// Returns a scanned entry without the byte of its table, and with its pieces if it is a record. `None` if
-/// the record has been deleted since.
-fn whole(keyspace: &Keyspace, key: &[u8], value: &[u8]) -> fjall::Result<Option<(Bytes, Bytes)>> {
-    let is_record = key[0] == Table::Objects as u8;
-    let (key, head) = (
-        Bytes::copy_from_slice(&key[1..]),
-        Bytes::copy_from_slice(value),
-    );
-    if !is_record {
-        return Ok(Some((key, head)));
+    table: Table,
+    key: &[u8],
+    value: &[u8],
+) -> fjall::Result<Option<Bytes>> {
+    let head = Bytes::copy_from_slice(value);
+    if table != Table::Objects {
+        return Ok(Some(head));
     }
     let get = |table, key: &[u8]| {
         let value = keyspace.get(&prefixed(table as u8, key)[..])?;
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     };
-    match pieces::complete(&key, head.clone(), get) {
-        Ok(record) => Ok(record.map(|record| (key, record))),
+    match pieces::complete(key, head.clone(), get) {
         // The head alone tells the node which record is damaged. Its read of that key calls the keeper.
-        Err(error) if is_damage(&error) => Ok(Some((key, head))),
-        Err(error) => Err(error),
+        Err(error) if is_damage(&error) => Ok(Some(head)),
+        record => record,
     }
 }

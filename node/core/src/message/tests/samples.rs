@@ -14,10 +14,10 @@ use crate::{
         Incarnations,
         table::{Announcement, KnownIncarnation, Opinion},
     },
-    message::{gc::*, hint::*, maintenance::*, ring::*, strong::*, sync::*, *},
+    message::{gc::*, hint::*, maintenance::*, query::*, ring::*, strong::*, sync::*, *},
     rebalance::paxos::{Ballot, Vote},
     storage::{RecordKey, trie::Prefix},
-    versions::{Actor, Clock, Dot, Stamp, strong::Round},
+    versions::{Actor, Clock, Dot, Stamp, counter::Base, strong::Round},
 };
 
 const ID: RpcId = RpcId(0x0102);
@@ -45,8 +45,75 @@ pub(super) fn samples() -> Vec<Message> {
         gc(),
         strong(),
         savings().to_vec(),
+        data(),
     ]
     .concat()
+}
+
+/// The messages of queries, of walks over wide leaves, and of folds.
+fn data() -> Vec<Message> {
+    let (step, epoch) = (2, RingEpoch::FIRST);
+    let ask = |source| {
+        QueryMessage::Ask(RowsRequest {
+            step,
+            epoch,
+            source,
+            start: KEY,
+            end: VALUE,
+            reverse: true,
+            limit: 9,
+            values: true,
+        })
+    };
+    let row = Row {
+        place: KEY,
+        digest: Some(5),
+        is_deleted: true,
+        record: RECORD,
+    };
+    let rows = |rows, end| QueryMessage::Rows(RowsAnswer { step, rows, end });
+    let queries = [
+        ask(RowSource::Items(place())),
+        ask(RowSource::Index(7)),
+        rows(vec![row, Row::default()], RowsEnd::Stopped),
+        rows(Vec::new(), RowsEnd::Over),
+        rows(Vec::new(), RowsEnd::Building),
+        rows(Vec::new(), RowsEnd::Refused("why".to_owned())),
+        QueryMessage::Stale { entries: vec![KEY] },
+    ];
+    let walks = [
+        TreeMessage::AskChunks {
+            placement: Placement::new(3),
+            leaves: vec![4],
+            after: None,
+            ends: vec![Some(place()), None],
+        },
+        TreeMessage::Chunks { sums: vec![6] },
+    ];
+    let base = Base {
+        sum: Some(-3),
+        upto_ms: 8,
+        ..Base::default()
+    };
+    let candidates = vec![Candidate {
+        place: place(),
+        digest: 6,
+        goal: Goal::Fold(Box::new(base)),
+    }];
+    let body = GcMessage::Vote {
+        epoch,
+        slot: 1,
+        candidates,
+        again: true,
+    };
+    let queries = queries
+        .into_iter()
+        .map(|body| Message::Query { id: ID, body });
+    let walks = walks.map(|body| Message::Tree { id: ID, body });
+    queries
+        .chain(walks)
+        .chain([Message::Gc { id: ID, body }])
+        .collect()
 }
 
 fn key(token: u64) -> RecordKey {
@@ -337,6 +404,7 @@ fn gc() -> Vec<Message> {
     let (slot, generation) = (255, 1 << 32);
     let bodies = [
         GcMessage::Vote {
+            again: false,
             epoch,
             slot,
             candidates: vec![candidate(Goal::Collect), candidate(Goal::Compact)],
@@ -638,7 +706,10 @@ fn sync() -> Vec<Message> {
             epoch,
             placement: Placement::new(3),
             leaves: vec![4],
-            after: Some(place()),
+            range: KeyRange {
+                after: Some(place()),
+                until: None,
+            },
         },
         TreeMessage::Leaves {
             entries: vec![

@@ -145,6 +145,8 @@ impl Operation for ExplainOp {
             | Notice::Read(_)
             | Notice::Repaired(_)
             | Notice::SlowRead
+            | Notice::Rows(..)
+            | Notice::Answered(..)
             | Notice::Page(_) => {
                 return self.wait();
             }
@@ -231,12 +233,15 @@ fn round(cx: &Cx<'_>, round: Round) -> RoundReport {
 
 fn shown(container: Option<&Container>) -> Vec<Version> {
     let versions = container.into_iter().flat_map(Container::siblings);
+    let is_counter = container.and_then(Container::counter).is_some();
     versions
-        .map(|(dot, sibling)| version(dot, sibling, false))
+        .map(|(dot, sibling)| version(dot, sibling, is_counter))
         .collect()
 }
 
 fn clock(container: Option<&Container>) -> Vec<(String, u64)> {
     let clock = container.into_iter().flat_map(|c| c.clock().iter());
+    // The base of a counter has an entry that belongs to no node.
+    let clock = clock.filter(|(actor, _)| actor.uuid != quorate_ring::NodeUuid::ANY);
     clock.map(|(actor, n)| (actor.to_string(), n)).collect()
 }

@@ -110,8 +110,9 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
         catalogue.find("strong").unwrap(),
     );
     let mut keys = (0..1_000).map(|number| number.to_string());
-    let is_elsewhere =
-        |key: &String| !cluster.belongs_here(&cluster.record_key(&bucket, &key.clone().into()));
+    let is_elsewhere = |key: &String| {
+        !cluster.belongs_here(&cluster.record_key(&bucket, &key.clone().into(), &[]))
+    };
     let key = keys.find(is_elsewhere).unwrap();
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
     let first = forwarded(&mut fixture).remove(0);

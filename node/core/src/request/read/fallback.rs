@@ -10,7 +10,7 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{FetchState, FetchedCopy, ReadOp};
-use crate::{cluster::show_key, quorum::Quorum, runtime::context::Cx, versions::Container};
+use crate::{quorum::Quorum, runtime::context::Cx, versions::Container};
 
 impl ReadOp {
     /// True if a node is out of reach, silent for too long, or has sent an answer that does not
@@ -108,7 +108,7 @@ impl ReadOp {
             "no replica of key {} answered {} (replicas: {}), so it is unknown whether the key \
              exists. Try again later, or ask another node. A blind write, without a context, is \
              still possible",
-            show_key(&self.address.key),
+            &self.address,
             cx.cluster.name(cx.cluster.me),
             cx.cluster
                 .names(self.quorum.owners().iter().copied())

@@ -14,7 +14,6 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{FetchState, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
-    cluster::show_key,
     quorum::{Quorum, Threshold},
     replica::{Caller, Job, Merge},
     request::read_repair::RepairRecord,
@@ -197,7 +196,7 @@ impl ReadOp {
         }
         let known = self.asked.get(&node).and_then(FetchState::known);
         let outline = known.and_then(FetchedCopy::outline);
-        if outline.is_some_and(|outline| outline.clock().dominates(merged.clock())) {
+        if outline.is_some_and(|outline| outline.includes(merged)) {
             return self.repaired(cx, node);
         }
         self.bring(cx, &[node]);
@@ -247,7 +246,7 @@ impl ReadOp {
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Try again, or ask for fewer with a lower r",
-            show_key(&self.address.key),
+            &self.address,
             self.holders_quorum().needed(),
             self.quorum.owners().len(),
             troubles.join(", "),

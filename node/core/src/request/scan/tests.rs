@@ -280,7 +280,14 @@ fn a_key_with_too_few_sound_copies_is_listed_without_a_digest() {
     let asked = questions(&mut fixture);
     answer(&mut fixture, asked[0], Vec::new());
     let (key, digest) = (Bytes::from_static(b"cart"), None);
-    assert_eq!(page(&fixture, request).items, [KeyItem { key, digest }]);
+    assert_eq!(
+        page(&fixture, request).items,
+        [KeyItem {
+            sort: Bytes::new(),
+            key,
+            digest
+        }]
+    );
 }
 
 #[test]

@@ -104,6 +104,7 @@ fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
 fn explain_waits_for_the_hints_of_other_members() {
     let mut fixture = Fixture::new(3);
     let request = fixture.ask(Request::Explain(ExplainRequest {
+        sort: Bytes::new(),
         bucket: "default".to_owned(),
         key: "cart".into(),
         timeout_ms: 5_000,

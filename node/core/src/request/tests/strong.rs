@@ -22,7 +22,7 @@ use crate::{
 fn locate(fixture: &Fixture, key: &str) -> (RecordKey, Vec<NodeId>) {
     let cluster = &fixture.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
-    let address = cluster.record_key(&bucket, &Bytes::copy_from_slice(key.as_bytes()));
+    let address = cluster.record_key(&bucket, &Bytes::copy_from_slice(key.as_bytes()), &[]);
     let owners = cluster.owners(&address);
     (address, owners)
 }
@@ -259,7 +259,9 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
         .parts
         .gc
         .candidates
-        .found(vec![found.unwrap()], |_| true);
+        .found(vec![found.unwrap()], |found| {
+            Some((digest(&found.state), Goal::Collect))
+        });
     fixture.pass(1_100);
     for (from, (id, _)) in gc_messages(&mut fixture) {
         let body = GcMessage::Voted {
@@ -291,6 +293,7 @@ fn a_state_from_a_later_epoch_is_not_collected() {
     fixture.write(vec![Write::Put { table, key, value }]);
     for expected in [false, true] {
         let body = GcMessage::Vote {
+            again: false,
             epoch: fixture.config().epoch,
             slot: slot_of(address.token),
             candidates: vec![candidate.clone()],

@@ -4,15 +4,15 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use super::{WriteOp, WritePhase};
 use crate::{
-    cluster::{hybrid_clock, show_key},
-    replica::Refusal,
+    cluster::hybrid_clock,
+    replica::{Effect, Refusal},
     runtime::context::Cx,
 };
 
 impl WriteOp {
     /// Returns the error for a deadline that passed after the version was created.
     pub(super) fn late(&self, cx: &Cx<'_>) -> ErrorBody {
-        let key = show_key(&self.write.address.key);
+        let key = &self.write.address;
         let troubles = self.waiting.iter().map(|(node, copy)| {
             let why = copy.limit.map_or("silent", Limit::as_str);
             format!("{}: {why}", cx.cluster.name(*node))
@@ -38,7 +38,7 @@ impl WriteOp {
 
     /// Returns the error for a deadline that passed before a version was created.
     pub(super) fn not_begun(&self) -> ErrorBody {
-        let key = show_key(&self.write.address.key);
+        let key = &self.write.address;
         let message = match self.phase {
             WritePhase::Asking(_) => format!("too few replicas of key {key} answered in time"),
             WritePhase::Minting(_) | WritePhase::Replicating { .. } => {
@@ -51,7 +51,7 @@ impl WriteOp {
 
     /// Returns the error for a version that the local replica refused to create.
     pub(super) fn refused(&self, refusal: &Refusal) -> ErrorBody {
-        let key = show_key(&self.write.address.key);
+        let key = &self.write.address;
         let (code, message) = match refusal {
             Refusal::Limit(limit) => {
                 let message = hybrid_clock::explain(*limit).map_or_else(
@@ -64,6 +64,16 @@ impl WriteOp {
                 ErrorCode::OpIdReused,
                 format!("this operation id wrote something else to key {key}; use a new one"),
             ),
+            Refusal::TooOld if matches!(self.write.effect, Effect::Count(_)) => {
+                let message = format!(
+                    "counter {key} no longer knows whether it has counted this increment, and has not \
+                     counted it now. Another retry cannot find that out"
+                );
+                return ErrorBody {
+                    limit: Some(Limit::RememberedOperations),
+                    ..ErrorBody::new(ErrorCode::UnknownOutcome, message)
+                };
+            }
             Refusal::TooOld => (
                 ErrorCode::UnknownOutcome,
                 format!(
@@ -93,6 +103,33 @@ impl WriteOp {
             Refusal::PreconditionFailed => (
                 ErrorCode::Conflict,
                 format!("the precondition does not hold for key {key}; nothing was applied"),
+            ),
+            Refusal::CounterFull => (
+                ErrorCode::CounterFull,
+                format!(
+                    "counter {key} has too many shares or notes of retries; nothing was applied. They are \
+                     folded after tombstone_age, when all members are up"
+                ),
+            ),
+            Refusal::BehindContext => (
+                ErrorCode::Stale,
+                format!(
+                    "no replica within reach has all of counter {key} that the context has seen; nothing \
+                     was applied. Read it again, and delete with that context"
+                ),
+            ),
+            Refusal::OutdatedContext if self.write.is_resent => (
+                ErrorCode::UnknownOutcome,
+                format!(
+                    "counter {key} was folded since it was read; read it to see whether it is deleted"
+                ),
+            ),
+            Refusal::OutdatedContext => (
+                ErrorCode::Conflict,
+                format!(
+                    "counter {key} was folded since it was read; nothing was applied. Read it again, and \
+                     delete with that context"
+                ),
             ),
             Refusal::Unreadable | Refusal::OldGeneration | Refusal::BaseMissing => (
                 ErrorCode::Unavailable,

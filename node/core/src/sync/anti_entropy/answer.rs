@@ -12,18 +12,15 @@ use crate::{
     message::{
         Class, Message, ReplicaState, RpcId,
         sync::{
-            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, PARCEL_BYTES_MAX, PARCEL_KEYS_MAX,
-            TreeMessage, TreeReadiness,
+            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, KeyRange, PARCEL_BYTES_MAX,
+            PARCEL_KEYS_MAX, TreeMessage, TreeReadiness,
         },
     },
     replica::{Caller, Done, Held, Job, Merge},
     runtime::{context::Cx, event::Event, outbox::Purpose},
     storage::{RecordKey, ScanResult, Ticket, format},
-    sync::merkle::leaves::{LeafScan, Room},
+    sync::merkle::leaves::{LeafScan, Wanted},
 };
-
-/// Maximum number of keys in one answer to `AskLeaves`, a peer's request for the keys in some Merkle leaves.
-const ENTRIES_MAX: usize = 512;
 
 /// An answer to a peer's request, pending until the local store or replica has done its work.
 #[derive(Debug)]
@@ -37,7 +34,7 @@ pub(super) struct PendingAnswer {
 enum PendingWork {
     Leaves {
         ticket: Ticket,
-        scan: LeafScan,
+        scan: Box<LeafScan>,
     },
     Pull {
         open: usize,
@@ -79,16 +76,16 @@ pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
 }
 
 impl PendingAnswer {
-    /// Starts listing the keys of these Merkle leaves. Skips leaves that the two nodes do not both
-    /// own.
+    /// Starts listing or summing up the keys of these Merkle leaves. Skips leaves that the two nodes do not
+    /// both own.
     pub(super) fn leaves(
         cx: &mut Cx<'_>,
-        trees: &mut Trees<'_>,
-        from: NodeId,
-        rpc: RpcId,
+        trees: &Trees<'_>,
+        (from, rpc): (NodeId, RpcId),
         placement: Placement,
         leaves: Vec<u32>,
-        after: Option<&RecordKey>,
+        range: KeyRange,
+        wanted: Wanted,
     ) -> Option<Self> {
         let domain = trees.layout.domain((from, placement));
         let ours = |leaf: &u32| {
@@ -97,11 +94,8 @@ impl PendingAnswer {
         };
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
         leaves.truncate(ASK_LEAVES_MAX);
-        let room = Room {
-            entries: ENTRIES_MAX,
-        };
         let ticket = cx.out.ticket();
-        let (scan, command) = LeafScan::start(ticket, placement, leaves, after, room);
+        let (scan, command) = LeafScan::start(ticket, placement, leaves, range, wanted);
         let Some(command) = command else {
             send(cx, from, rpc, list(scan));
             return None;
@@ -110,7 +104,10 @@ impl PendingAnswer {
         Some(Self {
             from,
             rpc,
-            making: PendingWork::Leaves { ticket, scan },
+            making: PendingWork::Leaves {
+                ticket,
+                scan: Box::new(scan),
+            },
         })
     }
 
@@ -252,7 +249,7 @@ impl PendingAnswer {
 
     pub(super) fn into_message(self) -> TreeMessage {
         match self.making {
-            PendingWork::Leaves { scan, .. } => list(scan),
+            PendingWork::Leaves { scan, .. } => list(*scan),
             PendingWork::Pull { records, .. } => TreeMessage::Pulled { records },
             PendingWork::Push { failed, .. } => TreeMessage::Pushed { failed },
         }
@@ -260,6 +257,11 @@ impl PendingAnswer {
 }
 
 fn list(scan: LeafScan) -> TreeMessage {
+    if let Wanted::Sums(..) = scan.wanted {
+        let chunks = scan.chunks.iter().filter(|_| !scan.blind);
+        let sums = chunks.map(|(_, sum)| *sum).collect();
+        return TreeMessage::Chunks { sums };
+    }
     TreeMessage::Leaves {
         // Keys in an unreadable part of the store are missing from the list. The peer then pushes their
         // records, which repairs them.

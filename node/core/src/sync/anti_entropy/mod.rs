@@ -14,7 +14,10 @@ mod layout;
 mod session;
 mod trees;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -29,7 +32,10 @@ use self::{
 };
 use super::{
     expiry::Expiry,
-    merkle::forest::{Forest, saved::BATCH_LEAVES},
+    merkle::{
+        forest::{Forest, saved::BATCH_LEAVES},
+        leaves::Wanted,
+    },
     scrub::{LOOK_TASK, Scrub},
 };
 use crate::{
@@ -38,7 +44,7 @@ use crate::{
     message::{
         Class, Message, RpcId,
         maintenance::ScrubProgress,
-        sync::{ASK_LEAVES_MAX, PairReport, TreeMessage, TreeReadiness},
+        sync::{ASK_LEAVES_MAX, KeyRange, PairReport, TreeMessage, TreeReadiness},
     },
     replica::{Caller, Done, Job, RecordChange, Refusal},
     runtime::{
@@ -51,7 +57,7 @@ use crate::{
     storage::{
         RecordKey, ScanResult, Ticket, Write,
         gap::Gap,
-        trie::{LEAVES, Prefix, leaf_of},
+        trie::{LEAVES, Prefix, first_token, leaf_of},
     },
 };
 
@@ -64,6 +70,9 @@ const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(512);
 /// Interval for storing the Merkle leaf hashes that could not be written in the same batch as their record.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
+/// A walk reads a whole leaf on both nodes, and a busy leaf nearly always differs. So the leaf is then left
+/// alone for this many times as long as the reading took.
+const REST_FACTOR: u32 = 20;
 
 /// The state of anti-entropy with one peer, for the buckets with one replica count (placement).
 #[derive(Debug)]
@@ -77,6 +86,9 @@ struct Pair {
     moved_keys: u64,
     moved_bytes: u64,
     trouble: &'static str,
+    /// The wide leaves that were walked a moment ago, and until when they are left alone. They all rest
+    /// equally long, so that one session compares them all again.
+    resting: Option<(BTreeSet<u32>, Instant)>,
 }
 
 /// Anti-entropy with Merkle trees.
@@ -156,6 +168,7 @@ impl AntiEntropy {
                 moved_keys: 0,
                 moved_bytes: 0,
                 trouble: "",
+                resting: None,
             });
             self.pairs.insert(key, pair);
         }
@@ -205,7 +218,20 @@ impl AntiEntropy {
                 return;
             }
             let id = self.task();
-            let session = Session::new(id, pair, self.generation, now);
+            // An operator's request compares all leaves.
+            let state = self
+                .pairs
+                .get_mut(&pair)
+                .filter(|state| state.generation == self.generation);
+            let resting = state.map(|state| {
+                state.resting.take_if(|(_, until)| *until <= now);
+                state
+                    .resting
+                    .clone()
+                    .map(|(leaves, _)| leaves)
+                    .unwrap_or_default()
+            });
+            let session = Session::new(id, pair, self.generation, resting, now);
             self.sessions.insert(id, session);
             self.advance(cx, id);
         }
@@ -291,6 +317,11 @@ impl AntiEntropy {
             return;
         };
         let tally = session.tally;
+        if !session.walked.is_empty() {
+            let (leaves, until) = pair.resting.get_or_insert_with(|| (BTreeSet::new(), now));
+            leaves.extend(&session.walked);
+            *until = now.max(*until) + session.read_for * REST_FACTOR;
+        }
         pair.moved_keys += tally.moved_keys;
         pair.moved_bytes += tally.moved_bytes;
         pair.behind = tally.behind;
@@ -326,7 +357,7 @@ impl AntiEntropy {
             return;
         }
         let task = self.task();
-        let mut trees = Trees {
+        let trees = Trees {
             forest: &mut self.forest,
             layout: &self.layout,
         };
@@ -334,15 +365,32 @@ impl AntiEntropy {
             TreeMessage::AskLeaves {
                 placement,
                 leaves,
-                after,
+                range,
                 ..
-            } => PendingAnswer::leaves(cx, &mut trees, from, id, placement, leaves, after.as_ref()),
+            } => {
+                let wanted = Wanted::Keys(cx.limits.chunk_records);
+                PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
+            }
+            TreeMessage::AskChunks {
+                placement,
+                leaves,
+                after,
+                ends,
+            } => {
+                let until = ends.last().cloned().flatten();
+                let (range, wanted) = (
+                    KeyRange { after, until },
+                    Wanted::Sums(ends, cx.limits.chunk_records),
+                );
+                PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
+            }
             TreeMessage::Pull { places } => Some(PendingAnswer::pull(cx, from, id, task, places)),
             TreeMessage::Push { records } => Some(PendingAnswer::push(cx, from, id, task, records)),
             TreeMessage::Ask { .. }
             | TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
+            | TreeMessage::Chunks { .. }
             | TreeMessage::Pushed { .. }
             | TreeMessage::AskRoots { .. }
             | TreeMessage::Roots { .. } => None,
@@ -450,6 +498,16 @@ impl AntiEntropy {
     ) {
         let (replica, catalogue) = (&cx.replica, &cx.cluster.catalogue);
         let progress = self.forest.scanned(ticket, items, more, replica, catalogue);
+        for (store_key, _) in items.iter().flatten() {
+            if let Some(key) =
+                RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))
+            {
+                cx.replica.occupancy.note(&key);
+            }
+        }
+        if let Some(leaf) = progress.complete_below {
+            cx.replica.occupancy.complete_below(first_token(leaf));
+        }
         let sizes = items
             .iter()
             .flatten()
@@ -472,7 +530,7 @@ impl AntiEntropy {
         if progress.is_first {
             candidates.begin_pass();
         }
-        candidates.found(progress.gc_candidates, |key| gc::is_due(cx, key));
+        candidates.found(progress.gc_candidates, |key| gc::proposal(cx, key));
         if progress.round {
             candidates.end_pass();
         }
@@ -539,13 +597,17 @@ impl AntiEntropy {
         self.refresh(cx);
         match message {
             TreeMessage::Ask { .. } => self.ask(cx, from, id, &message),
-            TreeMessage::AskLeaves { .. } | TreeMessage::Pull { .. } | TreeMessage::Push { .. } => {
+            TreeMessage::AskLeaves { .. }
+            | TreeMessage::AskChunks { .. }
+            | TreeMessage::Pull { .. }
+            | TreeMessage::Push { .. } => {
                 self.make(cx, from, id, message);
             }
             TreeMessage::AskRoots { compare } => self.roots(cx, from, id, compare),
             TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
+            | TreeMessage::Chunks { .. }
             | TreeMessage::Pushed { .. } => {
                 let found = self.sessions.values().find(|s| s.expects(from, id));
                 if let Some(session) = found.map(Session::id) {

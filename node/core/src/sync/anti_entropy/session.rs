@@ -1,7 +1,8 @@
 //! One Merkle tree comparison with a peer, run by the node that leads the comparison.
 //!
 //! 1. Compare hashes from the root down, to find the leaves that differ.
-//! 2. List the keys and clocks of these leaves on both nodes.
+//! 2. List the keys and clocks of these leaves on both nodes. If they are many, as in a collection, *walk*
+//!    the leaves: compare the sums of chunks of records, and list only the chunks that differ.
 //! 3. Pull the records of which the peer knows more, and merge them here.
 //! 4. Push the records of which this node knows more; the peer merges them.
 //!
@@ -10,7 +11,10 @@
 //! moved records, the roots are compared again, since a replica may add to the clock of a record
 //! that it merges.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -21,25 +25,28 @@ use crate::{
     message::{
         Class, Message, ReplicaState, RpcId,
         sync::{
-            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, LeafKey, PARCEL_BYTES_MAX, PARCEL_KEYS_MAX,
-            TreeMessage, TreeReadiness,
+            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, KeyRange, LeafKey, PARCEL_BYTES_MAX,
+            PARCEL_KEYS_MAX, TreeMessage, TreeReadiness,
         },
     },
     replica::{Caller, Done, Held, Job, Merge},
-    runtime::{context::Cx, governor::Work, outbox::Purpose},
+    runtime::{
+        context::Cx,
+        event::{Event, Mark},
+        governor::Work,
+        outbox::Purpose,
+    },
     storage::{
         RecordKey, ScanResult, Ticket, format,
-        trie::{Prefix, Trie},
+        trie::{Prefix, Trie, leaf_of},
     },
-    sync::merkle::leaves::{LeafScan, Room, compare},
+    sync::merkle::leaves::{LeafScan, Wanted, compare},
 };
 
 /// Maximum number of passes (compare from the root down, then repair) in one session.
 const PASSES_MAX: u8 = 4;
 /// How often the session sends an unanswered request to the peer before it fails.
 const TRIES_MAX: u32 = 4;
-/// Maximum number of local keys that a comparison lists for one batch of differing Merkle leaves.
-const OWN_ENTRIES_MAX: usize = 1 << 20;
 
 /// The state of a comparison after one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,12 +79,15 @@ struct OpenQuestion {
 #[derive(Debug)]
 enum SessionPhase {
     Compare,
+    /// Both nodes list the first keys in a range of the batch.
     Leaves {
-        own: Option<Vec<LeafKey>>,
-        theirs: Vec<LeafKey>,
-        complete: bool,
-        /// True if damage has kept either node from listing some of its keys.
-        blind: bool,
+        range: KeyRange,
+        theirs: Option<Listing>,
+    },
+    /// Both nodes sum up the chunks after a key: first this node, which decides where they end.
+    Chunks {
+        after: Option<RecordKey>,
+        own: Vec<(Option<RecordKey>, u64)>,
     },
     Move {
         pulls: VecDeque<RecordKey>,
@@ -88,6 +98,29 @@ enum SessionPhase {
         /// Number of local replica jobs in progress: reads of records to push, and merges of pulled records.
         open: usize,
     },
+}
+
+/// The first keys of a range on one node.
+#[derive(Debug)]
+struct Listing {
+    entries: Vec<LeafKey>,
+    more: bool,
+    /// True if damage has kept the node from listing some of its keys.
+    blind: bool,
+}
+
+/// The differing leaves that a session works on.
+#[derive(Debug)]
+struct Batch {
+    leaves: Vec<u32>,
+    /// The ranges whose keys are yet to be listed.
+    ranges: VecDeque<KeyRange>,
+    /// Set if the keys after this one are yet to be walked.
+    unwalked: Option<RecordKey>,
+    /// The leaf of each chunk's end, once the walk has begun.
+    walk: Option<Vec<u32>>,
+    /// The leaves in which no key has differed so far, unless damage has hidden some.
+    equal: Vec<u32>,
 }
 
 /// One comparison of this node's Merkle tree with a peer's.
@@ -105,10 +138,18 @@ pub(super) struct Session {
     work: Vec<Prefix>,
     /// Leaves whose hashes differ, and whose keys have not been listed yet.
     leaves: Vec<u32>,
-    batch: Vec<u32>,
+    batch: Option<Batch>,
+    /// The wide leaves that earlier sessions have walked a moment ago. `None` if an operator has asked.
+    resting: Option<BTreeSet<u32>>,
+    /// The wide leaves that this session has walked.
+    pub(super) walked: BTreeSet<u32>,
+    /// How long this node's store has read for the session.
+    pub(super) read_for: Duration,
+    /// True if a leaf that differs was left alone.
+    has_skipped: bool,
     doubtful: Vec<u32>,
     phase: SessionPhase,
-    own_scan: Option<(Ticket, LeafScan)>,
+    own_scan: Option<(Ticket, Instant, LeafScan)>,
     asked: Option<OpenQuestion>,
     /// The session pauses until this instant, so that it does not slow down client requests.
     rests: Instant,
@@ -118,7 +159,13 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(id: u64, pair: (NodeId, Placement), generation: u64, now: Instant) -> Self {
+    pub(super) fn new(
+        id: u64,
+        pair: (NodeId, Placement),
+        generation: u64,
+        resting: Option<BTreeSet<u32>>,
+        now: Instant,
+    ) -> Self {
         Self {
             peer: pair.0,
             placement: pair.1,
@@ -128,7 +175,11 @@ impl Session {
             id,
             work: vec![Prefix::ROOT],
             leaves: Vec::new(),
-            batch: Vec::new(),
+            batch: None,
+            resting,
+            walked: BTreeSet::new(),
+            read_for: Duration::ZERO,
+            has_skipped: false,
             doubtful: Vec::new(),
             phase: SessionPhase::Compare,
             own_scan: None,
@@ -157,7 +208,7 @@ impl Session {
     const fn is_waiting(&self) -> bool {
         let open = match &self.phase {
             SessionPhase::Move { open, .. } => *open,
-            SessionPhase::Compare | SessionPhase::Leaves { .. } => 0,
+            SessionPhase::Compare | SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => 0,
         };
         self.asked.is_some() || self.own_scan.is_some() || open > 0
     }
@@ -179,7 +230,7 @@ impl Session {
         while !self.is_waiting() && self.rests <= now {
             let outcome = match &self.phase {
                 SessionPhase::Compare => self.compare(cx, trees),
-                SessionPhase::Leaves { .. } => self.list(cx, trees),
+                SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => self.list(cx),
                 SessionPhase::Move { .. } => self.transfer(cx),
             };
             if outcome != SessionStatus::Going {
@@ -190,19 +241,23 @@ impl Session {
     }
 
     fn compare(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
+        if self.continue_batch(trees) {
+            return SessionStatus::Going;
+        }
         let many = self.leaves.len() >= ASK_LEAVES_MAX;
         if self.work.is_empty() || many {
             if self.leaves.is_empty() {
-                return self.end_pass();
+                return self.end_pass(cx);
             }
             let count = ASK_LEAVES_MAX.min(self.leaves.len());
-            self.batch = self.leaves.drain(..count).collect();
-            self.phase = SessionPhase::Leaves {
-                own: None,
-                theirs: Vec::new(),
-                complete: false,
-                blind: false,
-            };
+            let leaves: Vec<u32> = self.leaves.drain(..count).collect();
+            self.batch = Some(Batch {
+                equal: leaves.clone(),
+                leaves,
+                ranges: [KeyRange::default()].into(),
+                unwalked: None,
+                walk: None,
+            });
             return SessionStatus::Going;
         }
         let from = self.work.len().saturating_sub(ASK_MAX);
@@ -224,7 +279,7 @@ impl Session {
 
     /// Ends a pass over the differences. If records have moved, another pass compares the roots
     /// again.
-    fn end_pass(&mut self) -> SessionStatus {
+    fn end_pass(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
         if self.failed_keys != 0 {
             return SessionStatus::Failed("some records were refused");
         }
@@ -232,6 +287,12 @@ impl Session {
         if !self.moved_in_pass || self.tally.passes >= PASSES_MAX {
             if self.blind_in_pass {
                 return SessionStatus::Failed("a part of a store cannot be listed");
+            }
+            if self.has_skipped {
+                cx.out.event(Event::Reached(Mark::LeafRests));
+                return SessionStatus::Failed(
+                    "a large collection differs, and was compared a moment ago",
+                );
             }
             return SessionStatus::Agreed;
         }
@@ -241,59 +302,157 @@ impl Session {
         SessionStatus::Going
     }
 
-    /// Starts listing the keys of the next differing leaves, on both nodes.
-    fn list(&mut self, cx: &mut Cx<'_>, trees: &mut Trees<'_>) -> SessionStatus {
-        let SessionPhase::Leaves {
-            own,
-            theirs,
-            complete,
-            ..
-        } = &mut self.phase
-        else {
-            return SessionStatus::Going;
+    /// Chooses the next range of the batch to list or to walk. Returns false if the batch is done.
+    fn continue_batch(&mut self, trees: &mut Trees<'_>) -> bool {
+        let Some(batch) = &mut self.batch else {
+            return false;
         };
-        if !*complete {
-            let after = theirs.last().map(|entry| entry.place.clone());
-            let message = TreeMessage::AskLeaves {
-                epoch: cx.cluster.ring.epoch(),
-                placement: self.placement,
-                leaves: self.batch.clone(),
-                after,
-            };
-            self.ask(cx, message);
-            return SessionStatus::Going;
+        if let Some(range) = batch.ranges.pop_front() {
+            let theirs = None;
+            self.phase = SessionPhase::Leaves { range, theirs };
+            return true;
         }
-        if own.is_none() {
-            let room = Room {
-                entries: OWN_ENTRIES_MAX,
-            };
-            let ticket = cx.out.ticket();
-            let (scan, command) =
-                LeafScan::start(ticket, self.placement, self.batch.clone(), None, room);
-            if let Some(command) = command {
-                self.own_scan = Some((ticket, scan));
-                cx.out.scan(Purpose::Trees, command);
-            } else {
-                *own = Some(Vec::new());
-            }
-            return SessionStatus::Going;
+        if let after @ Some(_) = batch.unwalked.take() {
+            let own = Vec::new();
+            self.phase = SessionPhase::Chunks { after, own };
+            return true;
         }
-        self.settle(trees)
+        // The keys of these leaves agree although their hashes differ. Either a hash is wrong, or a
+        // write came in between. Rescan the leaves.
+        for leaf in &batch.equal {
+            trees.forest.doubt(*leaf);
+            self.doubtful.push(*leaf);
+        }
+        self.doubtful.truncate(ASK_LEAVES_MAX);
+        // The next pass must meet a leaf again that could not be listed whole.
+        let ends = batch.walk.iter().flat_map(|walk| walk.chunk_by(u32::eq));
+        self.walked.extend(
+            ends.filter(|ends| ends.len() > 1 && !self.blind_in_pass)
+                .map(|ends| ends[0]),
+        );
+        self.batch = None;
+        false
     }
 
-    /// Compares the two nodes' key lists, and decides which records to pull and to push.
-    fn settle(&mut self, trees: &mut Trees<'_>) -> SessionStatus {
-        let SessionPhase::Leaves {
-            own: Some(own),
-            theirs,
-            blind,
-            ..
-        } = &self.phase
-        else {
-            return SessionStatus::Going;
+    /// Asks the peer for its keys or sums, or starts to read this node's.
+    fn list(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
+        let leaves = self.batch.as_ref().map(|batch| batch.leaves.clone());
+        let (leaves, placement) = (leaves.unwrap_or_default(), self.placement);
+        let (records, epoch) = (cx.limits.chunk_records, cx.cluster.ring.epoch());
+        let (range, wanted) = match &self.phase {
+            SessionPhase::Leaves {
+                range,
+                theirs: None,
+            } => {
+                let range = range.clone();
+                self.ask(
+                    cx,
+                    TreeMessage::AskLeaves {
+                        epoch,
+                        placement,
+                        leaves,
+                        range,
+                    },
+                );
+                return SessionStatus::Going;
+            }
+            SessionPhase::Leaves { range, .. } => (range.clone(), Wanted::Keys(records)),
+            SessionPhase::Chunks { after, own } if own.is_empty() => {
+                let (after, until) = (after.clone(), None);
+                (KeyRange { after, until }, Wanted::Chunks(records))
+            }
+            SessionPhase::Chunks { after, own } => {
+                let (after, ends) = (
+                    after.clone(),
+                    own.iter().map(|(end, _)| end.clone()).collect(),
+                );
+                cx.out.event(Event::Reached(Mark::LeafWalked));
+                self.ask(
+                    cx,
+                    TreeMessage::AskChunks {
+                        placement,
+                        leaves,
+                        after,
+                        ends,
+                    },
+                );
+                return SessionStatus::Going;
+            }
+            SessionPhase::Compare | SessionPhase::Move { .. } => return SessionStatus::Going,
         };
+        let ticket = cx.out.ticket();
+        match LeafScan::start(ticket, placement, leaves, range, wanted) {
+            (scan, Some(command)) => {
+                self.own_scan = Some((ticket, cx.now.mono, scan));
+                cx.out.scan(Purpose::Trees, command);
+            }
+            (scan, None) => self.listed(scan),
+        }
+        SessionStatus::Going
+    }
+
+    /// Goes on with this node's keys or sums.
+    fn listed(&mut self, scan: LeafScan) {
+        match &mut self.phase {
+            SessionPhase::Chunks { own, .. } => *own = scan.chunks,
+            SessionPhase::Leaves { range, theirs } => {
+                let (entries, more, blind) = (scan.entries, scan.more, scan.blind);
+                if let Some(theirs) = theirs.take() {
+                    let until = range.until.take();
+                    self.settle(
+                        until,
+                        [
+                            Listing {
+                                entries,
+                                more,
+                                blind,
+                            },
+                            theirs,
+                        ],
+                    );
+                }
+            }
+            SessionPhase::Compare | SessionPhase::Move { .. } => {}
+        }
+    }
+
+    /// Queues the chunks for listing whose sums differ from the peer's.
+    fn compare_chunks(&mut self, theirs: &[u64]) -> SessionStatus {
+        let phase = std::mem::replace(&mut self.phase, SessionPhase::Compare);
+        let (SessionPhase::Chunks { mut after, own }, Some(batch)) = (phase, &mut self.batch)
+        else {
+            return SessionStatus::Failed("an answer of the wrong kind");
+        };
+        for (at, (until, sum)) in own.into_iter().enumerate() {
+            let leaf = until.as_ref().map(|end| leaf_of(end.token));
+            batch.walk.get_or_insert_default().extend(leaf);
+            let after = std::mem::replace(&mut after, until.clone());
+            if theirs.get(at) != Some(&sum) {
+                batch.ranges.push_back(KeyRange { after, until });
+            }
+        }
+        batch.unwalked = after;
+        SessionStatus::Going
+    }
+
+    /// Compares this node's and the peer's keys of a range that ends at `until`, as far as both have listed
+    /// them. Decides which records to pull and to push.
+    fn settle(&mut self, until: Option<RecordKey>, lists: [Listing; 2]) {
+        let Some(batch) = &mut self.batch else {
+            return;
+        };
+        let stops = lists
+            .iter()
+            .filter(|list| list.more)
+            .filter_map(|list| list.entries.last());
+        let stop = stops.map(|entry| &entry.place).min().cloned();
+        let [own, theirs] = lists.each_ref().map(|list| {
+            let counts = |entry: &LeafKey| stop.as_ref().is_none_or(|stop| entry.place <= *stop);
+            &list.entries[..list.entries.partition_point(counts)]
+        });
         let mut found = compare(own, theirs);
-        if *blind {
+        batch.equal.retain(|leaf| !found.leaves.contains(leaf));
+        if lists.iter().any(|list| list.blind) {
             // Damage has left one node's key list incomplete. That node may hold a newer state of an
             // unlisted key, so exchange the differing keys in both directions.
             found.pulls.append(&mut found.pushes);
@@ -301,16 +460,13 @@ impl Session {
             found.pulls.dedup();
             found.pushes.clone_from(&found.pulls);
             self.blind_in_pass = true;
+            batch.equal.clear();
         }
-        for leaf in &self.batch {
-            // The leaf's keys agree although its hashes differ. Either a hash is wrong, or a write
-            // came in between. Rescan the leaf.
-            if !found.leaves.contains(leaf) && !blind {
-                trees.forest.doubt(*leaf);
-                self.doubtful.push(*leaf);
-            }
+        match stop {
+            None => {}
+            after if batch.walk.is_some() => batch.ranges.push_front(KeyRange { after, until }),
+            after => batch.unwalked = after,
         }
-        self.doubtful.truncate(ASK_LEAVES_MAX);
         self.tally.behind += found.keys;
         self.moved_in_pass |= found.keys > 0;
         self.phase = SessionPhase::Move {
@@ -320,7 +476,6 @@ impl Session {
             parcel_bytes: 0,
             open: 0,
         };
-        SessionStatus::Going
     }
 
     /// Transfers the next batch of differing records: pulls from the peer first, then pushes to it.
@@ -403,28 +558,24 @@ impl Session {
                     "the peer is still loading or building its tree"
                 }
             }),
+            TreeMessage::Leaves { entries, more, .. } if more && entries.is_empty() => {
+                SessionStatus::Failed("the peer cannot list")
+            }
             TreeMessage::Leaves {
                 entries,
                 more,
-                blind: is_blind,
+                blind,
             } => {
-                if let SessionPhase::Leaves {
-                    theirs,
-                    complete,
-                    blind,
-                    ..
-                } = &mut self.phase
-                {
-                    let stuck = more && entries.is_empty();
-                    theirs.extend(entries);
-                    *complete = !more;
-                    *blind |= is_blind;
-                    if stuck {
-                        return SessionStatus::Failed("the peer cannot list");
-                    }
+                if let SessionPhase::Leaves { theirs, .. } = &mut self.phase {
+                    *theirs = Some(Listing {
+                        entries,
+                        more,
+                        blind,
+                    });
                 }
                 SessionStatus::Going
             }
+            TreeMessage::Chunks { sums } => self.compare_chunks(&sums),
             TreeMessage::Pulled { records } => self.merge(cx, records),
             TreeMessage::Pushed { failed } => {
                 self.pushed(failed);
@@ -432,6 +583,7 @@ impl Session {
             }
             TreeMessage::Ask { .. }
             | TreeMessage::AskLeaves { .. }
+            | TreeMessage::AskChunks { .. }
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. }
             | TreeMessage::AskRoots { .. }
@@ -452,10 +604,13 @@ impl Session {
                 if trie.sum_within(child, domain) == *sum {
                     continue;
                 }
-                if child.is_leaf() {
-                    self.leaves.push(child.bits);
-                } else {
+                let rests = |resting: &BTreeSet<u32>| resting.contains(&child.bits);
+                if !child.is_leaf() {
                     self.work.push(child);
+                } else if self.resting.as_ref().is_some_and(rests) {
+                    self.has_skipped = true;
+                } else if self.resting.is_none() || !self.walked.contains(&child.bits) {
+                    self.leaves.push(child.bits);
                 }
             }
         }
@@ -564,22 +719,20 @@ impl Session {
         items: ScanResult<'_>,
         more: bool,
     ) -> bool {
-        let Some((_, mut scan)) = self.own_scan.take_if(|(own, _)| *own == ticket) else {
+        let Some((_, since, mut scan)) = self.own_scan.take_if(|(own, ..)| *own == ticket) else {
             return false;
         };
+        self.read_for += cx.now.mono.since(since);
         let hasher = trees.forest.hasher();
         if let Some(command) = scan.scanned(ticket, items, more, hasher, &cx.cluster.catalogue) {
-            self.own_scan = Some((ticket, scan));
+            self.own_scan = Some((ticket, cx.now.mono, scan));
             cx.out.scan(Purpose::Trees, command);
             return true;
         }
-        for address in scan.damaged {
+        for address in std::mem::take(&mut scan.damaged) {
             cx.submit_for(Caller::Nobody, &address, Job::Read);
         }
-        if let SessionPhase::Leaves { own, blind, .. } = &mut self.phase {
-            *own = Some(scan.entries);
-            *blind |= scan.blind;
-        }
+        self.listed(scan);
         true
     }
 }

@@ -29,7 +29,8 @@ use crate::{
     message::BucketId,
     replica::{Held, RecordChange, Replica},
     storage::{
-        Command, RecordKey, ScanResult, Table, Ticket,
+        Bounds, Command, RecordKey, ScanResult, Table, Ticket,
+        key::successor,
         trie::{LEAVES, Span, Trie, first_token, leaf_of},
     },
     versions::{Container, ContextKey},
@@ -68,32 +69,59 @@ struct Scan {
     /// During a binary search for a damaged disk block: the range of leaves that contains the first
     /// leaf whose records cannot be read.
     search: Option<Span>,
-    found: Vec<(RecordKey, u64)>,
-    /// Keys written since the scan began, with the hashes of their latest states.
+    /// The records of the current page, and those before it that are damaged, with their hashes.
+    found: BTreeMap<RecordKey, u64>,
+    /// Keys written since the page before, with the hashes of their latest states.
     touched: BTreeMap<RecordKey, u64>,
+    /// If the first leaf has several pages: the last key of the earlier ones, and for each bucket the sum of
+    /// their records that are not in `found`. Writes keep it up to date.
+    passed: Option<(RecordKey, BTreeMap<BucketId, u64>)>,
+    /// True between two pages of one leaf.
+    is_paused: bool,
 }
 
 /// How far a scan of Merkle leaves has got after one page of records.
 enum Reach {
-    /// The scan's first leaf has more records. This store command reads the next page of them.
+    /// The scan's first leaf has more records after this one.
+    Paused(RecordKey),
+    /// The scan searches for damage. This store command reads the next page.
     Further(Command),
     /// The scan has read all leaves below `end`, except the leaf `blind`, which the store could not list.
     Through { end: u32, blind: Option<u32> },
 }
 
 impl Scan {
+    /// Notes that a record's hash has changed from `old`, if that is known. Returns false if the scan can no
+    /// longer be exact, or would take too much memory.
+    fn follow(&mut self, address: &RecordKey, old: Option<u64>, new: u64) -> bool {
+        if !(self.span.first..self.span.end).contains(&leaf_of(address.token)) {
+            return true;
+        }
+        match &mut self.passed {
+            Some((last, sums)) if address <= last && !self.found.contains_key(address) => {
+                let sum = sums.entry(address.bucket).or_default();
+                *sum = sum.wrapping_add(new).wrapping_sub(old.unwrap_or(0));
+                old.is_some()
+            }
+            Some(_) | None => {
+                self.touched.insert(address.clone(), new);
+                self.touched.len() <= TOUCHED_MAX
+            }
+        }
+    }
+
     fn reach(&mut self, items: ScanResult<'_>, more: bool) -> Reach {
         let last = items.as_ref().ok().and_then(|items| items.last());
         let search = match (last, self.search) {
             (Some((last, _)), search) if more || search.is_some() => {
                 self.search = None;
-                let leaf = RecordKey::parse(last).map_or(LEAVES, |key| leaf_of(key.token));
-                if leaf != self.span.first {
-                    let (end, blind) = (leaf, None);
-                    return Reach::Through { end, blind };
-                }
+                let key = RecordKey::parse(last);
+                let end = key.as_ref().map_or(LEAVES, |key| leaf_of(key.token));
+                let Some(key) = key.filter(|_| end == self.span.first) else {
+                    return Reach::Through { end, blind: None };
+                };
                 self.start = successor(last);
-                return Reach::Further(page(self.ticket, self.start.clone(), self.span));
+                return Reach::Paused(key);
             }
             (None, Some(search)) if items.is_ok() => Span {
                 first: middle(search),
@@ -135,7 +163,7 @@ const fn middle(span: Span) -> u32 {
 /// What the Merkle tree's scan has found in one page of the store.
 #[derive(Debug, Default)]
 pub(crate) struct PageFindings {
-    /// The store command that reads the next page, if the scanned leaves have more records.
+    /// The store command that reads the next page at once, in a search for damage.
     pub(crate) next: Option<Command>,
     /// Number of leaves whose hashes were wrong.
     pub(crate) corrected: u64,
@@ -149,6 +177,8 @@ pub(crate) struct PageFindings {
     pub(crate) gc_candidates: Vec<GcCandidate>,
     /// True if this is the first page of a pass over all records.
     pub(crate) is_first: bool,
+    /// Set if the scans have now shown all records in the leaves below this one.
+    pub(crate) complete_below: Option<u32>,
     /// True if the scan reached the end of the token space.
     pub(crate) round: bool,
 }
@@ -171,6 +201,8 @@ pub(crate) struct Forest {
     doubts: LeafSet,
     /// The Merkle leaf at which the background check of hashes against records continues.
     cursor: u32,
+    /// Scans have shown every record in the leaves below this one.
+    listed: u32,
     scan: Option<Scan>,
     saved: Saved,
 }
@@ -187,6 +219,7 @@ impl Forest {
             unread: LeafSet::default(),
             doubts: LeafSet::default(),
             cursor: 0,
+            listed: 0,
             scan: None,
             saved: Saved::default(),
         }
@@ -213,12 +246,12 @@ impl Forest {
     /// Returns true if the store command with this ticket belongs to the current scan.
     pub(crate) fn is_waiting_for(&self, ticket: Ticket) -> bool {
         let scan = self.scan.as_ref();
-        scan.is_some_and(|scan| scan.ticket == ticket)
+        scan.is_some_and(|scan| scan.ticket == ticket && !scan.is_paused)
     }
 
-    /// True while a scan is in progress.
-    pub(crate) const fn is_scanning(&self) -> bool {
-        self.scan.is_some() || self.awaits_page()
+    /// True while the store reads a page.
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.awaits_page()
     }
 
     /// True if leaves wait to be scanned.
@@ -315,23 +348,21 @@ impl Forest {
         let RecordChange { location, old, new } = change;
         let address = &location.key;
         let leaf = leaf_of(address.token);
-        let new = self.hasher.held(address, new);
-        if let Some(scan) = &mut self.scan
-            && scan.span.first <= leaf
-            && leaf < scan.span.end
-        {
-            scan.touched.insert(address.clone(), new);
-            // A page that hangs must not fill the memory. The scan begins again later.
-            self.scan.take_if(|scan| scan.touched.len() > TOUCHED_MAX);
-        }
+        let is_readable = !matches!(old, Held::Unreadable);
+        let (old, new) = (
+            self.hasher.held(address, old),
+            self.hasher.held(address, new),
+        );
+        // A scan that cannot follow the change begins again later.
+        self.scan
+            .take_if(|scan| !scan.follow(address, is_readable.then_some(old), new));
         if self.frontier <= leaf {
             return;
         }
-        if matches!(old, Held::Unreadable) {
+        if !is_readable {
             // The record's earlier contribution to the leaf hash is unknown, so rescan the leaf.
             self.doubt(leaf);
         }
-        let old = self.hasher.held(address, old);
         if let Some(placement) = self.placement(address.bucket, leaf, catalogue) {
             let trie = self.tries.entry(placement).or_default();
             trie.add(leaf, new.wrapping_sub(old));
@@ -344,8 +375,12 @@ impl Forest {
     /// never scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
     /// nothing to scan.
     pub(crate) fn begin(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
-        if self.scan.is_some() || self.is_loading() {
+        if self.is_scanning() || self.is_loading() {
             return None;
+        }
+        if let Some(scan) = &mut self.scan {
+            (scan.ticket, scan.is_paused) = (ticket, false);
+            return Some(page(ticket, scan.start.clone(), scan.span));
         }
         let all = |first| Span { first, end: LEAVES };
         let unread = self.unread.next(0).map(|leaf| (Reason::Unread, leaf));
@@ -367,8 +402,10 @@ impl Forest {
             span,
             start,
             search: None,
-            found: Vec::new(),
+            found: BTreeMap::new(),
             touched: BTreeMap::new(),
+            passed: None,
+            is_paused: false,
         });
         Some(command)
     }
@@ -404,6 +441,11 @@ impl Forest {
             }
         }
         let (end, blind) = match open.reach(items, more) {
+            Reach::Paused(last) => {
+                self.pass(&mut open, last, replica);
+                self.scan = Some(open);
+                return progress;
+            }
             Reach::Further(command) => {
                 progress.next = Some(command);
                 self.scan = Some(open);
@@ -416,6 +458,10 @@ impl Forest {
             end,
         };
         let reason = open.reason;
+        if span.first <= self.listed && self.listed < end && blind.is_none() {
+            self.listed = end;
+            progress.complete_below = Some(end);
+        }
         let corrected = self.take_over(open, span, blind, replica, catalogue);
         match reason {
             Reason::First => self.frontier = end,
@@ -460,39 +506,78 @@ impl Forest {
         if !is_single && held.is_suspect() {
             told.damaged.push(address.clone());
         }
-        scan.found.push((address, hash));
+        scan.found.insert(address, hash);
+    }
+
+    /// Returns the hashes of the records that a scan has not summed up yet, as of now.
+    fn states(
+        &mut self,
+        open: &mut Scan,
+        span: Span,
+        replica: &Replica,
+    ) -> BTreeMap<RecordKey, u64> {
+        let mut states = std::mem::take(&mut open.found);
+        states.append(&mut open.touched);
+        states.retain(|address, _| (span.first..span.end).contains(&leaf_of(address.token)));
+        let first = first_token(span.first).unwrap_or(u64::MAX);
+        let last = first_token(span.end).map_or(u64::MAX, |end| end - 1);
+        // For a key with a write in progress, hash its last completed state. The scan may have read
+        // either state.
+        for (address, held) in replica.durable(first..=last) {
+            let is_passed = open
+                .passed
+                .as_ref()
+                .is_some_and(|(last, _)| address <= last);
+            if !is_passed || states.contains_key(address) {
+                states.insert(address.clone(), self.hasher.held(address, held));
+            }
+        }
+        states
+    }
+
+    /// Pauses a scan within its first leaf, and sums up the records up to `last`. So the memory of a scan
+    /// does not grow with a collection. Later pages will show what was written to later keys.
+    fn pass(&mut self, scan: &mut Scan, last: RecordKey, replica: &Replica) {
+        let first = scan.span.first;
+        let states = self.states(
+            scan,
+            Span {
+                first,
+                end: first + 1,
+            },
+            replica,
+        );
+        let mut sums = scan.passed.take().map(|(_, sums)| sums).unwrap_or_default();
+        for (address, hash) in states.into_iter().filter(|(address, _)| *address <= last) {
+            // The write that repairs a damaged record may not know what the scan has read.
+            if hash == self.hasher.doubt(&address) {
+                scan.found.insert(address, hash);
+            } else {
+                let sum = sums.entry(address.bucket).or_default();
+                *sum = sum.wrapping_add(hash);
+            }
+        }
+        (scan.passed, scan.is_paused) = (Some((last, sums)), true);
     }
 
     /// Replaces the leaf hashes in a span by those computed from the scanned records. Returns how many
     /// were wrong.
     fn take_over(
         &mut self,
-        open: Scan,
+        mut open: Scan,
         span: Span,
         blind: Option<u32>,
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> u64 {
-        let inside = |token| (span.first..span.end).contains(&leaf_of(token));
-        let mut states: BTreeMap<RecordKey, u64> = BTreeMap::new();
-        for (address, hash) in open.found.into_iter().chain(open.touched) {
-            if inside(address.token) {
-                states.insert(address, hash);
-            }
-        }
-        let first = first_token(span.first).unwrap_or(u64::MAX);
-        let last = first_token(span.end).map_or(u64::MAX, |end| end - 1);
-        // For a key with a write in progress, hash its last completed state. The scan may have read
-        // either state.
-        for (address, held) in replica.durable(first..=last) {
-            let hash = self.hasher.held(address, held);
-            states.insert(address.clone(), hash);
-        }
+        let states = self.states(&mut open, span, replica).into_iter();
+        let states = states.map(|(address, hash)| (leaf_of(address.token), address.bucket, hash));
+        let passed = open.passed.into_iter().flat_map(|(_, sums)| sums);
+        let passed = passed.map(|(bucket, sum)| (span.first, bucket, sum));
         let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
-        for (address, hash) in states {
-            let leaf = leaf_of(address.token);
+        for (leaf, bucket, hash) in states.chain(passed) {
             if hash != 0
-                && let Some(placement) = self.placement(address.bucket, leaf, catalogue)
+                && let Some(placement) = self.placement(bucket, leaf, catalogue)
             {
                 let leaves = sums.entry(placement).or_default();
                 let sum = leaves.entry(leaf).or_default();
@@ -580,22 +665,11 @@ pub(crate) fn edge(leaf: u32) -> Bytes {
     first_token(leaf).map_or_else(Bytes::new, |token| RecordKey::first(token).store_key())
 }
 
-/// The smallest key above `key`.
-pub(crate) fn successor(key: &[u8]) -> Bytes {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next.into()
-}
-
 fn page(ticket: Ticket, start: Bytes, span: Span) -> Command {
     Command::Scan {
         ticket,
         table: Table::Objects,
-        start,
-        end: edge(span.end),
-        items_max: PAGE_ITEMS,
-        bytes_max: PAGE_BYTES,
+        bounds: Bounds::new(start, edge(span.end), PAGE_ITEMS, PAGE_BYTES),
     }
 }
 

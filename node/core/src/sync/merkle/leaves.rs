@@ -4,38 +4,50 @@
 //! shows which keys do.
 
 use bytes::Bytes;
-use quorate_ring::Placement;
+use quorate_ring::{NodeUuid, Placement};
 
-use super::{
-    forest::{edge, successor},
-    hash::Hasher,
-};
+use super::{forest::edge, hash::Hasher};
 use crate::{
     cluster::buckets::Catalogue,
-    message::sync::{Holds, LeafKey},
+    message::sync::{ASK_CHUNKS_MAX, Holds, KeyRange, LeafKey},
     replica::Held,
-    storage::{Command, RecordKey, ScanResult, Table, Ticket, trie::leaf_of},
+    storage::key::successor,
+    storage::{Bounds, Command, RecordKey, ScanResult, Table, Ticket, trie::leaf_of},
 };
 
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
+/// The leader of a comparison sums up about this many bytes of records for one request.
+const SUMMED_BYTES: usize = 16 << 20;
 
-/// Limits on the size of the key list for some Merkle leaves.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Room {
-    pub(crate) entries: usize,
+/// What a scan of Merkle leaves is for.
+#[derive(Debug)]
+pub(crate) enum Wanted {
+    /// The list of the first keys, at most this many.
+    Keys(usize),
+    /// The ends and sums of the first chunks with this many records each.
+    Chunks(usize),
+    /// The sums of the chunks with these ends, which the peer has made of this many records each.
+    Sums(Vec<Option<RecordKey>>, usize),
 }
 
-/// A scan that lists the keys and clocks in some Merkle leaves.
+/// A scan that lists the keys and clocks in some Merkle leaves, or sums them up in chunks.
 #[derive(Debug)]
 pub(crate) struct LeafScan {
     placement: Placement,
-    room: Room,
+    pub(crate) wanted: Wanted,
     /// The leaves to read, in ascending order.
     leaves: Vec<u32>,
     at: usize,
+    until: Option<RecordKey>,
     pub(crate) entries: Vec<LeafKey>,
-    /// True if there are more keys than the list may hold.
+    /// The complete chunks, each with its last key and its sum.
+    pub(crate) chunks: Vec<(Option<RecordKey>, u64)>,
+    /// The sum of the chunk that is not complete.
+    sum: u64,
+    /// How many records were summed up, and their bytes.
+    summed: (usize, usize),
+    /// True if the scan has stopped before the end of its range.
     pub(crate) more: bool,
     /// True if damage has kept the store from listing some keys.
     pub(crate) blind: bool,
@@ -44,46 +56,65 @@ pub(crate) struct LeafScan {
 }
 
 impl LeafScan {
-    /// Starts listing keys. The caller must pass the returned command to the store.
+    /// Starts the scan. The caller must pass the returned command to the store.
     pub(crate) fn start(
         ticket: Ticket,
         placement: Placement,
-        leaves: Vec<u32>,
-        after: Option<&RecordKey>,
-        room: Room,
+        mut leaves: Vec<u32>,
+        KeyRange { after, until }: KeyRange,
+        wanted: Wanted,
     ) -> (Self, Option<Command>) {
-        let first = after.map_or(0, |place| leaf_of(place.token));
-        let at = leaves.partition_point(|leaf| *leaf < first);
-        let scan = Self {
+        let first = after.as_ref().map_or(0, |place| leaf_of(place.token));
+        let last = until
+            .as_ref()
+            .map_or(u32::MAX, |place| leaf_of(place.token));
+        leaves.retain(|leaf| (first..=last).contains(leaf));
+        let resumed = after.filter(|_| leaves.first() == Some(&first));
+        let mut scan = Self {
             placement,
-            room,
+            wanted,
             leaves,
-            at,
+            at: 0,
+            until,
             entries: Vec::new(),
+            chunks: Vec::new(),
+            sum: 0,
+            summed: (0, 0),
             more: false,
             blind: false,
             damaged: Vec::new(),
         };
-        let resumed = after.filter(|_| scan.leaves.get(at) == Some(&first));
-        let start = resumed.map(|place| successor(&place.store_key()));
-        let command = scan.page(ticket, start);
+        let command = scan.page(ticket, resumed.map(|place| successor(&place.store_key())));
         (scan, command)
     }
 
-    fn page(&self, ticket: Ticket, start: Option<Bytes>) -> Option<Command> {
-        let leaf = *self.leaves.get(self.at)?;
+    /// Returns the command for the next page. If the range is over, completes the last chunks.
+    fn page(&mut self, ticket: Ticket, start: Option<Bytes>) -> Option<Command> {
+        let Some(&leaf) = self.leaves.get(self.at) else {
+            if let Wanted::Chunks(_) = self.wanted {
+                self.close_chunk(None);
+            }
+            self.close_chunks_before(None);
+            return None;
+        };
+        let until = self
+            .until
+            .as_ref()
+            .filter(|until| leaf_of(until.token) == leaf);
+        let end = until.map_or_else(|| edge(leaf + 1), |until| successor(&until.store_key()));
         Some(Command::Scan {
             ticket,
             table: Table::Objects,
-            start: start.unwrap_or_else(|| edge(leaf)),
-            end: edge(leaf + 1),
-            items_max: PAGE_ITEMS,
-            bytes_max: PAGE_BYTES,
+            bounds: Bounds::new(
+                start.unwrap_or_else(|| edge(leaf)),
+                end,
+                PAGE_ITEMS,
+                PAGE_BYTES,
+            ),
         })
     }
 
-    /// Adds a page of the store to the key list. Returns the next store command, or `None` when the
-    /// list is complete.
+    /// Takes a page of the store. Returns the next store command, or `None` when the scan is complete.
     pub(crate) fn scanned(
         &mut self,
         ticket: Ticket,
@@ -96,7 +127,7 @@ impl LeafScan {
         match items {
             Ok(items) => {
                 for (store_key, value) in items {
-                    if self.room.entries <= self.entries.len() {
+                    if self.is_full() {
                         self.more = true;
                         return None;
                     }
@@ -114,6 +145,18 @@ impl LeafScan {
         self.page(ticket, resume)
     }
 
+    fn is_full(&self) -> bool {
+        let (records, bytes) = self.summed;
+        match self.wanted {
+            Wanted::Keys(max) => max <= self.entries.len(),
+            Wanted::Chunks(_) => ASK_CHUNKS_MAX <= self.chunks.len() || SUMMED_BYTES <= bytes,
+            // This node may have far more records in these chunks. Their sums then differ anyway.
+            Wanted::Sums(_, each) => {
+                2 * ASK_CHUNKS_MAX * each <= records || 2 * SUMMED_BYTES <= bytes
+            }
+        }
+    }
+
     fn take(
         &mut self,
         store_key: &Bytes,
@@ -127,8 +170,11 @@ impl LeafScan {
         if catalogue.placement(place.bucket) != Some(self.placement) {
             return;
         }
-
         let held = Held::decode(&place, value);
+        if !matches!(self.wanted, Wanted::Keys(_)) {
+            let hash = hasher.held(&place, &held);
+            return self.add(place, hash, value.len());
+        }
         if held.is_suspect() {
             self.damaged.push(place.clone());
         }
@@ -142,6 +188,32 @@ impl LeafScan {
             Held::Unreadable => Holds::Unreadable,
         };
         self.entries.push(LeafKey { place, holds });
+    }
+
+    /// Adds a record to its chunk.
+    fn add(&mut self, place: RecordKey, hash: u64, bytes: usize) {
+        self.close_chunks_before(Some(&place));
+        self.sum = self.sum.wrapping_add(hash);
+        self.summed = (self.summed.0 + 1, self.summed.1 + bytes);
+        if let Wanted::Chunks(each) = self.wanted
+            && (self.summed.0.is_multiple_of(each) || self.is_full())
+        {
+            self.close_chunk(Some(place));
+        }
+    }
+
+    /// Completes the peer's chunks that end before a key, or all of them.
+    fn close_chunks_before(&mut self, place: Option<&RecordKey>) {
+        while let Wanted::Sums(ends, _) = &self.wanted
+            && let Some(end) = ends.get(self.chunks.len())
+            && place.is_none_or(|place| end.as_ref().is_some_and(|end| end < place))
+        {
+            self.close_chunk(end.clone());
+        }
+    }
+
+    fn close_chunk(&mut self, end: Option<RecordKey>) {
+        self.chunks.push((end, std::mem::take(&mut self.sum)));
     }
 }
 
@@ -208,15 +280,15 @@ fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
             let (above, below) = (ours.dominates(&theirs), theirs.dominates(&ours));
             // Transfer from the node whose clock is ahead. If the clocks are concurrent, or equal
             // although the versions differ, transfer in both directions.
-            (!above || below, !below || above)
+            // The notes and marks of a counter change without its clock.
+            let is_counter = ours.iter().any(|(actor, _)| actor.uuid == NodeUuid::ANY);
+            (!above || below || is_counter, !below || above || is_counter)
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_ring::NodeUuid;
-
     use super::*;
     use crate::{
         storage::BucketId,

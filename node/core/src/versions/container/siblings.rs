@@ -126,7 +126,22 @@ impl Container {
         });
         let stays = stays.count();
         let gone = spent.split_off(stays);
-        if gone.is_empty() {
+        self.without(&gone)
+    }
+
+    /// Returns a copy without the empty values, which say that an item is a member of its set. Returns
+    /// `None` if there are none, and in the other modes.
+    #[must_use]
+    pub(crate) fn without_members(&self) -> Option<Self> {
+        let is_empty =
+            |(_, sibling): &&(_, Sibling)| sibling.value.as_ref().is_some_and(Bytes::is_empty);
+        let gone: Vec<_> = self.siblings.iter().filter(is_empty).collect();
+        self.without(&gone)
+    }
+
+    /// Returns a copy in which these versions are superseded.
+    fn without(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
+        if gone.is_empty() || self.mode != ModeState::Siblings {
             return None;
         }
         let mut rest = self.clone();

@@ -61,6 +61,9 @@ impl Container {
     /// True if merging the other state would add nothing to this one, apart from operation ids.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
+        if other.counter().is_some() {
+            return !self.clone().sync_counter(other);
+        }
         match self.ballot().max(other.ballot()) {
             None => self.clock().dominates(other.clock()),
             newest => newest == self.ballot(),

@@ -191,7 +191,8 @@ $("explain").addEventListener("submit", async (event) => {
   event.preventDefault();
   const [bucket, key] = [$("bucket").value, $("key").value].map(encodeURIComponent);
   try {
-    const found = await ask(`/v1/explain/${bucket}/${key}`);
+    const sort = $("sort").hidden ? "" : `?sort=${encodeURIComponent($("sort").value)}`;
+    const found = await ask(`/v1/explain/${bucket}/${key}${sort}`);
     path(found, view);
     ring.mark(found);
   } catch (error) {
@@ -211,6 +212,8 @@ $("bucket").addEventListener("focus", async () => {
     const [chosen, names] = [$("bucket").value, buckets.map(({ name }) => name)];
     show($("bucket"), names, () => names.map((name) => el("option", {}, name)));
     if (names.includes(chosen)) $("bucket").value = chosen;
+    const isSorted = () => buckets.some(({ name, sorted }) => sorted && name === $("bucket").value);
+    $("bucket").onchange = () => ($("sort").hidden = !isSorted());
   } catch {
     /* Keep the names that are already known. */
   }

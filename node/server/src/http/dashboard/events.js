@@ -18,6 +18,7 @@ function named(bucket, key, base64) {
 }
 
 function words({ kind, node, state, epoch, count, bucket, key, key_base64, ...rest }) {
+  if (kind === "index_built") return `index ${rest.index} of ${bucket} is built`;
   if (kind === "membership") return `${node} is ${state}`;
   if (kind === "ready") return "ready to serve";
   if (kind === "ring") return `ring ${epoch} is ${state}`;

@@ -86,6 +86,7 @@ function update(item, node) {
     [node.hints_owed, `waits for ${plural(node.hints_owed, "hint")}`, "warn"],
     [node.behind_keys, `${plural(node.behind_keys, "key")} behind`, "warn"],
     [node.rebuilding, "rebuilding: its copies do not count", "bad"],
+    ...node.building.map(({ index, percent }) => [true, `builds ${index}: ${percent} %`, "warn"]),
     [node.corrupt, `${plural(node.corrupt, "damaged record")} found`, "bad"],
     [node.quarantined, `${plural(node.quarantined, "record")} in quarantine`, "warn"],
   ].filter(([is]) => is);

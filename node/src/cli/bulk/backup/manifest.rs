@@ -8,7 +8,7 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_ring::Token;
-use quorate_wire::{BucketInfo, ErrorCode};
+use quorate_wire::{BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
 use super::folder::Folder;
@@ -64,7 +64,7 @@ pub(super) struct BucketBackup {
     /// The total size of the keys and values in bytes.
     pub(super) bytes: u64,
     pub(super) files: Vec<FilePair>,
-    /// The keys that the backup lacks because no replica could read them, in base64.
+    /// The keys that the backup lacks because no replica could read them; see [`encode_name`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) unreadable: Vec<String>,
     /// Where an interrupted backup of this bucket continues; absent if the bucket is complete.
@@ -76,7 +76,7 @@ pub(super) struct BucketBackup {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct ResumePoint {
     cursor: String,
-    /// The last key that the backup has covered, in base64; empty if there was none yet.
+    /// The last key that the backup has covered; empty if there was none yet.
     key: String,
 }
 
@@ -105,10 +105,10 @@ impl FilePair {
 }
 
 impl ResumePoint {
-    pub(super) fn new(cursor: &[u8], key: &[u8]) -> Self {
+    pub(super) fn new(cursor: &[u8], key: &Name) -> Self {
         Self {
             cursor: encode(cursor),
-            key: encode(key),
+            key: encode_name(key),
         }
     }
 
@@ -116,21 +116,33 @@ impl ResumePoint {
         decode(&self.cursor)
     }
 
-    pub(super) fn key(&self) -> Bytes {
-        decode(&self.key)
+    pub(super) fn key(&self) -> Name {
+        decode_name(&self.key)
     }
 }
 
-pub(super) fn encode(bytes: &[u8]) -> String {
+/// Returns the key in base64, and after a colon the sort key, if there is one.
+pub(super) fn encode_name(name: &Name) -> String {
+    let both = format!("{}:{}", encode(&name.key), encode(&name.sort));
+    both.trim_end_matches(':').to_owned()
+}
+
+pub(super) fn decode_name(text: &str) -> Name {
+    let (key, sort) = text.split_once(':').unwrap_or((text, ""));
+    Name::new(decode(key), decode(sort))
+}
+
+fn encode(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-pub(super) fn decode(text: &str) -> Bytes {
+fn decode(text: &str) -> Bytes {
     STANDARD.decode(text).unwrap_or_default().into()
 }
 
-/// The position of a key in a backup. Files are sorted by ring token, then by key.
-pub(super) type KeyPosition = (Token, Bytes);
+/// The position of a key in a backup. Files are sorted as a listing is: by ring token, in a sorted bucket
+/// then by the key's length, and then by key and sort key.
+pub(super) type KeyPosition = ((Token, usize), Name);
 
 impl Manifest {
     pub(super) fn new(id: String, cluster: String, seed: u32, began: String) -> Self {
@@ -244,8 +256,10 @@ impl Manifest {
         parts.find(|part| part.settings.name == bucket)
     }
 
-    pub(super) fn place(&self, bucket: &str, key: Bytes) -> KeyPosition {
-        (Token::of(self.seed, bucket, &key), key)
+    pub(super) fn place(&self, bucket: &str, name: Name) -> KeyPosition {
+        let is_sorted = self.part(bucket).is_some_and(|part| part.settings.sorted);
+        let length = if is_sorted { name.key.len() } else { 0 };
+        ((Token::of(self.seed, bucket, &name.key), length), name)
     }
 }
 

@@ -361,7 +361,7 @@ impl BucketCopy {
                     still_exists(client, &bucket).await?;
                 }
                 if let Some((key, _)) = page.outlines.last() {
-                    let token = Token::of(seed, &bucket.name, key).get();
+                    let token = Token::of(seed, &bucket.name, &key.key).get();
                     place.store(begins + (token >> 32), Ordering::Relaxed);
                 }
                 if sender.send(page).await.is_err() {

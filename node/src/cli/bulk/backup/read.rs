@@ -7,9 +7,8 @@ use std::{
     iter::{self, Peekable},
 };
 
-use bytes::Bytes;
 use flate2::bufread::{GzDecoder, MultiGzDecoder};
-use quorate_wire::ErrorCode;
+use quorate_wire::{ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -53,6 +52,8 @@ struct IndexBlock {
 struct KeySummaryLine {
     key: Option<String>,
     key_base64: Option<String>,
+    sort: Option<String>,
+    sort_base64: Option<String>,
     hash: u64,
     outline: Option<Outline>,
 }
@@ -108,7 +109,7 @@ impl BackupChain {
 
     /// Returns a function that looks up the digest and size of a key's values in the backup. Call the
     /// function with keys sorted by ring token and key.
-    pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Bytes) -> Option<Outline> {
+    pub(super) fn outlines<'a>(&'a self, bucket: &'a str) -> impl FnMut(&Name) -> Option<Outline> {
         let mut known = self.known(bucket).peekable();
         move |key| {
             let place = self.newest().place(bucket, key.clone());
@@ -178,7 +179,7 @@ fn newest<T>(
 
 /// The compressed blocks of a file of records: the offset of each, and the index entries of its
 /// keys.
-type Blocks = Vec<(usize, Vec<(Bytes, KeySummary)>)>;
+type Blocks = Vec<(usize, Vec<(Name, KeySummary)>)>;
 
 fn blocks(folder: &Folder, pair: &FilePair) -> Option<Blocks> {
     let bytes = folder.read(&pair.keys_file()).ok()??;
@@ -194,7 +195,11 @@ fn blocks(folder: &Folder, pair: &FilePair) -> Option<Blocks> {
     let block = |line| {
         let block: IndexBlock = serde_json::from_slice(line).ok()?;
         let keys = block.keys.into_iter().map(|known| {
-            let key = record::bytes("key", known.key, known.key_base64).ok()?;
+            let key = record::name(
+                [known.key, known.key_base64],
+                [known.sort, known.sort_base64],
+            )
+            .ok()?;
             let KeySummaryLine { hash, outline, .. } = known;
             Some((key, KeySummary { hash, outline }))
         });
@@ -205,7 +210,7 @@ fn blocks(folder: &Folder, pair: &FilePair) -> Option<Blocks> {
 
 /// Reads a file of records. If the file is damaged, reads each block separately, and checks its
 /// records against the index.
-fn read(folder: &Folder, pair: &FilePair, damage: &mut BackupDamage) -> Vec<(Bytes, StoredRecord)> {
+fn read(folder: &Folder, pair: &FilePair, damage: &mut BackupDamage) -> Vec<(Name, StoredRecord)> {
     let data = folder.read(&pair.records_file()).ok().flatten();
     let whole = data
         .as_ref()
@@ -230,7 +235,7 @@ fn read(folder: &Folder, pair: &FilePair, damage: &mut BackupDamage) -> Vec<(Byt
     for (at, keys) in blocks {
         let block = lines(GzDecoder::new(data.get(at..).unwrap_or_default()));
         let block = block.into_iter().map(|record| (record.key.clone(), record));
-        let mut block: HashMap<Bytes, BulkRecord> = block.collect();
+        let mut block: HashMap<Name, BulkRecord> = block.collect();
         for (key, KeySummary { hash, .. }) in keys {
             // Check the hash: the gzip decoder may return garbage before it notices the damage.
             let record = block.remove(&key).filter(|record| match hash {

@@ -7,12 +7,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use futures_util::StreamExt as _;
 use quorate_client::Client;
 use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
 use quorate_server::view::{self, data::BucketKeyView};
-use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, Mode};
+use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Name};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -34,7 +33,7 @@ use crate::cli::{
     failure::Failure,
     terminal::{
         output::{Out, note},
-        quoting::show_key,
+        quoting::show_name,
     },
 };
 
@@ -74,7 +73,7 @@ struct RestoreCounts {
     same: u64,
     kept: u64,
     expired: u64,
-    failed: Vec<(Bytes, Failure)>,
+    failed: Vec<(Name, Failure)>,
 }
 
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
@@ -213,6 +212,11 @@ impl RestoreArgs {
                 part.settings.mode
             )));
         }
+        if part.settings.sorted != bucket.sorted {
+            return Err(Failure::usage(format!(
+                "only one of bucket {name} and its backup is sorted; --as restores it under another name"
+            )));
+        }
         if self.merge || self.replace {
             return Ok(());
         }
@@ -282,6 +286,19 @@ impl RestoreArgs {
             }
             Some(bucket) => bucket.clone(),
         };
+        let is_missing =
+            |index: &&IndexInfo| bucket.indexes.iter().all(|other| other.name != index.name);
+        for index in settings
+            .indexes
+            .iter()
+            .filter(is_missing)
+            .filter(|_| !self.dry_run)
+        {
+            client
+                .admin()
+                .create_index(goal.name, &index.name, &index.pointer, index.kind)
+                .await?;
+        }
         let policy = if self.replace {
             ConflictPolicy::Replace
         } else {
@@ -381,7 +398,7 @@ impl RestoreArgs {
                 }
                 let failed = counts.failed.iter().take(FAILURES_SHOWN);
                 lines.extend(failed.map(|(key, failure)| {
-                    format!("not restored: {name} {}: {failure}", show_key(key))
+                    format!("not restored: {name} {}: {failure}", show_name(key))
                 }));
                 if counts.failed.len() > FAILURES_SHOWN {
                     let more = counts.failed.len() - FAILURES_SHOWN;
@@ -501,6 +518,7 @@ fn options(info: &BucketInfo) -> BucketOptions {
     let common = BucketOptions {
         n: Some(info.n),
         mode: Some(info.mode),
+        sorted: Some(info.sorted),
         ttl_ms: Some(info.ttl_ms),
         value_bytes_max: Some(info.value_bytes_max),
         version_floor: info.version_floor,

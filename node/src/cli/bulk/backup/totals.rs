@@ -2,15 +2,15 @@
 
 use std::time::Instant;
 
-use bytes::Bytes;
 use quorate_server::view::{self, data::BucketKeyView};
+use quorate_wire::Name;
 use serde_json::{Value, json};
 
 use super::{
-    manifest::{BucketBackup, decode},
+    manifest::{BucketBackup, decode_name},
     read::BackupDamage,
 };
-use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_key};
+use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_name};
 
 /// The maximum number of damaged keys that the text output lists.
 const KEYS_SHOWN: usize = 20;
@@ -22,7 +22,7 @@ pub(super) struct BackupTotals {
     pub(super) siblings: u64,
     pub(super) bytes: u64,
     /// Keys that cannot be read, each with its bucket.
-    pub(super) damaged: Vec<(String, Bytes)>,
+    pub(super) damaged: Vec<(String, Name)>,
     unnamed: u64,
     files: Vec<String>,
 }
@@ -42,7 +42,7 @@ impl BackupTotals {
     /// Adds the keys that could not be read when the backup was made.
     pub(super) fn unreadable(&mut self, part: &BucketBackup) {
         let keys = part.unreadable.iter();
-        let keys = keys.map(|key| (part.settings.name.clone(), decode(key)));
+        let keys = keys.map(|key| (part.settings.name.clone(), decode_name(key)));
         self.damaged.extend(keys);
     }
 
@@ -71,7 +71,7 @@ impl BackupTotals {
                 .map(|file| format!("damaged file: {file}")),
         );
         let keys = self.damaged.iter().take(KEYS_SHOWN);
-        lines.extend(keys.map(|(bucket, key)| format!("damaged: {bucket} {}", show_key(key))));
+        lines.extend(keys.map(|(bucket, key)| format!("damaged: {bucket} {}", show_name(key))));
         if self.damaged.len() > KEYS_SHOWN {
             let more = self.damaged.len() - KEYS_SHOWN;
             lines.push(format!(

@@ -6,15 +6,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
-use quorate_server::view::data::KeyView;
+use quorate_server::view::data::NameView;
+use quorate_wire::Name;
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     folder::Folder,
-    manifest::{BucketBackup, FilePair, KeyPosition, Manifest, ResumePoint, encode},
+    manifest::{BucketBackup, FilePair, KeyPosition, Manifest, ResumePoint, encode_name},
     read::{DELETED, KeySummary},
 };
 use crate::cli::{
@@ -41,7 +41,7 @@ struct IndexBlockView<'a> {
 #[derive(Serialize)]
 struct KeySummaryView<'a> {
     #[serde(flatten)]
-    key: KeyView<'a>,
+    key: NameView<'a>,
     #[serde(flatten)]
     known: KeySummary,
 }
@@ -54,9 +54,9 @@ pub(super) struct BucketWriter<'a, I: Iterator<Item = (KeyPosition, KeySummary)>
     /// This bucket's index entries in the base backups, sorted by ring token and key.
     earlier: Peekable<I>,
     /// The last key that the bucket's listing has returned so far.
-    last: Bytes,
+    last: Name,
     lines: Vec<u8>,
-    keys: Vec<(Bytes, KeySummary)>,
+    keys: Vec<(Name, KeySummary)>,
     data: Vec<u8>,
     index: Vec<u8>,
     /// The number of records in the open file, and their uncompressed size.
@@ -72,7 +72,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
             tag: folder.tag(),
             manifest,
             earlier: earlier.peekable(),
-            last: Bytes::new(),
+            last: Name::default(),
             lines: Vec::new(),
             keys: Vec::new(),
             data: Vec::new(),
@@ -84,7 +84,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         // When resuming an interrupted incremental backup, skip the base backup's keys that were
         // already compared.
         if let Some(next) = writer.part().next.clone()
-            && !next.key().is_empty()
+            && !next.key().key.is_empty()
         {
             writer.last = next.key();
             let last = writer.place(next.key());
@@ -105,14 +105,14 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         &mut self.manifest.buckets[last]
     }
 
-    fn place(&mut self, key: Bytes) -> KeyPosition {
+    fn place(&mut self, key: Name) -> KeyPosition {
         let bucket = self.part().settings.name.clone();
         self.manifest.place(&bucket, key)
     }
 
     /// Writes the changed records of a page to the open file. The bucket's last page also closes the file.
     pub(super) fn take(&mut self, page: ValuePage) -> Result<(), Failure> {
-        let unreadable = page.damaged.iter().map(|(key, _)| encode(key));
+        let unreadable = page.damaged.iter().map(|(key, _)| encode_name(key));
         self.part().unreadable.extend(unreadable);
         self.part().read += page.records.len() as u64;
         let mut records = page.records.into_iter().peekable();
@@ -151,7 +151,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
     fn delete_before(&mut self, place: Option<&KeyPosition>) -> Result<(), Failure> {
         let before = |there: &KeyPosition| place.is_none_or(|place| there < place);
         while let Some(((_, key), known)) = self.earlier.next_if(|(there, _)| before(there)) {
-            let is_there = self.part().unreadable.contains(&encode(&key));
+            let is_there = self.part().unreadable.contains(&encode_name(&key));
             if known.hash != DELETED && !is_there {
                 let record = BulkRecord {
                     key,
@@ -165,7 +165,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         Ok(())
     }
 
-    fn add(&mut self, key: Bytes, known: KeySummary, line: &[u8]) -> Result<(), Failure> {
+    fn add(&mut self, key: Name, known: KeySummary, line: &[u8]) -> Result<(), Failure> {
         self.lines.extend_from_slice(line);
         self.lines.push(b'\n');
         self.keys.push((key, known));
@@ -182,7 +182,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
             return Ok(());
         }
         let keys = self.keys.iter().map(|(key, known)| KeySummaryView {
-            key: KeyView::new(key),
+            key: NameView::new(key),
             known: *known,
         });
         let block = IndexBlockView {

@@ -21,8 +21,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_wire::Name;
 use serde_json::{json, value::RawValue};
 use tokio::sync::mpsc;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::cli::{bulk::record::BulkRecord, failure::Failure};
 
@@ -80,8 +82,15 @@ impl LineFormat {
 pub(crate) struct ImportLine {
     /// The number of the line, from 1.
     pub(crate) number: u64,
-    pub(crate) key: Bytes,
+    pub(crate) key: Name,
     pub(crate) value: Bytes,
+}
+
+impl ImportLine {
+    /// Returns a hash of the key and the sort key.
+    pub(crate) fn key_hash(&self) -> u64 {
+        xxh3_64_with_seed(&self.key.sort, xxh3_64(&self.key.key))
+    }
 }
 
 /// A line that cannot be stored.
@@ -98,6 +107,8 @@ pub(crate) struct LineReader {
     /// The field or column that contains the key. If `None`, jsonl lines are records from `export`, and
     /// tsv has no header line.
     pub(crate) field: Option<String>,
+    /// The field or column that contains the sort key.
+    pub(crate) sort: Option<String>,
     /// The maximum length of a line in bytes. A longer value could not be stored.
     pub(crate) bytes_max: usize,
 }
@@ -205,14 +216,17 @@ impl LineReader {
         let mut table = dialect.from_reader(io::Read::chain(input, TABLE_END.as_bytes()));
         let unread = |error: csv::Error| Failure::usage(error.to_string());
         let names = table.headers().map_err(unread)?.clone();
-        let field = self.field.as_deref().unwrap_or_default();
-        let Some(key) = names.iter().position(|name| name == field) else {
-            let names: Vec<&str> = names.iter().collect();
-            return Err(Failure::usage(format!(
-                "there is no column {field:?} among {}",
-                names.join(", ")
-            )));
+        let column = |field: &str| {
+            names.iter().position(|name| name == field).ok_or_else(|| {
+                let names: Vec<&str> = names.iter().collect();
+                Failure::usage(format!(
+                    "there is no column {field:?} among {}",
+                    names.join(", ")
+                ))
+            })
         };
+        let key = column(self.field.as_deref().unwrap_or_default())?;
+        let sort = self.sort.as_deref().map(column).transpose()?;
         let mut row = csv::StringRecord::new();
         loop {
             let parsed = match table.read_record(&mut row) {
@@ -225,13 +239,9 @@ impl LineReader {
                     row.len(),
                     names.len()
                 )),
-                Ok(true) if row.get(key).is_none_or(str::is_empty) => {
-                    Err(format!("column {field:?} is empty"))
+                Ok(true) => {
+                    name_in(&names, &row, key, sort).map(|name| (name, object(&names, &row)))
                 }
-                Ok(true) => Ok((
-                    Bytes::copy_from_slice(row[key].as_bytes()),
-                    object(&names, &row),
-                )),
                 Err(error) if matches!(error.kind(), csv::ErrorKind::Io(_)) => {
                     return Err(unread(error));
                 }
@@ -269,9 +279,16 @@ impl LineReader {
         Ok(())
     }
 
-    fn parse(&self, line: Bytes) -> Result<(Bytes, Bytes), String> {
+    fn parse(&self, line: Bytes) -> Result<(Name, Bytes), String> {
         let key = match (self.format, &self.field) {
-            (LineFormat::Jsonl, Some(field)) => field_of(field, &line)?,
+            (LineFormat::Jsonl, Some(field)) => {
+                let sort = self
+                    .sort
+                    .as_ref()
+                    .map(|sort| field_of(sort, &line))
+                    .transpose()?;
+                Name::new(field_of(field, &line)?, sort.unwrap_or_default())
+            }
             (LineFormat::Jsonl, None) => {
                 let record = BulkRecord::parse(&line);
                 let advice = "this is no line of an export; for other JSON, --key names the field \
@@ -283,7 +300,7 @@ impl LineReader {
                 let tab = tab.ok_or("there is no tab between key and value")?;
                 return match line.slice(..tab) {
                     key if key.is_empty() => Err("the key is empty".to_owned()),
-                    key => Ok((key, line.slice(tab + 1..))),
+                    key => Ok((Name::plain(key), line.slice(tab + 1..))),
                 };
             }
         };
@@ -307,6 +324,26 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
         digits @ [b'-' | b'0'..=b'9', ..] => Ok(Bytes::copy_from_slice(digits)),
         _ => Err(format!("field {field:?} is neither text nor a number")),
     }
+}
+
+/// Returns the key and the sort key in these columns of a row.
+fn name_in(
+    names: &csv::StringRecord,
+    row: &csv::StringRecord,
+    key: usize,
+    sort: Option<usize>,
+) -> Result<Name, String> {
+    let cell = |at: usize| {
+        let text = row
+            .get(at)
+            .filter(|text| !text.is_empty())
+            .map(str::to_owned);
+        text.ok_or_else(|| format!("column {:?} is empty", &names[at]))
+    };
+    Ok(Name::new(
+        cell(key)?,
+        sort.map(cell).transpose()?.unwrap_or_default(),
+    ))
 }
 
 /// Converts a row to a JSON object, and keeps the order of the columns.
@@ -360,6 +397,7 @@ mod tests {
         LineReader {
             format,
             field: (format != LineFormat::Tsv).then(|| "id".to_owned()),
+            sort: None,
             bytes_max: 40,
         }
     }
@@ -370,7 +408,7 @@ mod tests {
         let mut found = Vec::new();
         while let Some(line) = sender.blocking_recv() {
             let line = line.unwrap();
-            found.push(line.map(|l| (l.key, l.value)).map_err(|bad| bad.number));
+            found.push(line.map(|l| (l.key.key, l.value)).map_err(|bad| bad.number));
         }
         assert_eq!(read.load(Ordering::Relaxed), text.len() as u64);
         found

@@ -32,7 +32,6 @@ use tokio::{
     sync::{Semaphore, mpsc},
     task::JoinSet,
 };
-use xxhash_rust::xxh3::xxh3_64;
 
 use self::{
     lines::{LineFormat, LineReader, LineResult},
@@ -74,6 +73,10 @@ pub(crate) struct ImportArgs {
     /// csv. Not needed for lines that export has written.
     #[arg(long)]
     key: Option<String>,
+    /// Take the sort key from this field or column, for a sorted bucket. Sort keys are ordered as bytes, so
+    /// give numbers the same width.
+    #[arg(long, requires = "key")]
+    sort: Option<String>,
     /// Number of concurrent writes.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: u16,
@@ -104,6 +107,11 @@ impl ImportArgs {
     ) -> Result<u8, Failure> {
         let began = Instant::now();
         let bucket = client.admin().bucket(&self.bucket).await?;
+        if self.sort.is_some() && !bucket.sorted {
+            let message =
+                "--sort needs a bucket that was created with --sorted; nothing was imported";
+            return Err(Failure::usage(message));
+        }
         let (mut input, size) = self.open()?;
         if input.fill_buf()?.starts_with(b"\x1f\x8b") {
             input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
@@ -113,6 +121,7 @@ impl ImportArgs {
         let mut lines = LineReader {
             format,
             field: self.key.clone(),
+            sort: self.sort.clone(),
             bytes_max: LINE_BYTES_MAX,
         };
         let has_records = lines.has_records();
@@ -226,13 +235,13 @@ impl ImportArgs {
                     continue;
                 }
             };
-            let kib = LINES_KIB.min(1 + (line.key.len() + line.value.len()) / 1024);
+            let kib = LINES_KIB.min(1 + (line.key.bytes() + line.value.len()) / 1024);
             let kib = u32::try_from(kib).unwrap_or(u32::MAX);
             // This cannot fail: the semaphore is never closed, and no line asks for more than it has.
             let Ok(room) = room.clone().acquire_many_owned(kib).await else {
                 break;
             };
-            let queue = xxh3_64(&line.key) % u64::from(self.concurrency);
+            let queue = line.key_hash() % u64::from(self.concurrency);
             let queue = &queues[usize::try_from(queue).unwrap_or(0)];
             if queue.send(QueuedLine { line, _room: room }).await.is_err() {
                 // The worker's queue is closed: it has stopped at a fatal error, which is returned below.

@@ -15,11 +15,9 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
-use quorate_client::{Client, Context, OpId, tools};
-use quorate_wire::{BucketInfo, ErrorCode};
+use quorate_client::{Client, Context, OpId, Put, tools};
+use quorate_wire::{BucketInfo, ErrorCode, Name};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::lines::ImportLine;
 use crate::cli::{
@@ -64,7 +62,7 @@ pub(super) struct ImportWorker {
     /// How many input lines each key has had so far, indexed by the key's hash. A hash collision
     /// costs only an extra read.
     seen: HashMap<u64, u32>,
-    later: BTreeMap<Bytes, (ImportLine, u32)>,
+    later: BTreeMap<Name, (ImportLine, u32)>,
 }
 
 impl ImportWorker {
@@ -102,7 +100,7 @@ impl ImportWorker {
     /// Writes all queued lines to the bucket. Stops early only at an error that would affect every line.
     pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<QueuedLine>) -> Result<(), Failure> {
         while let Some(QueuedLine { line, _room }) = jobs.recv().await {
-            let times = self.seen.entry(xxh3_64(&line.key)).or_default();
+            let times = self.seen.entry(line.key_hash()).or_default();
             let nth = *times;
             *times += 1;
             if self.later.remove(&line.key).is_some() {
@@ -163,14 +161,18 @@ impl ImportWorker {
         self.replace(line, nth).await.map(|()| true)
     }
 
+    fn put(&self, line: &ImportLine) -> Put {
+        self.client
+            .put(self.bucket.as_str(), &line.key.key, line.value.clone())
+            .sort(&line.key.sort)
+    }
+
     /// Writes a line whose key probably has no value yet.
     async fn write_first(&self, line: &ImportLine) -> Result<FirstWrite, Failure> {
         let op = operation(&self.scope, line, 0, None);
         let mut attempts = Attempts::new(&self.tally, self.retry_for);
         loop {
-            let put = self
-                .client
-                .put(self.bucket.as_str(), &line.key, line.value.clone());
+            let put = self.put(line);
             match tools::write(put.op_id(op).if_absent()).await {
                 Ok(written) => {
                     let ours = written
@@ -202,9 +204,7 @@ impl ImportWorker {
         let mut seen = self.read(line, &mut attempts).await?;
         loop {
             let op = operation(&self.scope, line, nth, seen.as_ref());
-            let put = self
-                .client
-                .put(self.bucket.as_str(), &line.key, line.value.clone());
+            let put = self.put(line);
             match put.context(&seen).op_id(op).send().await {
                 Ok(_) => return Ok(()),
                 Err(error) => {
@@ -231,7 +231,8 @@ impl ImportWorker {
         loop {
             match self
                 .client
-                .get(self.bucket.as_str(), &line.key)
+                .get(self.bucket.as_str(), &line.key.key)
+                .sort(&line.key.sort)
                 .send()
                 .await
             {
@@ -247,7 +248,7 @@ impl ImportWorker {
 fn operation(scope: &[u8], line: &ImportLine, nth: u32, context: Option<&Context>) -> OpId {
     let mut hasher = blake3::Hasher::new_derive_key("quorate 2026 import operation");
     let context = context.map(|context| &context.as_bytes()[..]);
-    for part in [scope, &line.key, &line.value] {
+    for part in [scope, &line.key.key, &line.key.sort, &line.value] {
         hasher.update(&(part.len() as u64).to_le_bytes());
         hasher.update(part);
     }
@@ -260,6 +261,8 @@ fn operation(scope: &[u8], line: &ImportLine, nth: u32, context: Option<&Context
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_client::{Client, Context, OpId, Put, tools};
 use quorate_core::{cluster::buckets::SIBLINGS_MAX, runtime::limits::Limits};
-use quorate_wire::{BucketInfo, ErrorCode, GetReply, Mode};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Mode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::line::{BulkRecord, BulkSibling};
@@ -123,7 +123,7 @@ macro_rules! send {
                     }
                 }
             }
-            result = $write.op_id(id).send().await;
+            result = $write.again(id).send().await;
         }
     }};
 }
@@ -150,6 +150,9 @@ impl RecordWriter {
             return Ok(RecordResult::Expired);
         }
         let mut attempts = Attempts::new(tally, self.retry_for);
+        if let (Mode::Counter, [value]) = (self.bucket.mode, &record.siblings[..]) {
+            return self.count(record, value, &mut attempts).await;
+        }
         // Most keys have no value yet, so try `if_absent` first, which saves a read. A backdated
         // write to a last-write-wins bucket cannot do that: it would lose to a newer tombstone unless
         // it reads its context.
@@ -184,6 +187,39 @@ impl RecordWriter {
                 let others = record.siblings.iter().skip(1);
                 self.add(record, others, &mut attempts).await?;
                 return Ok(outcome);
+            }
+        }
+    }
+
+    /// Gives an empty counter its value. One that counts already cannot be set: no write replaces increments.
+    async fn count(
+        &self,
+        record: &BulkRecord,
+        value: &BulkSibling,
+        attempts: &mut Attempts<'_>,
+    ) -> Result<RecordResult, Failure> {
+        let (bucket, key) = (self.client.bucket(&self.bucket.name), &record.key);
+        let add = bucket
+            .increment(&key.key, amount(&value.value)?)
+            .sort(&key.sort)
+            .sloppy(false)
+            .if_absent();
+        loop {
+            match self.read(record, attempts).await?.siblings.first() {
+                None if self.dry_run
+                    || settled(send!(self.op_id(record), attempts, add.clone()))? =>
+                {
+                    return Ok(RecordResult::Added);
+                }
+                None => {}
+                Some(live) if live.value.as_ref() == Some(&value.value) => {
+                    return Ok(RecordResult::Same);
+                }
+                Some(_) if self.policy == ConflictPolicy::Keep => return Ok(RecordResult::Kept),
+                Some(_) => {
+                    let message = "the counter has another value; only an empty one can be set";
+                    return Err(Failure::new(ErrorCode::Conflict, message));
+                }
             }
         }
     }
@@ -224,7 +260,10 @@ impl RecordWriter {
 
     fn put(&self, record: &BulkRecord, sibling: &BulkSibling) -> Put {
         let bucket = self.bucket.name.as_str();
-        let put = self.client.put(bucket, &record.key, sibling.value.clone());
+        let put = self
+            .client
+            .put(bucket, &record.key.key, sibling.value.clone())
+            .sort(&record.key.sort);
         // Disable the sloppy quorum, because a fallback node does not know which values the key's
         // replicas have.
         let put = if self.is_strong() {
@@ -252,7 +291,10 @@ impl RecordWriter {
         attempts: &mut Attempts<'_>,
     ) -> Result<GetReply, Failure> {
         loop {
-            let get = self.client.get(self.bucket.name.as_str(), &record.key);
+            let get = self
+                .client
+                .get(self.bucket.name.as_str(), &record.key.key)
+                .sort(&record.key.sort);
             let get = if self.is_strong() {
                 get
             } else {
@@ -311,7 +353,7 @@ impl RecordWriter {
             None => send!(
                 self.op_id(record),
                 attempts,
-                after!(self.client.delete(bucket, key))
+                after!(self.client.delete(bucket, &key.key).sort(&key.sort))
             ),
         })
     }
@@ -328,6 +370,19 @@ impl RecordWriter {
         }
         Ok(())
     }
+}
+
+/// Parses the value of a counter.
+pub(crate) fn amount(value: &[u8]) -> Result<i64, ErrorBody> {
+    let number = str::from_utf8(value)
+        .ok()
+        .and_then(|text| text.parse().ok());
+    number.ok_or_else(|| {
+        ErrorBody::new(
+            ErrorCode::InvalidArgument,
+            "the value of a counter is a 64-bit integer",
+        )
+    })
 }
 
 /// Refuses a record that exceeds the bucket's limits. The nodes would refuse only a later sibling,
@@ -361,7 +416,7 @@ pub(crate) fn check_limits(bucket: &BucketInfo, record: &BulkRecord) -> Result<(
 /// Returns a short fingerprint (mark) of a record. The operation ids of all its siblings end with it,
 /// so that a later run can recognise a partly written record.
 fn mark(record: &BulkRecord) -> [u8; MARK_BYTES] {
-    let sum = xxh3_64(&record.key) ^ record.bytes();
+    let sum = xxh3_64(&record.key.key) ^ record.bytes();
     std::array::from_fn(|at| sum.to_le_bytes()[at])
 }
 

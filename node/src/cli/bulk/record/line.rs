@@ -5,19 +5,20 @@
 //! {"key":"cart","siblings":[{"value":"milk"},{"value":"eggs","expires_at_ms":1798761600000}]}
 //! ```
 //!
-//! Keys and values that are not UTF-8 are in `key_base64` and `value_base64`. A line without siblings
+//! An item of a sorted bucket also has the field `sort`. Keys, sort keys and values that are not UTF-8 are in
+//! `key_base64`, `sort_base64` and `value_base64`. A line without siblings
 //! stands for a deleted key; incremental backups have such lines.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quorate_server::view::data::{KeyView, ValueView};
-use quorate_wire::Version;
+use quorate_server::view::data::{NameView, ValueView};
+use quorate_wire::{Name, Version};
 use serde::{Deserialize, Serialize};
 
 /// A key with all its live values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BulkRecord {
-    pub(crate) key: Bytes,
+    pub(crate) key: Name,
     pub(crate) siblings: Vec<BulkSibling>,
 }
 
@@ -31,7 +32,7 @@ pub(crate) struct BulkSibling {
 #[derive(Serialize)]
 struct RecordView<'a> {
     #[serde(flatten)]
-    key: KeyView<'a>,
+    key: NameView<'a>,
     siblings: Vec<SiblingView<'a>>,
 }
 
@@ -48,6 +49,8 @@ struct SiblingView<'a> {
 struct RecordLine {
     key: Option<String>,
     key_base64: Option<String>,
+    sort: Option<String>,
+    sort_base64: Option<String>,
     siblings: Vec<SiblingLine>,
 }
 
@@ -61,7 +64,7 @@ struct SiblingLine {
 
 impl BulkRecord {
     /// Creates a record from the live versions that a read has returned.
-    pub(crate) fn new(key: Bytes, versions: Vec<Version>) -> Self {
+    pub(crate) fn new(key: Name, versions: Vec<Version>) -> Self {
         let siblings = versions.into_iter().filter_map(|version| {
             Some(BulkSibling {
                 value: version.value?,
@@ -81,7 +84,7 @@ impl BulkRecord {
             expires_at_ms: sibling.expires_at_ms,
         });
         let view = RecordView {
-            key: KeyView::new(&self.key),
+            key: NameView::new(&self.key),
             siblings: siblings.collect(),
         };
         // Serialising cannot fail, because all map keys are strings.
@@ -91,8 +94,11 @@ impl BulkRecord {
     /// Parses a line that [`to_line`](Self::to_line) has written.
     pub(crate) fn parse(line: &[u8]) -> Result<Self, String> {
         let parsed: RecordLine = serde_json::from_slice(line).map_err(|error| error.to_string())?;
-        let key = bytes("key", parsed.key, parsed.key_base64)?;
-        if key.is_empty() {
+        let key = name(
+            [parsed.key, parsed.key_base64],
+            [parsed.sort, parsed.sort_base64],
+        )?;
+        if key.key.is_empty() {
             return Err("the key is empty".to_owned());
         }
         let siblings = parsed.siblings.into_iter().map(|sibling| {
@@ -110,16 +116,24 @@ impl BulkRecord {
     /// The number of bytes of key and values.
     pub(crate) fn bytes(&self) -> u64 {
         let values = self.siblings.iter().map(|sibling| sibling.value.len());
-        (self.key.len() + values.sum::<usize>()) as u64
+        (self.key.bytes() + values.sum::<usize>()) as u64
     }
 }
 
+/// Decodes a key and an optional sort key, each given either as text or as base64.
+pub(crate) fn name(
+    [key, key_base64]: [Option<String>; 2],
+    sort: [Option<String>; 2],
+) -> Result<Name, String> {
+    let sort = match sort {
+        [None, None] => Bytes::new(),
+        [text, base64] => bytes("sort", text, base64)?,
+    };
+    Ok(Name::new(bytes("key", key, key_base64)?, sort))
+}
+
 /// Decodes a field that is given either as text or as base64.
-pub(crate) fn bytes(
-    field: &str,
-    text: Option<String>,
-    base64: Option<String>,
-) -> Result<Bytes, String> {
+fn bytes(field: &str, text: Option<String>, base64: Option<String>) -> Result<Bytes, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(code)) => match STANDARD.decode(code) {
@@ -160,7 +174,7 @@ mod tests {
             (&all_bytes, vec![sibling(b"", None)], None),
         ] {
             let record = BulkRecord {
-                key: Bytes::copy_from_slice(key),
+                key: Name::new(key.to_vec(), key[1..].to_vec()),
                 siblings,
             };
             let written = record.to_line();

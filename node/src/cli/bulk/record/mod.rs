@@ -5,7 +5,7 @@ mod line;
 mod pages;
 
 pub(crate) use self::{
-    apply::{ConflictPolicy, RecordResult, RecordWriter, RestoreStart, check_limits},
-    line::{BulkRecord, bytes},
+    apply::{ConflictPolicy, RecordResult, RecordWriter, RestoreStart, amount, check_limits},
+    line::{BulkRecord, name},
     pages::{Outline, Pages, ValuePage, still_exists},
 };

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::{Client, Cursor, Error, Keys, tools};
 use quorate_core::versions::listed_digest;
-use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply};
+use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
 use super::line::BulkRecord;
@@ -43,7 +43,7 @@ pub(crate) struct Pages<'a> {
 }
 
 /// Looks up the digest and size of a key's values in an earlier backup. Call it with keys in order.
-type Earlier<'a> = dyn FnMut(&Bytes) -> Option<Outline> + Send + 'a;
+type Earlier<'a> = dyn FnMut(&Name) -> Option<Outline> + Send + 'a;
 
 /// A summary of a key's values, from which an incremental backup sees whether the key has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,9 +71,9 @@ struct ValueReader<'a> {
 pub(crate) struct ValuePage {
     pub(crate) records: Vec<BulkRecord>,
     /// A summary of every key of the page in order, including the unchanged keys that were not read.
-    pub(crate) outlines: Vec<(Bytes, Outline)>,
+    pub(crate) outlines: Vec<(Name, Outline)>,
     /// The keys that no replica can read, and why.
-    pub(crate) damaged: Vec<(Bytes, Failure)>,
+    pub(crate) damaged: Vec<(Name, Failure)>,
     /// Where the next page begins.
     pub(crate) cursor: Option<Bytes>,
     /// The fraction of the time that the busiest node can spare for background reads, in thousandths.
@@ -138,7 +138,7 @@ impl<'a> Pages<'a> {
             },
         };
         let unchanged = page.items.iter().map(|item| {
-            (self.earlier)(&item.key).filter(|outline| Some(outline.digest) == item.digest)
+            (self.earlier)(&item.name()).filter(|outline| Some(outline.digest) == item.digest)
         });
         let mut unchanged: Vec<_> = unchanged.collect();
         // Read the first key of each page even if it is unchanged: throttling needs the nodes' load,
@@ -173,8 +173,8 @@ impl<'a> ValueReader<'a> {
     }
 
     /// Reads one key, and returns the result together with `at`, the key's index in its page.
-    async fn get(self, at: usize, key: &[u8]) -> (usize, Result<GetReply, Error>) {
-        let mut get = self.client.get(self.bucket, key);
+    async fn get(self, at: usize, Name { key, sort }: Name) -> (usize, Result<GetReply, Error>) {
+        let mut get = self.client.get(self.bucket, key).sort(sort);
         if let Some(r) = self.r {
             get = get.r(r);
         }
@@ -200,7 +200,7 @@ impl<'a> ValueReader<'a> {
             if open.is_empty() {
                 break;
             }
-            let reads = stream::iter(open).map(|at| self.get(at, &page.items[at].key));
+            let reads = stream::iter(open).map(|at| self.get(at, page.items[at].name()));
             let answers: Vec<_> = reads.buffer_unordered(READS).collect().await;
             let mut failed = Vec::new();
             for (at, result) in answers {
@@ -235,9 +235,8 @@ impl<'a> ValueReader<'a> {
             cursor: page.cursor,
             ..ValuePage::default()
         };
-        for ((KeyItem { key, .. }, result), unchanged) in
-            page.items.into_iter().zip(results).zip(unchanged)
-        {
+        for ((item, result), unchanged) in page.items.iter().zip(results).zip(unchanged) {
+            let key = item.name();
             let Some(result) = result else {
                 read.outlines
                     .extend(unchanged.map(|outline| (key, outline)));

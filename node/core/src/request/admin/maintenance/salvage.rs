@@ -17,10 +17,12 @@ use crate::{
 pub(super) fn row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<QuarantineRow> {
     let quarantined = Quarantined::parse(store_key)?;
     let bucket = cx.cluster.catalogue.name(quarantined.key.bucket);
+    let (key, sort) = quarantined.key.parts();
     let mut row = QuarantineRow {
         id: store_key.clone(),
         bucket: bucket.map(str::to_owned),
-        key: quarantined.key.key.clone(),
+        key,
+        sort,
         since_ms: quarantined.since_ms,
         bytes: value.len() as u64,
         hint_for: quarantined.hint_for.map(|owner| cx.cluster.name(owner)),

@@ -242,10 +242,12 @@ impl VerifyOp {
         for (place, finding) in findings {
             let name = cx.cluster.catalogue.name(place.bucket).unwrap_or_default();
             for (node, wrong) in &finding.wrong {
+                let (key, sort) = place.parts();
                 verified.differences.push(Difference {
                     node: cx.cluster.name(*node),
                     bucket: name.to_owned(),
-                    key: place.key.clone(),
+                    key,
+                    sort,
                     what: *wrong,
                 });
             }

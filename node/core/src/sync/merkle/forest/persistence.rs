@@ -20,14 +20,14 @@ use quorate_ring::Placement;
 use super::{
     Forest,
     saved::{BATCH_LEAVES, Saving},
-    successor,
 };
 use crate::{
     cluster::buckets::Catalogue,
     message::BucketId,
     replica::{Held, Replica},
+    storage::key::successor,
     storage::{
-        Command, ScanResult, Table, Ticket, Write,
+        Bounds, Command, ScanResult, Table, Ticket, Write,
         trees::{self, TreeItem},
         trie::LEAVES,
     },
@@ -63,10 +63,7 @@ impl Forest {
         Some(Command::Scan {
             ticket,
             table: Table::Trees,
-            start: start.clone(),
-            end: Bytes::new(),
-            items_max: BATCH_LEAVES,
-            bytes_max: PAGE_BYTES,
+            bounds: Bounds::new(start.clone(), Bytes::new(), BATCH_LEAVES, PAGE_BYTES),
         })
     }
 
@@ -176,17 +173,16 @@ impl Forest {
         replica: &Replica,
         catalogue: &Catalogue,
     ) -> Option<(Placement, u64)> {
-        let (address, old, write) = replica.writes(leaf).find(|(.., w)| w.ticket == ticket)?;
         // The leaf's new hash is certain only if no other record of the leaf is being written. Earlier
         // writes to this record do not matter, because each write replaces the whole record.
-        let is_alone = replica.writes(leaf).all(|(other, ..)| other == address);
-        let certain = is_alone && self.is_certain(leaf) && self.saved.may_include(address.bucket);
+        let (address, old, new) = replica.lone_write(ticket)?;
+        let certain = self.is_certain(leaf) && self.saved.may_include(address.bucket);
         if !certain || matches!(old, Held::Unreadable) {
             return None;
         }
         let placement = self.placement(address.bucket, leaf, catalogue)?;
         self.tries.entry(placement).or_default();
-        let new = self.hasher.held(address, &write.state);
+        let new = self.hasher.held(address, new);
         let old = self.hasher.held(address, old);
         Some((placement, new.wrapping_sub(old)))
     }
@@ -222,7 +218,7 @@ impl Forest {
                 seals &= holds;
                 break;
             }
-            if self.is_certain(leaf) && replica.writes(leaf).next().is_none() {
+            if self.is_certain(leaf) && !replica.is_writing(leaf) {
                 let sums = self
                     .tries
                     .iter()

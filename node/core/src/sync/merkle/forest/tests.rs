@@ -157,17 +157,10 @@ impl ForestFixture {
 
     /// Runs one scan command. `between` runs after the disk has read the page, before the forest gets it.
     fn page(&mut self, command: Command, between: impl FnOnce(&mut Self)) -> PageFindings {
-        let Command::Scan {
-            ticket,
-            start,
-            end,
-            items_max,
-            ..
-        } = command
-        else {
+        let Command::Scan { ticket, bounds, .. } = command else {
             unreachable!("a forest only scans")
         };
-        let page = self.disk.scan(&start, &end, items_max);
+        let page = self.disk.scan(&bounds.start, &bounds.end, bounds.items_max);
         between(self);
         let more = page.as_ref().is_ok_and(|(_, more)| *more);
         let items = page.map(|(items, _)| items);

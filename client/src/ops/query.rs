@@ -1,0 +1,299 @@
+//! Queries: a range of the items of a key, or of the terms of an index.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{Stream, stream};
+use quorate_wire::{
+    ErrorCode, FoundItem, QueryReply, QueryRequest, Range, Request, Response, Source,
+};
+use serde::de::DeserializeOwned;
+
+use super::{Target, batch::Batch, keys::PAGE_MAX, write::Delete};
+use crate::{
+    call::{Effect, unexpected},
+    error::{Error, Result},
+    ids::{Context, Cursor},
+    sibling::{Conflict, Sibling},
+};
+
+/// An item of a collection, or a hit in an index, with what a get of it would return.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Item {
+    /// The live values: at least one, and several if they were written concurrently.
+    pub siblings: Vec<Sibling>,
+    /// The context for the next write of this item.
+    pub context: Context,
+    /// In strong buckets: the item's [version](crate::Got::version).
+    pub version: Option<u64>,
+    key: Bytes,
+    sort: Bytes,
+}
+
+impl Item {
+    /// Returns the key.
+    pub const fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    /// Returns the sort key, which for a set is the member. It is empty unless the bucket is sorted.
+    pub const fn sort(&self) -> &Bytes {
+        &self.sort
+    }
+
+    /// Returns the value.
+    ///
+    /// # Errors
+    ///
+    /// If the item has siblings.
+    pub fn value(&self) -> Result<&Bytes, Conflict> {
+        Ok(&self.only()?.value)
+    }
+
+    /// Decodes the value from JSON.
+    ///
+    /// # Errors
+    ///
+    /// [`Conflict`](ErrorCode::Conflict) if the item has siblings, and
+    /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the value is not the JSON of a `T`.
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
+        self.only()?.json()
+    }
+
+    fn only(&self) -> Result<&Sibling, Conflict> {
+        match &self.siblings[..] {
+            [only] => Ok(only),
+            several => Err(Conflict {
+                siblings: several.to_vec(),
+                context: Some(self.context.clone()),
+            }),
+        }
+    }
+}
+
+/// A page of a query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ItemPage {
+    /// At most 1,000 items, or about 1 MiB. A page may be short or empty although more items follow.
+    pub items: Vec<Item>,
+    /// The cursor for the next page. The query has ended only when this is `None`.
+    pub next: Option<Cursor>,
+    /// How many records the node looked at, deleted ones included: at most 10,000.
+    pub examined: u32,
+}
+
+/// A query, from [`Bucket::items`](crate::Bucket::items) or [`Bucket::find`](crate::Bucket::find).
+///
+/// Each item is as new as a get with the same `r` would return it, but a query is no snapshot. It never
+/// asks fallbacks, and does not belong to a session. In an index of numbers, give bounds as decimal text.
+#[derive(Clone, Debug)]
+#[must_use = "nothing is read until `next`, `page` or another method asks for items"]
+pub struct Query {
+    target: Target,
+    request: QueryRequest,
+    /// How many more items are wanted.
+    limit: u64,
+    /// The items that `next` has fetched and not returned.
+    fetched: VecDeque<Item>,
+}
+
+impl Query {
+    pub(crate) fn new(target: Target, source: Source) -> Self {
+        let request = QueryRequest {
+            bucket: target.bucket.clone(),
+            source,
+            range: Range::default(),
+            reverse: false,
+            cursor: Bytes::new(),
+            limit: 0,
+            r: None,
+            timeout_ms: 0,
+        };
+        Self {
+            target,
+            request,
+            limit: u64::MAX,
+            fetched: VecDeque::new(),
+        }
+    }
+
+    /// Finds only this term or sort key.
+    pub fn eq(mut self, term: impl AsRef<[u8]>) -> Self {
+        self.request.range.eq = Some(Bytes::copy_from_slice(term.as_ref()));
+        self
+    }
+
+    /// Finds only the sort keys or terms that begin with these bytes.
+    pub fn prefix(mut self, prefix: impl AsRef<[u8]>) -> Self {
+        self.request.range.prefix = Some(Bytes::copy_from_slice(prefix.as_ref()));
+        self
+    }
+
+    /// Sets the lower bound, which is included. It is the lower one in both directions.
+    pub fn from(mut self, lowest: impl AsRef<[u8]>) -> Self {
+        self.request.range.from = Some(Bytes::copy_from_slice(lowest.as_ref()));
+        self
+    }
+
+    /// Sets the upper bound, which is excluded.
+    pub fn to(mut self, end: impl AsRef<[u8]>) -> Self {
+        self.request.range.to = Some(Bytes::copy_from_slice(end.as_ref()));
+        self
+    }
+
+    /// Returns the items in descending order. That costs no more.
+    pub const fn reverse(mut self) -> Self {
+        self.request.reverse = true;
+        self
+    }
+
+    /// Limits the number of items: of the single page for `page`, else of the whole query.
+    pub const fn limit(mut self, limit: u64) -> Self {
+        self.limit = limit;
+        self
+    }
+
+    /// Continues from the [`ItemPage::next`] of a query with the same range and direction. A cursor works on
+    /// any node, and never expires.
+    pub fn after(mut self, cursor: &Cursor) -> Self {
+        self.request.cursor = cursor.as_bytes().clone();
+        self
+    }
+
+    /// Sets how many replicas of each item must answer: 1 to n. Strong buckets refuse this option.
+    pub const fn r(mut self, r: u8) -> Self {
+        self.request.r = Some(r);
+        self
+    }
+
+    /// Sets the timeout for each page, instead of the client's default.
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.target.timeout = Some(timeout);
+        self
+    }
+
+    /// Fetches one page.
+    ///
+    /// # Errors
+    ///
+    /// - [`Unavailable`](ErrorCode::Unavailable): too few replicas answered.
+    /// - [`UnknownIndex`](ErrorCode::UnknownIndex), or [`IndexBuilding`](ErrorCode::IndexBuilding) while
+    ///   too few nodes have built it.
+    /// - The errors of [every operation](Error#errors-of-every-operation). A limit of 0, a lower bound
+    ///   above the upper one, and the cursor of another query are invalid.
+    pub async fn page(&self) -> Result<ItemPage> {
+        let reply = self.reply().await?;
+        let item = |found: FoundItem| Item {
+            siblings: found.siblings.into_iter().filter_map(Sibling::of).collect(),
+            context: Context::from_bytes(found.context),
+            version: found.version,
+            key: match &self.request.source {
+                Source::Items(key) => key.clone(),
+                Source::Index(_) => found.key,
+            },
+            sort: found.sort,
+        };
+        Ok(ItemPage {
+            items: reply.items.into_iter().map(item).collect(),
+            next: reply.cursor.map(Cursor::from_bytes),
+            examined: reply.examined,
+        })
+    }
+
+    /// Returns the next item, and fetches pages as needed. After an error, the next call tries again.
+    pub async fn next(&mut self) -> Option<Result<Item>> {
+        while self.fetched.is_empty() {
+            match self.next_page().await {
+                Ok(items) => self.fetched = items?.into(),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        self.fetched.pop_front().map(Ok)
+    }
+
+    /// Returns the items as a stream, which ends after its first error.
+    pub fn stream(self) -> impl Stream<Item = Result<Item>> + Send + Unpin + 'static {
+        Box::pin(stream::try_unfold(self, async |mut query: Self| {
+            Ok(query.next().await.transpose()?.map(|item| (item, query)))
+        }))
+    }
+
+    /// Counts the items, by reading all of them.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`page`](Self::page).
+    pub async fn count(mut self) -> Result<u64> {
+        let mut count = 0;
+        while let Some(items) = self.next_page().await? {
+            count += items.len() as u64;
+        }
+        Ok(count)
+    }
+
+    /// Deletes the items one by one, each as the query has read it, and returns their number. A value that is
+    /// written meanwhile stays, unless the last write wins.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`page`](Self::page) and of [a write](crate::Write::send). Some items may be deleted by
+    /// then. Call it again to delete the rest.
+    pub async fn delete(self) -> Result<u64> {
+        self.delete_with(|_| {}).await
+    }
+
+    /// As [`delete`](Self::delete), and tells `progress` the number so far after each page.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`delete`](Self::delete).
+    pub async fn delete_with(mut self, mut progress: impl FnMut(u64)) -> Result<u64> {
+        let mut count = 0;
+        while let Some(items) = self.next_page().await? {
+            let delete = |item: &Item| {
+                let delete = Delete::delete(self.target.clone(), &item.key);
+                delete.sort(&item.sort).context(&item.context)
+            };
+            let results = items.iter().map(delete).collect::<Batch<_>>().send().await;
+            for (item, result) in items.iter().zip(results) {
+                match result {
+                    Ok(_) => count += 1,
+                    // The strong item has been written since it was read.
+                    Err(error) if item.version.is_some() && error.code() == ErrorCode::Conflict => {
+                    }
+                    Err(error) => return Err(error.not_repeatable()),
+                }
+            }
+            progress(count);
+        }
+        Ok(count)
+    }
+
+    /// Fetches the next page, and moves past it. `None` at the end.
+    async fn next_page(&mut self) -> Result<Option<Vec<Item>>> {
+        if self.limit == 0 {
+            return Ok(None);
+        }
+        let ItemPage { items, next, .. } = self.page().await?;
+        let left = self.limit.saturating_sub(items.len() as u64);
+        self.limit = next.as_ref().map_or(0, |_| left);
+        self.request.cursor = next.map(|next| next.as_bytes().clone()).unwrap_or_default();
+        Ok(Some(items))
+    }
+
+    pub(crate) async fn reply(&self) -> Result<QueryReply> {
+        let request = Request::Query(QueryRequest {
+            limit: u32::try_from(self.limit).map_or(PAGE_MAX, |limit| limit.min(PAGE_MAX)),
+            ..self.request.clone()
+        });
+        let target = &self.target;
+        let call = target.client.call(request, Effect::Read, target.timeout);
+        let response = call.await.map_err(Error::of_read)?;
+        let Response::Found(reply) = response else {
+            return Err(Error::of_read(unexpected(&response)));
+        };
+        Ok(reply)
+    }
+}

@@ -1,0 +1,63 @@
+//! The name of a record in its bucket: the key, and in a sorted bucket also the sort key.
+
+use bytes::Bytes;
+
+/// Maximum length of a key in bytes.
+pub const KEY_BYTES_MAX: usize = 4_096;
+/// Maximum length of a sort key in bytes.
+pub const SORT_BYTES_MAX: usize = 1_024;
+
+/// A key, with the sort key of one of its items.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Name {
+    /// The key.
+    pub key: Bytes,
+    /// The sort key. It is empty unless the bucket is sorted.
+    pub sort: Bytes,
+}
+
+impl From<&str> for Name {
+    fn from(key: &str) -> Self {
+        Self::plain(key.to_owned())
+    }
+}
+
+impl Name {
+    /// Returns the name with these parts.
+    pub fn new(key: impl Into<Bytes>, sort: impl Into<Bytes>) -> Self {
+        let (key, sort) = (key.into(), sort.into());
+        Self { key, sort }
+    }
+
+    /// Returns the name with an empty sort key.
+    pub fn plain(key: impl Into<Bytes>) -> Self {
+        Self::new(key, Bytes::new())
+    }
+
+    /// Returns the length of both parts together.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.key.len() + self.sort.len()
+    }
+}
+
+/// Returns the name of an item as nodes store it: the length of its key (u16, big-endian), the key, and the
+/// sort key. Names are ordered as nodes store and list the items of one token, with each collection in one
+/// piece.
+#[must_use]
+pub fn of_item(key: &[u8], sort: &[u8]) -> Bytes {
+    let length = u16::try_from(key.len()).unwrap_or(u16::MAX);
+    [&length.to_be_bytes(), key, sort].concat().into()
+}
+
+/// Returns the key and the sort key in the name of an item. Bytes that are no such name are all key.
+#[must_use]
+pub fn split(name: &Bytes) -> (Bytes, Bytes) {
+    let parts = name
+        .split_first_chunk()
+        .and_then(|(length, rest)| rest.split_at_checked(u16::from_be_bytes(*length).into()));
+    match parts {
+        Some((key, sort)) => (name.slice_ref(key), name.slice_ref(sort)),
+        None => (name.clone(), Bytes::new()),
+    }
+}

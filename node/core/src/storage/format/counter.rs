@@ -1,0 +1,189 @@
+//! The encoding of a counter.
+//!
+//! ```text
+//! shares: actor | newest state | deleted state | forgotten time | listed: (n, id, amount, time)
+//! notes:  id | amount | time | dots
+//! base:   sum? | actors | time | round
+//! voted | wiped | time of the last delete | expiry
+//! ```
+//!
+//! The `n` and the time of a listed increment are differences from the one before.
+
+use bytes::{BufMut as _, BytesMut};
+use quorate_ring::NodeUuid;
+
+use crate::versions::{
+    Actor, Dot, OpHash,
+    codec::{Malformed, Reader, put_count, put_signed, put_varint},
+    counter::{Base, Counter, FoldRound, Increment, Listed, Mark, Note, Share},
+};
+
+const ACTOR_BYTES: usize = 16 + 1;
+const INCREMENT_BYTES: usize = 8 + 1;
+
+/// Estimates the size of the encoding.
+pub(super) fn bytes_likely(counter: &Counter) -> usize {
+    let shares = counter.shares.values();
+    let shares: usize = shares.map(|share| 48 + 12 * share.listed.len()).sum();
+    shares + 40 * counter.notes.len() + 20 * counter.base.names.len() + 40
+}
+
+pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
+    put_count(out, counter.shares.len());
+    for (actor, share) in &counter.shares {
+        put_actor(out, *actor);
+        put_share(out, share);
+    }
+    put_count(out, counter.notes.len());
+    for (increment, note) in &counter.notes {
+        put_increment(out, *increment);
+        put_varint(out, note.at_ms);
+        put_count(out, note.dots.len());
+        for dot in &note.dots {
+            put_actor(out, dot.actor);
+            put_varint(out, dot.n);
+        }
+    }
+    let base = &counter.base;
+    put_count(out, base.sum.iter().len());
+    base.sum.iter().for_each(|sum| put_signed(out, *sum));
+    put_count(out, base.names.len());
+    base.names.iter().for_each(|actor| put_actor(out, *actor));
+    put_varint(out, base.upto_ms);
+    for round in [base.round, counter.voted, counter.wiped] {
+        put_varint(out, round.epoch);
+        put_varint(out, round.number);
+    }
+    put_varint(out, counter.deleted_ms);
+    // Never is the usual time, and takes one byte so.
+    put_varint(out, counter.expires_ms.wrapping_add(1));
+}
+
+pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
+    let shares = list(reader, ACTOR_BYTES, |reader| {
+        Ok((actor(reader)?, share(reader)?))
+    })?;
+    let notes = list(reader, INCREMENT_BYTES, |reader| {
+        Ok((increment(reader)?, note(reader)?))
+    })?;
+    let sum = list(reader, 1, Reader::signed)?;
+    let names = list(reader, ACTOR_BYTES, actor)?;
+    let upto_ms = reader.varint()?;
+    let is_canonical = shares.is_sorted_by(|a, b| a.0 < b.0)
+        && notes.is_sorted_by(|a, b| a.0 < b.0)
+        && sum.len() <= 1;
+    if !is_canonical {
+        return Err(Malformed);
+    }
+    Ok(Counter {
+        shares: shares.into_iter().collect(),
+        notes: notes.into_iter().collect(),
+        base: Base {
+            round: round(reader)?,
+            sum: sum.first().copied(),
+            names,
+            upto_ms,
+        },
+        voted: round(reader)?,
+        wiped: round(reader)?,
+        deleted_ms: reader.varint()?,
+        expires_ms: reader.varint()?.wrapping_sub(1),
+    })
+}
+
+fn put_share(out: &mut BytesMut, share: &Share) {
+    for mark in [share.now, share.deleted] {
+        put_varint(out, mark.n);
+        put_signed(out, mark.total);
+    }
+    put_varint(out, share.forgotten_ms);
+    put_count(out, share.listed.len());
+    let mut before = (0, 0);
+    for listed in share.listed.iter() {
+        put_varint(out, listed.n - before.0);
+        put_increment(out, listed.increment);
+        put_signed(out, listed.at_ms.wrapping_sub(before.1).cast_signed());
+        before = (listed.n, listed.at_ms);
+    }
+}
+
+fn share(reader: &mut Reader<'_>) -> Result<Share, Malformed> {
+    let mut mark = || {
+        let (n, total) = (reader.varint()?, reader.signed()?);
+        Ok(Mark { n, total })
+    };
+    let (now, deleted) = (mark()?, mark()?);
+    let forgotten_ms = reader.varint()?;
+    let (mut n, mut at_ms) = (0_u64, 0_u64);
+    let listed = list(reader, INCREMENT_BYTES, |reader| {
+        n = n.checked_add(reader.varint()?).ok_or(Malformed)?;
+        let increment = increment(reader)?;
+        at_ms = at_ms.wrapping_add_signed(reader.signed()?);
+        Ok(Listed {
+            n,
+            increment,
+            at_ms,
+        })
+    })?;
+    let share = Share {
+        now,
+        deleted,
+        listed: listed.into(),
+        forgotten_ms,
+    };
+    (now.n > 0).then_some(share).ok_or(Malformed)
+}
+
+fn note(reader: &mut Reader<'_>) -> Result<Note, Malformed> {
+    let at_ms = reader.varint()?;
+    let dots = list(reader, ACTOR_BYTES, |reader| {
+        let (actor, n) = (actor(reader)?, reader.varint()?);
+        Ok(Dot { actor, n })
+    })?;
+    if dots.is_empty() || !dots.is_sorted_by(|a, b| a < b) {
+        return Err(Malformed);
+    }
+    let dots = dots.into_iter().collect();
+    Ok(Note { at_ms, dots })
+}
+
+/// Reads a count, and then that many items of at least `bytes` each.
+fn list<'a, T>(
+    reader: &mut Reader<'a>,
+    bytes: usize,
+    mut item: impl FnMut(&mut Reader<'a>) -> Result<T, Malformed>,
+) -> Result<Vec<T>, Malformed> {
+    let count = reader.count(bytes)?;
+    let mut items = Vec::with_capacity(count);
+    for _ in 0..count {
+        items.push(item(reader)?);
+    }
+    Ok(items)
+}
+
+fn put_actor(out: &mut BytesMut, actor: Actor) {
+    out.put_u128(actor.uuid.get());
+    put_varint(out, actor.epoch);
+}
+
+fn actor(reader: &mut Reader<'_>) -> Result<Actor, Malformed> {
+    let uuid = NodeUuid::new(u128::from_be_bytes(reader.array()?));
+    let epoch = reader.varint()?;
+    Ok(Actor { uuid, epoch })
+}
+
+fn put_increment(out: &mut BytesMut, increment: Increment) {
+    out.put_u64_le(increment.op.get());
+    put_signed(out, increment.amount);
+}
+
+fn increment(reader: &mut Reader<'_>) -> Result<Increment, Malformed> {
+    let op = OpHash::new(u64::from_le_bytes(reader.array()?));
+    let amount = reader.signed()?;
+    Ok(Increment { op, amount })
+}
+
+fn round(reader: &mut Reader<'_>) -> Result<FoldRound, Malformed> {
+    let (epoch, number) = (reader.varint()?, reader.varint()?);
+    Ok(FoldRound { epoch, number })
+}

@@ -1,0 +1,223 @@
+//! The terms of a value, and the entries of secondary indexes on disk.
+//!
+//! ```text
+//! index id u64 | term, escaped | 0 0 | the record's key in `Objects`   ->   nothing
+//! ```
+//!
+//! A zero in a term is written as `0 ff`, so entries are ordered by term, and then as their records are.
+//! Entries are local to their node: they are never sent, hashed, hinted or backed up.
+//!
+//! The one invariant: once a node has built an index, it has *at least* the entries of all values that it
+//! stores. It may have more, because a query reads each record that an entry names.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_wire::{IndexInfo, TermKind};
+use serde_json::{Number, Value};
+
+use super::{
+    command::{Table, Write},
+    fact::Format,
+    key::RecordKey,
+};
+use crate::versions::Container;
+
+/// A value has at most this many terms in one index. Further elements of an array are not indexed.
+pub const TERMS_MAX: usize = 64;
+/// An entry has at most this many bytes of its term. Queries compare the whole term with the value.
+pub const TERM_BYTES_MAX: usize = 256;
+/// Larger values are not indexed.
+pub const VALUE_BYTES_MAX: usize = 256 << 10;
+
+/// The key in [`Table::Meta`] of the ids of the indexes that this node has built.
+pub const META_BUILT_KEY: &[u8] = b"indexes-built";
+
+const BUILT: Format = Format {
+    magic: *b"QIDX",
+    version: 1,
+};
+
+/// Returns the write that stores which indexes this node has built.
+pub(crate) fn store_built(ids: &BTreeSet<u64>) -> Write {
+    let value = BUILT.encode(|out| out.extend(ids.iter().flat_map(|id| id.to_le_bytes())));
+    Write::meta(META_BUILT_KEY, value)
+}
+
+/// Returns the write after which no index counts as built.
+pub(crate) fn forget_built() -> Write {
+    let (table, key) = (Table::Meta, Bytes::from_static(META_BUILT_KEY));
+    Write::Delete { table, key }
+}
+
+/// Reads the ids of the built indexes. If that is damaged, no index is built.
+pub fn parse_built(value: &[u8]) -> BTreeSet<u64> {
+    let (ids, _) = BUILT.decode(value).unwrap_or_default().as_chunks();
+    ids.iter().copied().map(u64::from_le_bytes).collect()
+}
+
+/// Parses a value. `None` if it is no JSON, or too large to be indexed.
+fn parse(value: &[u8]) -> Option<Value> {
+    serde_json::from_slice(Some(value).filter(|value| value.len() <= VALUE_BYTES_MAX)?).ok()
+}
+
+/// Returns the terms of a value, as bytes that are ordered like the terms.
+pub fn terms(index: &IndexInfo, value: &[u8]) -> Vec<Vec<u8>> {
+    parse(value).map_or_else(Vec::new, |json| terms_of(index, &json).collect())
+}
+
+fn terms_of<'a>(index: &'a IndexInfo, json: &'a Value) -> impl Iterator<Item = Vec<u8>> + 'a {
+    let fields = match json.pointer(&index.pointer) {
+        Some(Value::Array(elements)) => &elements[..],
+        field => field.map_or(&[][..], std::slice::from_ref),
+    };
+    let term = |field: &Value| match index.kind {
+        TermKind::Text => Some(field.as_str()?.into()),
+        TermKind::Number => number_term(field.as_number()?),
+    };
+    fields.iter().filter_map(term).take(TERMS_MAX)
+}
+
+/// Returns the term for a bound of a query. `None` if an index of numbers is given something else.
+pub fn term(kind: TermKind, bound: &[u8]) -> Option<Vec<u8>> {
+    match kind {
+        TermKind::Text => Some(bound.into()),
+        TermKind::Number => number_term(&serde_json::from_slice(bound).ok()?),
+    }
+}
+
+/// Returns the nearest float, and then the distance of an integer from it. So integers of 64 bits stay
+/// distinct, and 5 equals 5.0.
+#[expect(
+    clippy::cast_possible_truncation,
+    reason = "the float is a whole number"
+)]
+fn number_term(number: &Number) -> Option<Vec<u8>> {
+    // Adding zero turns -0 into 0.
+    let nearest = number.as_f64()? + 0.0;
+    let rest = number.as_i128().map_or(0, |exact| exact - nearest as i128);
+    let bits = nearest.to_bits();
+    let ordered = if nearest < 0.0 { !bits } else { bits | 1 << 63 };
+    let rest = u16::try_from(rest + 0x8000).ok()?;
+    Some([&ordered.to_be_bytes()[..], &rest.to_be_bytes()].concat())
+}
+
+/// Returns the beginning of all entries whose terms begin with `term`, or with as much of it as they keep.
+pub fn prefix(index: u64, term: &[u8]) -> Vec<u8> {
+    let mut out = index.to_be_bytes().to_vec();
+    for byte in term.iter().take(TERM_BYTES_MAX) {
+        out.push(*byte);
+        out.extend((*byte == 0).then_some(u8::MAX));
+    }
+    out
+}
+
+/// Returns the beginning of all entries of one term.
+pub fn term_prefix(index: u64, term: &[u8]) -> Vec<u8> {
+    let mut out = prefix(index, term);
+    out.extend([0, 0]);
+    out
+}
+
+/// Returns the entry that says that a record has a term.
+pub fn entry(index: u64, term: &[u8], record: &RecordKey) -> Bytes {
+    let mut out = term_prefix(index, term);
+    out.extend_from_slice(&record.store_key());
+    out.into()
+}
+
+/// Returns the id of an entry's index.
+pub fn index_of(entry: &[u8]) -> Option<u64> {
+    entry.first_chunk().copied().map(u64::from_be_bytes)
+}
+
+/// Returns the record that an entry names.
+pub fn record_of(entry: &Bytes) -> Option<RecordKey> {
+    let term = entry.get(8..)?.windows(2).position(|pair| pair == [0, 0])?;
+    RecordKey::parse(&entry.slice(8 + term + 2..))
+}
+
+/// Returns the entries of all values of a record, expired ones included.
+pub fn entries(indexes: &[IndexInfo], key: &RecordKey, state: &Container) -> BTreeSet<Bytes> {
+    let mut entries = BTreeSet::new();
+    for json in state
+        .siblings()
+        .filter_map(|(_, sibling)| parse(sibling.value.as_ref()?))
+    {
+        for index in indexes {
+            entries.extend(terms_of(index, &json).map(|term| entry(index.id, &term, key)));
+        }
+    }
+    entries
+}
+
+/// Returns the write that stores an entry.
+pub(crate) const fn put(key: Bytes) -> Write {
+    Write::Put {
+        table: Table::Index,
+        key,
+        value: Bytes::new(),
+    }
+}
+
+/// Returns the write that deletes an entry.
+pub(crate) const fn delete(key: Bytes) -> Write {
+    let table = Table::Index;
+    Write::Delete { table, key }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, sample::select};
+
+    use super::*;
+    use crate::storage::BucketId;
+
+    fn number(text: &str) -> Vec<u8> {
+        term(TermKind::Number, text.as_bytes()).unwrap()
+    }
+
+    #[test]
+    fn numbers_keep_their_order_and_their_last_digit() {
+        let ascending = "-1e300 -9223372036854775808 -9223372036854775807 -1.5 -1 0 1e-9 5 \
+                         9007199254740992 9007199254740993 18446744073709551615 1e20";
+        let terms: Vec<_> = ascending.split(' ').map(number).collect();
+        assert!(terms.is_sorted_by(|a, b| a < b));
+        assert_eq!((number("5.0"), number("-0.0")), (number("5"), number("0")));
+        assert_eq!(term(TermKind::Number, b"five"), None);
+    }
+
+    #[test]
+    fn only_fitting_fields_give_terms() {
+        let index = IndexInfo {
+            pointer: "/a/b".into(),
+            ..IndexInfo::default()
+        };
+        let of = |value: &str| terms(&index, value.as_bytes());
+        assert_eq!(of(r#"{"a":{"b":"x"}}"#), [b"x"]);
+        assert_eq!(of(r#"{"a":{"b":["x",1,null,["z"],"y"]}}"#), [b"x", b"y"]);
+        for other in [
+            r#"{"a":{"b":1}}"#,
+            r#"{"a":1}"#,
+            "{",
+            "",
+            &"[".repeat(9_999),
+        ] {
+            assert!(of(other).is_empty(), "{other}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn entries_are_ordered_by_term_and_name_their_record(
+            terms in prop::array::uniform2(vec(select(vec![0, 1, 255_u8]), 0..4)),
+            tokens in prop::array::uniform2(select(vec![0, u64::MAX])),
+        ) {
+            let keys = tokens.map(|token| RecordKey::new(token, BucketId(1), "k".into()));
+            let entries = [0, 1].map(|at| entry(7, &terms[at], &keys[at]));
+            let expected = (&terms[0], &keys[0]).cmp(&(&terms[1], &keys[1]));
+            prop_assert_eq!(entries[0].cmp(&entries[1]), expected);
+            prop_assert_eq!(record_of(&entries[0]), Some(keys[0].clone()));
+        }
+    }
+}

@@ -1,0 +1,466 @@
+//! Counters: integers that count on both sides of a cut, count a retry once, and can be deleted.
+//!
+//! | part | content | merge |
+//! |---|---|---|
+//! | [`Share`] of an actor | its count of dots `n`, its total, its last increments | higher `n` |
+//! | [`Mark`] of a share | the `n` and total that a delete saw | higher `n` |
+//! | [`Note`] of an operation | the dots under which it was applied | union |
+//! | [`Base`] | the sum of the shares and notes that were folded | higher round |
+//! | `voted`, `wiped`, `deleted_ms`, `expires_ms` | two rounds and two times | maximum |
+//!
+//! ```text
+//! value   = (base.sum if wiped < base.round) + Σ (share.total − mark.total) − Σ surplus of the notes
+//! surplus = amount × (its dots above their marks − (1 if that is all of its dots))
+//! ```
+//!
+//! Only its actor changes a share, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). A
+//! duplicate is never taken out of a share: its note subtracts it. Sums wrap at 64 bits. No rule assumes a
+//! quorum.
+//!
+//! Not decided here: when an actor ends ([`super::rules`]), and how owners agree on a fold (`gc`).
+
+mod fold;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+
+pub use self::fold::Base;
+use super::dot::{Actor, Dot, OpHash};
+
+/// No increment adds a share to a counter that has this many.
+pub const SHARES_MAX: usize = 256;
+/// No increment adds a note to a counter that has this many.
+pub const NOTES_MAX: usize = 2_048;
+/// A share lists at most this many increments, those in progress included. Further ones are refused.
+const LISTED_MAX: usize = 1_024;
+
+/// Names one attempt to fold. No two attempts have the same round, and later ones have higher rounds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FoldRound {
+    /// The epoch of the ring.
+    pub epoch: u64,
+    /// A number that the initiator has reserved on its disk.
+    pub number: u64,
+}
+
+/// Identifies an increment and all its retries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Increment {
+    /// The hash of its operation id.
+    pub op: OpHash,
+    /// What it adds.
+    pub amount: i64,
+}
+
+/// An increment in the list of a share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// The counter of its dot.
+    pub n: u64,
+    /// Which increment it is.
+    pub increment: Increment,
+    /// When it was first sent, in unix milliseconds.
+    pub at_ms: u64,
+}
+
+/// The state of a share at one of its dots.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Mark {
+    /// The counter of the dot.
+    pub n: u64,
+    /// The sum of the increments up to that dot.
+    pub total: i64,
+}
+
+/// What one actor has counted.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Share {
+    /// The newest state. A delete takes a dot too, but adds nothing.
+    pub now: Mark,
+    /// The newest state that a delete has seen.
+    pub deleted: Mark,
+    /// The last increments, ascending by dot. Never empty once there was one.
+    pub listed: Arc<[Listed]>,
+    /// The newest time of an increment that has left the list.
+    pub forgotten_ms: u64,
+}
+
+impl Share {
+    /// True if some increment of this share is not deleted.
+    fn is_live(&self) -> bool {
+        self.listed
+            .last()
+            .is_some_and(|last| self.deleted.n < last.n)
+    }
+
+    fn net(&self) -> i64 {
+        self.now.total.wrapping_sub(self.deleted.total)
+    }
+
+    fn touched_ms(&self) -> u64 {
+        let times = self.listed.iter().map(|listed| listed.at_ms);
+        times.fold(self.forgotten_ms, u64::max)
+    }
+}
+
+/// Where an increment was applied, if that may be more than once.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Note {
+    /// The newest time among its copies, in unix milliseconds.
+    pub at_ms: u64,
+    /// The dots of its copies.
+    pub dots: BTreeSet<Dot>,
+}
+
+impl Note {
+    fn of(actor: Actor, listed: &Listed) -> Self {
+        let (n, at_ms) = (listed.n, listed.at_ms);
+        let dots = BTreeSet::from([Dot { actor, n }]);
+        Self { at_ms, dots }
+    }
+
+    fn join(&mut self, other: &Self) {
+        self.at_ms = self.at_ms.max(other.at_ms);
+        self.dots.extend(&other.dots);
+    }
+}
+
+/// What a reader has seen of a counter. A delete removes exactly this.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Seen {
+    /// The state of each share, ascending by actor.
+    pub shares: Vec<(Actor, Mark)>,
+    /// The last round of folding that was voted on.
+    pub voted: FoldRound,
+    /// The round of the base.
+    pub base: FoldRound,
+}
+
+/// What the coordinator knows of the answer to one of its increments.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// The increment is still in progress.
+    Open,
+    /// The client was told that it is stored.
+    Acknowledged,
+    /// The increment has ended otherwise, so a retry is likely.
+    Missing,
+}
+
+/// Why a counter did not change.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Uncounted {
+    /// The increment was applied before.
+    Known,
+    /// The operation id has added another amount.
+    Reused,
+    /// The retry is so old that the first attempt may have been forgotten.
+    TooOld,
+    /// The counter has its maximum of shares or notes.
+    Full,
+    /// Too many increments of this share are in progress.
+    Busy,
+    /// The context of the delete has seen more than this state.
+    Behind,
+    /// The owners have voted on a fold since the context of the delete was read.
+    Outdated,
+}
+
+/// The state of a counter on one replica.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Counter {
+    /// What each actor has counted.
+    pub shares: BTreeMap<Actor, Share>,
+    /// The increments that were, or may be, applied twice. All are newer than the base.
+    pub notes: BTreeMap<Increment, Note>,
+    /// What was folded.
+    pub base: Base,
+    /// The last round of folding on which an owner has voted.
+    pub voted: FoldRound,
+    /// The bases of the rounds up to this one are deleted.
+    pub wiped: FoldRound,
+    /// When the last delete was sent, in unix milliseconds. The age of a tombstone counts from then.
+    pub deleted_ms: u64,
+    /// When the counter expires, in unix milliseconds. Zero before the first increment; `u64::MAX` for never.
+    pub expires_ms: u64,
+}
+
+impl Counter {
+    /// Returns the value, or `None` if every increment is deleted.
+    #[must_use]
+    pub fn value(&self) -> Option<i64> {
+        self.sum(self.shares.values(), self.notes.iter())
+    }
+
+    /// Adds up the base, these shares and these notes. `None` if none of them is live.
+    fn sum<'a>(
+        &self,
+        shares: impl Iterator<Item = &'a Share>,
+        notes: impl Iterator<Item = (&'a Increment, &'a Note)>,
+    ) -> Option<i64> {
+        let base = self.base.sum.filter(|_| self.wiped < self.base.round);
+        let shares = shares.filter(|share| share.is_live()).map(Share::net);
+        let surplus = notes.map(|(increment, note)| self.surplus(increment.amount, note));
+        let surplus = surplus
+            .filter(|surplus| *surplus != 0)
+            .map(i64::wrapping_neg);
+        let parts = base.into_iter().chain(shares).chain(surplus);
+        parts.reduce(i64::wrapping_add)
+    }
+
+    /// Returns how much the copies of an increment count too much. It is deleted if any copy is.
+    fn surplus(&self, amount: i64, note: &Note) -> i64 {
+        let is_live = |dot: &&Dot| {
+            let share = self.shares.get(&dot.actor);
+            share.is_none_or(|share| share.deleted.n < dot.n)
+        };
+        let live = note.dots.iter().filter(is_live).count();
+        let extra = live - usize::from(live == note.dots.len());
+        amount.wrapping_mul(i64::try_from(extra).unwrap_or(i64::MAX))
+    }
+
+    /// Returns the newest time of an increment or delete, in unix milliseconds.
+    #[must_use]
+    pub fn touched_ms(&self) -> u64 {
+        let times = self.shares.values().map(Share::touched_ms);
+        times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
+    }
+
+    /// True if merging `other` would change nothing.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        let mut merged = self.clone();
+        merged.merge(other);
+        merged == *self
+    }
+
+    /// True if the share of `actor` may soon need more notes than the counter has room for.
+    pub fn lacks_notes_for(&self, actor: Actor, answer: impl Fn(Dot) -> Answer) -> bool {
+        let room = NOTES_MAX.saturating_sub(self.notes.len());
+        let share = self
+            .shares
+            .get(&actor)
+            .filter(|share| room < share.listed.len());
+        let is_missing = |listed: &&Listed| answer(Dot { actor, n: listed.n }) == Answer::Missing;
+        share.is_some_and(|share| room < share.listed.iter().filter(is_missing).count())
+    }
+
+    /// Merges the state of another replica into this one.
+    pub fn merge(&mut self, other: &Self) {
+        // Both states have linked their own lists and notes. Only what is new here needs that again.
+        let mut news = BTreeSet::new();
+        for (actor, theirs) in &other.shares {
+            let ours = self.shares.entry(*actor).or_default();
+            let deleted = ours.deleted.max(theirs.deleted);
+            if ours.now.n < theirs.now.n {
+                let listed = theirs.listed.iter().filter(|listed| ours.now.n < listed.n);
+                news.extend(listed.map(|listed| listed.increment));
+                *ours = theirs.clone();
+            }
+            ours.deleted = deleted;
+        }
+        for (increment, theirs) in &other.notes {
+            if self.notes.get(increment) != Some(theirs) {
+                self.notes.entry(*increment).or_default().join(theirs);
+                news.insert(*increment);
+            }
+        }
+        if self.base.round < other.base.round {
+            self.base = other.base.clone();
+        }
+        for actor in &self.base.names {
+            self.shares.remove(actor);
+        }
+        self.link(&news);
+        self.notes.retain(|_, note| self.base.upto_ms < note.at_ms);
+        self.voted = self.voted.max(other.voted);
+        self.wiped = self.wiped.max(other.wiped);
+        self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
+        self.expires_ms = self.expires_ms.max(other.expires_ms);
+    }
+
+    /// Adds each listed copy of these increments to its note. Two copies without a note get one.
+    fn link(&mut self, increments: &BTreeSet<Increment>) {
+        let mut copies = Vec::new();
+        for (actor, share) in self.shares.iter().filter(|_| !increments.is_empty()) {
+            // The note of an older copy is folded, and would subtract it a second time.
+            let listed = share
+                .listed
+                .iter()
+                .filter(|listed| self.base.upto_ms < listed.at_ms);
+            let listed = listed.filter(|listed| increments.contains(&listed.increment));
+            copies.extend(listed.map(|listed| (listed, *actor)));
+        }
+        copies.sort_unstable_by_key(|(listed, _)| listed.increment);
+        for copies in copies.chunk_by(|(a, _), (b, _)| a.increment == b.increment) {
+            let increment = copies[0].0.increment;
+            if copies.len() > 1 || self.notes.contains_key(&increment) {
+                let note = self.notes.entry(increment).or_default();
+                for (listed, actor) in copies {
+                    note.join(&Note::of(*actor, listed));
+                }
+            }
+        }
+    }
+
+    /// Returns the amount that an operation has added, if the counter lists or notes it.
+    #[must_use]
+    pub fn amount_of(&self, op: OpHash) -> Option<i64> {
+        let listed = self.shares.values().flat_map(|share| share.listed.iter());
+        let mut known = listed
+            .map(|listed| &listed.increment)
+            .chain(self.notes.keys());
+        known.find(|known| known.op == op).map(|known| known.amount)
+    }
+
+    /// Checks that an increment from `at_ms` may be applied. `is_resent` is true if an earlier attempt may
+    /// have been applied.
+    ///
+    /// # Errors
+    ///
+    /// If it was applied before, or may have been.
+    pub fn admit(
+        &self,
+        increment: Increment,
+        at_ms: u64,
+        is_resent: bool,
+    ) -> Result<(), Uncounted> {
+        let forgotten = self.shares.values().map(|share| share.forgotten_ms);
+        let horizon_ms = forgotten.fold(self.base.upto_ms, u64::max);
+        match self.amount_of(increment.op) {
+            Some(amount) if amount == increment.amount => Err(Uncounted::Known),
+            Some(_) => Err(Uncounted::Reused),
+            None if is_resent && at_ms <= horizon_ms => Err(Uncounted::TooOld),
+            None => Ok(()),
+        }
+    }
+
+    /// Applies an increment under the next dot of `actor`. The share then lists its last `listed`
+    /// increments, and the older ones whose `answer` is still open.
+    ///
+    /// # Errors
+    ///
+    /// If the counter would outgrow a limit. It must then be dropped.
+    pub fn count(
+        &mut self,
+        actor: Actor,
+        (increment, at_ms): (Increment, u64),
+        is_resent: bool,
+        listed: usize,
+        answer: impl Fn(Dot) -> Answer,
+    ) -> Result<Dot, Uncounted> {
+        let sizes = (self.shares.len(), self.notes.len());
+        let dot = self.next_dot(actor);
+        let share = self.shares.entry(actor).or_default();
+        share.now.total = share.now.total.wrapping_add(increment.amount);
+        let n = dot.n;
+        let new = Listed {
+            n,
+            increment,
+            at_ms,
+        };
+        let mut noted = Vec::from_iter(is_resent.then_some(new));
+        let (old, young) = share
+            .listed
+            .split_at((share.listed.len() + 1).saturating_sub(listed.max(1)));
+        let mut kept = Vec::with_capacity(share.listed.len() + 1);
+        for old in old {
+            let answer = answer(Dot { actor, n: old.n });
+            if answer == Answer::Open {
+                kept.push(*old);
+                continue;
+            }
+            share.forgotten_ms = share.forgotten_ms.max(old.at_ms);
+            noted.extend((answer == Answer::Missing).then_some(old));
+        }
+        kept.extend_from_slice(young);
+        kept.push(new);
+        if kept.len() > LISTED_MAX {
+            return Err(Uncounted::Busy);
+        }
+        share.listed = kept.into();
+        for listed in noted
+            .iter()
+            .filter(|listed| self.base.upto_ms < listed.at_ms)
+        {
+            let note = self.notes.entry(listed.increment).or_default();
+            note.join(&Note::of(actor, listed));
+        }
+        let has_room = self.shares.len() <= SHARES_MAX.max(sizes.0)
+            && self.notes.len() <= NOTES_MAX.max(sizes.1);
+        has_room.then_some(dot).ok_or(Uncounted::Full)
+    }
+
+    /// Takes the next dot of an actor, and adds nothing.
+    pub fn next_dot(&mut self, actor: Actor) -> Dot {
+        let share = self.shares.entry(actor).or_default();
+        share.now.n += 1;
+        let n = share.now.n;
+        Dot { actor, n }
+    }
+
+    /// Returns what a reader of this state sees.
+    #[must_use]
+    pub fn seen(&self) -> Seen {
+        let shares = self.shares.iter();
+        Seen {
+            shares: shares.map(|(actor, share)| (*actor, share.now)).collect(),
+            voted: self.voted,
+            base: self.base.round,
+        }
+    }
+
+    /// Deletes the increments that a reader has seen.
+    ///
+    /// # Errors
+    ///
+    /// If this state lacks some of them, or they may have been folded with others since.
+    pub fn delete(&mut self, seen: &Seen) -> Result<(), Uncounted> {
+        if seen.voted < self.voted {
+            return Err(Uncounted::Outdated);
+        }
+        let holds = |(actor, mark): &(Actor, Mark)| {
+            let share = self.shares.get(actor);
+            self.base.names.contains(actor) || share.is_some_and(|share| mark.n <= share.now.n)
+        };
+        let covers = seen.voted == self.voted
+            && seen.base <= self.base.round
+            && seen.shares.iter().all(holds);
+        if !covers {
+            return Err(Uncounted::Behind);
+        }
+        self.remove(seen);
+        Ok(())
+    }
+
+    fn remove(&mut self, seen: &Seen) {
+        for (actor, mark) in &seen.shares {
+            if let Some(share) = self.shares.get_mut(actor) {
+                share.deleted = share.deleted.max(*mark);
+            }
+        }
+        // A reader who saw the vote saw all that its round folds, even before the commit.
+        self.wiped = self.wiped.max(seen.voted);
+    }
+
+    /// Deletes everything if the counter has expired at or before `now_ms`.
+    pub fn expire(&mut self, now_ms: u64) {
+        if (1..=now_ms).contains(&self.expires_ms) {
+            self.remove(&self.seen());
+        }
+    }
+
+    /// Prepares for an increment at `now_ms`: a counter that is new, deleted or expired gets a new end.
+    pub fn renew(&mut self, now_ms: u64, expires_at_ms: Option<u64>) {
+        self.expire(now_ms);
+        if self.value().is_none() {
+            self.expires_ms = self.expires_ms.max(expires_at_ms.unwrap_or(u64::MAX));
+        }
+    }
+}

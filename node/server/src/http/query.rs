@@ -1,0 +1,124 @@
+//! Reads a page of a collection or of an index: `/items/BUCKET/KEY` and `/index/BUCKET/NAME`.
+
+use std::str::FromStr;
+
+use axum::{
+    extract::{Request, State},
+    response::Response,
+};
+use bytes::Bytes;
+use quorate_client::Cursor;
+use quorate_wire::{QueryRequest, Range, Source};
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+
+use super::{
+    data::{PAGE_LIMIT, cursor_of},
+    refusal::HttpError,
+    target::{KeyPath, parameter, query, timeout_ms},
+    web::{Web, WebState},
+};
+use crate::view::{self, data::ItemView};
+
+/// The parameters of a query. An empty one counts as missing. The bounds need not be UTF-8, so [`range`]
+/// parses them.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Parameters {
+    #[serde(rename = "eq")]
+    _eq: IgnoredAny,
+    #[serde(rename = "prefix")]
+    _prefix: IgnoredAny,
+    #[serde(rename = "from")]
+    _from: IgnoredAny,
+    #[serde(rename = "to")]
+    _to: IgnoredAny,
+    reverse: String,
+    limit: String,
+    cursor: String,
+    r: String,
+    timeout: Option<String>,
+}
+
+#[derive(Serialize)]
+struct PageView<'a> {
+    items: Vec<ItemView<'a>>,
+    cursor: Option<String>,
+    examined: u32,
+}
+
+pub(super) async fn items(State(web): WebState, request: Request) -> Result<Response, HttpError> {
+    let target = KeyPath::of(request.uri(), "/items/")?;
+    let key = target
+        .key
+        .ok_or_else(|| HttpError::bad("this needs a key: /items/BUCKET/KEY"))?;
+    page(&web, target.bucket, Source::Items(key), request).await
+}
+
+pub(super) async fn find(State(web): WebState, request: Request) -> Result<Response, HttpError> {
+    let target = KeyPath::of(request.uri(), "/index/")?;
+    let name = target
+        .key
+        .ok_or_else(|| HttpError::bad("this needs an index: /index/BUCKET/NAME"))?;
+    let name = String::from_utf8_lossy(&name).into_owned();
+    page(&web, target.bucket, Source::Index(name), request).await
+}
+
+async fn page(
+    web: &Web,
+    bucket: String,
+    source: Source,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let principal = web.principal(request.headers())?;
+    let given: Parameters = query(request.uri())?;
+    let request = quorate_wire::Request::Query(QueryRequest {
+        bucket,
+        source: source.clone(),
+        range: range(request.uri())?,
+        reverse: parsed("reverse", &given.reverse)?.unwrap_or(false),
+        cursor: cursor_of(&given.cursor)?,
+        limit: parsed("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
+        r: parsed("r", &given.r)?,
+        timeout_ms: timeout_ms(given.timeout.as_deref())?,
+    });
+    let quorate_wire::Response::Found(reply) = web.ask(request, &principal).await? else {
+        return Err(HttpError::odd());
+    };
+    Ok(web.json(&view::json(PageView {
+        items: reply
+            .items
+            .iter()
+            .map(|item| ItemView::new(&source, item))
+            .collect(),
+        cursor: reply
+            .cursor
+            .clone()
+            .map(|cursor| Cursor::from_bytes(cursor).to_text()),
+        examined: reply.examined,
+    })))
+}
+
+fn range(uri: &axum::http::Uri) -> Result<Range, HttpError> {
+    let (prefix, from, to) = (
+        parameter(uri, "prefix")?,
+        parameter(uri, "from")?,
+        parameter(uri, "to")?,
+    );
+    let given = |bound: &Bytes| !bound.is_empty();
+    // An empty `eq` alone asks for the empty term. A lookup of an empty input must not find everything.
+    let is_alone = prefix.is_none() && from.is_none() && to.is_none();
+    Ok(Range {
+        eq: parameter(uri, "eq")?.filter(|eq| is_alone || given(eq)),
+        prefix: prefix.filter(given),
+        from: from.filter(given),
+        to: to.filter(given),
+    })
+}
+
+fn parsed<T: FromStr<Err: std::fmt::Display>>(
+    name: &str,
+    text: &str,
+) -> Result<Option<T>, HttpError> {
+    let value = (!text.is_empty()).then(|| text.parse()).transpose();
+    value.map_err(|error| HttpError::bad(format!("{name}: {error}")))
+}

@@ -1,0 +1,282 @@
+//! The Redis commands that read a range of a hash or set, in a sorted bucket. None of them is atomic.
+
+use bytes::Bytes;
+use quorate_redis::{
+    ScanOptions,
+    command::{CommandSpec, Joined, Scope, join},
+    glob,
+    plan::{FIELD, MEMBER},
+    queue::{TIMEOUT_MS, conflict, reply_of},
+    resp::Reply,
+    value::Value,
+};
+use quorate_wire::{
+    FoundItem, Name, QueryReply, QueryRequest, Range, Request, Response, Source, name,
+};
+
+use super::{
+    keys::{Database, unexpected},
+    session::RedisSession,
+};
+
+const PAGE: u32 = 1_000;
+/// The most bytes of members and values in the reply to a command that reads a whole collection.
+const WHOLE_BYTES_MAX: usize = 16 << 20;
+
+/// The items of one key whose sort keys begin with a prefix, from a cursor on.
+struct Pages<'a> {
+    session: &'a RedisSession,
+    request: QueryRequest,
+    is_over: bool,
+}
+
+impl Pages<'_> {
+    async fn next(&mut self) -> Result<Option<Vec<FoundItem>>, Reply> {
+        if self.is_over {
+            return Ok(None);
+        }
+        let answer = self
+            .session
+            .front
+            .keys
+            .ask(Request::Query(self.request.clone()))
+            .await;
+        let Response::Found(QueryReply { items, cursor, .. }) =
+            answer.map_err(|error| reply_of(&error))?
+        else {
+            return Err(unexpected());
+        };
+        (self.is_over, self.request.cursor) = (cursor.is_none(), cursor.unwrap_or_default());
+        Ok(Some(items))
+    }
+}
+
+fn member(item: &FoundItem) -> Bytes {
+    item.sort.slice(1..)
+}
+
+fn value(item: &FoundItem) -> Result<Reply, Reply> {
+    conflict(&item.sort, &item.siblings).map_or(Ok(()), Err)?;
+    let stored = item
+        .siblings
+        .first()
+        .and_then(|first| first.value.clone())
+        .unwrap_or_default();
+    Ok(Reply::Bulk(
+        if let Some(Value::String(text)) = Value::decode(&stored) {
+            text
+        } else {
+            stored
+        },
+    ))
+}
+
+impl RedisSession {
+    /// Runs a command on the keys among its arguments. The connection's earlier commands must have finished.
+    pub(super) async fn ranges(
+        &self,
+        database: &Database,
+        command: &CommandSpec,
+        words: &[Bytes],
+    ) -> Result<Reply, Reply> {
+        let Scope::Each(_, _, joined) = command.scope else {
+            return self
+                .range(database, command.name, &words[0], &words[1..])
+                .await;
+        };
+        let mut replies = Vec::new();
+        for key in words {
+            replies.push(
+                self.range(database, command.name, key, &[])
+                    .await
+                    .unwrap_or_else(|error| error),
+            );
+        }
+        Ok(join(replies, joined, command.writes))
+    }
+
+    /// Runs a command on one collection.
+    pub(super) async fn range(
+        &self,
+        database: &Database,
+        name: &str,
+        key: &Bytes,
+        rest: &[Bytes],
+    ) -> Result<Reply, Reply> {
+        let pages = |prefix| self.pages(database, key, prefix, PAGE);
+        match name {
+            "del" | "unlink" => self.delete(database, key).await,
+            "exists" | "touch" => Ok(Reply::flag(self.first(database, key).await?.is_some())),
+            "type" => Ok(Reply::Simple(match self.first(database, key).await? {
+                None => "none",
+                Some(sort) if sort.starts_with(FIELD) => "hash",
+                Some(sort) if sort.starts_with(MEMBER) => "set",
+                Some(_) => "string",
+            })),
+            "hlen" => count(pages(FIELD)).await,
+            "scard" => count(pages(MEMBER)).await,
+            "hscan" => self.scan_page(pages(FIELD), rest, true).await,
+            "sscan" => self.scan_page(pages(MEMBER), rest, false).await,
+            "smembers" => all(pages(MEMBER), |item| Ok(Reply::Bulk(member(item))))
+                .await
+                .map(Reply::Set),
+            "hkeys" => all(pages(FIELD), |item| Ok(Reply::Bulk(member(item))))
+                .await
+                .map(Reply::Array),
+            "hvals" => all(pages(FIELD), value).await.map(Reply::Array),
+            _ => all(pages(FIELD), |item| {
+                Ok((Reply::Bulk(member(item)), value(item)?))
+            })
+            .await
+            .map(Reply::Map),
+        }
+    }
+
+    /// Returns the key within whose collection a listing has stopped at `cursor`, if it has an item.
+    pub(super) async fn probe(
+        &self,
+        database: &Database,
+        cursor: Option<&Bytes>,
+    ) -> Result<Option<Bytes>, Reply> {
+        let Some(cursor) = cursor.filter(|cursor| cursor.len() > 8) else {
+            return Ok(None);
+        };
+        let (key, _) = name::split(&cursor.slice(8..));
+        Ok(self.first(database, &key).await?.map(|_| key))
+    }
+
+    fn pages(
+        &self,
+        database: &Database,
+        key: &Bytes,
+        prefix: &'static [u8],
+        limit: u32,
+    ) -> Pages<'_> {
+        let request = QueryRequest {
+            bucket: database.bucket.clone(),
+            source: Source::Items(key.clone()),
+            range: Range {
+                prefix: Some(Bytes::from_static(prefix)),
+                ..Range::default()
+            },
+            reverse: false,
+            cursor: Bytes::new(),
+            limit,
+            r: None,
+            timeout_ms: TIMEOUT_MS,
+        };
+        Pages {
+            session: self,
+            request,
+            is_over: false,
+        }
+    }
+
+    /// Returns the lowest sort key of a collection.
+    async fn first(&self, database: &Database, key: &Bytes) -> Result<Option<Bytes>, Reply> {
+        let mut pages = self.pages(database, key, b"", 1);
+        while let Some(mut items) = pages.next().await? {
+            if let Some(item) = items.pop() {
+                return Ok(Some(item.sort));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn delete(&self, database: &Database, key: &Bytes) -> Result<Reply, Reply> {
+        let (mut pages, mut has_deleted) = (self.pages(database, key, b"", PAGE), false);
+        let error = loop {
+            let items = match pages.next().await {
+                Ok(Some(items)) => items
+                    .into_iter()
+                    .map(|item| Name::new(key.clone(), item.sort)),
+                Ok(None) => return Ok(Reply::flag(has_deleted)),
+                Err(error) => break error,
+            };
+            let replies = self.run_on(database, "del", items.collect()).await;
+            let joined = join(replies, Joined::Sum, true);
+            let Reply::Integer(count) = joined else {
+                break joined;
+            };
+            has_deleted |= count > 0;
+        };
+        let done = has_deleted.then_some(Reply::Integer(1));
+        Err(join(
+            done.into_iter().chain([error]).collect(),
+            Joined::Sum,
+            true,
+        ))
+    }
+
+    /// `HSCAN` or `SSCAN`: one page.
+    async fn scan_page(
+        &self,
+        mut pages: Pages<'_>,
+        rest: &[Bytes],
+        has_values: bool,
+    ) -> Result<Reply, Reply> {
+        let options = ScanOptions::parse(rest)?;
+        pages.request.limit = u32::try_from(options.count)
+            .unwrap_or(PAGE)
+            .clamp(PAGE / 10, PAGE);
+        if options.cursor != 0 {
+            pages.request.cursor = self.front.cursors.find(options.cursor)?;
+        }
+        let mut items = pages.next().await?.unwrap_or_default();
+        if let Some(pattern) = options.pattern {
+            let matching = move || {
+                items.retain(|item| glob::matches(&pattern, &member(item)));
+                items
+            };
+            items = self.front.keys.compute(matching).await;
+        }
+        let mut found = Vec::new();
+        for item in &items {
+            found.push(Reply::Bulk(member(item)));
+            found.extend(
+                (has_values && !options.names_only)
+                    .then(|| value(item))
+                    .transpose()?,
+            );
+        }
+        let next = (!pages.is_over).then(|| {
+            self.front
+                .cursors
+                .keep(self.front.keys.random(), pages.request.cursor)
+        });
+        Ok(Reply::Array(vec![
+            Reply::text(next.unwrap_or(0).to_string()),
+            Reply::Array(found),
+        ]))
+    }
+}
+
+async fn count(mut pages: Pages<'_>) -> Result<Reply, Reply> {
+    let mut count = 0;
+    while let Some(items) = pages.next().await? {
+        count += items.len();
+    }
+    Ok(Reply::count(count))
+}
+
+/// Reads all items, and returns what `shown` makes of each.
+async fn all<T>(
+    mut pages: Pages<'_>,
+    shown: impl Fn(&FoundItem) -> Result<T, Reply>,
+) -> Result<Vec<T>, Reply> {
+    let mut all = Vec::new();
+    let mut held = pages.session.front.host.buffers.answers.charge(0);
+    while let Some(items) = pages.next().await? {
+        for item in &items {
+            all.push(shown(item)?);
+        }
+        held.grow(items.iter().map(FoundItem::bytes).sum());
+        if held.bytes() > WHOLE_BYTES_MAX {
+            let most = WHOLE_BYTES_MAX >> 20;
+            return Err(Reply::error(&format!(
+                "the collection takes over {most} MiB; read it with HSCAN or SSCAN"
+            )));
+        }
+    }
+    Ok(all)
+}

@@ -1,0 +1,100 @@
+//! `quorate explain`: shows where a key lives, and what each replica holds.
+
+use quorate_client::Client;
+use quorate_server::view::data::ExplainView;
+use quorate_wire::{AgreementReport, Explanation, Name, RoundReport};
+
+use super::target::KeyArgs;
+use crate::cli::{
+    failure::Failure,
+    terminal::{input::Encoding, output::Out, quoting::show_name},
+};
+
+/// Show where a key lives and what each replica holds.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ExplainArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+impl ExplainArgs {
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let key = self.target.name(&self.encoding)?;
+        let reply = client
+            .admin()
+            .explain_item(&self.target.bucket, &key.key, &key.sort)
+            .await?;
+        out.answer(ExplainView::new(&self.target.bucket, &key, &reply), || {
+            explained_lines(&key, &reply)
+        })
+    }
+}
+
+fn explained_lines(key: &Name, reply: &Explanation) -> Vec<String> {
+    let (key, token, partition) = (show_name(key), reply.token, reply.partition);
+    let mut lines = vec![format!(
+        "key {key}   token 0x{token:016x}   partition {partition}"
+    )];
+    for (number, replica) in (1..).zip(&reply.replicas) {
+        let versions = match (replica.versions.len(), &replica.agreement) {
+            (_, Some(agreement)) => agreement_text(agreement),
+            (0, None) => String::new(),
+            (1, None) => format!("1 version    {}", clock_text(&replica.clock)),
+            (many, None) => format!(
+                "{:<12} {}",
+                format!("{many} versions"),
+                clock_text(&replica.clock)
+            ),
+        };
+        let line = format!(
+            "  {number} {:<8} {:<8} {:<8} {versions}",
+            replica.node, "primary", replica.state,
+        );
+        lines.push(line.trim_end().to_owned());
+    }
+    for hint in &reply.hints {
+        let clock = clock_text(&hint.clock);
+        lines.push(format!(
+            "  hint on {} for {} {clock}",
+            hint.holder, hint.owner
+        ));
+    }
+    if !reply.fallbacks.is_empty() {
+        lines.push(format!("  fallbacks {}", reply.fallbacks.join(", ")));
+    }
+    lines
+}
+
+fn agreement_text(agreement: &AgreementReport) -> String {
+    let round =
+        |round: &RoundReport| format!("round {}.{} of {}", round.epoch, round.number, round.node);
+    let mut text = format!(
+        "version {} from {}",
+        agreement.version,
+        round(&agreement.round)
+    );
+    if !agreement.accepted {
+        text.push_str(", a copy that does not count for a majority");
+    }
+    if agreement.promised != agreement.round {
+        text = format!("{text}; promised {}", round(&agreement.promised));
+    }
+    text
+}
+
+/// Formats a version vector. The first characters of an actor's id suffice to tell actors apart.
+fn clock_text(clock: &[(String, u64)]) -> String {
+    let entries = clock
+        .iter()
+        .map(|(actor, count)| match actor.split_once(':') {
+            Some((id, epoch)) => format!("{}:{epoch}:{count}", id.get(..8).unwrap_or(id)),
+            None => format!("{actor}:{count}"),
+        });
+    let entries: Vec<String> = entries.collect();
+    match entries.as_slice() {
+        [] => String::new(),
+        some => format!("clock {}", some.join(" ")),
+    }
+}

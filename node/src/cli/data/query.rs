@@ -1,0 +1,249 @@
+//! `quorate items` and `quorate find`: read a range of a collection or of an index.
+
+use std::{
+    ffi::OsString,
+    time::{Duration, Instant},
+};
+
+use quorate_client::{Client, Cursor, Query, tools};
+use quorate_server::{
+    text::show_value,
+    view::{self, data::ItemView},
+};
+use quorate_wire::{FoundItem, Name, Source};
+use serde_json::json;
+
+use crate::cli::{
+    failure::Failure,
+    terminal::{
+        input::Encoding,
+        output::{Out, OutputFormat, note},
+        quoting::{show_key, show_name},
+    },
+};
+
+/// How often a count or a delete reports its progress.
+const TELL_EVERY: Duration = Duration::from_secs(2);
+
+/// The options of all queries.
+#[derive(Debug, clap::Args)]
+struct QueryArgs {
+    /// Only what begins with this prefix.
+    #[arg(long, allow_hyphen_values = true)]
+    prefix: Option<OsString>,
+    /// The lower bound, which is included; also with --reverse.
+    #[arg(long, allow_hyphen_values = true)]
+    from: Option<OsString>,
+    /// The upper bound, which is excluded.
+    #[arg(long, allow_hyphen_values = true)]
+    to: Option<OsString>,
+    /// Descending order.
+    #[arg(long)]
+    reverse: bool,
+    /// Stop after this many. If more may follow, a cursor is shown; in JSON, with the last one.
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// Go on where the same query has stopped.
+    #[arg(long, allow_hyphen_values = true, value_parser = Cursor::from_text)]
+    cursor: Option<Cursor>,
+    /// Replicas that must answer; the bucket's r if not given.
+    #[arg(long)]
+    r: Option<u8>,
+    /// Print only the number. It takes as long as reading all of them.
+    #[arg(long)]
+    count: bool,
+    #[command(flatten)]
+    encoding: Encoding,
+}
+
+/// List, count or delete the items of a key, in the bytewise order of their sort keys.
+#[derive(Debug, clap::Args)]
+pub(crate) struct ItemsArgs {
+    /// A sorted bucket.
+    bucket: String,
+    /// The key.
+    #[arg(allow_negative_numbers = true)]
+    key: OsString,
+    #[command(flatten)]
+    query: QueryArgs,
+    /// Delete the items, one by one. Values that are written meanwhile stay. If it fails, repeat it.
+    #[arg(long, conflicts_with = "count")]
+    delete: bool,
+}
+
+/// Find keys by a field of their JSON values, in the order of that field.
+#[derive(Debug, clap::Args)]
+pub(crate) struct FindArgs {
+    /// The bucket.
+    bucket: String,
+    /// The name of the index; `index list` shows them.
+    index: String,
+    /// The field's exact value. Without it and without bounds, all keys that have the field are found.
+    #[arg(allow_negative_numbers = true)]
+    value: Option<OsString>,
+    #[command(flatten)]
+    query: QueryArgs,
+}
+
+impl ItemsArgs {
+    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let key = self.query.encoding.bytes(&self.key)?;
+        let query = self.query.apply(client.items(&self.bucket, &key))?;
+        if !self.delete {
+            return self
+                .query
+                .print(query, &Source::Items(key.into()), out)
+                .await;
+        }
+        let mut progress = Progress::new("deleted");
+        let deleted = query
+            .delete_with(|count| progress.reached(count))
+            .await
+            .map_err(|error| {
+                let advice = format!(
+                    "at least {} items are deleted; repeat the command for the rest",
+                    progress.count
+                );
+                Failure {
+                    advice: Some(advice),
+                    ..error.into()
+                }
+            })?;
+        out.answer(json!({ "deleted": deleted }), || {
+            vec![format!("deleted {deleted} items")]
+        })
+    }
+}
+
+impl FindArgs {
+    pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let mut query = self.query.apply(client.find(&self.bucket, &self.index))?;
+        if let Some(value) = &self.value {
+            query = query.eq(self.query.encoding.bytes(value)?);
+        }
+        self.query
+            .print(query, &Source::Index(self.index.clone()), out)
+            .await
+    }
+}
+
+impl QueryArgs {
+    fn apply(&self, mut query: Query) -> Result<Query, Failure> {
+        if let Some(prefix) = &self.prefix {
+            query = query.prefix(self.encoding.bytes(prefix)?);
+        }
+        if let Some(from) = &self.from {
+            query = query.from(self.encoding.bytes(from)?);
+        }
+        if let Some(to) = &self.to {
+            query = query.to(self.encoding.bytes(to)?);
+        }
+        if let Some(cursor) = &self.cursor {
+            query = query.after(cursor);
+        }
+        if let Some(r) = self.r {
+            query = query.r(r);
+        }
+        if self.reverse {
+            query = query.reverse();
+        }
+        Ok(query.limit(self.limit.unwrap_or(u64::MAX)))
+    }
+
+    /// Prints the items page by page, or their number.
+    async fn print(&self, mut query: Query, source: &Source, out: &mut Out) -> Result<(), Failure> {
+        let (limit, mut progress) = (self.limit.unwrap_or(u64::MAX), Progress::new("counted"));
+        let mut count = 0;
+        out.begin_items();
+        let rest = loop {
+            let page = tools::query(&query).await?;
+            count += page.items.len() as u64;
+            let next = page.cursor.map(Cursor::from_bytes);
+            let rest = next
+                .as_ref()
+                .filter(|_| count >= limit)
+                .map(Cursor::to_text);
+            if self.count {
+                progress.reached(count);
+            } else {
+                print_page(source, &page.items, rest.as_deref(), out)?;
+            }
+            match next.filter(|_| rest.is_none()) {
+                Some(next) => query = query.after(&next).limit(limit - count),
+                None => break rest,
+            }
+        };
+        if self.count {
+            out.answer(json!({ "count": count, "cursor": rest }), || {
+                vec![count.to_string()]
+            })?;
+        }
+        if let Some(cursor) = rest.filter(|_| out.format() == OutputFormat::Table) {
+            note(&format!("more may follow: --cursor {cursor}"));
+        }
+        Ok(())
+    }
+}
+
+/// Prints a line for each item. `rest` is the cursor, if the output ends before the range does.
+fn print_page(
+    source: &Source,
+    items: &[FoundItem],
+    rest: Option<&str>,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    for (number, item) in (1..).zip(items) {
+        let json = || {
+            let mut json = view::json(ItemView::new(source, item));
+            if let Some(cursor) = rest.filter(|_| number == items.len()) {
+                json["cursor"] = json!(cursor);
+            }
+            json
+        };
+        out.item(json, || line(source, item))?;
+    }
+    out.flush()
+}
+
+/// Returns the name of an item and its values, separated by tabs. The member of a set has no value.
+fn line(source: &Source, item: &FoundItem) -> String {
+    let name = match source {
+        Source::Items(_) => show_key(&item.sort),
+        Source::Index(_) => show_name(&Name::new(item.key.clone(), item.sort.clone())),
+    };
+    let values = item
+        .siblings
+        .iter()
+        .filter_map(|version| version.value.as_deref());
+    let values = values.filter(|value| !value.is_empty()).map(show_value);
+    [name]
+        .into_iter()
+        .chain(values)
+        .collect::<Vec<_>>()
+        .join("\t")
+}
+
+/// Tells now and then how far a long count or delete has come.
+struct Progress {
+    what: &'static str,
+    count: u64,
+    told: Instant,
+}
+
+impl Progress {
+    fn new(what: &'static str) -> Self {
+        Self {
+            what,
+            count: 0,
+            told: Instant::now(),
+        }
+    }
+
+    fn reached(&mut self, count: u64) {
+        self.count = count;
+        if self.told.elapsed() >= TELL_EVERY {
+            self.told = Instant::now();
+            note(&format!("{count} {} so far", self.what));
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! Counters add up exactly while the network is cut and nodes are killed.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, UNIX_EPOCH},
+};
+
+use quorate_client::{Client, OpId, Outcome};
+use quorate_harness::Dev;
+
+const INCREMENTS: u64 = 100_000;
+const COUNTERS: u64 = 2_000;
+const CLIENTS: u64 = 60;
+/// A client gives an increment up after this many attempts.
+const ATTEMPTS: u32 = 40;
+
+#[derive(Default)]
+struct IncrementTally {
+    begun: AtomicU64,
+    acknowledged: AtomicU64,
+    retried: AtomicU64,
+    unknown: AtomicU64,
+}
+
+/// Returns an id with the present time. A counter cannot tell the age of a retry that has none.
+fn id_of(number: u64) -> OpId {
+    let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis();
+    OpId::from_parts(
+        now_ms.try_into().unwrap(),
+        (u128::from(number) << 48).to_be_bytes(),
+    )
+}
+
+/// Increments until all are begun. Each further attempt goes to the next node, and so across the cut.
+async fn count(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
+    loop {
+        let number = tally.begun.fetch_add(1, Ordering::Relaxed);
+        if number >= INCREMENTS {
+            return;
+        }
+        let (id, key) = (id_of(number), (number % COUNTERS).to_string());
+        let (mut may_count, mut ending) = (false, &tally.unknown);
+        for (node, _) in nodes
+            .iter()
+            .cycle()
+            .skip((number / COUNTERS % 3) as usize)
+            .zip(0..ATTEMPTS)
+        {
+            let increment = node.bucket("likes").increment(&key, 1).w(1);
+            let increment = if may_count {
+                increment.again(id)
+            } else {
+                increment.op_id(id)
+            };
+            tally.retried.fetch_add(may_count.into(), Ordering::Relaxed);
+            match increment.timeout(Duration::from_millis(500)).send().await {
+                // The answer to one attempt in a hundred is lost on its last step.
+                Ok(_) if number.is_multiple_of(101) && !may_count => may_count = true,
+                Ok(_) => {
+                    ending = &tally.acknowledged;
+                    break;
+                }
+                Err(error) => may_count |= error.outcome() != Outcome::NotApplied,
+            }
+        }
+        ending.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn increments_with_retries_give_the_acknowledged_sum() {
+    let dev = Dev::start();
+    dev.ok(&["bucket", "create", "likes", "--mode", "counter"]);
+    dev.wait_until_settled();
+    let nodes = vec![
+        dev.pinned(1).await,
+        dev.pinned(2).await,
+        dev.pinned(3).await,
+    ];
+    let tally = Arc::new(IncrementTally::default());
+    let clients: Vec<_> = (0..CLIENTS)
+        .map(|_| tokio::spawn(count(nodes.clone(), Arc::clone(&tally))))
+        .collect();
+    let faults = [
+        "cut n3",
+        "node kill 1",
+        "node start 1",
+        "node kill 3",
+        "node start 3",
+        "heal",
+        "cut n1",
+        "heal",
+    ];
+    for (tenths, fault) in (1..).zip(faults) {
+        while tally.begun.load(Ordering::Relaxed) < tenths * INCREMENTS / 10 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        dev.ok(&quorate_harness::words(&format!("dev {fault}")));
+    }
+    for client in clients {
+        client.await.unwrap();
+    }
+    dev.ok(&["repair", "--wait"]);
+    let [acknowledged, retried, unknown] = [&tally.acknowledged, &tally.retried, &tally.unknown]
+        .map(|count| count.load(Ordering::Relaxed));
+    let mut sum = 0;
+    for key in 0..COUNTERS {
+        let got = nodes[1]
+            .get("likes", key.to_string())
+            .r(3)
+            .send()
+            .await
+            .unwrap();
+        sum += got.siblings[0].json::<u64>().unwrap();
+    }
+    eprintln!("sum {sum}, acknowledged {acknowledged}, retried {retried}, unknown {unknown}");
+    assert!(retried >= INCREMENTS / 101 && unknown < CLIENTS * 8);
+    assert!((acknowledged..=acknowledged + unknown).contains(&sum));
+}

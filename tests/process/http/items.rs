@@ -1,0 +1,82 @@
+//! Collections, counters and indexes over HTTP.
+
+use quorate_harness::{Dev, words};
+use serde_json::{Value, json};
+
+use super::ask::HttpClient;
+
+#[test]
+fn items_are_written_paged_and_found() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create chat --sorted"));
+    dev.ok(&words("index create chat by-author /by"));
+    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    assert_eq!(
+        web.put("/kv/chat/room?sort=a", br#"{"by":"bo"}"#, &[])
+            .status,
+        200
+    );
+    assert_eq!(web.post("/kv/chat/room?sort=%ff&op=add", b"").status, 200);
+    assert_eq!(web.put("/kv/chat/room?sort=b", b"hello", &[]).status, 200);
+    assert_eq!(other.get("/kv/chat/room?sort=b", &[]).body, b"hello");
+
+    let first = web.get("/items/chat/room?reverse=true&limit=2", &[]).json();
+    assert_eq!(first["items"][0]["sort_base64"], "/w==");
+    assert_eq!(first["items"][1]["siblings"][0]["value"], "hello");
+    let cursor = first["cursor"].as_str().unwrap();
+    let rest = other
+        .get(
+            &format!("/items/chat/room?reverse=true&cursor={cursor}"),
+            &[],
+        )
+        .json();
+    assert_eq!(
+        (&rest["items"][0]["sort"], &rest["cursor"]),
+        (&json!("a"), &Value::Null)
+    );
+    assert_eq!(
+        web.get(&format!("/items/chat/room?cursor={cursor}"), &[])
+            .status,
+        400
+    );
+
+    dev.ok(&words("index wait chat by-author"));
+    let found = web.get("/index/chat/by-author?eq=bo", &[]).json();
+    assert_eq!(
+        (&found["items"][0]["key"], &found["items"][0]["sort"]),
+        (&json!("room"), &json!("a"))
+    );
+    assert_eq!(
+        web.get("/index/chat/by-author?eq=", &[]).json()["items"],
+        json!([])
+    );
+    assert_eq!(
+        web.get("/index/chat/none?eq=bo", &[]).code(),
+        "unknown_index"
+    );
+    assert_eq!(web.delete("/kv/chat/room?sort=a", &[]).status, 200);
+    assert_eq!(
+        web.get("/index/chat/by-author", &[]).json()["items"],
+        json!([])
+    );
+    assert_eq!(web.put("/kv/default/k?sort=a", b"v", &[]).status, 400);
+}
+
+#[test]
+fn a_retried_increment_counts_once_across_a_cut() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create likes --mode counter"));
+    dev.ok(&words("dev cut n3"));
+    let id = [("X-Quorate-Op-Id", "000102030405060708090a0b0c0d0e0f")];
+    for (node, retry) in [(1, false), (3, true)] {
+        let path = format!("/kv/likes/post?op=increment&by=5&w=1&retry={retry}");
+        let answer = HttpClient::of(&dev, node).ask("POST", &path, &id, b"");
+        assert_eq!(answer.json()["value"], 5, "{answer:?}");
+    }
+    dev.ok(&words("dev heal"));
+    dev.ok(&words("repair --wait"));
+    assert_eq!(
+        HttpClient::of(&dev, 2).get("/kv/likes/post", &[]).body,
+        b"5"
+    );
+}

@@ -1,0 +1,140 @@
+//! The work for a collection follows what is asked or what differs, not the size of the collection.
+
+use bytes::Bytes;
+use quorate_core::runtime::event::Mark;
+use quorate_sim::{Options, oracle::merkle, story::Story};
+use quorate_wire::{QueryReply, QueryRequest, Range, Request, Response, Source};
+
+const ITEMS: u32 = 600;
+const CHUNK: usize = 16;
+
+/// Returns a cluster in which all owners have the items of one collection.
+fn with_a_collection(mut options: Options) -> Story {
+    options.workload.keys = ITEMS as usize;
+    options.data.collections = 1;
+    options.limits.chunk_records = CHUNK;
+    let mut story = Story::with(options);
+    for item in 0..ITEMS {
+        story.put(story.owner(item, 0), item, None);
+    }
+    story.wait(60_000);
+    story
+}
+
+/// Returns the numbers of the items, in the order of their sort keys.
+fn in_order(story: &Story) -> Vec<u32> {
+    let mut items: Vec<u32> = (0..ITEMS).collect();
+    items.sort_by_key(|item| story.world.workload.name(*item).sort);
+    items
+}
+
+/// Returns the first page of the collection, and how many rows its owners have sent for it.
+fn page(story: &mut Story, reverse: bool, limit: u32) -> (QueryReply, usize) {
+    let request = Request::Query(QueryRequest {
+        bucket: story.world.options.bucket().to_owned(),
+        source: Source::Items(story.world.workload.name(0).key),
+        range: Range::default(),
+        reverse,
+        cursor: Bytes::new(),
+        limit,
+        r: None,
+        timeout_ms: 5_000,
+    });
+    let before = story.world.queries.rows;
+    let answer = story.ask(story.owner(0, 0), request, 5_000);
+    let Some(Response::Found(page)) = answer else {
+        panic!("{answer:?}");
+    };
+    (page, story.world.queries.rows - before)
+}
+
+#[test]
+fn twenty_items_from_either_end_cost_twenty_rows_of_each_owner() {
+    let mut story = with_a_collection(Options::calm(1));
+    let items = in_order(&story);
+    for (reverse, first) in [(false, items[0]), (true, items[items.len() - 1])] {
+        let (page, rows) = page(&mut story, reverse, 20);
+        assert_eq!((page.items.len(), page.examined), (20, 20));
+        assert_eq!(page.items[0].sort, story.world.workload.name(first).sort);
+        assert!(rows <= 2 * 20, "{rows} rows");
+    }
+    story.end();
+}
+
+#[test]
+fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
+    let mut story = with_a_collection(Options::calm(2));
+    let (items, behind, other) = (in_order(&story), story.owner(0, 0), story.owner(0, 1));
+    let old: Vec<_> = items[..30]
+        .iter()
+        .map(|item| story.world.stored(behind, *item))
+        .collect();
+    for item in &items[..30] {
+        let seen = story.get(other, *item, 2).seen();
+        story.delete(other, *item, seen);
+    }
+    story.wait(100);
+    for (item, old) in items.iter().zip(old) {
+        story
+            .world
+            .go_back(behind, *item, old.expect("all owners had it"));
+    }
+    let (page, _) = page(&mut story, false, 5);
+    assert_eq!((page.items.len(), page.examined), (5, 35));
+    assert_eq!(
+        page.items[0].sort,
+        story.world.workload.name(items[30]).sort
+    );
+    story.end();
+}
+
+/// Takes an item from one of its owners, and waits until it is back. `watch` looks ten times a second.
+fn lose_until_repaired(story: &mut Story, place: usize, item: u32, mut watch: impl FnMut(&Story)) {
+    let victim = story.owner(item, place);
+    assert!(story.world.lose(victim, item));
+    let is_repaired = (0..6_000).any(|_| {
+        story.wait(100);
+        watch(story);
+        story.world.stored(victim, item).is_some()
+            && merkle::disagreement(&story.world.processes).is_none()
+    });
+    assert!(is_repaired, "owner {place} still lacks item {item}");
+}
+
+#[test]
+fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_rests() {
+    let mut options = Options::calm(4);
+    options.disk.read_mean = 50_000_000;
+    let (mut story, mut has_told) = (with_a_collection(options), false);
+    for _ in 0..4 {
+        lose_until_repaired(&mut story, 0, 300, |story| {
+            let nodes = story
+                .world
+                .processes
+                .iter()
+                .filter_map(|process| process.machine.as_ref());
+            let mut pairs = nodes.flat_map(|node| node.view().pairs());
+            has_told |= pairs.any(|pair| pair.trouble.contains("a large collection differs"));
+        });
+    }
+    assert!(has_told && (0..5).any(|node| story.has_reached(node, Mark::LeafRests)));
+    story.end();
+}
+
+/// The leader of a comparison cuts its own records into chunks. So each owner in turn lacks an item, and also
+/// the last one, which lies behind all chunks.
+#[test]
+fn one_missing_item_is_repaired_without_listing_its_collection() {
+    let mut story = with_a_collection(Options::calm(3));
+    let items = in_order(&story);
+    for (place, item) in
+        (0..3).flat_map(|place| [(place, items[300]), (place, items[items.len() - 1])])
+    {
+        let before = story.world.queries.leaf_keys;
+        lose_until_repaired(&mut story, place, item, |_| {});
+        let listed = story.world.queries.leaf_keys - before;
+        assert!(listed <= 16 * CHUNK, "{listed} keys were listed");
+    }
+    assert!((0..5).any(|node| story.has_reached(node, Mark::LeafWalked)));
+    story.end();
+}

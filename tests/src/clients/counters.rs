@@ -1,0 +1,544 @@
+//! Clients of counters and sets. They repeat unanswered writes through other nodes, and delete with old
+//! contexts.
+
+use bytes::Bytes;
+use quorate_core::storage::{RecordKey, format};
+use quorate_ring::{Placement, Token};
+use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Update, WriteRequest};
+
+use crate::{
+    clients::workload::{Call, Heard},
+    options::Options,
+    oracle::{
+        Broken, Ruling,
+        counter::{self, Counted, INCREMENTS_MAX, Increment},
+        sets::{self, Added, Member},
+    },
+    world::{
+        Event, World,
+        clock::unix_ms,
+        layout::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
+        rng::{Rng, nanos},
+    },
+};
+
+const SECOND: u64 = 1_000_000_000;
+/// The mean time between two operations, in nanoseconds.
+const INTERVAL: u64 = SECOND / 25;
+/// How many counters and how many members are in use at a time.
+const IN_USE: usize = 3;
+const ATTEMPTS_MAX: u32 = 4;
+/// The upper 64 bits of the operation ids.
+const ID_TAG: u128 = 0x436f_756e_7465_7221 << 64;
+
+/// What an operation does, and to which counter or member.
+#[derive(Clone, Debug)]
+enum Deed {
+    /// The increment with this number.
+    Increment(usize, usize),
+    Read(usize),
+    /// A delete, and the value that its author has read.
+    Reset(usize, i64),
+    /// The add or put with this number.
+    Add(usize, usize),
+    Look(usize),
+    Remove,
+}
+
+#[derive(Debug)]
+struct Operation {
+    deed: Deed,
+    request: Request,
+    began: u64,
+    attempts: u32,
+    is_answered: bool,
+}
+
+/// The clients of counters and sets, and what they know.
+#[derive(Debug)]
+pub(crate) struct CounterClients {
+    rng: Rng,
+    operations: Vec<Operation>,
+    counters: Vec<Vec<Increment>>,
+    in_use: [usize; IN_USE],
+    members: [Member; IN_USE],
+    /// Reads that a delete may use: the counter, its value and the context.
+    read: Vec<(usize, i64, Bytes)>,
+    /// Reads that a remove may use: the member, when it was read, and the context.
+    looked: Vec<(usize, u64, Bytes)>,
+    /// `tombstone_age`, in nanoseconds.
+    age: u64,
+    pub(crate) folds: u64,
+}
+
+fn name(counter: usize) -> String {
+    format!("counter-{counter}")
+}
+
+/// Returns the bucket, the key and the sort key of a counter, or of a member.
+fn target(is_counter: bool, number: usize) -> (String, Bytes, Bytes) {
+    if is_counter {
+        (COUNTER_BUCKET.to_owned(), name(number).into(), Bytes::new())
+    } else {
+        (
+            SET_BUCKET.to_owned(),
+            "set".into(),
+            number.to_string().into(),
+        )
+    }
+}
+
+impl CounterClients {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self {
+            rng: Rng::new(options.seed, 0xc0c1),
+            operations: Vec::new(),
+            counters: vec![Vec::new(); IN_USE],
+            in_use: std::array::from_fn(|at| at),
+            members: <_>::default(),
+            read: Vec::new(),
+            looked: Vec::new(),
+            age: nanos(options.limits.tombstone_age),
+            folds: 0,
+        }
+    }
+
+    /// Returns the counts by name, for the summary.
+    pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
+        let increments = || self.counters.iter().flatten();
+        [
+            ("increments", increments().count() as u64),
+            (
+                "increments_applied_twice",
+                increments()
+                    .filter(|increment| increment.copies > 1)
+                    .count() as u64,
+            ),
+            ("folds", self.folds),
+        ]
+    }
+
+    /// Returns the increment with this operation id, and when it was first sent.
+    fn increment(&mut self, op_id: u128) -> Option<(&mut Increment, u64)> {
+        let operation = self
+            .operations
+            .get(usize::try_from(op_id.checked_sub(ID_TAG)?).ok()?)?;
+        let Deed::Increment(counter, k) = operation.deed else {
+            return None;
+        };
+        Some((&mut self.counters[counter][k], operation.began))
+    }
+
+    /// Notes that a node has applied an operation.
+    pub(crate) fn minted(&mut self, op_id: u128, now: u64) {
+        let age = self.age;
+        if let Some((increment, began)) = self.increment(op_id) {
+            increment.copies += 1;
+            increment.is_late |= began + age / 10 * 9 <= now;
+        }
+    }
+
+    /// Notes the answer of a coordinator, which may never reach the client.
+    pub(crate) fn note_answer(&mut self, response: &Response) {
+        if let Response::Written(reply) = response
+            && let Ok(op_id) = reply.op_id[..].try_into()
+            && let Some((increment, _)) = self.increment(u128::from_be_bytes(op_id))
+        {
+            increment.is_acknowledged = true;
+        }
+    }
+}
+
+impl World {
+    /// Begins an operation on a counter or a set, and schedules the next.
+    pub(crate) fn count_some(&mut self) {
+        if !self.faulty || !self.options.data.counters {
+            return;
+        }
+        let clients = &mut self.counters;
+        let place = clients.rng.index(IN_USE);
+        if clients.counters[clients.in_use[place]].len() == INCREMENTS_MAX {
+            clients.in_use[place] = clients.counters.len();
+            clients.counters.push(Vec::new());
+        }
+        let (counter, any) = (
+            clients.in_use[place],
+            clients.rng.index(clients.counters.len()),
+        );
+        let (deed, request) = match clients.rng.below(40) {
+            0..6 => (Deed::Read(counter), self.count_read(true, counter)),
+            6..10 => (Deed::Read(any), self.count_read(true, any)),
+            10..14 => (Deed::Look(place), self.count_read(false, place)),
+            14 if !clients.read.is_empty() => {
+                let (counter, value, context) = clients.rng.pick(&clients.read).clone();
+                for (increment, count) in clients.counters[counter]
+                    .iter_mut()
+                    .zip(counter::digits(value))
+                {
+                    increment.may_be_deleted |= count > 0;
+                }
+                let context = Some(context);
+                (
+                    Deed::Reset(counter, value),
+                    Request::Delete(WriteRequest {
+                        context,
+                        ..self.count_write(true, counter)
+                    }),
+                )
+            }
+            15 if !clients.looked.is_empty() => {
+                let (member, at, context) = clients.rng.pick(&clients.looked).clone();
+                clients.members[member].removed_until =
+                    clients.members[member].removed_until.max(at);
+                let context = Some(context);
+                (
+                    Deed::Remove,
+                    Request::Delete(WriteRequest {
+                        context,
+                        ..self.count_write(false, member)
+                    }),
+                )
+            }
+            16..22 => self.some_add(place),
+            _ => {
+                let k = clients.counters[counter].len();
+                clients.counters[counter].push(Increment::default());
+                let (value, update) = (
+                    Some(counter::amount(k).to_string().into()),
+                    Update::Increment,
+                );
+                (
+                    Deed::Increment(counter, k),
+                    Request::Put(WriteRequest {
+                        value,
+                        update,
+                        ..self.count_write(true, counter)
+                    }),
+                )
+            }
+        };
+        self.count_begin(deed, request);
+        if self.options.classes.bit_rot && self.counters.rng.chance(10_000) {
+            self.damage_counter(any);
+        }
+        let pause = 1 + self.counters.rng.exponential(INTERVAL);
+        self.queue.plan(self.now + pause, Event::Count);
+    }
+
+    fn some_add(&mut self, member: usize) -> (Deed, Request) {
+        let has_value = self.counters.rng.chance(50_000);
+        let added = &mut self.counters.members[member].added;
+        added.push(Added {
+            began: self.now,
+            has_value,
+            owed_since: None,
+        });
+        let deed = Deed::Add(member, added.len() - 1);
+        let (value, update) = if has_value {
+            ("value", Update::Set)
+        } else {
+            ("", Update::Add)
+        };
+        (
+            deed,
+            Request::Put(WriteRequest {
+                value: Some(value.into()),
+                update,
+                ..self.count_write(false, member)
+            }),
+        )
+    }
+
+    pub(super) fn client_timeout_ms(&self) -> u32 {
+        u32::try_from(self.options.workload.timeout.as_millis()).expect("budgets are short")
+    }
+
+    fn count_read(&self, is_counter: bool, number: usize) -> Request {
+        let ((bucket, key, sort), timeout_ms) =
+            (target(is_counter, number), self.client_timeout_ms());
+        let r = (!self.faulty).then_some(self.options.replicas);
+        Request::Get(GetRequest {
+            bucket,
+            key,
+            sort,
+            r,
+            timeout_ms,
+            ..GetRequest::default()
+        })
+    }
+
+    /// Returns the common part of the next operation's write.
+    fn count_write(&self, is_counter: bool, number: usize) -> WriteRequest {
+        let (bucket, key, sort) = target(is_counter, number);
+        WriteRequest {
+            bucket,
+            key,
+            sort,
+            op_id: Bytes::copy_from_slice(
+                &(ID_TAG + self.counters.operations.len() as u128).to_be_bytes(),
+            ),
+            issued_ms: unix_ms(self.now).saturating_add_signed(self.options.wall_shift_ms),
+            timeout_ms: self.client_timeout_ms(),
+            ..WriteRequest::default()
+        }
+    }
+
+    fn count_begin(&mut self, deed: Deed, request: Request) -> usize {
+        let (op, began) = (self.counters.operations.len(), self.now);
+        self.counters.operations.push(Operation {
+            deed,
+            request,
+            began,
+            attempts: 0,
+            is_answered: false,
+        });
+        self.count_attempt(op);
+        op
+    }
+
+    fn count_attempt(&mut self, op: usize) {
+        let (clients, budget) = (&mut self.counters, nanos(self.options.workload.timeout));
+        let operation = &mut clients.operations[op];
+        if let Request::Put(write) | Request::Delete(write) = &mut operation.request {
+            (write.retry, write.resent) = (operation.attempts > 0, operation.attempts > 0);
+        }
+        operation.attempts += 1;
+        if let Deed::Increment(counter, k) = operation.deed {
+            clients.counters[counter][k].open += 1;
+        }
+        let (client, node) = (
+            self.options.workload.clients,
+            clients.rng.index(self.processes.len()),
+        );
+        let attempt = self.workload.attempt(
+            client,
+            node,
+            budget,
+            Call::Count(op),
+            operation.request.clone(),
+        );
+        self.send_request(attempt);
+    }
+
+    /// Lets a client repeat a write that has failed, and sometimes one that has not.
+    pub(crate) fn count_heard(&mut self, op: usize, heard: &Heard) {
+        let (operation, work) = (&self.counters.operations[op], &self.options.workload);
+        let is_written = |response: &Response| matches!(response, Response::Written(_));
+        let is_done = matches!(heard, Heard::Answer(response, _) if is_written(response));
+        let may =
+            !matches!(operation.request, Request::Get(_)) && operation.attempts < ATTEMPTS_MAX;
+        if may
+            && self.faulty
+            && self.counters.rng.chance(if is_done {
+                work.needless_retry
+            } else {
+                work.retry
+            })
+        {
+            self.count_attempt(op);
+        }
+    }
+
+    /// Checks a node's answer to an operation on a counter or a set.
+    pub(crate) fn check_count(&mut self, op: usize, response: &Response) -> Ruling {
+        self.counters.note_answer(response);
+        let (clients, now) = (&mut self.counters, self.now);
+        let deed = clients.operations[op].deed.clone();
+        if let Response::Got(got) = response {
+            return self.check_counted_read(op, got);
+        }
+        if let Response::Error(error) = response {
+            if let Deed::Increment(counter, k) = deed {
+                clients.counters[counter][k].open -=
+                    u32::from(error.code != ErrorCode::UnknownOutcome);
+            }
+            let is_expected = matches!(error.code.exit_code(), 4 | 5)
+                || matches!(deed, Deed::Reset(..)) && error.code == ErrorCode::Conflict;
+            return is_expected.then_some(()).ok_or_else(|| {
+                Broken::new(sets::PROMISE, now, format!("{deed:?} was answered {error}"))
+            });
+        }
+        let since =
+            matches!(response, Response::Written(reply) if reply.primaries >= 2).then_some(now);
+        let establish = |known: &mut Option<u64>| *known = known.or(since);
+        match deed {
+            Deed::Increment(counter, k) => {
+                clients.operations[op].is_answered = true;
+                establish(&mut clients.counters[counter][k].owed_since);
+            }
+            Deed::Reset(counter, value) => {
+                let seen = clients.counters[counter]
+                    .iter_mut()
+                    .zip(counter::digits(value));
+                seen.filter(|(_, count)| *count > 0)
+                    .for_each(|(increment, _)| establish(&mut increment.gone_since));
+            }
+            Deed::Add(member, number) => {
+                establish(&mut clients.members[member].added[number].owed_since);
+            }
+            Deed::Read(_) | Deed::Look(_) | Deed::Remove => {}
+        }
+        Ok(())
+    }
+
+    fn check_counted_read(&mut self, op: usize, got: &GetReply) -> Ruling {
+        let (clients, at) = (&mut self.counters, self.now);
+        let operation = &mut clients.operations[op];
+        operation.is_answered = true;
+        // A node that has lost its directory answers again only when it is rebuilt, but a restored one may
+        // not know that yet.
+        let is_sure = got.answered - got.fallbacks >= 2 && self.touched.is_empty()
+            || !self.faulty && got.answered >= 3;
+        let sure_before = if is_sure { operation.began } else { 0 };
+        let values: Vec<&[u8]> = got
+            .siblings
+            .iter()
+            .filter_map(|version| version.value.as_deref())
+            .collect();
+        if let Deed::Look(member) = operation.deed {
+            keep(
+                &mut clients.looked,
+                got.context.clone().map(|context| (member, at, context)),
+            );
+            return clients.members[member].check(&values, sure_before, at);
+        }
+        let Deed::Read(number) = operation.deed else {
+            return Ok(());
+        };
+        let value = values.first().map_or(0, |text| {
+            String::from_utf8_lossy(text).parse().unwrap_or(i64::MAX)
+        });
+        keep(
+            &mut clients.read,
+            got.context.clone().map(|context| (number, value, context)),
+        );
+        let forgets = self.options.limits.counter_listed < INCREMENTS_MAX;
+        Counted {
+            key: &name(number),
+            value,
+            sure_before,
+            forgets,
+            at,
+        }
+        .check(&clients.counters[number])
+    }
+
+    /// Returns the record of a counter, and its owners.
+    fn counter_place(&self, counter: usize) -> Option<(RecordKey, Vec<usize>)> {
+        let config = self.rings.newest();
+        let catalogue =
+            quorate_core::cluster::buckets::Catalogue::from_bytes(&config.buckets).ok()?;
+        let token = Token::of(TOKEN_SEED, COUNTER_BUCKET, name(counter).as_bytes());
+        let owners = config
+            .ring
+            .owners(token, Placement::new(self.options.replicas));
+        let owners = owners
+            .iter()
+            .filter_map(|id| self.processes.iter().position(|process| process.id == *id));
+        let key = RecordKey::new(
+            token.get(),
+            catalogue.find(COUNTER_BUCKET).ok()?.id,
+            name(counter).into(),
+        );
+        Some((key, owners.collect()))
+    }
+
+    /// Damages the record of a counter, always on the same owner.
+    fn damage_counter(&mut self, counter: usize) {
+        if let Some((key, owners)) = self
+            .counter_place(counter)
+            .filter(|(_, owners)| owners.len() > 2)
+        {
+            let node = owners[counter % owners.len()];
+            self.trace.line(
+                self.now,
+                format_args!("fault: {} rots on n{}", name(counter), node + 1),
+            );
+            self.processes[node].disk.rot(&key.store_key());
+            self.strong.harmed.insert(node);
+        }
+    }
+
+    /// Returns a counter that has a note, or more shares than owners, on the disk of one of them.
+    fn unfolded_counter(&self) -> Option<String> {
+        (0..self.counters.counters.len()).find_map(|number| {
+            let (key, owners) = self.counter_place(number)?;
+            owners.iter().find_map(|node| {
+                let bytes = self.processes[*node]
+                    .disk
+                    .synced(quorate_core::storage::Table::Objects, &key.store_key())?;
+                let record = format::decode(&key, &bytes).ok()?;
+                let counter = record.container.counter()?;
+                let is_large = counter.shares.len() > owners.len() || !counter.notes.is_empty();
+                is_large.then(|| {
+                    format!(
+                        "{} is not folded on n{}: {counter:?}",
+                        name(number),
+                        node + 1
+                    )
+                })
+            })
+        })
+    }
+
+    /// After all faults have ended: waits until the counters are folded, if tombstones are collected in this
+    /// run. Then every acknowledged increment must count.
+    pub(crate) fn read_counters(&mut self) -> Ruling {
+        if !self.options.data.counters {
+            return Ok(());
+        }
+        self.read_each_counter()?;
+        let limit = self.now + self.counters.age + 120 * SECOND;
+        while let Some(detail) = self
+            .unfolded_counter()
+            .filter(|_| self.counters.age < 60 * SECOND && self.broken.is_none())
+        {
+            if limit < self.now {
+                return Err(counter::restless(detail, self.now));
+            }
+            self.run_until(self.now + SECOND);
+        }
+        let clients = &mut self.counters;
+        for operation in clients
+            .operations
+            .iter()
+            .filter(|operation| operation.is_answered)
+        {
+            if let Deed::Increment(counter, k) = operation.deed {
+                clients.counters[counter][k].owed_since = Some(0);
+            }
+        }
+        self.read_each_counter()
+    }
+
+    fn read_each_counter(&mut self) -> Ruling {
+        let mut open: Vec<usize> = (0..self.counters.counters.len()).collect();
+        for _ in 0..30 {
+            let read = |counter: &usize| {
+                self.count_begin(Deed::Read(*counter), self.count_read(true, *counter))
+            };
+            let mut reads = open.iter().map(read).collect::<Vec<_>>().into_iter();
+            self.run_until(self.now + SECOND);
+            open.retain(|_| {
+                reads
+                    .next()
+                    .is_some_and(|op| !self.counters.operations[op].is_answered)
+            });
+            if open.is_empty() || self.broken.is_some() {
+                return Ok(());
+            }
+        }
+        Err(counter::restless(
+            format!("the counters {open:?} cannot be read"),
+            self.now,
+        ))
+    }
+}
+
+/// Keeps the last few reads.
+fn keep<T>(kept: &mut Vec<T>, read: Option<T>) {
+    kept.extend(read);
+    if kept.len() > 6 {
+        kept.remove(0);
+    }
+}

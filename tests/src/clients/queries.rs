@@ -1,0 +1,254 @@
+//! Clients that read ranges of collections and of an index, page by page, and the operator of that index.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use quorate_wire::{
+    BucketChange, IndexInfo, QueryReply, QueryRequest, Range, Request, Response, Source,
+};
+
+use crate::{
+    clients::{
+        history::TERMS,
+        workload::{Call, Heard, R_DEFAULT},
+    },
+    oracle::{
+        Broken, Ruling, index,
+        pages::{self, Asked},
+    },
+    world::{Event, World, rng::Rng},
+};
+
+const SECOND: u64 = 1_000_000_000;
+/// The mean time between two queries, in nanoseconds.
+const INTERVAL: u64 = SECOND / 4;
+const INDEX: &str = "by-term";
+
+/// The state of the clients that send queries, and counts of their work.
+#[derive(Debug)]
+pub struct Queries {
+    rng: Rng,
+    /// The last page that a client has received.
+    last: Option<QueryReply>,
+    /// Pages that nodes have answered.
+    pub pages: u64,
+    /// Items in these pages.
+    pub items: u64,
+    /// Rows that owners have sent for queries.
+    pub rows: usize,
+    /// Keys that replicas have listed to each other in comparisons.
+    pub leaf_keys: usize,
+    /// Requests for the sums of chunks.
+    pub walks: u64,
+}
+
+impl Queries {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            rng: Rng::new(seed, 0x9e41),
+            last: None,
+            pages: 0,
+            items: 0,
+            rows: 0,
+            leaf_keys: 0,
+            walks: 0,
+        }
+    }
+
+    pub(crate) fn some_node(&mut self, count: usize) -> usize {
+        self.rng.index(count)
+    }
+
+    /// Returns the counts by name, for the summary.
+    pub(crate) const fn named(&self) -> [(&'static str, u64); 3] {
+        [
+            ("pages", self.pages),
+            ("items_in_pages", self.items),
+            ("leaves_walked", self.walks),
+        ]
+    }
+}
+
+impl World {
+    /// Begins a query, and schedules the next. Sometimes creates or drops the index.
+    pub(crate) fn query_some(&mut self) {
+        let data = self.options.data.clone();
+        if !self.faulty || data.collections == 0 && !data.indexed {
+            return;
+        }
+        let has_index = self.index_id().is_some();
+        if data.indexed
+            && self
+                .queries
+                .rng
+                .chance(if has_index { 10_000 } else { 150_000 })
+        {
+            let index = IndexInfo {
+                name: INDEX.to_owned(),
+                pointer: "/terms".to_owned(),
+                ..IndexInfo::default()
+            };
+            let change = if has_index {
+                BucketChange::DropIndex(index.name)
+            } else {
+                BucketChange::CreateIndex(index)
+            };
+            self.ask_ring(change.of(self.options.bucket()).within(2_000));
+        }
+        let of_index = data.collections == 0 || has_index && self.queries.rng.chance(500_000);
+        let mut request = self.some_query(of_index);
+        request.r = *self.queries.rng.pick(&[None, None, None, Some(1), Some(3)]);
+        self.send_query(request);
+        let pause = 1 + self.queries.rng.exponential(INTERVAL);
+        self.queue.plan(self.now + pause, Event::Query);
+    }
+
+    fn some_query(&mut self, of_index: bool) -> QueryRequest {
+        let timeout_ms = self.client_timeout_ms().min(1_000);
+        let (rng, workload, keys) = (
+            &mut self.queries.rng,
+            &self.workload,
+            self.options.workload.keys,
+        );
+        let name = |rng: &mut Rng| {
+            workload.name(u32::try_from(rng.index(keys)).expect("a run has few keys"))
+        };
+        let mut bounds = [(); 2].map(|()| {
+            if of_index {
+                Bytes::from(*rng.pick(&TERMS))
+            } else {
+                name(rng).sort
+            }
+        });
+        bounds.sort();
+        let [low, high] = bounds.map(Some);
+        let range = match rng.below(6) {
+            0 => Range {
+                eq: high,
+                ..Range::default()
+            },
+            1 => Range {
+                prefix: high.map(|high| high.slice(..high.len().min(1 + rng.index(2)))),
+                ..Range::default()
+            },
+            2 => Range {
+                from: low,
+                to: high,
+                ..Range::default()
+            },
+            3 => Range {
+                to: high,
+                ..Range::default()
+            },
+            _ => Range::default(),
+        };
+        QueryRequest {
+            bucket: self.options.bucket().to_owned(),
+            source: if of_index {
+                Source::Index(INDEX.to_owned())
+            } else {
+                Source::Items(name(rng).key)
+            },
+            range,
+            reverse: rng.chance(500_000),
+            cursor: Bytes::new(),
+            limit: *rng.pick(&[1, 3, 10, 40]),
+            r: None,
+            timeout_ms,
+        }
+    }
+
+    fn send_query(&mut self, request: QueryRequest) {
+        let (keys, r) = (
+            (0..).take(self.options.workload.keys),
+            request.r.unwrap_or(R_DEFAULT),
+        );
+        let reads = keys
+            .map(|key| self.session.read(key, r, self.now))
+            .collect();
+        let call = Call::Query(Rc::new(Asked {
+            request: request.clone(),
+            reads,
+        }));
+        let (target, budget) = (
+            self.queries.rng.index(self.processes.len()),
+            u64::from(request.timeout_ms) * 1_000_000,
+        );
+        let attempt = self
+            .workload
+            .attempt(0, target, budget, call, Request::Query(request));
+        self.send_request(attempt);
+    }
+
+    /// Lets a client that has received a page ask some node for the next one, or stop.
+    pub(crate) fn query_heard(&mut self, asked: &Asked, heard: &Heard) {
+        let Heard::Answer(response, _) = heard else {
+            return;
+        };
+        let Response::Found(page) = &**response else {
+            return;
+        };
+        self.queries.last = Some(page.clone());
+        if let Some(cursor) = page
+            .cursor
+            .clone()
+            .filter(|_| self.faulty && self.queries.rng.chance(700_000))
+        {
+            self.send_query(QueryRequest {
+                cursor,
+                ..asked.request.clone()
+            });
+        }
+    }
+
+    /// Reads a whole collection and the whole index after all faults have ended. The queries must succeed,
+    /// and remove all stale entries.
+    pub(crate) fn query_everything(&mut self) -> Ruling {
+        if self.options.data.collections > 0 {
+            self.query_all(false)?;
+        }
+        let (mut fewest, mut idle) = (usize::MAX, 0);
+        while self.options.data.indexed && self.broken.is_none() {
+            if self.index_id().is_some() {
+                self.query_all(true)?;
+            }
+            self.run_until(self.now + SECOND / 2);
+            let surplus = self.surplus_entries();
+            idle = if surplus.len() < fewest { 0 } else { idle + 1 };
+            fewest = surplus.len();
+            match (fewest, idle) {
+                (0, _) => break,
+                (_, 8..) => return Err(index::left(&surplus, self.now)),
+                _ => {}
+            }
+        }
+        (0..self.processes.len()).for_each(|node| self.check_entries(node));
+        Ok(())
+    }
+
+    fn query_all(&mut self, of_index: bool) -> Result<(), Broken> {
+        let r = Some(self.options.replicas);
+        let mut request = QueryRequest {
+            range: Range::default(),
+            limit: 50,
+            r,
+            ..self.some_query(of_index)
+        };
+        let mut failures = 0;
+        while self.broken.is_none() {
+            self.queries.last = None;
+            self.send_query(request.clone());
+            let limit = self.now + 2 * SECOND;
+            while self.queries.last.is_none() && self.now < limit && self.broken.is_none() {
+                self.run_until(self.now + SECOND / 200);
+            }
+            match self.queries.last.take().map(|page| page.cursor) {
+                Some(Some(cursor)) => (request.cursor, failures) = (cursor, 0),
+                Some(None) => break,
+                None if failures == 20 => return Err(pages::endless(&request, self.now)),
+                None => failures += 1,
+            }
+        }
+        Ok(())
+    }
+}

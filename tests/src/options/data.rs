@@ -1,0 +1,35 @@
+//! Draws whether the clients of a run use collections, indexes, counters and sets.
+
+use super::Options;
+use crate::world::rng::Rng;
+
+/// Which kinds of data the clients of a run use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DataOptions {
+    /// If not zero, the keys of the run are the items of this many collections, and the strong bucket is
+    /// sorted too.
+    pub collections: usize,
+    /// True if values are JSON, and an operator creates and drops an index on them.
+    pub indexed: bool,
+    /// True if further clients use counters and sets.
+    pub counters: bool,
+}
+
+impl Options {
+    /// Draws the kinds of data. Pages, chunks and the lists of counters are often tiny, so that they end
+    /// often.
+    pub(super) fn with_data(mut self) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0939);
+        self.data = DataOptions {
+            collections: *rng.pick(&[0, 0, 0, 0, 1, 3, 12]),
+            indexed: rng.chance(300_000),
+            counters: rng.chance(350_000),
+        };
+        let limits = &mut self.limits;
+        limits.query_step_max = *rng.pick(&[1, 4, 16, limits.query_step_max]);
+        limits.query_records_max = *rng.pick(&[4, 30, limits.query_records_max]);
+        limits.chunk_records = *rng.pick(&[2, 4, 16, limits.chunk_records]);
+        limits.counter_listed = *rng.pick(&[1, 4, limits.counter_listed, limits.counter_listed]);
+        self
+    }
+}

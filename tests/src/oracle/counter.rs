@@ -1,0 +1,112 @@
+//! Counters: a read has each increment that its quorum promises, once, and none that a delete has removed.
+//!
+//! Increment number k of a key adds (-4)^k. So the digits of a value say how often each one counts.
+
+use super::{Broken, Ruling, excuse_if};
+
+const PROMISE: &str = "counter (P1, P4, P6)";
+/// A key takes this many increments, so that its value fits into 64 bits.
+pub const INCREMENTS_MAX: usize = 30;
+
+/// What is known of one increment.
+#[derive(Clone, Debug, Default)]
+pub struct Increment {
+    /// Attempts that are not known to have been refused.
+    pub open: u32,
+    /// How often nodes have applied it.
+    pub copies: u32,
+    /// True if some coordinator has acknowledged it, even if the answer was lost.
+    pub is_acknowledged: bool,
+    /// True if a node has applied it so late that it may have been folded or collected before.
+    pub is_late: bool,
+    /// Since when every read of two replicas must see it.
+    pub owed_since: Option<u64>,
+    /// True if a delete that has seen it was sent.
+    pub may_be_deleted: bool,
+    /// Since when no read of two replicas may see it.
+    pub gone_since: Option<u64>,
+}
+
+/// Returns what increment number `k` adds.
+#[must_use]
+pub fn amount(k: usize) -> i64 {
+    (-4_i64).pow(u32::try_from(k).expect("a key has few increments"))
+}
+
+/// Returns how often a value counts each increment. A negative count shows as a wrong one.
+#[must_use]
+pub fn digits(mut value: i64) -> Vec<i64> {
+    let mut digits = Vec::new();
+    while value != 0 {
+        digits.push(value.rem_euclid(4));
+        value = value.div_euclid(4).wrapping_neg();
+    }
+    digits
+}
+
+/// A read of a counter.
+#[derive(Debug)]
+pub struct Counted<'a> {
+    /// The key's name.
+    pub key: &'a str,
+    /// The value; zero if there is none.
+    pub value: i64,
+    /// The read must reflect what was established before this time.
+    pub sure_before: u64,
+    /// True if shares list so few increments that they forget some.
+    pub forgets: bool,
+    /// When the read was answered.
+    pub at: u64,
+}
+
+impl Counted<'_> {
+    /// Checks the value against all increments of its key.
+    pub fn check(&self, increments: &[Increment]) -> Ruling {
+        let (digits, none) = (digits(self.value), Increment::default());
+        let holds = |since: Option<u64>| since.is_some_and(|since| since < self.sure_before);
+        for k in 0..digits.len().max(increments.len()) {
+            let (count, known) = (
+                digits.get(k).copied().unwrap_or(0),
+                increments.get(k).unwrap_or(&none),
+            );
+            let least = i64::from(holds(known.owed_since) && !known.may_be_deleted);
+            let most = i64::from(known.open > 0 && known.copies > 0 && !holds(known.gone_since));
+            let is_repeated = known.open > 0 && known.copies > 1 && count <= known.copies.into();
+            let is_excused = || {
+                excuse_if(
+                    known.is_late,
+                    PROMISE,
+                    "an attempt arrived after tombstone_age",
+                ) || excuse_if(
+                    self.forgets && known.is_acknowledged,
+                    PROMISE,
+                    "a share forgot an acknowledged increment",
+                )
+            };
+            if count < least || most < count && !(is_repeated && is_excused()) {
+                let detail = format!(
+                    "increment {k} of {} counts {count} times: {known:?}",
+                    self.key
+                );
+                return Err(Broken::new(PROMISE, self.at, detail));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reports a counter that cannot be read, or is not folded, although all faults have ended.
+pub(crate) fn restless(detail: String, at: u64) -> Broken {
+    Broken::new(PROMISE, at, detail)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_shows_how_often_each_increment_counts() {
+        assert_eq!(digits(amount(0) + 2 * amount(1) + amount(3)), [1, 2, 0, 1]);
+        assert_eq!(digits(amount(INCREMENTS_MAX - 1)).len(), INCREMENTS_MAX);
+    }
+}

@@ -1,0 +1,199 @@
+//! Indexes. On disk, a built index has at least the entries of all stored values, and in the end no others.
+//! An answer has no false hit, and no miss of a value that a quorum read must return.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_core::{
+    cluster::buckets::Catalogue,
+    storage::{Table, index},
+};
+use quorate_wire::{Name, QueryReply};
+
+use super::{
+    Broken, Ruling, excuse_if,
+    pages::{Asked, is_wanted},
+    session::{MOOT, Read},
+};
+use crate::{
+    clients::history::{OpIndex, place},
+    world::World,
+};
+
+const ON_DISK: &str = "index on disk (P1)";
+const ANSWERS: &str = "index answers (P3)";
+
+impl World {
+    /// Returns the id of the index in the newest configuration, if there is one.
+    pub(crate) fn index_id(&self) -> Option<u64> {
+        let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets).ok()?;
+        Some(
+            catalogue
+                .find(self.options.bucket())
+                .ok()?
+                .info
+                .indexes
+                .first()?
+                .id,
+        )
+    }
+
+    /// Returns the entries for the value of an operation, each with its term.
+    fn entries(&self, id: u64, op: OpIndex) -> impl Iterator<Item = (&'static str, Bytes)> {
+        let written = self.history.op(op);
+        let record = &self.layout.record_keys[place(written.key)];
+        let terms = self
+            .history
+            .terms(op, written.value_bytes)
+            .into_iter()
+            .filter(|_| !written.delete);
+        terms.map(move |term| (term, index::entry(id, term.as_bytes(), record)))
+    }
+
+    /// Returns the entries that the records on a disk need. The operations say which terms they have.
+    fn needed_entries(&self, node: usize, id: u64) -> BTreeSet<Bytes> {
+        let mut needed = BTreeSet::new();
+        for record in (0..)
+            .take(self.options.workload.keys)
+            .filter_map(|key| self.record(node, key))
+        {
+            for (_, version) in record.container.siblings() {
+                let op = self.history.find_number(version.op.id);
+                let op = op.filter(|op| {
+                    version.value.is_some() && version.value == self.history.op(*op).value
+                });
+                needed.extend(
+                    op.into_iter()
+                        .flat_map(|op| self.entries(id, op))
+                        .map(|(_, entry)| entry),
+                );
+            }
+        }
+        needed
+    }
+
+    /// Checks that a disk that calls the index built has all its entries.
+    pub(crate) fn check_entries(&mut self, node: usize) {
+        let disk = &self.processes[node].disk;
+        let built = disk
+            .synced(Table::Meta, index::META_BUILT_KEY)
+            .map(|value| index::parse_built(&value));
+        let Some(id) = built.and_then(|built| self.index_id().filter(|id| built.contains(id)))
+        else {
+            return;
+        };
+        let mut needed = self.needed_entries(node, id).into_iter();
+        if let Some(missing) = needed.find(|entry| disk.synced(Table::Index, entry).is_none()) {
+            let detail = format!("{} lacks the entry {missing:?}", self.processes[node].name);
+            self.rule(Err(Broken::new(ON_DISK, self.now, detail)));
+        }
+    }
+
+    /// Returns the entries that nodes have and their records do not need, each with its node.
+    pub(crate) fn surplus_entries(&self) -> Vec<(usize, Bytes)> {
+        let (id, mut surplus) = (self.index_id(), Vec::new());
+        for node in (0..self.processes.len()).filter(|node| self.node_loss.dead != Some(*node)) {
+            let needed = id
+                .map(|id| self.needed_entries(node, id))
+                .unwrap_or_default();
+            let stored = self.processes[node].disk.keys(Table::Index).into_iter();
+            surplus.extend(
+                stored
+                    .filter(|entry| !needed.contains(entry))
+                    .map(|entry| (node, entry)),
+            );
+        }
+        surplus
+    }
+
+    /// Returns the places of an operation's terms in the range of a query.
+    fn places(&self, asked: &Asked, op: OpIndex) -> impl Iterator<Item = Bytes> {
+        let wanted = self
+            .entries(0, op)
+            .filter(|(term, _)| is_wanted(&asked.request.range, term.as_bytes()));
+        wanted.map(|(_, entry)| entry.slice(size_of::<u64>()..))
+    }
+
+    /// Checks a page of an index.
+    pub(super) fn check_hits(&mut self, asked: &Asked, page: &QueryReply) -> Ruling {
+        let now = self.now;
+        let broken = |what: String| {
+            Err(Broken::new(
+                ANSWERS,
+                now,
+                format!("{what}: {:?} = {page:?}", asked.request),
+            ))
+        };
+        let (mut hits, mut last) = (BTreeSet::new(), None::<Bytes>);
+        for item in &page.items {
+            let name = Name::new(item.key.clone(), item.sort.clone());
+            let read = asked
+                .reads
+                .iter()
+                .find(|read| self.workload.name(read.key) == name);
+            let Some(read) = read.filter(|read| hits.insert(read.key)) else {
+                return broken(format!("{name:?} is there twice, or nobody has written it"));
+            };
+            self.check_item(read, item)?;
+            let ops = item
+                .siblings
+                .iter()
+                .filter_map(|version| self.history.find(&version.op_id));
+            let is_next = |place: &Bytes| {
+                asked.spans(page, place)
+                    && last.as_ref().is_none_or(|last| asked.precedes(last, place))
+            };
+            let places = ops.flat_map(|op| self.places(asked, op)).filter(is_next);
+            last = if asked.request.reverse {
+                places.max()
+            } else {
+                places.min()
+            };
+            if last.is_none() {
+                return broken(format!("{name:?} is a false hit, or out of order"));
+            }
+        }
+        let mut others = asked.reads.iter().filter(|read| !hits.contains(&read.key));
+        match others.find(|read| self.is_owed(asked, page, &self.as_answered(read))) {
+            Some(read) => broken(format!("key {} is missed", read.key)),
+            None => Ok(()),
+        }
+    }
+
+    /// True if a page must have a key: a value that the read must see has a term in it, and nothing may have
+    /// replaced that value. An earlier page may have had the key for another term.
+    fn is_owed(&self, asked: &Asked, page: &QueryReply, read: &Read) -> bool {
+        let history = &self.history;
+        let writes = || history.dots[place(read.key)].values().copied();
+        let stands = |op: OpIndex| {
+            let least = history.op(op).stamps.iter().min();
+            let outranks = |other| {
+                other != op && least.is_some() && least <= history.op(other).stamps.iter().max()
+            };
+            !history.op(op).may_hide() && !history.was_seen(op) && !writes().any(outranks)
+        };
+        let mut known = read
+            .front
+            .iter()
+            .chain(read.latest.iter().map(|(_, known)| known));
+        known.any(|known| {
+            self.places(asked, known.op)
+                .any(|place| asked.spans(page, &place))
+                && stands(known.op)
+                && self.session.reaches(read.key, read.r, known)
+        }) && writes()
+            .flat_map(|op| self.places(asked, op))
+            .all(|place| asked.is_ahead(&place))
+            && !excuse_if(self.session.is_moot(read), ANSWERS, MOOT)
+    }
+}
+
+/// Reports entries that neither queries nor the sweep have removed.
+pub(crate) fn left(surplus: &[(usize, Bytes)], at: u64) -> Broken {
+    let detail = format!(
+        "{} stale entries stay, such as {:?}",
+        surplus.len(),
+        surplus.first()
+    );
+    Broken::new(ON_DISK, at, detail)
+}

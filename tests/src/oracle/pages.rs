@@ -1,0 +1,169 @@
+//! Pages: a page has the items of its range in strict order, within its limits. Each item is a read for the
+//! other oracles, and so is each gap between them.
+//!
+//! The work follows the result: an owner sends at most one step of rows, and at most one chunk of keys.
+
+use std::rc::Rc;
+
+use bytes::Bytes;
+use quorate_core::message::{Message, query::QueryMessage, sync::TreeMessage};
+use quorate_wire::{FoundItem, GetReply, Name, QueryReply, QueryRequest, Range, Source};
+
+use super::{Broken, Ruling, listing, session::Read};
+use crate::world::World;
+
+const PROMISE: &str = "pages (P1, P3)";
+const WORK: &str = "work (P7)";
+
+/// The request for one page.
+#[derive(Debug)]
+pub struct Asked {
+    /// The request.
+    pub request: QueryRequest,
+    /// For each key: what a read had to see when the request was sent.
+    pub reads: Rc<[Read]>,
+}
+
+/// True if a sort key or term meets all conditions of a range.
+pub(crate) fn is_wanted(range: &Range, bytes: &[u8]) -> bool {
+    range.eq.as_ref().is_none_or(|eq| eq == bytes)
+        && range
+            .prefix
+            .as_ref()
+            .is_none_or(|prefix| bytes.starts_with(prefix))
+        && range.from.as_ref().is_none_or(|from| &from[..] <= bytes)
+        && range.to.as_ref().is_none_or(|to| bytes < &to[..])
+}
+
+/// Returns the place that a cursor names. A checksum follows it.
+fn place_of(cursor: &Bytes) -> Option<&[u8]> {
+    cursor.split_last_chunk::<8>().map(|(place, _)| place)
+}
+
+impl Asked {
+    /// True if one place comes before another in the direction of the query.
+    pub(crate) fn precedes(&self, one: &[u8], other: &[u8]) -> bool {
+        if self.request.reverse {
+            other < one
+        } else {
+            one < other
+        }
+    }
+
+    /// True if a place lies after the cursor of the request.
+    pub(crate) fn is_ahead(&self, place: &[u8]) -> bool {
+        place_of(&self.request.cursor).is_none_or(|begin| self.precedes(begin, place))
+    }
+
+    /// True if a place lies between the cursors of the request and of its page.
+    pub(crate) fn spans(&self, page: &QueryReply, place: &[u8]) -> bool {
+        let end = page.cursor.as_ref().and_then(place_of);
+        self.is_ahead(place) && end.is_none_or(|end| !self.precedes(end, place))
+    }
+}
+
+impl World {
+    /// Checks a page of a collection or of an index.
+    pub(crate) fn check_found(&mut self, asked: &Asked, page: &QueryReply) -> Ruling {
+        let (request, now) = (&asked.request, self.now);
+        let broken = |what: String| {
+            Err(Broken::new(
+                PROMISE,
+                now,
+                format!("{what}: {request:?} = {page:?}"),
+            ))
+        };
+        let is_stuck = page
+            .cursor
+            .as_ref()
+            .and_then(place_of)
+            .is_some_and(|end| !asked.is_ahead(end));
+        if is_stuck
+            || page.items.len() > request.limit as usize
+            || page.examined as usize > self.options.limits.query_records_max
+        {
+            return broken("the page is too long, or its cursor does not move".to_owned());
+        }
+        self.queries.pages += 1;
+        let Source::Items(key) = &request.source else {
+            return self.check_hits(asked, page);
+        };
+        let is_within = |name: &Name| {
+            name.key == key
+                && is_wanted(&request.range, &name.sort)
+                && asked.spans(page, &name.sort)
+        };
+        let is_ordered = page
+            .items
+            .is_sorted_by(|a, b| asked.precedes(&a.sort, &b.sort));
+        let mut shown = 0;
+        for read in asked.reads.iter() {
+            let name = self.workload.name(read.key);
+            match page.items.iter().find(|item| item.sort == name.sort) {
+                _ if !is_within(&name) => {}
+                Some(item) => {
+                    shown += 1;
+                    self.check_item(read, item)?;
+                }
+                None => {
+                    listing::left_out(&self.history, &self.session, &self.as_answered(read), now)?;
+                }
+            }
+        }
+        if !is_ordered || shown != page.items.len() {
+            return broken("items are out of order, or out of the range".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Returns the read with as many replicas as a query must have heard, which a small ring may lack.
+    pub(crate) fn as_answered(&self, read: &Read) -> Read {
+        Read {
+            r: read.r.min(self.rings.fewest_since(read.started)),
+            ..read.clone()
+        }
+    }
+
+    /// Checks an item as the answer to a get.
+    pub(crate) fn check_item(&mut self, read: &Read, item: &FoundItem) -> Ruling {
+        self.queries.items += 1;
+        let reply = GetReply {
+            siblings: item.siblings.clone(),
+            context: Some(item.context.clone()),
+            answered: self.as_answered(read).r,
+            ..GetReply::default()
+        };
+        self.check_got(read, &reply).map(drop)
+    }
+
+    /// Checks and counts the rows and keys in a message.
+    pub(crate) fn check_work(&mut self, message: &Message) {
+        let limits = &self.options.limits;
+        let (count, max) = if let Message::Query {
+            body: QueryMessage::Rows(answer),
+            ..
+        } = message
+        {
+            self.queries.rows += answer.rows.len();
+            (answer.rows.len(), limits.query_step_max)
+        } else if let Message::Tree {
+            body: TreeMessage::Leaves { entries, .. },
+            ..
+        } = message
+        {
+            self.queries.leaf_keys += entries.len();
+            (entries.len(), limits.chunk_records)
+        } else {
+            return;
+        };
+        if count > max {
+            let detail = format!("a message has {count} rows or keys, and may have {max}");
+            self.rule(Err(Broken::new(WORK, self.now, detail)));
+        }
+    }
+}
+
+/// Reports that a query fails or does not end, although all faults have ended.
+pub(crate) fn endless(request: &QueryRequest, at: u64) -> Broken {
+    Broken::new(PROMISE, at, format!("no answer at rest to {request:?}"))
+}

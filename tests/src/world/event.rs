@@ -1,0 +1,110 @@
+//! The events in the simulation's queue.
+
+use bytes::Bytes;
+use quorate_core::{
+    message::Message,
+    storage::{Command, Completion},
+};
+use quorate_wire::Response;
+
+use crate::{
+    clients::{
+        strong::StrongOpId,
+        workload::{Attempt, Heard},
+    },
+    faults::nemesis::Fault,
+};
+
+/// An event in the simulation's queue.
+#[derive(Debug)]
+pub enum Event {
+    /// A message arrives.
+    Deliver {
+        /// The index of the sending node.
+        from: usize,
+        /// The index of the receiving node.
+        to: usize,
+        /// The message.
+        payload: Payload,
+    },
+    /// A client's request arrives.
+    Request(Box<Attempt>),
+    /// A client receives the answer to one of its attempts, or an error.
+    Hear(u64, Heard),
+    /// A node's timer fires. The second field counts the node's starts, so that a timer from before a restart
+    /// is ignored.
+    Timer(usize, u32),
+    /// A node's disk finishes a commit. The second field counts the node's starts, so that a commit from
+    /// before a restart is ignored.
+    Disk(usize, u32),
+    /// A node's disk carries out a read or a scan. The second field counts the node's starts, so that a read
+    /// from before a restart is ignored.
+    Read(usize, u32, Box<Command>),
+    /// A node receives the results of store commands from its disk. The second field counts the node's
+    /// starts, so that results from before a restart are ignored.
+    Told(usize, u32, Vec<Completion>),
+    /// A client begins an operation.
+    Operation,
+    /// A client that still awaits the answer to a write sends the same write to a second node. The field is
+    /// the serial number of the first request.
+    Again(u64),
+    /// A client lists keys.
+    List,
+    /// A client begins a query.
+    Query,
+    /// A client begins an operation on a counter or a set.
+    Count,
+    /// The nemesis chooses a fault.
+    Strike,
+    /// A planned fault begins.
+    Fault(Fault),
+    /// A fault ends.
+    Relief(Relief),
+    /// The oracles check the invariants that must hold at any time.
+    Audit,
+    /// An operator changes the ring.
+    Operator,
+    /// A node learns that a client cancels an attempt.
+    Cancel(usize, u64),
+    /// An operator drains a node, or puts it back into service.
+    Drain,
+    /// A client creates, changes or drops a bucket.
+    Define,
+    /// A client begins an operation on a strong key.
+    Strong(usize),
+    /// A Redis command for a strong key arrives at a node.
+    Command(usize, usize, StrongOpId),
+    /// A node answers a request that it made for its queued Redis commands. The fields are the node, how
+    /// often it has been started, the key, and the response.
+    Answer(usize, u32, usize, Box<Response>),
+    /// A client no longer waits for the answer to a Redis command.
+    GiveUp(StrongOpId),
+}
+
+/// A message in flight.
+#[derive(Clone, Debug)]
+pub enum Payload {
+    /// The message as encoded bytes.
+    Encoded(Bytes),
+    /// The message as a Rust value, when encoding is off.
+    Plain(Box<Message>),
+}
+
+/// The action that ends an injected fault.
+#[derive(Debug)]
+pub enum Relief {
+    /// The process starts, unless it is up.
+    Start(usize),
+    /// The process continues, if it was not restarted since the pause.
+    Resume(usize, u32),
+    /// The links work again.
+    Mend(Vec<(usize, usize)>),
+    /// The disk has its usual speed again.
+    Disk(usize),
+    /// The reads of the disk no longer hang.
+    Reads(usize),
+    /// A full disk accepts writes again.
+    Space(usize),
+    /// A nearly full disk has plenty of space again.
+    Room(usize),
+}
