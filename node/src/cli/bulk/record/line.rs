@@ -162,7 +162,7 @@ mod tests {
                 &b"cart"[..],
                 vec![sibling(b"milk\n", None), sibling(b"\xff", Some(7))],
                 Some(concat!(
-                    r#"{"key":"cart","siblings":[{"value":"milk\n"},"#,
+                    r#"{"key":"cart","sort":"art","siblings":[{"value":"milk\n"},"#,
                     r#"{"value_base64":"/w==","expires_at_ms":7}]}"#
                 )),
             ),
