@@ -370,6 +370,13 @@ impl BucketSettings {
         self
     }
 
+    /// Turns the bucket's [feed](crate::Feed) on. A consumer may then be away for as long as `kept`. Zero
+    /// turns it off.
+    pub fn feed(mut self, kept: Duration) -> Self {
+        self.0.feed_ms = Some(if kept.is_zero() { 0 } else { millis(kept) });
+        self
+    }
+
     /// Makes each key a collection of items in the order of their sort keys. Fixed at creation.
     pub const fn sorted(mut self) -> Self {
         self.0.sorted = Some(true);

@@ -10,8 +10,10 @@ use crate::{
     ops::{
         Target,
         batch::Batch,
+        feed::Feed,
         get::Get,
         keys::Keys,
+        lock::Lock,
         query::Query,
         update::Update,
         write::{Delete, Put},
@@ -63,6 +65,16 @@ impl Client {
     /// Short for [`Bucket::find`].
     pub fn find(&self, bucket: impl Into<String>, index: impl Into<String>) -> Query {
         self.bucket(bucket).find(index)
+    }
+
+    /// Short for [`Bucket::feed`].
+    pub fn feed(&self, bucket: impl Into<String>) -> Feed {
+        self.bucket(bucket).feed()
+    }
+
+    /// Short for [`Bucket::lock`].
+    pub fn lock(&self, bucket: impl Into<String>, key: impl AsRef<[u8]>) -> Lock {
+        self.bucket(bucket).lock(key)
     }
 
     /// Short for [`Bucket::add`].
@@ -196,6 +208,41 @@ impl Bucket {
     /// ```
     pub fn find(&self, index: impl Into<String>) -> Query {
         Query::new(self.0.clone(), Source::Index(index.into()))
+    }
+
+    /// Follows the bucket: first all its keys, then those that change. The bucket needs
+    /// [a feed](crate::admin::BucketSettings::feed).
+    ///
+    /// ```no_run
+    /// # async fn example(orders: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let mut feed = orders.feed().from_now();
+    /// loop {
+    ///     for change in feed.next().await?.changes {
+    ///         println!("{:?} has {} values", change.key, change.siblings.len());
+    ///     }
+    /// }
+    /// # }
+    /// ```
+    pub fn feed(&self) -> Feed {
+        Feed::new(self.0.clone())
+    }
+
+    /// Returns the lock with this key, in a strong bucket.
+    ///
+    /// ```no_run
+    /// # async fn report(token: u64) {}
+    /// # async fn example(locks: quorate_client::Bucket) -> quorate_client::Result<()> {
+    /// let lock = locks.lock("report").acquire().await?;
+    /// tokio::select! {
+    ///     () = report(lock.token()) => {}
+    ///     () = lock.lost() => {}
+    /// }
+    /// lock.release().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn lock(&self, key: impl AsRef<[u8]>) -> Lock {
+        Lock::new(self.0.clone(), key.as_ref())
     }
 
     /// Adds a member to the set of a key, in a sorted bucket. The member is the sort key of an empty value.

@@ -22,7 +22,9 @@ use crate::{
     routing::Preference,
     table::Route,
 };
-use quorate_wire::{ErrorBody, ErrorCode, Frame, Limit, Request, Response, Source};
+use quorate_wire::{
+    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, Request, Response, Source, Watched,
+};
 
 /// An operation gives up after this many errors that may be specific to the node that was asked.
 const FEW: u32 = 3;
@@ -372,9 +374,7 @@ impl Call<'_> {
         if alone {
             return self.wait_until(flight, self.deadline).await;
         }
-        // A page is more work than the gets by which a node's usual time is known.
-        let is_page = matches!(self.request, Request::Query(_));
-        let stalled_at = flight.started + flight.link.limit() + PAGE_TIME * u32::from(is_page);
+        let stalled_at = flight.started + flight.link.limit() + more_time(&self.request);
         let outcome = self.wait_until(flight, stalled_at.min(self.deadline)).await;
         // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, Try::Slow)
@@ -454,21 +454,41 @@ const fn is_quick(request: &Request) -> bool {
     )
 }
 
+/// Returns how much longer a read may take than the gets by which a node's usual time is known.
+fn more_time(request: &Request) -> Duration {
+    if let Request::Wait(wait) = request {
+        PAGE_TIME + Duration::from_millis(wait.wait_ms.into())
+    } else if let Request::Feed(feed) = request {
+        PAGE_TIME * 8 + Duration::from_millis(feed.wait_ms.into())
+    } else {
+        PAGE_TIME * u32::from(matches!(request, Request::Query(_)))
+    }
+}
+
 fn route(request: &Request) -> Route<'_> {
     match request {
         Request::Get(get) => Route::Key(&get.bucket, &get.key),
         Request::Put(write) | Request::Delete(write) => Route::Key(&write.bucket, &write.key),
         Request::Explain(explain) => Route::Key(&explain.bucket, &explain.key),
-        Request::Query(query) => match &query.source {
-            Source::Items(key) => Route::Key(&query.bucket, key),
-            Source::Index(_) => Route::Any,
+        Request::Query(query) => route_of(query),
+        Request::Wait(wait) => match &wait.watched {
+            Watched::Key { get, .. } => Route::Key(&get.bucket, &get.key),
+            Watched::Items { query, .. } => route_of(query),
         },
         Request::Keys(_)
+        | Request::Feed(_)
         | Request::Bucket(_)
         | Request::Ring
         | Request::Status
         | Request::Maintenance(_)
         | Request::RingChange(_) => Route::Any,
+    }
+}
+
+fn route_of(query: &QueryRequest) -> Route<'_> {
+    match &query.source {
+        Source::Items(key) => Route::Key(&query.bucket, key),
+        Source::Index(_) => Route::Any,
     }
 }
 
@@ -480,6 +500,8 @@ fn bytes_of(request: &Request) -> usize {
         Request::Get(_)
         | Request::Keys(_)
         | Request::Query(_)
+        | Request::Wait(_)
+        | Request::Feed(_)
         | Request::Explain(_)
         | Request::Bucket(_)
         | Request::Ring
@@ -505,6 +527,8 @@ fn stamp(request: &mut Request, left: Duration, again: bool, now_ms: u64) {
         }
         Request::Keys(keys) => keys.timeout_ms = left,
         Request::Query(query) => query.timeout_ms = left,
+        Request::Wait(wait) => wait.timeout_ms = left,
+        Request::Feed(feed) => feed.timeout_ms = left,
         Request::Explain(explain) => explain.timeout_ms = left,
         Request::Bucket(bucket) => bucket.timeout_ms = left,
         Request::Maintenance(request) => request.timeout_ms = left,

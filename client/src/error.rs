@@ -126,6 +126,13 @@ impl Error {
         ErrorBody::new(ErrorCode::InvalidArgument, message).into()
     }
 
+    pub(crate) fn lock_lost() -> Self {
+        Self::of_read(ErrorBody::new(
+            ErrorCode::Conflict,
+            "the lock was not renewed in time, and may be lost",
+        ))
+    }
+
     /// Converts the error of a read. A read changes nothing, so its outcome is never reported as unknown.
     pub(crate) fn of_read(mut body: ErrorBody) -> Self {
         if body.code == ErrorCode::UnknownOutcome {

@@ -44,6 +44,26 @@
 //!
 //! A [`Session`] keeps the contexts for you. Its reads show its own writes, whatever `r` and `w` are.
 //!
+//! # Waiting, feeds and locks
+//!
+//! ```no_run
+//! # async fn example(client: quorate_client::Client) -> quorate_client::Result<()> {
+//! # use std::time::Duration;
+//! let got = client.get("config", "limits").send().await?;
+//! let next = client.get("config", "limits").unless(&got.context).wait(Duration::from_secs(60));
+//! if let Some(changed) = next.send().await? {
+//!     println!("{:?}", changed.value()?);
+//! }
+//!
+//! let lock = client.lock("locks", "report").acquire().await?;
+//! let page = client.feed("carts").next().await?;
+//! lock.release().await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Feed::mirror`] keeps a copy of a whole bucket.
+//!
 //! # Collections, sets, counters and indexes
 //!
 //! In a sorted bucket, each key is a collection of *items* in the order of their sort keys. An item is
@@ -121,8 +141,10 @@ pub use crate::{
     ids::{Context, Cursor, OpId, TextError},
     ops::{
         batch::{Batch, Operation},
-        get::{Get, Got},
+        feed::{Change, Feed, FeedPage, Sink},
+        get::{Get, Got, WaitingGet},
         keys::{KeyPage, Keys},
+        lock::{Lock, LockGuard},
         query::{Item, ItemPage, Query},
         update::Update,
         write::{Delete, Put, Write, Written, kind},

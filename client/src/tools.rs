@@ -3,8 +3,8 @@
 
 use quorate_ring::{Phase, Ring};
 use quorate_wire::{
-    ErrorBody, ErrorCode, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest, QueryReply,
-    Request, Response, RingRequest, RingStatus, WriteReply,
+    ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest,
+    QueryReply, Request, Response, RingRequest, RingStatus, WriteReply,
 };
 use tokio::time::Instant;
 
@@ -13,7 +13,13 @@ use crate::{
     client::Client,
     error::{Error, Result},
     ids::OpId,
-    ops::{get::Get, keys::Keys, query::Query, write::Write},
+    ops::{
+        feed::Feed,
+        get::{Get, WaitingGet},
+        keys::Keys,
+        query::Query,
+        write::Write,
+    },
 };
 
 /// Sends a get, and returns the node's raw reply.
@@ -29,6 +35,16 @@ pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
 /// Fetches one page of a listing.
 pub async fn page(keys: &Keys) -> Result<KeysReply> {
     keys.reply().await
+}
+
+/// Waits for a change of a key.
+pub async fn wait(get: WaitingGet) -> Result<Option<GetReply>> {
+    get.reply().await
+}
+
+/// Fetches the next page of a feed.
+pub async fn feed(feed: &mut Feed) -> Result<FeedReply> {
+    feed.reply().await
 }
 
 /// Fetches one page of a query.

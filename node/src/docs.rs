@@ -1,5 +1,5 @@
-//! The chapters of the documentation: operations, reference, consistency, modelling data, protocols,
-//! limits, releases, architecture and transcripts.
+//! The chapters of the documentation: operations, reference, consistency, modelling data, feeds,
+//! protocols, limits, releases, architecture and transcripts.
 //!
 //! The texts are the files in `node/docs`. Tests compare them with the code: commands, HTTP
 //! requests, metrics, configuration and bytes. Links between chapters have two targets, files in a
@@ -36,6 +36,11 @@ pub mod consistency {
 /// Collections, sets, counters and indexes.
 pub mod data {
     #![doc = include_str!("../docs/data.md")]
+}
+
+/// Waiting for a change, the feed of a bucket, and locks.
+pub mod feed {
+    #![doc = include_str!("../docs/feed.md")]
 }
 
 /// Requests over HTTP.

@@ -103,6 +103,9 @@ pub struct ClusterConfig {
     pub joining_or_leaving: Vec<Voter>,
     /// Members that the operator has declared permanently dead. A ring change does not wait for them.
     pub dead: Vec<NodeId>,
+    /// How many data directories have ever stopped serving reads: they were lost, have left, or were given
+    /// up. The consumers of feeds need the count, because a directory may come and go while they are away.
+    pub retired: u64,
     /// A description for people: what was agreed, and who forced it, if anybody did.
     pub note: String,
     /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
@@ -123,6 +126,7 @@ impl ClusterConfig {
             ring,
             old: None,
             dead: Vec::new(),
+            retired: 0,
             note: "founded".to_owned(),
             buckets: Vec::new(),
         }
@@ -143,7 +147,7 @@ impl ClusterConfig {
         joining_or_leaving
             .retain(|voter| old.member(voter.node).is_none() || ring.member(voter.node).is_none());
         joining_or_leaving.sort_unstable();
-        Self {
+        self.succeeded_by(Self {
             base: self.epoch,
             voters: of(&old),
             joining_or_leaving,
@@ -151,7 +155,7 @@ impl ClusterConfig {
             old: Some(old),
             dead,
             ..self.next(Phase::Moving, note)
-        }
+        })
     }
 
     /// Returns the next configuration of a ring change after all data has moved: phase `Switched`.
@@ -159,7 +163,7 @@ impl ClusterConfig {
     pub fn switched(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next(Phase::Switched, self.note.clone());
         let voters = voters(&next.ring, &next.dead, |node| self.kept(node, &uuid));
-        Self { voters, ..next }
+        self.succeeded_by(Self { voters, ..next })
     }
 
     /// Returns the configuration that completes a ring change: only the new ring is in force.
@@ -167,7 +171,7 @@ impl ClusterConfig {
     pub fn settled(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Self {
         let next = self.next(Phase::Stable, self.note.clone());
         let voters = voters(&next.ring, &[], |node| self.kept(node, &uuid));
-        Self { voters, ..next }
+        self.succeeded_by(Self { voters, ..next })
     }
 
     /// Returns the configuration that aborts a ring change in phase `Moving`: the old ring stays in
@@ -176,13 +180,13 @@ impl ClusterConfig {
     pub fn aborted(&self, uuid: impl Fn(NodeId) -> NodeUuid) -> Option<Self> {
         let old = self.old.clone().filter(|_| self.phase == Phase::Moving)?;
         let next = self.next(Phase::Stable, format!("{}; aborted", self.note));
-        Some(Self {
+        Some(self.succeeded_by(Self {
             voters: voters(&old, &[], |node| self.kept(node, &uuid)),
             old: Some(next.ring.clone()),
             ring: old,
             dead: Vec::new(),
             ..next
-        })
+        }))
     }
 
     /// Returns the stable configuration with the ring that serves reads now. That aborts a ring
@@ -207,7 +211,7 @@ impl ClusterConfig {
                 voter.uuid = NodeUuid::NONE;
             }
         }
-        next
+        self.succeeded_by(next)
     }
 
     /// Returns the next configuration, which records the id of each given member's data directory.
@@ -219,7 +223,7 @@ impl ClusterConfig {
                 voter.uuid = named.uuid;
             }
         }
-        next
+        self.succeeded_by(next)
     }
 
     /// Returns the next configuration, which has this encoded bucket catalogue.
@@ -257,6 +261,17 @@ impl ClusterConfig {
     /// stays, since only a rebuild may change it. A member without an id gets `uuid(node)`.
     fn kept(&self, node: NodeId, uuid: &impl Fn(NodeId) -> NodeUuid) -> NodeUuid {
         self.strong_directory(node).unwrap_or_else(|| uuid(node))
+    }
+
+    /// Returns `next`, with the directories counted as retired that vote now and not there.
+    fn succeeded_by(&self, mut next: Self) -> Self {
+        let is_retired = |voter: &&Voter| match (voter.uuid, next.directory(voter.node)) {
+            (NodeUuid::NONE, _) => false,
+            (_, None | Some(NodeUuid::NONE)) => true,
+            (before, Some(after)) => before != after && before != NodeUuid::ANY,
+        };
+        next.retired += self.voters.iter().filter(is_retired).count() as u64;
+        next
     }
 
     fn next(&self, phase: Phase, mut note: String) -> Self {
@@ -390,6 +405,7 @@ impl ClusterConfig {
             out.extend(node.get().to_le_bytes());
         }
         put_voters(&mut out, &self.joining_or_leaving);
+        out.extend(self.retired.to_le_bytes());
         out
     }
 
@@ -428,6 +444,7 @@ impl ClusterConfig {
             dead.push(NodeId::new(u64::from_le_bytes(take(&mut rest)?)));
         }
         let joining_or_leaving = take_voters(&mut rest, 2 * MEMBERS_MAX)?;
+        let retired = u64::from_le_bytes(take(&mut rest)?);
         let lacks = phase != Phase::Stable && old.is_none();
         let foreign = old.as_ref().is_some_and(|old| old.seed() != ring.seed());
         let long = text.len() > NOTE_BYTES_MAX || buckets.len() > BUCKETS_BYTES_MAX;
@@ -444,6 +461,7 @@ impl ClusterConfig {
             voters,
             joining_or_leaving,
             dead,
+            retired,
             note: text.to_owned(),
             buckets: buckets.to_vec(),
         })

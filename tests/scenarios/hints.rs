@@ -225,8 +225,6 @@ fn a_holder_that_stood_still_deletes_nothing_new() {
 /// it. A node that asks the others about a damaged record asks for hints as well.
 #[test]
 fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
-    // This seed causes a kind of damage that leaves the key listable. With another kind, only a read would
-    // notice it.
     let mut options = sloppy(255);
     options.limits.recent_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
@@ -244,7 +242,7 @@ fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
             story.world.network.set_cut(owner, *other, true);
         }
     }
-    assert!(story.world.damage(a, KEY), "the record was there");
+    assert!(story.world.flip(a, KEY), "the record was there");
     story.wait(10_000);
     let record = story.world.record(a, KEY).expect("it was repaired");
     assert!(!record.suspect && record.container.siblings().len() == 1);

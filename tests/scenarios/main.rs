@@ -27,6 +27,7 @@
 //! | 7, 34, 48 once more | `quarantine` |
 //! | 34 of a node that left | `gc` |
 //! | 41 | no story: the counter oracle in every run with counters |
+//! | waiters, and the cursors of feeds | `feeds` |
 //! | the work of queries and of comparing collections | `collections` |
 //!
 //! Quorate does not survive a disk that acknowledges a write but keeps the old version (the other
@@ -44,6 +45,7 @@ mod clocks;
 mod collections;
 mod cuts;
 mod deltas;
+mod feeds;
 mod gc;
 mod hints;
 mod identity;

@@ -80,7 +80,6 @@ fn a_wish_during_a_pass_begins_anew_and_further_ones_wait() {
 /// `verify` finds each kind of difference on the right node, and nothing else.
 #[test]
 fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
-    // This seed causes a kind of damage that leaves the neighbouring keys listable.
     let mut story = sleepy(174);
     let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
     let others: Vec<u32> = (1..200)
@@ -99,7 +98,7 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
     story.put(node, KEY, None);
     story.wait(1_000);
     story.world.go_back(owners[2], KEY, old);
-    assert!(story.world.damage(owners[0], keys[1]));
+    assert!(story.world.flip(owners[0], keys[1]));
     assert!(story.world.lose(owners[1], keys[2]));
     let mut found: Vec<(Defect, Bytes, String)> = verify(&mut story)
         .into_iter()

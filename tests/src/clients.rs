@@ -3,6 +3,7 @@
 mod behaviour;
 pub(crate) mod bucket_changes;
 pub(crate) mod counters;
+pub mod feeds;
 pub mod history;
 mod listings;
 pub mod operator;

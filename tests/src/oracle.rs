@@ -21,6 +21,7 @@ pub mod covers;
 pub mod durability;
 mod excuses;
 pub mod expiry;
+pub mod feed;
 pub mod gc;
 pub mod handover;
 pub mod health;

@@ -81,6 +81,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.list_some();
     world.query_some();
     world.count_some();
+    world.plan_consumers();
     world.plan_drain();
     world.plan_define();
     world.plan_strong();
@@ -157,6 +158,7 @@ impl World {
         self.verify_everything()?;
         self.list_everything()?;
         self.query_everything()?;
+        self.follow_to_the_end()?;
         // Wait until all recoveries of damaged records have ended. They time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);
         self.last_words()?;
@@ -490,6 +492,7 @@ impl World {
         faults.extend(self.kept.named());
         faults.extend(self.queries.named());
         faults.extend(self.counters.named());
+        faults.extend(self.consumers.named());
         faults.extend(self.node_loss.named());
         Report {
             seed: self.options.seed,

@@ -35,6 +35,7 @@ use crate::{
     clients::{
         bucket_changes::BucketChanges,
         counters::CounterClients,
+        feeds::Consumers,
         history::{History, Seen},
         operator::Operator,
         queries::Queries,
@@ -170,6 +171,7 @@ pub struct World {
     pub(crate) counters: CounterClients,
     /// Clients that send queries.
     pub queries: Queries,
+    pub(crate) consumers: Consumers,
     /// The queues in which Redis commands wait on each node.
     pub(crate) redis_queues: RedisQueues,
     /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
@@ -259,6 +261,7 @@ impl World {
             strong: StrongClients::new(&options, layout.strong),
             counters: CounterClients::new(&options),
             queries: Queries::new(options.seed),
+            consumers: Consumers::new(&options),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
             health: Health::new(count),
@@ -324,6 +327,7 @@ impl World {
             Event::List => self.list_some(),
             Event::Query => self.query_some(),
             Event::Count => self.count_some(),
+            Event::Follow(consumer) => self.follow(consumer),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
             Event::Strong(client) => self.strong_operation(client),
@@ -405,6 +409,8 @@ impl World {
         let call = self.workload.call(serial);
         if let Some(Call::Query(asked)) = &call {
             self.query_heard(asked, &heard);
+        } else if let Some(Call::Feed(polled)) = &call {
+            self.page_heard(polled, &heard);
         } else if let Some(Call::Count(op)) = call {
             self.count_heard(op, &heard);
         }

@@ -82,6 +82,7 @@ const LAYERS: &[&[&str]] = &[
     &["gc", "hints", "request"],
     &["strong"],
     &["query"],
+    &["feed"],
     &["request/begin", "request/recover"],
     &["sync"],
     &["lifecycle"],

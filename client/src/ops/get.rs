@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response};
+use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Watched};
 use serde::de::DeserializeOwned;
 
-use super::Target;
+use super::{Target, wait::until_changed};
 use crate::{
     call::{Effect, unexpected},
     error::{Error, Result},
@@ -33,6 +33,16 @@ pub struct Got {
 }
 
 impl Got {
+    fn of(reply: GetReply) -> Self {
+        Self {
+            siblings: reply.siblings.into_iter().filter_map(Sibling::of).collect(),
+            context: reply.context.map(Context::from_bytes),
+            version: reply.version,
+            answered: reply.answered,
+            fallbacks: reply.fallbacks,
+        }
+    }
+
     /// Returns the value, or `None` if the key does not exist.
     ///
     /// # Errors
@@ -127,14 +137,17 @@ impl Get {
     /// - [`Stale`](ErrorCode::Stale): no replica within reach has what the session has seen.
     /// - The errors of [every operation](Error#errors-of-every-operation).
     pub async fn send(self) -> Result<Got> {
-        let reply = self.reply().await?;
-        Ok(Got {
-            siblings: reply.siblings.into_iter().filter_map(Sibling::of).collect(),
-            context: reply.context.map(Context::from_bytes),
-            version: reply.version,
-            answered: reply.answered,
-            fallbacks: reply.fallbacks,
-        })
+        self.reply().await.map(Got::of)
+    }
+
+    /// Reads the key only once its values differ from those of the answer with this context. Without a
+    /// context, that is when it has a value.
+    pub fn unless(self, seen: &Option<Context>) -> WaitingGet {
+        WaitingGet {
+            unless: seen.as_ref().map(|seen| seen.as_bytes().clone()),
+            get: self,
+            wait: Duration::ZERO,
+        }
     }
 
     pub(crate) async fn reply(self) -> Result<GetReply> {
@@ -170,6 +183,44 @@ impl Get {
             }
         }
         Ok(reply)
+    }
+}
+
+/// A read that waits for a change, from [`Get::unless`]. It works on any bucket, and belongs to no session.
+#[derive(Clone, Debug)]
+#[must_use = "nothing is read until it is sent"]
+pub struct WaitingGet {
+    get: Get,
+    unless: Option<Bytes>,
+    wait: Duration,
+}
+
+impl WaitingGet {
+    /// Sets how long to wait for a write, a delete or an expiry. By default the key is only compared.
+    pub const fn wait(mut self, wait: Duration) -> Self {
+        self.wait = wait;
+        self
+    }
+
+    /// Returns the key as soon as it differs, or `None` if it has not by the end of the wait.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Get::send`]; `Unavailable` only at the end of the wait.
+    pub async fn send(self) -> Result<Option<Got>> {
+        Ok(self.reply().await?.map(Got::of))
+    }
+
+    pub(crate) async fn reply(self) -> Result<Option<GetReply>> {
+        let watched = Watched::Key {
+            get: self.get.request,
+            unless: self.unless,
+        };
+        match until_changed(&self.get.target, watched, self.wait).await? {
+            Some(Response::Got(reply)) => Ok(Some(reply)),
+            Some(other) => Err(Error::of_read(unexpected(&other))),
+            None => Ok(None),
+        }
     }
 }
 

@@ -1,11 +1,14 @@
 //! The builders of the operations on keys. Options that are not set come from the bucket's settings.
 
 pub(crate) mod batch;
+pub(crate) mod feed;
 pub(crate) mod get;
 pub(crate) mod keys;
+pub(crate) mod lock;
 pub(crate) mod query;
 mod target;
 pub(crate) mod update;
+mod wait;
 pub(crate) mod write;
 
 pub(crate) use target::{Target, millis};

@@ -5,11 +5,11 @@ use std::{collections::VecDeque, time::Duration};
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use quorate_wire::{
-    ErrorCode, FoundItem, QueryReply, QueryRequest, Range, Request, Response, Source,
+    ErrorCode, FoundItem, QueryReply, QueryRequest, Range, Request, Response, Source, Watched,
 };
 use serde::de::DeserializeOwned;
 
-use super::{Target, batch::Batch, keys::PAGE_MAX, write::Delete};
+use super::{Target, batch::Batch, keys::PAGE_MAX, wait::until_changed, write::Delete};
 use crate::{
     call::{Effect, unexpected},
     error::{Error, Result},
@@ -82,6 +82,7 @@ pub struct ItemPage {
     pub next: Option<Cursor>,
     /// How many records the node looked at, deleted ones included: at most 10,000.
     pub examined: u32,
+    digest: u64,
 }
 
 /// A query, from [`Bucket::items`](crate::Bucket::items) or [`Bucket::find`](crate::Bucket::find).
@@ -184,7 +185,28 @@ impl Query {
     /// - The errors of [every operation](Error#errors-of-every-operation). A limit of 0, a lower bound
     ///   above the upper one, and the cursor of another query are invalid.
     pub async fn page(&self) -> Result<ItemPage> {
-        let reply = self.reply().await?;
+        self.reply().await.map(|reply| self.page_of(reply))
+    }
+
+    /// Fetches the page as soon as its items differ from those of `seen`, an earlier result of this query.
+    /// Returns `None` if they have not within `wait`. Only collections can be waited for, not indexes.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`page`](Self::page); `Unavailable` only at the end of the wait.
+    pub async fn changed(&self, seen: &ItemPage, wait: Duration) -> Result<Option<ItemPage>> {
+        let watched = Watched::Items {
+            query: self.next_request(),
+            unless: seen.digest,
+        };
+        match until_changed(&self.target, watched, wait).await? {
+            Some(Response::Found(reply)) => Ok(Some(self.page_of(reply))),
+            Some(other) => Err(Error::of_read(unexpected(&other))),
+            None => Ok(None),
+        }
+    }
+
+    fn page_of(&self, reply: QueryReply) -> ItemPage {
         let item = |found: FoundItem| Item {
             siblings: found.siblings.into_iter().filter_map(Sibling::of).collect(),
             context: Context::from_bytes(found.context),
@@ -195,11 +217,12 @@ impl Query {
             },
             sort: found.sort,
         };
-        Ok(ItemPage {
+        ItemPage {
             items: reply.items.into_iter().map(item).collect(),
             next: reply.cursor.map(Cursor::from_bytes),
             examined: reply.examined,
-        })
+            digest: reply.digest,
+        }
     }
 
     /// Returns the next item, and fetches pages as needed. After an error, the next call tries again.
@@ -283,11 +306,15 @@ impl Query {
         Ok(Some(items))
     }
 
-    pub(crate) async fn reply(&self) -> Result<QueryReply> {
-        let request = Request::Query(QueryRequest {
+    fn next_request(&self) -> QueryRequest {
+        QueryRequest {
             limit: u32::try_from(self.limit).map_or(PAGE_MAX, |limit| limit.min(PAGE_MAX)),
             ..self.request.clone()
-        });
+        }
+    }
+
+    pub(crate) async fn reply(&self) -> Result<QueryReply> {
+        let request = Request::Query(self.next_request());
         let target = &self.target;
         let call = target.client.call(request, Effect::Read, target.timeout);
         let response = call.await.map_err(Error::of_read)?;

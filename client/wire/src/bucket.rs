@@ -2,6 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::query::is_zero;
+
 use super::words::words;
 
 words! {
@@ -124,6 +126,9 @@ pub struct BucketOptions {
     /// Whether each key is a collection of items with sort keys; fixed at creation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sorted: Option<bool>,
+    /// For how many milliseconds the feed keeps its log; zero turns the feed off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub feed_ms: Option<u64>,
     /// Default time to live in milliseconds; zero means forever.
     pub ttl_ms: Option<u64>,
     /// Largest value in bytes.
@@ -163,6 +168,12 @@ pub struct BucketInfo {
     /// The secondary indexes, in the order of their creation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub indexes: Vec<IndexInfo>,
+    /// For how many milliseconds the feed keeps its log; zero if the bucket has no feed.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub feed_ms: u64,
+    /// How often the feed was turned on after the bucket's creation. Each time voids all cursors.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub feed_starts: u32,
     /// Default time to live in milliseconds; zero means forever.
     pub ttl_ms: u64,
     /// Largest value in bytes.

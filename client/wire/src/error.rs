@@ -39,6 +39,8 @@ words! {
         TooManySiblings = "too_many_siblings",
         /// A counter has its maximum of shares or notes, until it is folded; nothing was applied.
         CounterFull = "counter_full",
+        /// The consumer of a feed may have missed changes. It must discard its cursor, and begin again.
+        Resync = "resync",
         /// The operation id was used before for another operation.
         OpIdReused = "op_id_reused",
         /// The certificate's role does not permit this.
@@ -61,7 +63,11 @@ impl ErrorCode {
             Self::NotFound => 3,
             Self::UnknownOutcome => 4,
             Self::Unavailable | Self::Overloaded | Self::Stale | Self::IndexBuilding => 5,
-            Self::Conflict | Self::TooManySiblings | Self::OpIdReused | Self::CounterFull => 6,
+            Self::Conflict
+            | Self::TooManySiblings
+            | Self::OpIdReused
+            | Self::CounterFull
+            | Self::Resync => 6,
             Self::Denied => 7,
             Self::Internal => 1,
         }

@@ -47,6 +47,10 @@ pub mod kind {
     pub const STATUS: u16 = 8;
     /// [`Request::Query`](crate::Request::Query).
     pub const QUERY: u16 = 9;
+    /// [`Request::Wait`](crate::Request::Wait).
+    pub const WAIT: u16 = 10;
+    /// [`Request::Feed`](crate::Request::Feed).
+    pub const FEED: u16 = 11;
     /// [`Request::Maintenance`](crate::Request::Maintenance).
     pub const MAINTENANCE: u16 = 23;
     /// [`Request::RingChange`](crate::Request::RingChange).
@@ -77,6 +81,10 @@ pub mod kind {
     pub const BUCKET_IS: u16 = 109;
     /// [`Response::Found`](crate::Response::Found).
     pub const FOUND: u16 = 110;
+    /// [`Response::Unchanged`](crate::Response::Unchanged).
+    pub const UNCHANGED: u16 = 111;
+    /// [`Response::Changes`](crate::Response::Changes).
+    pub const CHANGES: u16 = 112;
     /// [`Response::Plan`](crate::Response::Plan).
     pub const PLAN: u16 = 132;
     /// Any message between nodes.

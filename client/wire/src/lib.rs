@@ -7,6 +7,7 @@
 pub mod bucket;
 pub mod codec;
 pub mod error;
+pub mod feed;
 pub mod frame;
 pub mod hello;
 pub mod limit;
@@ -25,6 +26,7 @@ pub use bucket::{
 };
 pub use codec::{DecodeError, decode_body};
 pub use error::{ErrorBody, ErrorCode};
+pub use feed::{FeedPart, FeedReply, FeedRequest};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};
 pub use hello::{Hello, HelloError, HelloReply};
 pub use limit::Limit;
@@ -32,7 +34,8 @@ pub use maintenance::*;
 pub use name::Name;
 pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{
-    Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WriteRequest,
+    Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WaitRequest,
+    Watched, WriteRequest,
 };
 pub use response::{
     AgreementReport, ClusterStatus, CopyState, Explanation, GetReply, HintReport, IndexBuild,

@@ -34,6 +34,8 @@ words! {
         Members = "members",
         /// The node is stopping, or an operator is draining it. The client can use another node.
         Draining = "draining",
+        /// Requests that wait for a change, or for a page of a feed, on one node.
+        Waiters = "waiters",
         /// The node's data directory is outdated, and the node is setting its records aside
         /// (quarantine), because they might bring deleted keys back.
         Quarantining = "quarantining",

@@ -70,18 +70,25 @@ pub struct QueryReply {
     pub cursor: Option<Bytes>,
     /// How many records were looked at for this page, deleted ones included.
     pub examined: u32,
+    /// A hash of the items' sort keys and versions, for [waiting](crate::Watched::Items). Zero without items.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub digest: u64,
+}
+
+pub(crate) fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 /// An item of a collection, or a hit in an index, as a get would return it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundItem {
-    /// The key of a hit in an index. Empty for the items of a collection.
+    /// The key of a hit in an index, or of a change in a feed. Empty for the items of a collection.
     #[serde(default, skip_serializing_if = "Bytes::is_empty")]
     pub key: Bytes,
     /// The sort key, in a sorted bucket.
     #[serde(default, skip_serializing_if = "Bytes::is_empty")]
     pub sort: Bytes,
-    /// The live values; at least one.
+    /// The live values; at least one, except in a feed.
     pub siblings: Vec<Version>,
     /// The opaque causal context for a later write.
     pub context: Bytes,

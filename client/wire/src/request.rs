@@ -10,7 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    bucket::BucketRequest, maintenance::MaintenanceRequest, query::QueryRequest, ring::RingRequest,
+    bucket::BucketRequest, feed::FeedRequest, maintenance::MaintenanceRequest, query::QueryRequest,
+    ring::RingRequest,
 };
 
 /// A request; the variant determines the kind of the frame.
@@ -26,6 +27,10 @@ pub enum Request {
     Keys(KeysRequest),
     /// Read one page of a collection's items, or of the hits in an index.
     Query(QueryRequest),
+    /// Read a key or a range of items once it differs from what the caller has seen.
+    Wait(Box<WaitRequest>),
+    /// Read one page of a bucket's feed.
+    Feed(FeedRequest),
     /// Show the copy of each replica of a key.
     Explain(ExplainRequest),
     /// Create, change, show, list or drop buckets.
@@ -254,5 +259,48 @@ impl MaintenanceRequest {
     pub const fn within(self, timeout_ms: u32) -> Request {
         let action = self;
         Request::Maintenance(Timed { action, timeout_ms })
+    }
+}
+
+/// Waits until a key, or a range of items, differs from what the caller has seen.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct WaitRequest {
+    /// What is read.
+    pub watched: Watched,
+    /// How long to wait for a difference, in milliseconds. The node may answer earlier.
+    pub wait_ms: u32,
+    /// Milliseconds left until the request's deadline, the waiting included.
+    pub timeout_ms: u32,
+}
+
+/// A read, and the result that the caller has already. The read's own timeout is ignored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Watched {
+    /// One key or item.
+    Key {
+        /// The read.
+        get: GetRequest,
+        /// The context of an earlier answer. Without one, the caller has seen no value.
+        unless: Option<Bytes>,
+    },
+    /// One page of a collection.
+    Items {
+        /// The read.
+        query: QueryRequest,
+        /// The digest of an earlier page; zero for a page without items.
+        unless: u64,
+    },
+}
+
+impl Watched {
+    /// Returns the name of the bucket.
+    #[must_use]
+    pub fn bucket(&self) -> &str {
+        match self {
+            Self::Key { get, .. } => &get.bucket,
+            Self::Items { query, .. } => &query.bucket,
+        }
     }
 }

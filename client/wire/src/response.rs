@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     bucket::BucketInfo,
     error::ErrorBody,
+    feed::FeedReply,
     maintenance::MaintenanceReply,
     name::Name,
     query::QueryReply,
@@ -26,6 +27,10 @@ pub enum Response {
     Keys(KeysReply),
     /// A page of a query.
     Found(QueryReply),
+    /// Nothing has changed while a request has waited.
+    Unchanged,
+    /// A page of a feed.
+    Changes(FeedReply),
     /// The copy of a key on each replica.
     Explained(Explanation),
     /// The bucket that was shown, created, changed or dropped.
@@ -68,6 +73,9 @@ pub struct GetReply {
     /// may work, in thousandths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub share: Option<u32>,
+    /// Only within a node, of a read for a feed: names the state that was read.
+    #[serde(skip)]
+    pub digest: Option<u64>,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes references")]

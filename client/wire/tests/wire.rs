@@ -262,6 +262,8 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
 fn bucket() -> BucketInfo {
     BucketInfo {
         sorted: false,
+        feed_ms: 0,
+        feed_starts: 0,
         indexes: Vec::new(),
         id: None,
         name: "b".to_owned(),
@@ -290,6 +292,7 @@ fn responses() -> Vec<(Response, &'static str)> {
         }],
         cursor: None,
         examined: 2,
+        digest: 0,
     });
     let golden = "7c0000006e0000010100000000000000\
              83a56974656d739183a4736f7274c40173a87369626c696e67739185a3646f74a3613a31\
@@ -315,6 +318,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
                 fallbacks: 0,
                 version: None,
                 share: None,
+                digest: None,
             }),
             "6b000000650000010100000000000000\
              84a87369626c696e67739185a3646f74a3613a31a576616c7565c40176a9746f6d627374\
@@ -723,6 +727,7 @@ fn any_got() -> impl Strategy<Value = GetReply> {
                 fallbacks,
                 version,
                 share: None,
+                digest: None,
             },
         )
 }

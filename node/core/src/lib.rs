@@ -16,6 +16,7 @@
 //! 7. Formats on the wire and on disk carry a version and have golden tests.
 
 pub mod cluster;
+mod feed;
 mod gc;
 mod hints;
 pub mod identity;

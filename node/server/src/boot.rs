@@ -131,6 +131,7 @@ fn limits(config: &NodeConfig, budget: MemoryBudget) -> Limits {
         scrub_bytes_per_second: config.scrub_per_second.0,
         tombstone_age: config.tombstone_age.0,
         hint_bytes_max: usize::try_from(config.hint_space.0).unwrap_or(usize::MAX),
+        feed_bytes_max: usize::try_from(config.feed_space.0).unwrap_or(usize::MAX),
         drain_grace: config.drain_grace.0,
         ..budget.limits()
     }

@@ -99,6 +99,10 @@ pub struct NodeConfig {
     /// than its content. Beyond the maximum, other nodes have to serve as fallbacks.
     #[serde(default = "hint_space")]
     pub hint_space: SizeSetting,
+    /// The maximum size of the logs of all feeds, on disk. Beyond it, the largest log loses its oldest
+    /// entries.
+    #[serde(default = "feed_space")]
+    pub feed_space: SizeSetting,
     /// The number of threads that serve requests, 1 to 256. The default is one less than the number of
     /// cores, which leaves one to the store, and at most 8.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -150,6 +154,11 @@ const fn drain_grace() -> TimeSetting {
 /// The default frees disk space soon, and still leaves time to investigate what was deleted.
 const fn tombstone_age() -> TimeSetting {
     TimeSetting(Duration::from_hours(1))
+}
+
+/// The default holds about 15 million changes.
+const fn feed_space() -> SizeSetting {
+    SizeSetting(1 << 30)
 }
 
 /// The default holds the writes that a node may miss in a night, and does not fill a disk.

@@ -26,14 +26,17 @@ const SAMPLES_RISING: usize = 4;
 pub(super) struct BucketSlot(usize);
 
 impl BucketSlot {
-    /// Returns `None` for the requests of operators, which need no memory for values.
+    /// Returns `None` for the requests of operators, which need no memory for values, and for those that
+    /// mostly wait.
     pub(super) fn of(request: &Request) -> Option<Self> {
         let bucket = match request {
             Request::Get(get) => &get.bucket,
             Request::Put(write) | Request::Delete(write) => &write.bucket,
             Request::Keys(keys) => &keys.bucket,
             Request::Query(query) => &query.bucket,
-            Request::Explain(_)
+            Request::Wait(_)
+            | Request::Feed(_)
+            | Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring
             | Request::Status
@@ -124,6 +127,8 @@ pub(super) fn read_bytes(response: &Response) -> usize {
         bytes_of(&got.siblings)
     } else if let Response::Found(page) = response {
         page.items.iter().map(FoundItem::bytes).sum()
+    } else if let Response::Changes(page) = response {
+        page.changes.iter().map(FoundItem::bytes).sum()
     } else {
         0
     }

@@ -354,7 +354,15 @@ impl Host {
     ) {
         self.input(|inner, now| {
             for (frame, request) in requests {
-                let batch = batch.clone();
+                // A request that waits for a change must not keep the memory of the others for that long.
+                let batch = if let Request::Wait(_) | Request::Feed(_) = request {
+                    Arc::new(ClientBatch {
+                        lane: batch.lane.clone(),
+                        leases: None,
+                    })
+                } else {
+                    batch.clone()
+                };
                 inner.begin(now, Recipient::Lane { batch, frame }, from, request);
                 self.carry_out(inner);
             }
@@ -383,14 +391,14 @@ impl Host {
         }
     }
 
-    /// Like [`ask`](Self::ask), but a get or query first waits for the memory that its answer will need.
+    /// Like [`ask`](Self::ask), but a read first waits for the memory that its answer will need.
     pub(super) async fn ask_paced(
         self: &Arc<Self>,
         request: Request,
         from: &Principal,
     ) -> Result<Response, oneshot::error::RecvError> {
         let expected = self.buffers.sizes.expect(&request);
-        if let Request::Get(_) | Request::Query(_) = request {
+        if let Request::Get(_) | Request::Query(_) | Request::Wait(_) | Request::Feed(_) = request {
             let ask = || self.ask(request, from);
             return self.buffers.get(expected, &self.metrics, ask).await;
         }

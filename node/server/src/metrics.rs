@@ -52,15 +52,19 @@ pub(super) enum Op {
     Keys = 3,
     Query = 4,
     Admin = 5,
+    Wait = 6,
+    Feed = 7,
 }
 
-const OPS: [(Op, &str); 6] = [
+const OPS: [(Op, &str); 8] = [
     (Op::Get, "get"),
     (Op::Put, "put"),
     (Op::Delete, "delete"),
     (Op::Keys, "keys"),
     (Op::Query, "query"),
     (Op::Admin, "admin"),
+    (Op::Wait, "wait"),
+    (Op::Feed, "feed"),
 ];
 
 impl Op {
@@ -71,6 +75,8 @@ impl Op {
             Request::Delete(_) => Self::Delete,
             Request::Keys(_) => Self::Keys,
             Request::Query(_) => Self::Query,
+            Request::Wait(_) => Self::Wait,
+            Request::Feed(_) => Self::Feed,
             Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring
@@ -83,7 +89,7 @@ impl Op {
 
 /// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its
 /// client.
-const OUTCOMES: [&str; 19] = [
+const OUTCOMES: [&str; 20] = [
     "ok",
     "not_found",
     "invalid_argument",
@@ -99,6 +105,7 @@ const OUTCOMES: [&str; 19] = [
     "conflict",
     "too_many_siblings",
     "counter_full",
+    "resync",
     "op_id_reused",
     "denied",
     "internal",
@@ -113,6 +120,8 @@ fn outcome(response: &Response) -> usize {
         | Response::Written(_)
         | Response::Keys(_)
         | Response::Found(_)
+        | Response::Unchanged
+        | Response::Changes(_)
         | Response::Explained(_)
         | Response::Bucket(_)
         | Response::Buckets(_)
@@ -207,6 +216,9 @@ pub(super) struct Snapshot {
     pub(super) spent: Vec<(&'static str, Duration)>,
     /// Two counts of tombstones: those that the last scan found, and those waiting for garbage collection.
     pub(super) tombstones: (u64, usize),
+    /// The bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
+    pub(super) logs: (usize, Option<u64>),
+    pub(super) waiters: usize,
     pub(super) hedging: Hedging,
 }
 
@@ -402,6 +414,7 @@ impl Metrics {
         self.background.show_spent(&now.spent);
         self.background
             .show_tombstones(now.tombstones.0, now.tombstones.1);
+        self.background.show_feeds(now.logs, now.waiters);
         self.reads.show(&now.hedging);
         self.busy
             .inner()
@@ -472,6 +485,8 @@ mod tests {
             mended: 2,
             spent: vec![("scrub", Duration::from_secs(3))],
             tombstones: (5, 0),
+            logs: (0, None),
+            waiters: 0,
             hedging: Hedging::default(),
         });
         for line in [

@@ -126,6 +126,7 @@ fn told(event: &Event, names: &Names<'_>) -> Option<Value> {
         Event::DamagedMessage { from } => {
             json!({ "kind": "damaged_message", "node": name(*from) })
         }
+        Event::ManyItems { key } => names.of_key("many_items", key),
         Event::ManySiblings { key, count } => {
             let mut json = names.of_key("many_siblings", key);
             json["count"] = json!(count);

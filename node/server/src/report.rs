@@ -85,6 +85,7 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::Compared { .. }
         | Event::TreeCorrected { .. }
         | Event::Scrubbed { .. }
+        | Event::ManyItems { .. }
         | Event::IndexBuilt { .. }
         | Event::Collected { .. }
         | Event::DroppedRemoved { .. }
@@ -138,6 +139,14 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::IndexBuilt { bucket, index } => {
             metrics.background.indexes_built.inc();
             tracing::info!(bucket, index, "an index is built");
+        }
+        Event::ManyItems { key } => {
+            let (bucket, key) = (key.bucket.0, mark(&key.parts().0));
+            tracing::warn!(
+                bucket,
+                key,
+                "a collection has a million items, and is never split over nodes"
+            );
         }
         Event::TreeCorrected { leaves } => {
             metrics.background.corrected(*leaves);

@@ -50,6 +50,7 @@ pub struct Image {
     trees: Map,
     pieces: Map,
     index: Map,
+    feed: Map,
     unreadable: BTreeSet<(Table, Bytes)>,
     sequence: u64,
     mark: u64,
@@ -330,9 +331,12 @@ impl MemoryEngine {
             Write::Put { table, key, value } => {
                 let fault = match table {
                     Table::Objects => self.armed.put.take(),
-                    Table::Meta | Table::Hints | Table::Trees | Table::Pieces | Table::Index => {
-                        None
-                    }
+                    Table::Meta
+                    | Table::Hints
+                    | Table::Trees
+                    | Table::Pieces
+                    | Table::Index
+                    | Table::Feed => None,
                 };
                 let other = match fault {
                     Some(Astray::Lost) => return None,
@@ -446,6 +450,7 @@ impl Image {
             Table::Trees => &self.trees,
             Table::Pieces => &self.pieces,
             Table::Index => &self.index,
+            Table::Feed => &self.feed,
         }
     }
 
@@ -457,6 +462,7 @@ impl Image {
             Table::Trees => &mut self.trees,
             Table::Pieces => &mut self.pieces,
             Table::Index => &mut self.index,
+            Table::Feed => &mut self.feed,
         }
     }
 

@@ -5,6 +5,7 @@ mod backup;
 mod cut;
 mod data;
 mod disks;
+mod feed;
 mod hardship;
 mod import;
 mod joining;

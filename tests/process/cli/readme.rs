@@ -10,6 +10,7 @@ use quorate_harness::{Dev, Ports, bash};
 const README: &str = include_str!("../../../README.md");
 const OPERATIONS: &str = include_str!("../../../node/docs/operations.md");
 const DATA: &str = include_str!("../../../node/docs/data.md");
+const FEED: &str = include_str!("../../../node/docs/feed.md");
 const LIBRARY: &str = include_str!("../../../client/src/lib.rs");
 
 /// A command, and the expected lines of its output.
@@ -114,6 +115,11 @@ fn the_story_in_the_readme_is_true() {
     let dev = Dev::start();
     act_on(&dev, &story(README, "Five minutes"));
     act_on(&dev, &story(OPERATIONS, "Change the ring"));
+}
+
+#[test]
+fn the_story_of_waiting_feeds_and_locks_is_true() {
+    act_on(&Dev::start(), &story(FEED, "Try it"));
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod counters;
 mod directories;
 mod handoff;
 mod late;
+mod mirror;
 mod moving;
 mod operator;
 mod programs;

@@ -2,12 +2,18 @@
 
 mod ask;
 mod busy;
+mod feed;
 mod hanging_reads;
 mod items;
 
 use ask::{HttpClient, HttpResponse};
 use quorate_harness::{Dev, signal, wait_until};
 use serde_json::{Value, json};
+
+/// Returns the metrics of a node.
+pub(crate) fn metrics(dev: &Dev, number: u16) -> String {
+    String::from_utf8(HttpClient::of(dev, number).get("/metrics", &[]).body).unwrap()
+}
 
 /// Returns the values in the answer to a read, sorted.
 fn values(answer: &HttpResponse) -> Vec<String> {

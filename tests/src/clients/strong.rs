@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_ring::Token;
 use quorate_wire::{
-    Condition, ErrorCode, GetRequest, QueryRequest, Range, Request, Response, Source, Update,
-    WriteRequest,
+    Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, QueryRequest, Range, Request,
+    Response, Source, Update, WriteRequest,
 };
 
 use quorate_core::{
@@ -19,13 +20,13 @@ use crate::{
         redis::sayable,
         workload::{Attempt, Call, Heard},
     },
-    options::{Options, STRONG_BUCKET, StrongOptions},
+    options::{DataOptions, Options, STRONG_BUCKET, StrongOptions},
     oracle::{
         Broken, Ruling,
         linear::{Deed, Register, Told, Wanted},
         strong_availability,
     },
-    world::{Event, World, clock::unix_ms, rng::Rng},
+    world::{Event, World, clock::unix_ms, layout::TOKEN_SEED, rng::Rng},
 };
 
 /// The error codes that a request for a strong (linearizable) key may legitimately get during faults.
@@ -233,10 +234,25 @@ pub(crate) fn name(key: usize) -> Bytes {
 }
 
 /// Returns the request for an operation. In a sorted bucket, a key has one item, which half of the reads
-/// query.
-fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, is_sorted: bool) -> Request {
+/// query. With a feed, some reads are snapshots of a part that has only their key.
+fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, data: &DataOptions) -> Request {
     let (bucket, key) = (STRONG_BUCKET.to_owned(), name(key));
-    if *deed == Deed::Get && is_sorted && op.is_multiple_of(2) {
+    if *deed == Deed::Get && data.feed_ms > 0 && op.is_multiple_of(3) {
+        let number =
+            u32::try_from(Token::of(TOKEN_SEED, &bucket, &key).get() >> 33).expect("31 bits") + 1;
+        let part = Some(FeedPart {
+            number,
+            of: 1 << 31,
+        });
+        return Request::Feed(FeedRequest {
+            bucket,
+            part,
+            limit: 1,
+            timeout_ms,
+            ..FeedRequest::default()
+        });
+    }
+    if *deed == Deed::Get && data.collections > 0 && op.is_multiple_of(2) {
         return Request::Query(QueryRequest {
             bucket,
             source: Source::Items(key),
@@ -343,7 +359,11 @@ impl World {
                 key,
                 &deed,
                 self.strong.options.timeout_ms,
-                self.options.data.collections > 0 && self.faulty,
+                &if self.faulty {
+                    self.options.data.clone()
+                } else {
+                    DataOptions::default()
+                },
             ),
             attempts: 0,
             serial: 0,
@@ -442,6 +462,13 @@ impl World {
                 None if page.cursor.is_none() => Told::Value(None, None),
                 None => return Ok(()),
             },
+            Response::Changes(page) => match page.changes.first() {
+                Some(item) => Told::Value(
+                    item.siblings.first().and_then(|only| only.value.clone()),
+                    item.version,
+                ),
+                None => return Ok(()),
+            },
             Response::Written(reply) => Told::Done(reply.version, reply.number),
             // A conflict ends the operation only if it answers the latest retry. Otherwise a later retry may
             // still take effect.
@@ -452,6 +479,7 @@ impl World {
                 return Err(Broken::new("no phantom (P8)", self.now, detail));
             }
             Response::Keys(_)
+            | Response::Unchanged
             | Response::Explained(_)
             | Response::Bucket(_)
             | Response::Buckets(_)
@@ -505,7 +533,10 @@ impl World {
         };
         open.doubtful |= !certain;
         let (key, answered, doubtful) = (open.key, open.answered, open.doubtful);
-        let is_read = matches!(open.request, Request::Get(_) | Request::Query(_));
+        let is_read = matches!(
+            open.request,
+            Request::Get(_) | Request::Query(_) | Request::Feed(_)
+        );
         if !answered {
             let options = &self.strong.options;
             if !is_read && open.attempts < ATTEMPTS_MAX && self.strong.rng.chance(options.retry) {

@@ -17,6 +17,7 @@ use quorate_wire::{
 
 use crate::{
     clients::{
+        feeds::Polled,
         history::{History, Op, OpIndex, OpStatus, Reuse, Seen, op_id, place},
         strong::StrongOpId,
     },
@@ -75,6 +76,8 @@ pub enum Call {
     Query(Rc<Asked>),
     /// An operation on a counter or a set, with its number.
     Count(usize),
+    /// A page of a feed.
+    Feed(Rc<Polled>),
     /// A put or delete.
     Write(OpIndex),
     /// A different put that reuses the id of this acknowledged operation.
@@ -665,6 +668,7 @@ impl Workload {
             | Call::List(_)
             | Call::Query(_)
             | Call::Count(_)
+            | Call::Feed(_)
             | Call::Strong(..)
             | Call::Queue(..) => {
                 return;
@@ -691,6 +695,8 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
         Response::Written(reply) => Some((&reply.siblings, Some(&reply.context))),
         Response::Keys(_)
         | Response::Found(_)
+        | Response::Unchanged
+        | Response::Changes(_)
         | Response::Explained(_)
         | Response::Bucket(_)
         | Response::Buckets(_)

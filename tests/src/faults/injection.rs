@@ -15,14 +15,14 @@ use quorate_core::{
     },
 };
 use quorate_ring::{NodeUuid, Phase, Voter};
-use quorate_store::memory::Image;
+use quorate_store::memory::{Image, Rot};
 
 use crate::{
     clients::{history::place, workload::Heard},
     faults::nemesis::{Fault, Harm},
     oracle::session::Session,
     process::{Doom, Input},
-    world::{Event, REFUSAL, RESTART, Relief, World},
+    world::{Event, REFUSAL, RESTART, Relief, World, disk::Disk},
 };
 
 /// The time between two client requests of the burst that precedes a power cut, in nanoseconds.
@@ -508,8 +508,17 @@ impl World {
 
     /// Damages a node's record of a key; false if there is none.
     pub fn damage(&mut self, node: usize, key: u32) -> bool {
+        self.damage_by(node, key, Disk::rot)
+    }
+
+    /// Flips a bit in a node's record of a key, which leaves the key listable; false if there is none.
+    pub fn flip(&mut self, node: usize, key: u32) -> bool {
+        self.damage_by(node, key, |disk, stored| disk.rot_as(stored, Rot::Flip))
+    }
+
+    fn damage_by(&mut self, node: usize, key: u32, harm: fn(&mut Disk, &Bytes) -> bool) -> bool {
         let stored = &self.layout.store_keys[place(key)];
-        let damaged = self.processes[node].disk.rot(stored);
+        let damaged = harm(&mut self.processes[node].disk, stored);
         if damaged {
             self.rotted.insert((node, key));
             self.causality.forget(node, key);
@@ -534,13 +543,7 @@ impl World {
 
     /// Replaces a node's record of a key by that of another key; false if it holds none.
     pub fn misdirect(&mut self, node: usize, key: u32) -> bool {
-        let stored = &self.layout.store_keys[place(key)];
-        let damaged = self.processes[node].disk.misdirect(stored);
-        if damaged {
-            self.rotted.insert((node, key));
-            self.causality.forget(node, key);
-        }
-        damaged
+        self.damage_by(node, key, Disk::misdirect)
     }
 
     /// Returns the encoded record of a key on a node's synced disk.

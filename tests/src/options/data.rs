@@ -1,4 +1,4 @@
-//! Draws whether the clients of a run use collections, indexes, counters and sets.
+//! Draws whether the clients of a run use collections, indexes, counters, sets and feeds.
 
 use super::Options;
 use crate::world::rng::Rng;
@@ -13,6 +13,10 @@ pub struct DataOptions {
     pub indexed: bool,
     /// True if further clients use counters and sets.
     pub counters: bool,
+    /// If not zero, the buckets have feeds whose logs are kept for this many milliseconds, and consumers.
+    pub feed_ms: u64,
+    /// True if an operator turns the feed off and on.
+    pub feed_toggles: bool,
 }
 
 impl Options {
@@ -24,12 +28,22 @@ impl Options {
             collections: *rng.pick(&[0, 0, 0, 0, 1, 3, 12]),
             indexed: rng.chance(300_000),
             counters: rng.chance(350_000),
+            ..DataOptions::default()
         };
         let limits = &mut self.limits;
         limits.query_step_max = *rng.pick(&[1, 4, 16, limits.query_step_max]);
         limits.query_records_max = *rng.pick(&[4, 30, limits.query_records_max]);
         limits.chunk_records = *rng.pick(&[2, 4, 16, limits.chunk_records]);
         limits.counter_listed = *rng.pick(&[1, 4, limits.counter_listed, limits.counter_listed]);
+        self.data.feed_ms = *rng.pick(&[
+            0, 0, 0, 0, 0, 4_000, 20_000, 3_600_000, 3_600_000, 3_600_000,
+        ]);
+        self.data.feed_toggles = rng.chance(150_000);
+        limits.feed_bytes_max = if rng.chance(100_000) {
+            20_000
+        } else {
+            limits.feed_bytes_max
+        };
         self
     }
 }

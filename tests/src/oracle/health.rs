@@ -385,6 +385,7 @@ impl World {
             | Call::List(_)
             | Call::Query(_)
             | Call::Count(_)
+            | Call::Feed(_)
             | Call::Define(_)
             | Call::Strong(..)
             | Call::Queue(..) => return None,

@@ -163,28 +163,35 @@ impl World {
     /// True if a page must have a key: a value that the read must see has a term in it, and nothing may have
     /// replaced that value. An earlier page may have had the key for another term.
     fn is_owed(&self, asked: &Asked, page: &QueryReply, read: &Read) -> bool {
+        let writes = self.history.dots[place(read.key)].values();
+        self.owed_values(read).any(|op| {
+            self.places(asked, op)
+                .any(|place| asked.spans(page, &place))
+        }) && writes
+            .flat_map(|op| self.places(asked, *op))
+            .all(|place| asked.is_ahead(&place))
+            && !excuse_if(self.session.is_moot(read), ANSWERS, MOOT)
+    }
+
+    /// Returns the values that a read must see, and that nothing may have replaced.
+    pub(super) fn owed_values(&self, read: &Read) -> impl Iterator<Item = OpIndex> {
         let history = &self.history;
-        let writes = || history.dots[place(read.key)].values().copied();
-        let stands = |op: OpIndex| {
+        let stands = move |op: OpIndex| {
             let least = history.op(op).stamps.iter().min();
-            let outranks = |other| {
-                other != op && least.is_some() && least <= history.op(other).stamps.iter().max()
+            let outranks = |other: &OpIndex| {
+                *other != op && least.is_some() && least <= history.op(*other).stamps.iter().max()
             };
-            !history.op(op).may_hide() && !history.was_seen(op) && !writes().any(outranks)
+            !history.op(op).may_hide()
+                && !history.was_seen(op)
+                && !history.dots[place(read.key)].values().any(outranks)
         };
-        let mut known = read
+        let known = read
             .front
             .iter()
             .chain(read.latest.iter().map(|(_, known)| known));
-        known.any(|known| {
-            self.places(asked, known.op)
-                .any(|place| asked.spans(page, &place))
-                && stands(known.op)
-                && self.session.reaches(read.key, read.r, known)
-        }) && writes()
-            .flat_map(|op| self.places(asked, op))
-            .all(|place| asked.is_ahead(&place))
-            && !excuse_if(self.session.is_moot(read), ANSWERS, MOOT)
+        known
+            .filter(move |known| stands(known.op) && self.session.reaches(read.key, read.r, known))
+            .map(|known| known.op)
     }
 }
 

@@ -138,6 +138,7 @@ impl World {
             | NodeEvent::Rebuilding { .. }
             | NodeEvent::ReadRepair { .. }
             | NodeEvent::ManySiblings { .. }
+            | NodeEvent::ManyItems { .. }
             | NodeEvent::Compared { .. }
             | NodeEvent::Membership(_)
             | NodeEvent::OutOfReach { .. }
@@ -310,9 +311,12 @@ impl World {
             (Call::Query(asked), Response::Found(page)) => {
                 self.check_found(asked, page).map(|()| None)
             }
+            (Call::Feed(polled), Response::Changes(page)) => {
+                self.check_changes(polled, page).map(|()| None)
+            }
             (Call::Count(op), _) => self.check_count(*op, response).map(|()| None),
             (
-                Call::Read(_) | Call::List(_) | Call::Query(_) | Call::Reuse(_),
+                Call::Read(_) | Call::List(_) | Call::Query(_) | Call::Feed(_) | Call::Reuse(_),
                 Response::Error(_),
             )
             | (Call::Operate | Call::Queue(..), _) => Ok(None),
@@ -337,7 +341,12 @@ impl World {
                 self.check_got(read, reply)
             }
             (
-                Call::Read(_) | Call::List(_) | Call::Query(_) | Call::Write(_) | Call::Reuse(_),
+                Call::Read(_)
+                | Call::List(_)
+                | Call::Query(_)
+                | Call::Feed(_)
+                | Call::Write(_)
+                | Call::Reuse(_),
                 _,
             ) => {
                 let detail = format!("{:?} was answered by {response:?}", attempt.call);
@@ -402,9 +411,10 @@ impl World {
         };
         self.session
             .answered(&mut self.history, read, listing, shown)?;
-        // Later reads must see what this read returned, but only if the ring is stable and no fallback
-        // answered. Otherwise only acknowledged writes must stay visible.
-        let lasts = self.rings.is_stable() && fallbacks == 0 && !self.session.is_moot(read);
+        // Later reads must see what this read returned, unless a fallback has answered. A sloppy read may
+        // also do without the second ring of a ring change, if that is out of reach.
+        let is_spread = self.rings.is_stable() || !self.options.sloppy;
+        let lasts = is_spread && fallbacks == 0 && !self.session.is_moot(read);
         if self.options.replicas < read.r + W_BUCKET && lasts {
             for &index in shown {
                 if self.is_forgotten(read.key, index) {

@@ -354,6 +354,11 @@ impl Disk {
             return true;
         }
         let rot = *self.rng.pick(&[Rot::Flip, Rot::Truncate, Rot::Unreadable]);
+        self.rot_as(key, rot)
+    }
+
+    /// Damages one stored object in this way; false if it is not there.
+    pub fn rot_as(&mut self, key: &Bytes, rot: Rot) -> bool {
         let engine = self.worker.engine_mut();
         engine.rot_key(&mut self.chance, Table::Objects, key, rot)
     }

@@ -54,6 +54,8 @@ pub enum Event {
     Query,
     /// A client begins an operation on a counter or a set.
     Count,
+    /// The consumer with this number asks for a page of its feed.
+    Follow(usize),
     /// The nemesis chooses a fault.
     Strike,
     /// A planned fault begins.

@@ -167,6 +167,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let options = BucketOptions {
         mode: Some(Mode::Lww),
         sloppy: Some(sloppy),
+        feed_ms: Some(run.data.feed_ms),
         ..BucketOptions::default()
     };
     let most = ring.replicas_limit();
@@ -176,6 +177,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         .expect("a bucket of that name and mode can be made");
     let options = BucketOptions {
         sloppy: Some(sloppy),
+        feed_ms: Some(run.data.feed_ms),
         ..BucketOptions::default()
     };
     catalogue
@@ -202,6 +204,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
             mode: Some(mode),
             sorted: Some(sorted),
             sloppy: (mode != Mode::Strong).then_some(sloppy),
+            feed_ms: Some(run.data.feed_ms),
             ..BucketOptions::default()
         };
         if is_used {

@@ -103,6 +103,7 @@ pub fn fingerprint(message: &Message) -> u64 {
             name(28, *id, &weight.to_le_bytes())
         }
         Message::Query { id, body } => name(36, *id, &Head::of(body).bytes),
+        Message::Feed { id, body } => name(37, *id, &Head::of(body).bytes),
         Message::Gc { id, body } => name(29, *id, &Head::of(body).bytes),
         Message::Strong { id, body } => name(31, *id, &Head::of(body).bytes),
         Message::Members { members } => name(26, RpcId(0), members),

@@ -150,6 +150,8 @@ fn default_info(name: &str) -> BucketInfo {
         sloppy: true,
         mode: Mode::Siblings,
         sorted: false,
+        feed_ms: 0,
+        feed_starts: 0,
         indexes: Vec::new(),
         ttl_ms: 0,
         value_bytes_max: 1 << 20,
@@ -406,6 +408,12 @@ impl Catalogue {
         buckets.map(|(id, info)| (*id, Arc::clone(info))).collect()
     }
 
+    /// Returns the buckets that have a feed, each with how long its log is kept, in milliseconds.
+    pub(crate) fn feeds(&self) -> BTreeMap<BucketId, u64> {
+        let feeds = self.by_id.iter().map(|(id, info)| (*id, info.feed_ms));
+        feeds.filter(|(_, kept_ms)| *kept_ms > 0).collect()
+    }
+
     fn replace(&mut self, info: BucketInfo) -> BucketInfo {
         if let Some(entry) = self.entries.get_mut(&info.name) {
             entry.info = Arc::new(info.clone());
@@ -442,6 +450,7 @@ impl Catalogue {
             return Err(invalid("whether a bucket is sorted is fixed at creation"));
         }
         check_options(&info, options)?;
+        info.feed_starts += u32::from(info.feed_ms == 0 && options.feed_ms > Some(0));
         apply(&mut info, options);
         check(&info, replicas_limit)?;
         Ok(self.replace(info))
@@ -567,6 +576,7 @@ fn apply(info: &mut BucketInfo, options: &BucketOptions) {
     info.w = options.w.unwrap_or(info.w);
     info.pr = options.pr.unwrap_or(info.pr);
     info.pw = options.pw.unwrap_or(info.pw);
+    info.feed_ms = options.feed_ms.unwrap_or(info.feed_ms);
     info.sloppy = options.sloppy.unwrap_or(info.sloppy);
     info.ttl_ms = options.ttl_ms.unwrap_or(info.ttl_ms);
     info.value_bytes_max = options.value_bytes_max.unwrap_or(info.value_bytes_max);

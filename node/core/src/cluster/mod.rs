@@ -424,9 +424,14 @@ impl Cluster {
             _ => "; nothing was applied",
         };
         let all = replicas.len();
+        let fewer = if needed > 1 {
+            format!(", or ask for fewer with a lower {what}")
+        } else {
+            String::new()
+        };
         let message = format!(
             "{} reaches {up} of {all} replicas, {what}={needed} needed (out of reach: \
-             {}){outcome}. {}, or ask for fewer with a lower {what}",
+             {}){outcome}. {}{fewer}",
             self.name(self.me),
             down.join(", "),
             self.advice(),

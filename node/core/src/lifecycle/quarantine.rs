@@ -254,9 +254,12 @@ fn quarantine_writes(
 ) -> Vec<Write> {
     let parsed = match table {
         Table::Hints => RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key)),
-        Table::Objects | Table::Meta | Table::Trees | Table::Pieces | Table::Index => {
-            RecordKey::parse(store_key).map(|key| (None, key))
-        }
+        Table::Objects
+        | Table::Meta
+        | Table::Trees
+        | Table::Pieces
+        | Table::Index
+        | Table::Feed => RecordKey::parse(store_key).map(|key| (None, key)),
     };
     let Some((hint_for, key)) = parsed else {
         return Vec::new();

@@ -8,6 +8,7 @@
 //! variant. A field that is added after a release needs `#[serde(default)]`.
 
 mod basics;
+pub mod feed;
 pub mod gc;
 pub mod hint;
 pub mod maintenance;
@@ -28,8 +29,8 @@ use serde::{Deserialize, Serialize};
 
 pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, ScannedKey, Verdict};
 use self::{
-    gc::GcMessage, hint::HintMessage, maintenance::MaintenanceMessage, query::QueryMessage,
-    ring::RingMessage, strong::StrongMessage, sync::TreeMessage,
+    feed::FeedMessage, gc::GcMessage, hint::HintMessage, maintenance::MaintenanceMessage,
+    query::QueryMessage, ring::RingMessage, strong::StrongMessage, sync::TreeMessage,
 };
 pub use crate::storage::BucketId;
 use crate::{
@@ -122,6 +123,13 @@ pub enum Message {
         end: Option<RecordKey>,
         /// The reason, if the scan failed.
         error: Option<String>,
+    },
+    /// Follows a node's log, or waits for a change of its records.
+    Feed {
+        /// The request's id, which the answers repeat.
+        id: RpcId,
+        /// The request or answer.
+        body: FeedMessage,
     },
     /// Reads a range of items, or of the entries of an index.
     Query {

@@ -18,6 +18,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
 
 use crate::{
     cluster::{buckets::BadCatalogue, pending::Welcome},
+    feed::{log::Logs, serve::Feeds},
     gc::TombstoneGc,
     hints::Hints,
     lifecycle::{directory::Directory, generations::not_come_back},
@@ -26,7 +27,7 @@ use crate::{
     query::{indexes::Indexes, serve::RowScans},
     rebalance::change::RingChange,
     request::{
-        begin::{admit, refusal},
+        begin::{admit, pace, refusal},
         forward::ForwardDedup,
         local_scan::LocalScans,
         recover::{DamageTotals, recover},
@@ -76,6 +77,11 @@ impl Node {
             listings: LocalScans::default(),
             rows: RowScans::default(),
             indexes: Indexes::new(stored.indexes.as_ref(), now.mono),
+            feeds: Feeds::new(Logs::new(
+                &shared.cluster,
+                identity.boot,
+                stored.floors.as_ref(),
+            )),
             forward_dedup: ForwardDedup::default(),
             hints: Hints::new(now.mono),
             sync: AntiEntropy::new(&shared.cluster),
@@ -114,9 +120,8 @@ impl Node {
         self.shared.cluster.now = now;
         match admit(&self.shared.cx(), &request, self.parts.failed) {
             Ok(bytes) => {
-                let is_urgent = !matches!(&request, Request::Get(get) if get.background);
-                let since = is_urgent.then_some(now.mono);
-                let origin = self.shared.load.begin(id, bytes, since);
+                let pace = pace(&self.shared.cx(), &request);
+                let origin = self.shared.load.begin(id, bytes, pace);
                 if let Err(error) = self
                     .parts
                     .begin(&mut self.shared, origin, principal, request)
@@ -176,6 +181,7 @@ impl Node {
             Completion::Written { ticket, durable } => match self.shared.out.was_written(ticket) {
                 Some(then) => self.parts.written(&mut self.shared, ticket, then),
                 None => {
+                    self.parts.feeds.logs.ended(ticket);
                     self.shared.replica.handle_written(ticket, durable);
                 }
             },
@@ -196,8 +202,10 @@ impl Node {
                     }
                     Some(Then::Saved) => self.parts.sync.saved(false),
                     Some(Then::Indexed) => self.parts.indexes.written(cx, ticket, false),
+                    Some(Then::Trimmed) => self.parts.feeds.logs.written(now.mono, ticket, false),
                     Some(_) => {}
                     None => {
+                        self.parts.feeds.logs.ended(ticket);
                         self.shared.replica.handle_full(ticket);
                     }
                 }
@@ -245,6 +253,7 @@ impl Node {
                     .deliver_hints(&mut self.shared.cx(), &mut self.parts.operations);
             }
             self.parts.indexes.timeout(&mut self.shared.cx());
+            self.parts.feeds.logs.timeout(&mut self.shared.cx());
             if self.parts.gc.wakes() <= now {
                 let unclean = self.parts.rebalance.unclean_pending(&self.shared.cx());
                 self.parts.gc.timeout(&mut self.shared.cx(), unclean);
@@ -262,6 +271,7 @@ impl Node {
         if self.parts.next_upkeep <= now {
             self.shared.repairs.expire(&mut self.shared.out, now);
             self.shared.cx().lease_stamps();
+            self.parts.feeds.listeners.expire(now);
             self.parts.next_upkeep = now + UPKEEP_INTERVAL;
         }
         self.pump();
@@ -293,7 +303,10 @@ impl Node {
             self.parts.gc.wakes(),
         ];
         let works = !self.shared.replica.is_quarantining();
-        let background = background.into_iter().chain(self.parts.indexes.wakes());
+        let background = background
+            .into_iter()
+            .chain(self.parts.indexes.wakes())
+            .chain(self.parts.feeds.logs.wakes());
         let background = background.filter(|_| works);
         let all = own.into_iter().chain(background);
         all.chain(self.parts.operations.wakes()).min()
@@ -336,12 +349,20 @@ impl Node {
                     if change.mends() {
                         self.parts.damage_totals.mended += 1;
                     }
+                    self.parts
+                        .feeds
+                        .listeners
+                        .changed(&mut self.shared.cx(), &change);
                     self.parts.sync.changed(&self.shared.cx(), change);
                 }
             }
             while let Some(mut command) = self.shared.replica.poll_command() {
                 if let Command::Write { ticket, writes } = &mut command {
                     self.parts.sync.writing(&self.shared.cx(), *ticket, writes);
+                    self.parts
+                        .feeds
+                        .logs
+                        .writing(&self.shared.cx(), *ticket, writes);
                 }
                 self.shared.out.push(Output::Store(command));
             }

@@ -13,6 +13,7 @@ use quorate_wire::{
 };
 
 use crate::{
+    feed::serve::Feeds,
     gc::{TombstoneGc, queue::Queue},
     hints::{Hints, receive::answer_holder},
     lifecycle::{
@@ -57,6 +58,7 @@ pub(crate) struct Parts {
     pub(crate) listings: LocalScans,
     pub(crate) rows: RowScans,
     pub(crate) indexes: Indexes,
+    pub(crate) feeds: Feeds,
     pub(crate) forward_dedup: ForwardDedup,
     pub(crate) hints: Hints,
     pub(crate) sync: AntiEntropy,
@@ -105,6 +107,8 @@ impl Parts {
             | Request::Delete(_)
             | Request::Keys(_)
             | Request::Query(_)
+            | Request::Wait(_)
+            | Request::Feed(_)
             | Request::Explain(_)
             | Request::Ring
             | Request::Status
@@ -193,6 +197,7 @@ impl Parts {
             }
             Message::Scan(request) => self.listings.start(cx, from, request),
             Message::Query { id, body } => self.rows.message(cx, &self.indexes, from, id, body),
+            Message::Feed { id, body } => self.feeds.message(cx, from, id, body),
             Message::Status { id } => self.report_status(shared, from, id),
             Message::StatusReport { id, status } => {
                 operations.answer(id, |op| op.on_status(cx, from, *status));
@@ -205,16 +210,7 @@ impl Parts {
             } => operations.answer(id, |op| op.on_scanned(cx, from, items, end)),
             // A replica that cannot scan counts as silent: the listing asks again after its timeout.
             Message::Scanned { .. } => {}
-            Message::Tree {
-                id,
-                body: body @ TreeMessage::Roots { .. },
-            } => {
-                operations.answer(id, |op| op.on_tree(cx, from, body));
-            }
-            // A data directory that is not accepted may hold deleted values, and must not spread them.
-            Message::Tree { body, .. }
-                if !cx.may_acknowledge() && !matches!(body, TreeMessage::AskRoots { .. }) => {}
-            Message::Tree { id, body } => self.sync.message(cx, from, id, body),
+            Message::Tree { id, body } => self.compare(cx, from, id, body),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.maintain(shared, from, id, body),
             Message::Gc {
@@ -238,6 +234,16 @@ impl Parts {
             Message::Heartbeat { id } => cx.tell_clock(from, id),
             Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
+        }
+    }
+
+    /// Routes a message about Merkle trees.
+    fn compare(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, body: TreeMessage) {
+        if matches!(body, TreeMessage::Roots { .. }) {
+            self.operations.answer(id, |op| op.on_tree(cx, from, body));
+        } else if cx.may_acknowledge() || matches!(body, TreeMessage::AskRoots { .. }) {
+            // A data directory that is not accepted may hold deleted values, and must not spread them.
+            self.sync.message(cx, from, id, body);
         }
     }
 
@@ -320,6 +326,7 @@ impl Parts {
                 shared.replica.restore_pieces(shared.out.tickets());
                 self.sync.lost(gap);
                 self.indexes.lost(shared.cluster.now.mono);
+                self.feeds.logs.lost(&mut shared.cx());
                 self.damage_totals.found += 1;
             }
         }
@@ -365,6 +372,7 @@ impl Parts {
             }
             Then::Saved => self.sync.saved(true),
             Then::Indexed => self.indexes.written(cx, ticket, true),
+            Then::Trimmed => self.feeds.logs.written(cx.now.mono, ticket, true),
             Then::Nothing => {}
         }
     }
@@ -393,6 +401,8 @@ impl Parts {
             Some(Purpose::Listing) => self.listings.scanned(cx, ticket, page, more),
             Some(Purpose::Query) => self.rows.scanned(cx, &self.indexes, ticket, page, more),
             Some(Purpose::Indexes) => self.indexes.scanned(cx, ticket, &page, more),
+            Some(Purpose::Feed) => self.feeds.scanned(cx, ticket, &page, more),
+            Some(Purpose::Trim) => self.feeds.logs.scanned(cx, ticket, &page, more),
             Some(Purpose::Transfer) => self.rebalance.scanned(cx, ticket, page, more),
             Some(Purpose::Comparison(key)) => self.operations.notice(cx, key, Notice::Page(page)),
             Some(Purpose::Cleanup) => {
@@ -422,6 +432,7 @@ impl Parts {
             .occupancy
             .forget(|bucket| catalogue.is_dropped(bucket));
         self.indexes.changed(&shared.cluster, &indexes);
+        self.feeds.logs.adopted(&shared.cluster);
         shared.cx().expect_clocks();
         shared.cx().lease_stamps();
         // Mark the peers' writes in progress as begun under the old ring, before any new write is
@@ -510,6 +521,7 @@ impl Parts {
                 self.sync = AntiEntropy::new(&shared.cluster);
                 self.gc.candidates = Queue::default();
                 self.indexes.lost(now);
+                self.feeds.logs.begin_anew(&mut shared.cx());
                 self.hints.forget_all(now);
                 self.refresh(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());
@@ -599,6 +611,7 @@ impl Parts {
             listings: &self.listings,
             rows: &self.rows,
             indexes: &self.indexes,
+            feeds: &self.feeds,
             hints: &self.hints,
             sync: &self.sync,
             inspections: &self.inspections,

@@ -12,6 +12,7 @@ use quorate_wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
 
 use crate::{
     cluster::hedging::Hedging,
+    feed::serve::Feeds,
     gc::TombstoneGc,
     hints::Hints,
     identity::state::Lifecycle,
@@ -40,6 +41,7 @@ pub struct View<'a> {
     pub(crate) listings: &'a LocalScans,
     pub(crate) rows: &'a RowScans,
     pub(crate) indexes: &'a Indexes,
+    pub(crate) feeds: &'a Feeds,
     pub(crate) hints: &'a Hints,
     pub(crate) sync: &'a AntiEntropy,
     pub(crate) inspections: &'a Inspections,
@@ -201,6 +203,18 @@ impl<'a> View<'a> {
             .pairs(self.shared.cluster.me, self.shared.cluster.now.mono)
     }
 
+    /// Returns the bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
+    #[must_use]
+    pub fn logs(self) -> (usize, Option<u64>) {
+        self.feeds.logs.extent()
+    }
+
+    /// Returns how many requests wait for a change, or for a page of a feed.
+    #[must_use]
+    pub const fn waiters(self) -> usize {
+        self.shared.load.waiters
+    }
+
     /// The share of time that background work may take now, in thousandths.
     #[must_use]
     pub fn background_share(self) -> u32 {
@@ -348,6 +362,21 @@ impl<'a> View<'a> {
                 "repairs",
                 self.shared.repairs.len(),
                 self.shared.cluster.limits.repairs_max,
+            ),
+            (
+                "waiters",
+                self.shared.load.waiters,
+                self.shared.cluster.limits.waiters_max,
+            ),
+            (
+                "listeners",
+                self.feeds.listeners.len(),
+                self.shared.cluster.limits.listeners_max,
+            ),
+            (
+                "log_reads",
+                self.feeds.reading(),
+                self.shared.cluster.limits.queries_max,
             ),
             (
                 "queries",

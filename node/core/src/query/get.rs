@@ -1,15 +1,15 @@
-//! Starts the read of one record in the way of its bucket's mode, for a client or for a query.
+//! Starts the read of one record in the way of its bucket's mode, for a client, a query or a feed.
 
 use quorate_gossip::Instant;
-use quorate_wire::ErrorBody;
+use quorate_wire::{ErrorBody, GetRequest};
 
 use crate::{
     cluster::buckets::{Bucket, check_quorum},
-    quorum::Threshold,
+    quorum::{Nodes, Threshold},
     replica::OpKey,
     request::{
         read::{ReadFor, ReadOp, ReadRules},
-        validate::no_quorum_options,
+        validate::{locate, no_quorum_options, seen},
     },
     runtime::{
         context::{Cx, Origin},
@@ -45,6 +45,45 @@ pub(crate) fn rules(
     })
 }
 
+/// Checks and starts a client's get.
+pub(crate) fn begin(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    get: &GetRequest,
+    deadline: Instant,
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+    let (bucket, address) = locate(cx, &get.bucket, &get.key, &get.sort)?;
+    let rules = rules(&bucket, get.r, get.pr)?;
+    let seen = if bucket.is_strong() {
+        Clock::new()
+    } else {
+        seen(cx, &address, get)?
+    };
+    start(cx, origin, address, (rules, seen), deadline)
+}
+
+/// Starts a read of a majority without fallbacks, whose result is at least as new as the `ringers`' states.
+pub(crate) fn for_feed(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    address: RecordKey,
+    ringers: Nodes,
+    deadline: Instant,
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+    let rules = ReadRules {
+        threshold: Threshold::Majority,
+        sloppy: false,
+        trusts_absence: true,
+    };
+    start_with(
+        cx,
+        origin,
+        address,
+        (rules, Clock::new(), ringers),
+        deadline,
+    )
+}
+
 /// Starts a read whose answer goes to `origin`, and includes the versions in `seen`.
 pub(crate) fn start(
     cx: &mut Cx<'_>,
@@ -53,10 +92,27 @@ pub(crate) fn start(
     (rules, seen): (ReadRules, Clock),
     deadline: Instant,
 ) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+    start_with(cx, origin, address, (rules, seen, Nodes::new()), deadline)
+}
+
+fn start_with(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    address: RecordKey,
+    (rules, seen, ringers): (ReadRules, Clock, Nodes),
+    deadline: Instant,
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
     if let Some(bucket) = cx.cluster.catalogue.strong(address.bucket) {
-        return strong::begin::read(cx, origin, bucket, address, deadline);
+        return strong::begin::read(cx, origin, bucket, address, ringers, deadline);
     }
-    let (key, reader) = (cx.out.op_key(), ReadFor::Client { origin, seen });
+    let (key, reader) = (
+        cx.out.op_key(),
+        ReadFor::Client {
+            origin,
+            seen,
+            ringers,
+        },
+    );
     let op = ReadOp::start(cx, key, reader, address, rules, deadline)?;
     Ok((key, Box::new(op)))
 }

@@ -8,7 +8,9 @@
 //!    changed since the scan, some of them are stale, which is harmless.
 //! 3. It stores that the index is built. Only then do this node's answers count.
 //!
-//! After a restart, an unfinished build begins again. So does every build after the store has lost a block.
+//! After a restart, an unfinished build begins again. So does every build after the store has lost records.
+//! A sweep comes first then. It deletes the entries of all indexes that are not built, because no query
+//! removes an entry whose record belongs to other nodes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -52,7 +54,7 @@ enum Step {
     Read(Build, Bytes),
     /// The indexes are stored as built.
     Finish(Build),
-    /// Look for entries of dropped indexes, from this one on.
+    /// Look for entries of indexes that are dropped or not built, from this one on.
     Sweep(Bytes),
 }
 
@@ -60,8 +62,8 @@ enum Step {
 #[derive(Debug)]
 pub(crate) struct Indexes {
     built: BTreeSet<u64>,
-    /// True if the store may have entries of dropped indexes.
-    has_dropped: bool,
+    /// True if the store may have entries of dropped indexes, or of lost records.
+    must_sweep: bool,
     step: Option<Step>,
     /// The store command in progress, and when the step began.
     open: Option<(Ticket, Instant)>,
@@ -74,7 +76,7 @@ impl Indexes {
     pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
         Self {
             built: stored.map_or_else(BTreeSet::new, |value| index::parse_built(value)),
-            has_dropped: stored.is_some(),
+            must_sweep: stored.is_some(),
             step: None,
             open: None,
             next: Some(now),
@@ -115,7 +117,7 @@ impl Indexes {
         if now == *before {
             return;
         }
-        self.has_dropped |= !before.is_subset(&now);
+        self.must_sweep |= !before.is_subset(&now);
         self.built.retain(|id| now.contains(id));
         if let Some(Step::Read(build, _) | Step::Finish(build)) = &self.step
             && build.indexes.iter().any(|index| !now.contains(&index.id))
@@ -127,7 +129,7 @@ impl Indexes {
 
     /// Begins all builds again, because the store may have lost entries.
     pub(crate) fn lost(&mut self, now: Instant) {
-        self.has_dropped |= matches!(self.step, Some(Step::Sweep(_)));
+        self.must_sweep = true;
         self.built.clear();
         (self.step, self.open, self.next) = (None, None, Some(now));
     }
@@ -167,13 +169,15 @@ impl Indexes {
                 let indexes = unbuilt.cloned().collect();
                 Build { bucket, indexes }
             });
+        let live = ids(cx.cluster);
         let step = match builds.find(|build| !build.indexes.is_empty()) {
-            _ if self.has_dropped => Step::Sweep(Bytes::new()),
+            _ if self.must_sweep => Step::Sweep(Bytes::new()),
             Some(_) if is_blocked => return,
             Some(build) => Step::Read(build, Bytes::new()),
             None => return self.next = None,
         };
-        self.has_dropped = false;
+        self.must_sweep = false;
+        self.built.retain(|id| live.contains(id));
         self.write(
             cx,
             vec![index::store_built(&self.built)],
@@ -212,7 +216,7 @@ impl Indexes {
         };
         let now = cx.now.mono;
         if !is_stored {
-            self.has_dropped |= !matches!(self.step.take(), Some(Step::Read(..) | Step::Finish(_)));
+            self.must_sweep |= !matches!(self.step.take(), Some(Step::Read(..) | Step::Finish(_)));
             return self.next = Some(now + BLOCKED);
         }
         self.next = Some(now + cx.governor.rest_of(Work::Index, now.since(begun)));
@@ -247,7 +251,7 @@ impl Indexes {
                 }
                 (writes, Some(step))
             }
-            (Some(Step::Sweep(_)), Ok(page)) => sweep(cx.cluster, page),
+            (Some(Step::Sweep(_)), Ok(page)) => sweep(&self.built, page),
             // The store replaces a damaged file by itself.
             (Some(Step::Finish(_)) | None, Ok(_)) | (_, Err(_)) => return,
         };
@@ -307,9 +311,8 @@ const fn page(from: Bytes) -> Bounds {
     Bounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES)
 }
 
-/// Returns the deletes of a page's entries of dropped indexes, and the next step. It skips live indexes.
-fn sweep(cluster: &Cluster, page: &[(Bytes, Bytes)]) -> (Vec<Write>, Option<Step>) {
-    let live = ids(cluster);
+/// Returns the deletes of a page's entries, and the next step. It skips the indexes in `live`.
+fn sweep(live: &BTreeSet<u64>, page: &[(Bytes, Bytes)]) -> (Vec<Write>, Option<Step>) {
     let live_id = |entry: &Bytes| index::index_of(entry).filter(|id| live.contains(id));
     let dropped = page.iter().filter(|(entry, _)| live_id(entry).is_none());
     let writes = dropped

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition};
 use quorate_wire::{ErrorBody, ErrorCode, FoundItem, GetReply, QueryReply, QueryRequest, Response};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     get,
@@ -36,7 +37,7 @@ use crate::{
     },
     storage::{RecordKey, format},
     strong,
-    versions::Clock,
+    versions::{Clock, listed_digest},
 };
 
 /// The most gets that one query runs at once.
@@ -96,9 +97,10 @@ impl QueryOp {
         key: OpKey,
         origin: Origin,
         request: &QueryRequest,
+        deadline: Instant,
     ) -> Result<Self, ErrorBody> {
         let plan = Plan::of(cx, request)?;
-        let (now, deadline) = (cx.now.mono, cx.cluster.deadline(request.timeout_ms));
+        let now = cx.now.mono;
         let mut op = Self {
             key,
             origin,
@@ -374,6 +376,7 @@ impl QueryOp {
                     version: got.version,
                 };
                 self.page_bytes += item.bytes();
+                self.page.digest = self.page.digest.wrapping_add(digest_of(&item));
                 self.page.items.push(item);
             }
             Verdict::Passed => {}
@@ -508,6 +511,12 @@ impl QueryOp {
         };
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
+}
+
+/// Hashes what a waiter compares. The dot of a strong item changes without a write.
+fn digest_of(item: &FoundItem) -> u64 {
+    let dots = || listed_digest(item.siblings.iter().map(|version| &version.dot));
+    xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots))
 }
 
 fn bytes_of(got: &GetReply) -> usize {

@@ -17,10 +17,11 @@ use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Staged, Token};
 use crate::{
     cluster::takes_part,
     lifecycle::{directory::Directory, generations::leaving},
-    message::query::{QueryMessage, RowSource, RowsRequest},
     message::{
         Message, RpcId, ScanRequest,
+        feed::{FeedMessage, LogRequest},
         hint::HintMessage,
+        query::{QueryMessage, RowSource, RowsRequest},
         ring::{PullRequest, RingMessage},
         strong::StrongMessage,
     },
@@ -101,6 +102,10 @@ impl RingChange {
                 RowSource::Index(_) => (*id, *epoch, None),
             },
             Message::Scan(ScanRequest { id, epoch, .. })
+            | Message::Feed {
+                id,
+                body: FeedMessage::Ask(LogRequest { epoch, .. }),
+            }
             | Message::Ring {
                 id,
                 message: RingMessage::Pull(PullRequest { epoch, .. }),
@@ -132,6 +137,7 @@ impl RingChange {
             | Message::Fetched { .. }
             | Message::Scanned { .. }
             | Message::Query { .. }
+            | Message::Feed { .. }
             | Message::Status { .. }
             | Message::StatusReport { .. }
             | Message::Ring { .. }

@@ -262,6 +262,26 @@ impl Replica {
         is_alone.then_some((&location.key, &entry.durable, &write.state))
     }
 
+    /// Returns the key and the new state of the record that the store command `ticket` writes, and all states
+    /// that the disk may hold before it. `None` for hints, and for the node's own metadata.
+    pub(crate) fn states_of_write(
+        &self,
+        ticket: Ticket,
+    ) -> Option<(&RecordKey, &Held, impl Iterator<Item = &Held>)> {
+        let (_, location, _) = self.tickets.get(&ticket)?;
+        let entry = self.entries.get(location).filter(|_| !location.is_hint())?;
+        let at = entry
+            .writes
+            .iter()
+            .position(|write| write.ticket == ticket)?;
+        let earlier = entry.writes[..at].iter().map(|write| &write.state);
+        Some((
+            &location.key,
+            &entry.writes[at].state,
+            earlier.chain([&entry.durable]),
+        ))
+    }
+
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
     /// bytes.
     pub(crate) fn decoded(&self, location: &Location, bytes: &Bytes) -> Held {

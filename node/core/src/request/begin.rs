@@ -7,12 +7,13 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    BucketRequest, ErrorBody, ErrorCode, GetRequest, KeysRequest, Limit, Request, Response,
-    RingReply, WriteRequest,
+    BucketRequest, ErrorBody, ErrorCode, KeysRequest, Limit, Request, Response, RingReply,
+    WriteRequest,
 };
 
 use crate::{
     cluster::buckets::check_quorum,
+    feed::{page::FeedOp, wait::WaitOp},
     message::{ForwardRequest, Principal, Role},
     query::{self, page::QueryOp},
     request::{
@@ -24,15 +25,14 @@ use crate::{
         },
         forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
         scan::{ScanArguments, ScanOp, parse_cursor},
-        validate::{Arrival, EventualWrite, ValidWrite, invalid, locate, seen, validate},
+        validate::{Arrival, EventualWrite, ValidWrite, invalid, locate, validate},
         write::{CoordinatorRole, WriteOp},
     },
     runtime::{
-        context::{Cx, Origin},
+        context::{Cx, Origin, RequestPace},
         operation::Operations,
     },
     strong,
-    versions::Clock,
 };
 
 /// Returns the bytes that a request adds to the node's load. `Err` names the limit that refuses it.
@@ -45,6 +45,9 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
     if failed || drained || refuses(cx.cluster.stopping) {
         return Err(Limit::Draining);
     }
+    if pace(cx, request) == RequestPace::Waiting && cx.load().waiters >= cx.limits.waiters_max {
+        return Err(Limit::Waiters);
+    }
     if cx.load().requests >= cx.limits.requests_max {
         return Err(Limit::RequestsInFlight);
     }
@@ -52,6 +55,17 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
         return Err(Limit::RequestBytesInFlight);
     }
     Ok(bytes)
+}
+
+/// Returns what the duration of a request that arrives now says about the load.
+pub(crate) const fn pace(cx: &Cx<'_>, request: &Request) -> RequestPace {
+    if matches!(request, Request::Wait(_) | Request::Feed(_)) {
+        RequestPace::Waiting
+    } else if matches!(request, Request::Get(get) if get.background) {
+        RequestPace::Background
+    } else {
+        RequestPace::Urgent(cx.now.mono)
+    }
 }
 
 /// Returns the error for a request that a limit of this node has refused.
@@ -73,6 +87,8 @@ fn size(request: &Request) -> (usize, &'static str) {
         Request::Get(_)
         | Request::Keys(_)
         | Request::Query(_)
+        | Request::Wait(_)
+        | Request::Feed(_)
         | Request::Explain(_)
         | Request::Ring
         | Request::Status
@@ -80,7 +96,7 @@ fn size(request: &Request) -> (usize, &'static str) {
     }
 }
 
-/// True for gets, puts, deletes, listings and queries, which a client can send to any other node instead.
+/// True for the reads and writes of applications, which a client can send to any other node instead.
 const fn is_data(request: &Request) -> bool {
     matches!(
         request,
@@ -89,6 +105,8 @@ const fn is_data(request: &Request) -> bool {
             | Request::Delete(_)
             | Request::Keys(_)
             | Request::Query(_)
+            | Request::Wait(_)
+            | Request::Feed(_)
     )
 }
 
@@ -115,6 +133,8 @@ fn needed_role(request: &Request) -> Role {
         Request::Get(_)
         | Request::Keys(_)
         | Request::Query(_)
+        | Request::Wait(_)
+        | Request::Feed(_)
         | Request::Explain(_)
         | Request::Bucket(_)
         | Request::Ring
@@ -145,13 +165,28 @@ pub(crate) fn begin(
         )
     };
     match request {
-        Request::Get(get) => begin_get(cx, operations, origin, &get),
+        Request::Get(get) => {
+            let (key, op) =
+                query::get::begin(cx, origin, &get, cx.cluster.deadline(get.timeout_ms))?;
+            operations.begin(key, op);
+            Ok(())
+        }
         Request::Put(write) => client_write(write, Arrival::Put),
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Keys(keys) => begin_keys(cx, operations, origin, keys),
         Request::Query(request) => {
+            let (key, deadline) = (cx.out.op_key(), cx.cluster.deadline(request.timeout_ms));
+            operations.run(key, QueryOp::start(cx, key, origin, &request, deadline)?);
+            Ok(())
+        }
+        Request::Wait(request) => {
             let key = cx.out.op_key();
-            operations.run(key, QueryOp::start(cx, key, origin, &request)?);
+            operations.run(key, WaitOp::start(cx, key, origin, *request)?);
+            Ok(())
+        }
+        Request::Feed(request) => {
+            let key = cx.out.op_key();
+            operations.run(key, FeedOp::start(cx, key, origin, request)?);
             Ok(())
         }
         Request::Maintenance(request) => maintenance::begin(cx, operations, origin, request),
@@ -190,25 +225,6 @@ pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
         state: cx.cluster.config.phase,
         time_ms: cx.cluster_time_ms().unwrap_or(0),
     }
-}
-
-fn begin_get(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    origin: Origin,
-    get: &GetRequest,
-) -> Result<(), ErrorBody> {
-    let (bucket, address) = locate(cx, &get.bucket, &get.key, &get.sort)?;
-    let deadline = cx.cluster.deadline(get.timeout_ms);
-    let rules = query::get::rules(&bucket, get.r, get.pr)?;
-    let seen = if bucket.is_strong() {
-        Clock::new()
-    } else {
-        seen(cx, &address, get)?
-    };
-    let (key, op) = query::get::start(cx, origin, address, (rules, seen), deadline)?;
-    operations.begin(key, op);
-    Ok(())
 }
 
 /// Starts a write that a peer has forwarded to this node, as an owner or as a fallback.

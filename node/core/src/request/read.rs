@@ -30,7 +30,7 @@ use crate::{
     cluster::hybrid_clock::no_time,
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, hint::HintMessage},
-    quorum::{Quorum, StandIns, Threshold},
+    quorum::{Nodes, Quorum, StandIns, Threshold},
     replica::{DamageId, Done, Held, Job, OpKey, Stored},
     runtime::{
         context::{Cx, Origin},
@@ -38,7 +38,7 @@ use crate::{
         notice::{Notice, ReadOutcome, Repaired},
         operation::{FetchAnswer, Flow, Operation, Spawned},
     },
-    storage::{RecordKey, format::Record, generations::slot_of},
+    storage::{RecordKey, feed::state_digest, format::Record, generations::slot_of},
     versions::{Actor, Clock, Container},
 };
 
@@ -50,6 +50,9 @@ pub(crate) enum ReadFor {
 
         /// The versions that the client's session has seen. The answer must include them.
         seen: Clock,
+        /// For a feed: the nodes whose logs have named the key, owners or not. The answer must include their
+        /// states. Empty for all other reads.
+        ringers: Nodes,
     },
     /// Another operation of this node waits for the result.
     Inner(OpKey),
@@ -136,6 +139,9 @@ pub(crate) struct ReadOp {
     address: RecordKey,
     rules: ReadRules,
     quorum: Quorum,
+    /// The replicas that must hold the result of a majority read, so that every later one asks at least one
+    /// of them. During a ring change, a client's read needs them in both rings.
+    spread: Quorum,
     /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
     /// asked for hints, and replicas whose data is not trusted yet (see `take_as_fallback`).
     fallbacks: Vec<NodeId>,
@@ -201,6 +207,7 @@ impl ReadOp {
             key,
             reader,
             quorum: cx.cluster.quorum(&address, rules.threshold),
+            spread: Quorum::all_of([]),
             address,
             rules,
             fallbacks: Vec::new(),
@@ -247,7 +254,17 @@ impl ReadOp {
             }
             self.fallbacks = fallbacks;
         }
-        let mut order = self.quorum.first_enough(cx.by_speed(self.quorum.owners()));
+        self.spread = self.spread_now(cx);
+        let mut order = cx.by_speed(self.quorum.owners());
+        order.sort_by_key(|node| !self.ringers().contains(node));
+        let mut order = self.quorum.first_enough(order);
+        let others: Nodes = self
+            .ringers()
+            .iter()
+            .filter(|node| !order.contains(node))
+            .copied()
+            .collect();
+        order.extend(others);
         order.extend_from_slice(&self.fallbacks);
         // Wait for the replicas for at most a quarter of the remaining time. The rest is for fallback
         // nodes, which may be slow to answer too.
@@ -275,6 +292,24 @@ impl ReadOp {
         for node in self.fallbacks.clone() {
             self.ask(cx, node, true);
         }
+    }
+
+    fn ringers(&self) -> &[NodeId] {
+        match &self.reader {
+            ReadFor::Client { ringers, .. } => ringers,
+            ReadFor::Inner(_) | ReadFor::Recovery => &[],
+        }
+    }
+
+    /// Returns the replicas that must hold the result. A sloppy read does without a ring that is out of
+    /// reach.
+    fn spread_now(&self, cx: &Cx<'_>) -> Quorum {
+        let joint = cx.cluster.joint_quorum(&self.address, Threshold::Half);
+        let is_wanted = matches!(self.reader, ReadFor::Client { .. })
+            && (!self.rules.sloppy
+                || !joint.is_joint()
+                || joint.is_met(|node| cx.cluster.reaches(node)));
+        if is_wanted { joint } else { joint.first_ring() }
     }
 
     const fn is_recovery(&self) -> bool {
@@ -392,10 +427,22 @@ impl ReadOp {
             }
             return self.wait();
         }
+        if let Some(ringer) = self
+            .ringers()
+            .iter()
+            .find(|node| !self.has_answered(**node))
+        {
+            let has_failed = matches!(self.asked.get(ringer), Some(FetchState::Failed));
+            return if has_failed || !cx.cluster.reaches(*ringer) {
+                self.short(cx)
+            } else {
+                self.wait()
+            };
+        }
         if let Some(flow) = self.look_further(cx) {
             return flow;
         }
-        if let Some(agreed) = self.agreed() {
+        if let Some(agreed) = self.agreed().filter(|_| !self.spread.is_joint()) {
             return self.end(cx, Ok(&agreed.record.container));
         }
         match self.gather(cx) {
@@ -544,27 +591,55 @@ impl ReadOp {
     }
 
     fn reply(&self, cx: &Cx<'_>, merged: &Container) -> Result<GetReply, ErrorBody> {
+        // No clock hides a value from a feed. Its removal is a change of its own.
+        let now_ms = if self.ringers().is_empty() {
+            cx.time_for(merged).ok_or_else(no_time)?
+        } else {
+            0
+        };
         Ok(GetReply {
+            digest: feed_digest(self.ringers(), &self.address, merged),
             asked: u8::try_from(self.asked.len()).unwrap_or(u8::MAX),
             answered: u8::try_from(self.counted()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallbacks_answered()).unwrap_or(u8::MAX),
-            ..got(cx, &self.address, merged)?
+            ..got_at(cx, &self.address, merged, now_ms)
         })
     }
 }
 
 /// Returns what a client sees of a state that is not strong.
 pub(crate) fn got(cx: &Cx<'_>, key: &RecordKey, state: &Container) -> Result<GetReply, ErrorBody> {
-    let live = state.live_values(cx.time_for(state).ok_or_else(no_time)?);
+    Ok(got_at(
+        cx,
+        key,
+        state,
+        cx.time_for(state).ok_or_else(no_time)?,
+    ))
+}
+
+/// Returns the digest of a state, if it has one and was read for a feed.
+pub(crate) fn feed_digest(ringers: &[NodeId], key: &RecordKey, state: &Container) -> Option<u64> {
+    ringers
+        .first()
+        .map(|_| state_digest(key, Some(state)))
+        .filter(|digest| *digest != 0)
+}
+
+fn got_at(cx: &Cx<'_>, key: &RecordKey, state: &Container, now_ms: u64) -> GetReply {
+    let live = state.live_values(now_ms);
     let cluster = cx.cluster;
-    let seal = || cluster.context_key.seal(cluster.id, key, &state.context());
-    Ok(GetReply {
+    let seal = || {
+        cluster
+            .context_key
+            .seal(cluster.id, key, &state.context_at(now_ms))
+    };
+    GetReply {
         siblings: live
             .map(|(dot, sibling)| version(dot, sibling, true))
             .collect(),
         context: (!state.clock().is_empty()).then(seal),
         ..GetReply::default()
-    })
+    }
 }
 
 impl Operation for ReadOp {
@@ -628,6 +703,8 @@ impl Operation for ReadOp {
             | Notice::SlowRead
             | Notice::Page(_)
             | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
             | Notice::Answered(..) => self.wait(),
         }
     }
@@ -650,6 +727,7 @@ impl Operation for ReadOp {
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         let quorum = cx.cluster.quorum(&self.address, self.rules.threshold);
         if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
+            self.spread = self.spread_now(cx);
             return self.wait();
         }
         self.quorum = quorum;

@@ -380,7 +380,7 @@ pub(crate) fn seen(cx: &Cx<'_>, address: &RecordKey, get: &GetRequest) -> Result
 }
 
 /// Verifies and decodes a client's causal context. Fails unless this cluster has issued it for this key.
-fn open(cx: &Cx<'_>, address: &RecordKey, sealed: &[u8]) -> Result<Context, ErrorBody> {
+pub(crate) fn open(cx: &Cx<'_>, address: &RecordKey, sealed: &[u8]) -> Result<Context, ErrorBody> {
     let cluster = cx.cluster;
     let opened = cluster.context_key.open(cluster.id, address, sealed);
     opened.map_err(|error| {

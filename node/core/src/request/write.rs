@@ -461,10 +461,11 @@ impl WriteOp {
         }
         let primaries = self.quorum.primaries(|node| self.stored.contains(&node));
         let container = &stored.record.container;
-        let context =
-            cx.cluster
-                .context_key
-                .seal(cx.cluster.id, &self.write.address, &container.context());
+        let context = cx.cluster.context_key.seal(
+            cx.cluster.id,
+            &self.write.address,
+            &container.context_at(cx.cluster_time_ms().unwrap_or(0)),
+        );
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = container.siblings().filter(|(dot, sibling)| {
@@ -645,6 +646,8 @@ impl Operation for WriteOp {
             | Notice::Repaired(_)
             | Notice::Page(_)
             | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
             | Notice::Answered(..) => self.wait(),
         }
     }

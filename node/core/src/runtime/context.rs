@@ -39,19 +39,29 @@ pub(crate) enum Origin {
     Client {
         id: RequestId,
         bytes: usize,
-        /// When the request arrived. None for background work, whose latency does not matter.
-        since: Option<Instant>,
+        pace: RequestPace,
     },
     Peer {
         node: NodeId,
         rpc: RpcId,
     },
-    /// A query of this node, which reads an item as a client would.
+    /// A query, a page of a feed or a waiter of this node, which reads as a client would.
     Query {
         query: OpKey,
         number: usize,
         bytes: usize,
     },
+}
+
+/// What the duration of a client's request says about this node's load.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RequestPace {
+    /// The client wants an answer at once. The request arrived at this instant.
+    Urgent(Instant),
+    /// Nobody waits for this request.
+    Background,
+    /// The request mostly waits for a change, and has a limit of its own.
+    Waiting,
 }
 
 /// Everything that a part of the node may use besides its own state.
@@ -138,20 +148,23 @@ impl Shared {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct OpenRequests {
     pub(crate) requests: usize,
+    pub(crate) waiters: usize,
     pub(crate) bytes: usize,
 }
 
 impl OpenRequests {
     /// Counts a new client request as in progress, and returns the `Origin` to reply to.
-    pub(crate) const fn begin(
-        &mut self,
-        id: RequestId,
-        bytes: usize,
-        since: Option<Instant>,
-    ) -> Origin {
-        self.requests += 1;
+    pub(crate) const fn begin(&mut self, id: RequestId, bytes: usize, pace: RequestPace) -> Origin {
+        *self.count(pace) += 1;
         self.bytes += bytes;
-        Origin::Client { id, bytes, since }
+        Origin::Client { id, bytes, pace }
+    }
+
+    const fn count(&mut self, pace: RequestPace) -> &mut usize {
+        match pace {
+            RequestPace::Urgent(_) | RequestPace::Background => &mut self.requests,
+            RequestPace::Waiting => &mut self.waiters,
+        }
     }
 }
 
@@ -195,15 +208,18 @@ impl Cx<'_> {
     /// Replies to a client or a peer. A client's request no longer counts towards the limits.
     pub(crate) fn reply(&mut self, origin: Origin, mut response: Response) {
         match origin {
-            Origin::Client { id, bytes, since } => {
+            Origin::Client { id, bytes, pace } => {
                 // Report only the latency of gets and writes to the governor, which paces background work.
                 // Other requests wait for many nodes, so their latency does not show this node's load.
-                if let (Some(since), Some(asked)) = (since, RequestKind::of(&response)) {
+                if let (RequestPace::Urgent(since), Some(asked)) =
+                    (pace, RequestKind::of(&response))
+                {
                     self.governor.observe(asked, self.now.mono.since(since));
-                } else if let Response::Got(got) = &mut response {
+                } else if let (RequestPace::Background, Response::Got(got)) = (pace, &mut response)
+                {
                     got.share = Some(self.governor.lend());
                 }
-                self.load.requests -= 1;
+                *self.load.count(pace) -= 1;
                 self.load.bytes -= bytes;
                 self.out.push(Output::Reply { id, response });
             }

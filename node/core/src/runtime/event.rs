@@ -56,6 +56,11 @@ pub enum Event {
         /// Number of siblings.
         count: usize,
     },
+    /// A scrub has found a collection with a million items or more, tombstones included.
+    ManyItems {
+        /// The key of one of the items.
+        key: RecordKey,
+    },
     /// This node refused a request because it had reached a limit.
     Refused {
         /// Name of the limit.

@@ -56,6 +56,12 @@ pub struct Limits {
     pub chunk_records: usize,
     /// How many of its last increments a share of a counter lists, to recognise their retries.
     pub counter_listed: usize,
+    /// Requests that wait for a change, or for a page of a feed (`waiters`).
+    pub waiters_max: usize,
+    /// Operations of all nodes that this node rings at its next change.
+    pub listeners_max: usize,
+    /// Bytes of the logs of all feeds. Beyond that, the largest log loses its oldest entries.
+    pub feed_bytes_max: usize,
     /// If a record's values exceed this many bytes, a replica may leave them out of its answer to a
     /// digest read. A read of several replicas sends one full read, and digest reads to the others.
     pub full_max: u32,
@@ -127,6 +133,9 @@ impl Default for Limits {
             queries_max: 1_024,
             chunk_records: 512,
             counter_listed: 128,
+            waiters_max: 16_384,
+            listeners_max: 65_536,
+            feed_bytes_max: 1 << 30,
             full_max: 4 << 10,
             siblings_bytes_max: 2 * VALUE_BYTES_MAX,
             timeout_max: Duration::from_mins(10),

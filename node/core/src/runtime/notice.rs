@@ -5,7 +5,7 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Response};
 
 use crate::{
-    message::query::RowsAnswer,
+    message::{feed::FeedMessage, query::RowsAnswer},
     replica::{Done, OpKey},
     storage::{RecordKey, Unreadable},
     versions::Container,
@@ -35,8 +35,12 @@ pub(crate) enum Notice {
     Page(Result<Vec<(Bytes, Bytes)>, Unreadable>),
     /// An owner's answer to a query. It is a notice, because it may start reads.
     Rows(NodeId, RowsAnswer),
-    /// The answer to a get that a query has started, with the number that the query gave it.
+    /// The answer to a read that the operation has started, with the number that it gave that read.
     Answered(usize, Box<Response>),
+    /// A node's answer to a page of a feed or to a waiter, with the round of its request.
+    Feed(NodeId, u8, FeedMessage),
+    /// The operation's own timeout, after which it wants to start reads.
+    Due,
 }
 
 /// How a repair of one replica ended.

@@ -38,6 +38,10 @@ pub(crate) enum Purpose {
     Query,
     /// To build an index, or to delete the entries of a dropped one.
     Indexes,
+    /// To answer a request for a log and a listing.
+    Feed,
+    /// To measure or trim the logs.
+    Trim,
     /// To send a range of records to its new owner.
     Transfer,
     /// To find out which records of a transfer this node already holds, so that the source can skip
@@ -78,6 +82,8 @@ pub(crate) enum Then {
     Saved,
     /// Go on building or sweeping the indexes.
     Indexed,
+    /// Go on trimming the logs.
+    Trimmed,
     Nothing,
 }
 

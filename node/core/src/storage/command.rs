@@ -43,17 +43,20 @@ pub enum Table {
     Pieces = 5,
     /// The entries of [secondary indexes](super::index), written in the same batches as the records.
     Index = 6,
+    /// The logs of [feeds](super::feed), written in the same batches as the records.
+    Feed = 7,
 }
 
 impl Table {
     /// All tables.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Objects,
         Self::Meta,
         Self::Hints,
         Self::Trees,
         Self::Pieces,
         Self::Index,
+        Self::Feed,
     ];
 }
 

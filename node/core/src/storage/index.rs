@@ -10,11 +10,11 @@
 //! The one invariant: once a node has built an index, it has *at least* the entries of all values that it
 //! stores. It may have more, because a query reads each record that an entry names.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_wire::{IndexInfo, TermKind};
-use serde_json::{Number, Value};
+use serde_json::{Number, value::RawValue};
 
 use super::{
     command::{Table, Write},
@@ -56,26 +56,40 @@ pub fn parse_built(value: &[u8]) -> BTreeSet<u64> {
     ids.iter().copied().map(u64::from_le_bytes).collect()
 }
 
-/// Parses a value. `None` if it is no JSON, or too large to be indexed.
-fn parse(value: &[u8]) -> Option<Value> {
+/// Checks a value. `None` if it is no JSON, or too large to be indexed. Only the way to an indexed field is
+/// parsed, so that a number out of range or half an emoji elsewhere does not hide the value.
+fn parse(value: &[u8]) -> Option<&RawValue> {
     serde_json::from_slice(Some(value).filter(|value| value.len() <= VALUE_BYTES_MAX)?).ok()
 }
 
 /// Returns the terms of a value, as bytes that are ordered like the terms.
 pub fn terms(index: &IndexInfo, value: &[u8]) -> Vec<Vec<u8>> {
-    parse(value).map_or_else(Vec::new, |json| terms_of(index, &json).collect())
+    parse(value).map_or_else(Vec::new, |json| terms_of(index, json).collect())
 }
 
-fn terms_of<'a>(index: &'a IndexInfo, json: &'a Value) -> impl Iterator<Item = Vec<u8>> + 'a {
-    let fields = match json.pointer(&index.pointer) {
-        Some(Value::Array(elements)) => &elements[..],
-        field => field.map_or(&[][..], std::slice::from_ref),
+fn elements(json: &RawValue) -> Option<Vec<&RawValue>> {
+    serde_json::from_str(Some(json.get()).filter(|text| text.starts_with('['))?).ok()
+}
+
+/// Follows one step of a JSON pointer (RFC 6901).
+fn child<'a>(json: &'a RawValue, step: &str) -> Option<&'a RawValue> {
+    if let Some(elements) = elements(json) {
+        return elements.get(step.parse::<usize>().ok()?).copied();
+    }
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(json.get()).ok()?;
+    fields.remove(&step.replace("~1", "/").replace("~0", "~"))
+}
+
+fn terms_of(index: &IndexInfo, json: &RawValue) -> impl Iterator<Item = Vec<u8>> {
+    let field = index.pointer.split('/').skip(1).try_fold(json, child);
+    let fields = field
+        .and_then(elements)
+        .unwrap_or_else(|| Vec::from_iter(field));
+    let term = |field: &RawValue| match index.kind {
+        TermKind::Text => Some(serde_json::from_str::<String>(field.get()).ok()?.into()),
+        TermKind::Number => term(TermKind::Number, field.get().as_bytes()),
     };
-    let term = |field: &Value| match index.kind {
-        TermKind::Text => Some(field.as_str()?.into()),
-        TermKind::Number => number_term(field.as_number()?),
-    };
-    fields.iter().filter_map(term).take(TERMS_MAX)
+    fields.into_iter().filter_map(term).take(TERMS_MAX)
 }
 
 /// Returns the term for a bound of a query. `None` if an index of numbers is given something else.
@@ -145,7 +159,7 @@ pub fn entries(indexes: &[IndexInfo], key: &RecordKey, state: &Container) -> BTr
         .filter_map(|(_, sibling)| parse(sibling.value.as_ref()?))
     {
         for index in indexes {
-            entries.extend(terms_of(index, &json).map(|term| entry(index.id, &term, key)));
+            entries.extend(terms_of(index, json).map(|term| entry(index.id, &term, key)));
         }
     }
     entries
@@ -219,5 +233,17 @@ mod tests {
             prop_assert_eq!(entries[0].cmp(&entries[1]), expected);
             prop_assert_eq!(record_of(&entries[0]), Some(keys[0].clone()));
         }
+    }
+
+    #[test]
+    fn other_fields_do_not_hide_a_term() {
+        let index = IndexInfo {
+            pointer: "/a~1b/1".to_owned(),
+            ..IndexInfo::default()
+        };
+        let deep = "[".repeat(500) + &"]".repeat(500);
+        let value =
+            format!(r#" {{"bio":"\ud83d","n":1e400,"deep":{deep},"a/b":[0, ["x", 5, "y"]]}}"#);
+        assert_eq!(terms(&index, value.as_bytes()), [b"x", b"y"]);
     }
 }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 mod command;
 pub(crate) mod fact;
+pub mod feed;
 pub mod format;
 pub mod gap;
 pub mod generations;

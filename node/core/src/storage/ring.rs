@@ -34,6 +34,8 @@ pub struct StoredRing {
     pub(crate) generations: Generations,
     /// The list of built indexes, if this node has ever had an index.
     pub(crate) indexes: Option<Bytes>,
+    /// The floors of the logs, if this node has ever trimmed one.
+    pub(crate) floors: Option<Bytes>,
     pub(crate) quarantine: Option<QuarantineReason>,
 }
 
@@ -66,6 +68,7 @@ impl StoredRing {
             acceptor: get(META_ACCEPTOR_KEY)?,
             pulled: get(META_PULLED_KEY)?,
             clean: get(META_CLEAN_KEY)?,
+            floors: get(super::feed::META_FLOORS_KEY)?,
             indexes: get(super::index::META_BUILT_KEY)?,
             generations: generations.transpose()?.unwrap_or_default(),
         })

@@ -18,6 +18,7 @@ use super::{
 use crate::{
     cluster::{buckets::Bucket, hybrid_clock::no_time},
     message::RpcId,
+    quorum::Nodes,
     replica::OpKey,
     request::{
         forward::{ClientWrite, Coordinators, ForwardOp},
@@ -34,17 +35,18 @@ use crate::{
 /// The time limit of a Paxos proposal that this node starts without a client's request.
 const SETTLING: Duration = Duration::from_secs(5);
 
-/// Starts a client's read, and returns its operation.
+/// Starts a client's read, and returns its operation. The result is not older than the `ringers`' states.
 pub(crate) fn read(
     cx: &mut Cx<'_>,
     origin: Origin,
     bucket: Bucket,
     address: RecordKey,
+    ringers: Nodes,
     deadline: Instant,
 ) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
     check_reach(cx, &address)?;
     let key = cx.out.op_key();
-    let op = StrongReadOp::start(cx, key, origin, bucket, address, deadline);
+    let op = StrongReadOp::start(cx, key, origin, bucket, address, ringers, deadline);
     Ok((key, Box::new(op)))
 }
 

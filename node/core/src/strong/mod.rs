@@ -137,5 +137,6 @@ pub(crate) fn got(
         fallbacks: 0,
         version: Some(number),
         share: None,
+        digest: None,
     }
 }

@@ -624,6 +624,8 @@ impl Operation for ProposeOp {
             | Notice::Repaired(_)
             | Notice::SlowRead
             | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
             | Notice::Answered(..)
             | Notice::Page(_) => self.wait(),
         }

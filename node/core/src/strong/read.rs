@@ -21,7 +21,10 @@ use crate::{
     message::{Class, Message, ReplicaState, RpcId, strong::StrongMessage},
     quorum::{Nodes, Quorum},
     replica::{Done, Held, Job, OpKey, Stored},
-    request::forward::{Coordinators, ForwardOp},
+    request::{
+        forward::{Coordinators, ForwardOp},
+        read::feed_digest,
+    },
     runtime::{
         context::{Cx, Origin},
         event::AgreementStep,
@@ -53,6 +56,8 @@ pub(crate) struct StrongReadOp {
     bucket: Bucket,
     address: RecordKey,
     quorum: Quorum,
+    /// For a feed: the nodes whose logs have named the key. No ballot below theirs is the answer.
+    ringers: Nodes,
     asked: BTreeSet<NodeId>,
     known: BTreeMap<NodeId, OwnerState>,
     /// A record that owners need not send, because this node has it.
@@ -75,6 +80,7 @@ impl StrongReadOp {
         origin: Origin,
         bucket: Bucket,
         address: RecordKey,
+        ringers: Nodes,
         deadline: Instant,
     ) -> Self {
         let mut op = Self {
@@ -84,6 +90,7 @@ impl StrongReadOp {
             cached: cx.replica.known(&address),
             bucket,
             address,
+            ringers,
             asked: BTreeSet::new(),
             known: BTreeMap::new(),
             repairing: None,
@@ -104,7 +111,7 @@ impl StrongReadOp {
         self.asked.clear();
         self.known.clear();
         self.repairing = None;
-        let first: Nodes = if self.quorum.is_joint() {
+        let mut first: Nodes = if self.quorum.is_joint() {
             self.quorum
                 .voters()
                 .filter(|node| cx.cluster.reaches(*node))
@@ -112,6 +119,8 @@ impl StrongReadOp {
         } else {
             self.quorum.first_enough(cx.by_speed(self.quorum.owners()))
         };
+        first.retain(|node| !self.ringers.contains(node));
+        first.extend_from_slice(&self.ringers);
         let usual = first.iter().map(|node| cx.peers.usual(*node, cx.limits));
         let pause = usual.max().unwrap_or(cx.limits.hedge_min);
         self.resend = Resend::new(pause).at_least(cx.limits.replica_limit_min);
@@ -159,7 +168,17 @@ impl StrongReadOp {
         // Look for any ballot that a quorum has accepted, newest first. It need not be the highest one:
         // a higher ballot had no quorum when the read began, so the read need not show it.
         let ballots: BTreeSet<Option<Ballot>> = self.known.values().map(|k| k.ballot).collect();
-        for ballot in ballots.into_iter().rev() {
+        let of_ringers = self
+            .ringers
+            .iter()
+            .map(|node| self.known.get(node).map(|known| known.ballot));
+        let Some(least) = of_ringers
+            .into_iter()
+            .try_fold(None, |least, ballot| Some(ballot?.max(least)))
+        else {
+            return self.wait();
+        };
+        for ballot in ballots.into_iter().rev().filter(|ballot| least <= *ballot) {
             let repaired = |node: &NodeId| match &self.repairing {
                 Some((stored, accepted)) => {
                     stored.record.container.ballot() == ballot && accepted.contains(node)
@@ -218,7 +237,8 @@ impl StrongReadOp {
             let version = state.strong().map(|strong| strong.version);
             return self.propose(cx, Update::Expire, version);
         }
-        let reply = got(cx, &self.address, state, asked, answered);
+        let mut reply = got(cx, &self.address, state, asked, answered);
+        reply.digest = feed_digest(&self.ringers, &self.address, state);
         cx.reply(self.origin, Response::Got(reply));
         Flow::Over
     }

@@ -314,6 +314,8 @@ impl Operation for PullOp {
             | Notice::Repaired(_)
             | Notice::SlowRead
             | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
             | Notice::Answered(..)
             | Notice::Page(_) => {
                 return self.wait();

@@ -96,6 +96,8 @@ impl Operation for PushOp {
             | Notice::Repaired(_)
             | Notice::SlowRead
             | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
             | Notice::Answered(..)
             | Notice::Page(_) => self.wait(),
         }

@@ -18,7 +18,7 @@ use crate::{
     message::maintenance::ScrubProgress,
     replica::{Caller, Done, Job, Refusal},
     runtime::{context::Cx, event::Event},
-    storage::RecordKey,
+    storage::{BucketId, RecordKey},
 };
 
 /// The task id of the replica jobs with which the scrub rereads damaged records. Merkle tree
@@ -32,6 +32,8 @@ const EXPIRY_PAUSE: Duration = Duration::from_mins(1);
 const LOOKS_MAX: usize = 16;
 /// Pause before the next damaged records are read, while recoveries run.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// A collection is never split over nodes, so each pass warns of one with this many items.
+const MANY_ITEMS: u64 = 1_000_000;
 
 #[derive(Debug, Default)]
 struct Pass {
@@ -40,6 +42,8 @@ struct Pass {
     records: u64,
     bytes: u64,
     damaged: u64,
+    /// The token and the bucket of the last record, and how many records in a row had them.
+    collection: (Option<(u64, BucketId)>, u64),
     /// True if values have expired since the pass began.
     has_missed: bool,
     /// True if all pages have been read.
@@ -150,6 +154,28 @@ impl Scrub {
         self.due.extend(damaged);
     }
 
+    /// Counts a record towards its collection. The items of a collection follow each other.
+    pub(crate) fn count(&mut self, cx: &mut Cx<'_>, key: &RecordKey) {
+        let Some(Pass {
+            collection: (last, count),
+            ..
+        }) = &mut self.pass
+        else {
+            return;
+        };
+        let this = (key.token, key.bucket);
+        *count = if last.replace(this) == Some(this) {
+            *count + 1
+        } else {
+            1
+        };
+        if *count == MANY_ITEMS {
+            cx.out.event(Event::ManyItems {
+                key: key.detached(),
+            });
+        }
+    }
+
     /// How long to pause after a page of this size.
     pub(crate) fn pace(&self, bytes: usize, per_second: u64) -> Duration {
         if self.is_hurried() {
@@ -254,7 +280,10 @@ impl Scrub {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::fixture::{address, shared};
+    use crate::{
+        node::fixture::{address, shared},
+        runtime::api::Output,
+    };
 
     #[test]
     fn a_scan_that_builds_the_tree_does_not_postpone_a_requested_pass() {
@@ -279,6 +308,27 @@ mod tests {
             }
             let soon = shared.cluster.now.mono + EXPIRY_PAUSE;
             assert_eq!(scrub.is_due(soon), during || after);
+        }
+    }
+
+    #[test]
+    fn a_pass_warns_once_of_a_large_collection() {
+        let (mut shared, mut scrub) = (shared(3), Scrub::new(Instant::START));
+        scrub.begin();
+        for (name, items, warnings) in [
+            ("a", MANY_ITEMS - 1, 0),
+            ("b", 1, 0),
+            ("c", MANY_ITEMS + 1, 1),
+        ] {
+            let key = address(&shared.cluster, name);
+            (0..items).for_each(|_| scrub.count(&mut shared.cx(), &key));
+            let outputs = std::iter::from_fn(|| shared.out.poll_output());
+            assert_eq!(
+                outputs
+                    .filter(|it| matches!(it, Output::Event(Event::ManyItems { .. })))
+                    .count(),
+                warnings
+            );
         }
     }
 

@@ -293,6 +293,27 @@ impl Container {
         Context::new(self.clock.clone(), seen.collect()).with_stamp(self.stamp())
     }
 
+    /// Returns the context for a reader who is shown the values that are live at `now_ms`.
+    #[must_use]
+    pub fn context_at(&self, now_ms: u64) -> Context {
+        let hash = |(dot, sibling): (Dot, &Sibling)| match self.counter() {
+            // The dot of a counter changes also when it is folded.
+            Some(_) => super::context::short_hash(sibling.value.as_deref().unwrap_or_default(), 0),
+            None => super::context::short_hash(
+                &dot.actor.uuid.get().to_le_bytes(),
+                dot.actor.epoch.rotate_left(32) ^ dot.n,
+            ),
+        };
+        let shown = self
+            .live_values(now_ms)
+            .map(hash)
+            .reduce(|a, b| a.wrapping_add(b).max(1));
+        Context {
+            shown: shown.unwrap_or(0),
+            ..self.context()
+        }
+    }
+
     /// Returns the `Stamp` that orders this state among the key's other states: the last-write-wins
     /// timestamp, or a strong key's Paxos round. Returns `None` if the key keeps siblings.
     #[must_use]

@@ -10,7 +10,7 @@
 use std::fmt;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     clock::Clock,
@@ -43,6 +43,9 @@ pub struct Context {
     pub stamp: Option<Stamp>,
     /// In counter buckets: the state of each share that the writer was shown.
     pub counter: Option<Box<Seen>>,
+    /// A hash of the values that the reader was shown; zero if there were none. A waiter compares it, since
+    /// values expire without a change of the clock. Writes ignore it.
+    pub shown: u32,
 }
 
 /// Why a node refused the causal context that a client sent.
@@ -119,7 +122,8 @@ impl ContextKey {
         let bytes = 1 + 8 + clock_bytes + 10 + 8 + context.seen.len() * OP_BYTES + MAC_BYTES;
         let mut out = BytesMut::with_capacity(bytes);
         out.put_u8(FORMAT);
-        out.put_u64_le(xxh3_64(&key.key));
+        out.put_u32_le(short_hash(&key.key, 0));
+        out.put_u32_le(context.shown);
         codec::put_clock(&mut out, &context.clock);
         codec::put_count(&mut out, context.seen.len());
         for op in &context.seen {
@@ -166,9 +170,9 @@ impl ContextKey {
         if !same(&self.mac(cluster, key, body), mac) {
             // The MAC is wrong, so the context is refused in any case. The unauthenticated hash of the
             // key only selects the more helpful error.
-            let hash = reader.array().map(u64::from_le_bytes);
+            let hash = reader.array().map(u32::from_le_bytes);
             return match hash {
-                Ok(hash) if hash != xxh3_64(&key.key) => Err(BadContext::OtherKey),
+                Ok(hash) if hash != short_hash(&key.key, 0) => Err(BadContext::OtherKey),
                 Ok(_) | Err(Malformed) => Err(BadContext::NotOurs),
             };
         }
@@ -190,8 +194,16 @@ impl ContextKey {
     }
 }
 
+/// Returns a hash of 32 bits that is never zero.
+pub(super) fn short_hash(bytes: &[u8], seed: u64) -> u32 {
+    u32::try_from(xxh3_64_with_seed(bytes, seed) >> 32)
+        .unwrap_or_default()
+        .max(1)
+}
+
 fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
-    reader.array::<8>()?;
+    reader.array::<4>()?;
+    let shown = u32::from_le_bytes(reader.array()?);
     let clock = reader.clock()?;
     let count = reader.count(OP_BYTES)?;
     let mut seen = Vec::with_capacity(count);
@@ -213,6 +225,7 @@ fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
         seen,
         stamp,
         counter,
+        shown,
     })
 }
 

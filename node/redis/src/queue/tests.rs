@@ -38,6 +38,8 @@ impl Register {
             Request::Put(write) | Request::Delete(write) => self.write(write),
             Request::Keys(_)
             | Request::Query(_)
+            | Request::Wait(_)
+            | Request::Feed(_)
             | Request::Explain(_)
             | Request::Bucket(_)
             | Request::Ring

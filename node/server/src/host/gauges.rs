@@ -68,6 +68,8 @@ impl Host {
                 share: inner.node.view().background_share(),
                 mended: inner.node.view().mended(),
                 spent: inner.node.view().background_spent(),
+                logs: inner.node.view().logs(),
+                waiters: inner.node.view().waiters(),
                 tombstones: inner.node.view().tombstones(),
                 hedging: inner.node.view().hedging(),
             }

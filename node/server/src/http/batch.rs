@@ -211,6 +211,8 @@ impl Results {
             }
             other @ (quorate_wire::Response::Keys(_)
             | quorate_wire::Response::Found(_)
+            | quorate_wire::Response::Unchanged
+            | quorate_wire::Response::Changes(_)
             | quorate_wire::Response::Explained(_)
             | quorate_wire::Response::Bucket(_)
             | quorate_wire::Response::Buckets(_)

@@ -12,15 +12,17 @@ use axum::{
 use bytes::Bytes;
 use quorate_client::{Context, Cursor, TextError};
 use quorate_core::message::Principal;
-use quorate_wire::{ErrorBody, ErrorCode, GetReply, GetRequest, KeysReply, KeysRequest, Version};
+use quorate_wire::{
+    ErrorBody, ErrorCode, GetReply, GetRequest, KeysReply, KeysRequest, Version, Watched,
+};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 
 use super::{
     accept::ResponseFormat,
-    headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version},
+    headers::{CONTEXT, OP_ID, known_tag, set, set_context, set_siblings, set_version},
     refusal::HttpError,
-    target::{KeyPath, bytes_of, query, timeout_ms},
+    target::{KeyPath, bytes_of, query, timeout_ms, wait_of},
     web::Web,
 };
 use crate::{
@@ -48,6 +50,8 @@ struct GetQuery {
     _sort: IgnoredAny,
     r: Option<u8>,
     pr: Option<u8>,
+    #[serde(default)]
+    wait: String,
     timeout: Option<String>,
 }
 
@@ -60,7 +64,25 @@ pub(super) async fn get(
     let query: GetQuery = query(request.uri())?;
     let key = target.name()?;
     let headers = request.headers();
-    let got = read(web, principal, &target, &query, brought(headers)?).await?;
+    let get = request_of(&target, &query, brought(headers)?)?;
+    let unless = known_tag(headers).and_then(|tag| tag.map(context_of).transpose());
+    let answer = match (unless, &query.wait[..]) {
+        // A cache may send tags of its own. The value is always a right answer to those.
+        (Ok(None) | Err(_), "") => web.ask(quorate_wire::Request::Get(get), principal).await?,
+        (unless, wait) => {
+            let (unless, timeout_ms) = (unless?, get.timeout_ms);
+            web.wait_for(
+                || web.principal(headers),
+                Watched::Key { get, unless },
+                wait_of(wait)?,
+                timeout_ms,
+            )
+            .await?
+        }
+    };
+    let quorate_wire::Response::Got(got) = answer else {
+        return Ok(StatusCode::NOT_MODIFIED.into_response());
+    };
     let wanted = ResponseFormat::of(headers);
     let as_json = |status: StatusCode| {
         let json = view::json(ReadView::new(&target.bucket, &key, &got));
@@ -89,29 +111,22 @@ pub(super) async fn get(
 
 /// Returns the causal contexts in the request's headers. The read must be at least as new as each.
 fn brought(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
-    let parse = |text: &HeaderValue| {
-        let context = text
-            .to_str()
-            .ok()
-            .and_then(|text| Context::from_text(text).ok());
-        let bad = || ErrorBody::new(ErrorCode::BadContext, TextError::Context.to_string());
-        context
-            .map(|context| context.as_bytes().clone())
-            .ok_or_else(bad)
-    };
-    let contexts = headers.get_all(CONTEXT).iter().map(parse);
-    Ok(contexts.collect::<Result<_, _>>()?)
+    let parse = |text: &HeaderValue| context_of(text.to_str().unwrap_or("?"));
+    headers.get_all(CONTEXT).iter().map(parse).collect()
 }
 
-async fn read(
-    web: &Web,
-    principal: &Principal,
+fn context_of(text: &str) -> Result<Bytes, HttpError> {
+    let bad = |_| ErrorBody::new(ErrorCode::BadContext, TextError::Context.to_string());
+    Ok(Context::from_text(text).map_err(bad)?.as_bytes().clone())
+}
+
+fn request_of(
     target: &KeyPath,
     query: &GetQuery,
     seen: Vec<Bytes>,
-) -> Result<GetReply, HttpError> {
+) -> Result<GetRequest, HttpError> {
     let name = target.name()?;
-    let request = quorate_wire::Request::Get(GetRequest {
+    Ok(GetRequest {
         bucket: target.bucket.clone(),
         key: name.key,
         sort: name.sort,
@@ -120,11 +135,7 @@ async fn read(
         seen,
         timeout_ms: timeout_ms(query.timeout.as_deref())?,
         background: false,
-    });
-    let quorate_wire::Response::Got(reply) = web.ask(request, principal).await? else {
-        return Err(HttpError::odd());
-    };
-    Ok(reply)
+    })
 }
 
 /// Reads a key before a delete that has no causal context, to find the versions to delete.
@@ -133,7 +144,11 @@ pub(super) async fn seen(
     principal: &Principal,
     target: &KeyPath,
 ) -> Result<GetReply, HttpError> {
-    read(web, principal, target, &GetQuery::default(), Vec::new()).await
+    let request = quorate_wire::Request::Get(request_of(target, &GetQuery::default(), Vec::new())?);
+    let quorate_wire::Response::Got(reply) = web.ask(request, principal).await? else {
+        return Err(HttpError::odd());
+    };
+    Ok(reply)
 }
 
 fn single(version: &Version) -> Response {

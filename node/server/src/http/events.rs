@@ -102,7 +102,11 @@ async fn tell(
     }
 }
 
-async fn send(sender: &mut Sender<Bytes, Infallible>, text: String) -> Option<()> {
+/// Sends text to a reader of a stream. `None` if it has left, or has stopped reading.
+pub(super) async fn send(
+    sender: &mut Sender<Bytes, Infallible>,
+    text: impl Into<Bytes>,
+) -> Option<()> {
     let sent = timeout(PATIENCE, sender.send_data(text.into())).await;
     sent.ok()?.ok()
 }

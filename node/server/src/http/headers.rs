@@ -4,6 +4,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use quorate_client::Context;
 use quorate_wire::Version;
 
+use super::refusal::HttpError;
+
 pub(super) const CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
 pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
 const SIBLINGS: HeaderName = HeaderName::from_static("x-quorate-siblings");
@@ -14,6 +16,28 @@ pub(super) fn set(headers: &mut HeaderMap, name: HeaderName, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         headers.insert(name, value);
     }
+}
+
+/// Returns the text of an entity tag. Proxies that compress answers mark tags as weak, and leave the text.
+pub(super) fn untagged(tag: &str) -> Option<&str> {
+    let tag = tag.trim();
+    tag.strip_prefix("W/")
+        .unwrap_or(tag)
+        .strip_prefix('"')?
+        .strip_suffix('"')
+}
+
+/// Returns the entity tag in `If-None-Match` of a read.
+pub(super) fn known_tag(headers: &HeaderMap) -> Result<Option<&str>, HttpError> {
+    let tag = headers
+        .get(header::IF_NONE_MATCH)
+        .map(|tag| tag.to_str().ok().and_then(untagged));
+    let bad = || {
+        HttpError::bad(
+            "If-None-Match of a read takes one entity tag, in quotes, as a read has shown it",
+        )
+    };
+    tag.map(|tag| tag.ok_or_else(bad)).transpose()
 }
 
 /// Sets the causal context in its own header, and also as the `ETag`.

@@ -15,6 +15,7 @@ mod cluster;
 mod connections;
 mod data;
 mod events;
+mod feed;
 mod headers;
 mod page;
 mod query;
@@ -66,6 +67,7 @@ fn router(web: Arc<Web>) -> Router {
         .route("/kv/{*path}", axum::routing::any(kv))
         .route("/items/{*path}", get(query::items))
         .route("/index/{*path}", get(query::find))
+        .route("/feed/{*path}", get(feed::follow))
         .route("/v1/status", get(cluster::status))
         .route("/v1/ring", get(cluster::ring))
         .route("/v1/plan", get(cluster::plan))

@@ -4,17 +4,19 @@ use std::str::FromStr;
 
 use axum::{
     extract::{Request, State},
-    response::Response,
+    http::{StatusCode, header},
+    response::{IntoResponse as _, Response},
 };
 use bytes::Bytes;
 use quorate_client::Cursor;
-use quorate_wire::{QueryRequest, Range, Source};
+use quorate_wire::{QueryRequest, Range, Source, Watched};
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use super::{
     data::{PAGE_LIMIT, cursor_of},
+    headers::{known_tag, set},
     refusal::HttpError,
-    target::{KeyPath, parameter, query, timeout_ms},
+    target::{KeyPath, parameter, query, timeout_ms, wait_of},
     web::{Web, WebState},
 };
 use crate::view::{self, data::ItemView};
@@ -36,6 +38,7 @@ struct Parameters {
     limit: String,
     cursor: String,
     r: String,
+    wait: String,
     timeout: Option<String>,
 }
 
@@ -71,7 +74,7 @@ async fn page(
 ) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let given: Parameters = query(request.uri())?;
-    let request = quorate_wire::Request::Query(QueryRequest {
+    let query = QueryRequest {
         bucket,
         source: source.clone(),
         range: range(request.uri())?,
@@ -80,11 +83,31 @@ async fn page(
         limit: parsed("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
         r: parsed("r", &given.r)?,
         timeout_ms: timeout_ms(given.timeout.as_deref())?,
-    });
-    let quorate_wire::Response::Found(reply) = web.ask(request, &principal).await? else {
-        return Err(HttpError::odd());
     };
-    Ok(web.json(&view::json(PageView {
+    let (headers, is_of_items) = (request.headers(), matches!(source, Source::Items(_)));
+    let answer = match (known_tag(headers)?.filter(|_| is_of_items), &given.wait[..]) {
+        (None, "") => {
+            web.ask(quorate_wire::Request::Query(query), &principal)
+                .await?
+        }
+        (tag, wait) => {
+            let (unless, timeout_ms) = (
+                parsed("If-None-Match", tag.unwrap_or("0"))?.unwrap_or(0),
+                query.timeout_ms,
+            );
+            web.wait_for(
+                || web.principal(headers),
+                Watched::Items { query, unless },
+                wait_of(wait)?,
+                timeout_ms,
+            )
+            .await?
+        }
+    };
+    let quorate_wire::Response::Found(reply) = answer else {
+        return Ok(StatusCode::NOT_MODIFIED.into_response());
+    };
+    let mut response = web.json(&view::json(PageView {
         items: reply
             .items
             .iter()
@@ -95,7 +118,15 @@ async fn page(
             .clone()
             .map(|cursor| Cursor::from_bytes(cursor).to_text()),
         examined: reply.examined,
-    })))
+    }));
+    if is_of_items {
+        set(
+            response.headers_mut(),
+            header::ETAG,
+            &format!("\"{}\"", reply.digest),
+        );
+    }
+    Ok(response)
 }
 
 fn range(uri: &axum::http::Uri) -> Result<Range, HttpError> {
@@ -115,7 +146,7 @@ fn range(uri: &axum::http::Uri) -> Result<Range, HttpError> {
     })
 }
 
-fn parsed<T: FromStr<Err: std::fmt::Display>>(
+pub(super) fn parsed<T: FromStr<Err: std::fmt::Display>>(
     name: &str,
     text: &str,
 ) -> Result<Option<T>, HttpError> {

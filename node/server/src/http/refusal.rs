@@ -53,6 +53,20 @@ impl HttpError {
         Self::from(ErrorBody::new(ErrorCode::Internal, message))
     }
 
+    pub(super) const fn json(&self) -> &Value {
+        &self.json
+    }
+
+    /// True if the consumer of a feed must begin again.
+    pub(super) fn is_resync(&self) -> bool {
+        self.status == StatusCode::GONE
+    }
+
+    /// True if the same request may succeed later.
+    pub(super) fn is_passing(&self) -> bool {
+        self.status == StatusCode::SERVICE_UNAVAILABLE
+    }
+
     pub(super) fn with(mut self, name: HeaderName, value: &str) -> Self {
         if let Ok(value) = HeaderValue::from_str(value) {
             self.headers.push((name, value));
@@ -93,6 +107,7 @@ pub(super) const fn status(code: ErrorCode) -> StatusCode {
         | ErrorCode::TooManySiblings
         | ErrorCode::OpIdReused
         | ErrorCode::CounterFull => StatusCode::CONFLICT,
+        ErrorCode::Resync => StatusCode::GONE,
         ErrorCode::Denied => StatusCode::FORBIDDEN,
         ErrorCode::Internal | _ => StatusCode::INTERNAL_SERVER_ERROR,
     }

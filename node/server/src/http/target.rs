@@ -11,7 +11,7 @@ use quorate_wire::Name;
 use serde::de::DeserializeOwned;
 
 use super::refusal::HttpError;
-use crate::text::parse_timeout;
+use crate::text::{parse_duration, parse_timeout};
 
 const BROKEN: &str = "a % is followed by two hex digits";
 /// The timeout of a request that does not set one.
@@ -77,6 +77,12 @@ pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
         Ok(query) => Ok(query.0),
         Err(error) => Err(HttpError::bad(error.body_text())),
     }
+}
+
+/// Parses the parameter `wait`, which is zero if it is empty.
+pub(super) fn wait_of(text: &str) -> Result<Duration, HttpError> {
+    let wait = (!text.is_empty()).then(|| parse_duration(text)).transpose();
+    Ok(wait.map_err(HttpError::bad)?.unwrap_or_default())
 }
 
 /// Parses a timeout into milliseconds.

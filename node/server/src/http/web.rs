@@ -1,6 +1,6 @@
 //! The state that all handlers of HTTP requests share.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use axum::{
     extract::State,
@@ -8,15 +8,21 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use quorate_core::message::Principal;
+use quorate_wire::{Limit, WaitRequest, Watched, feed::WAIT_MS_MAX};
 use serde_json::Value;
-use tokio::sync::Semaphore;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::Instant,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::refusal::HttpError;
+use super::{connections::CONNECTIONS_MAX, refusal::HttpError};
 use crate::{host::Host, token::Tokens};
 
 /// The maximum number of readers of `/events`.
 const STREAMS_MAX: usize = 32;
+/// Requests that wait, and streams of feeds, leave a quarter of the connections to the others.
+const WAITING_MAX: usize = CONNECTIONS_MAX / 4 * 3 - STREAMS_MAX;
 
 /// The node, and the limits of its HTTP interface.
 pub(crate) struct Web {
@@ -27,6 +33,7 @@ pub(crate) struct Web {
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
     pub(super) streams: Arc<Semaphore>,
+    waiting: Arc<Semaphore>,
 }
 
 pub(super) type WebState = State<Arc<Web>>;
@@ -45,6 +52,7 @@ impl Web {
             names,
             tasks,
             stop,
+            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
         }
     }
@@ -55,6 +63,50 @@ impl Web {
         // A boxed slice has no spare capacity, which would not be counted.
         let body = self.host.buffers.hold(body.into_boxed_slice().into());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
+    }
+
+    /// Takes a place for a request that waits.
+    pub(super) fn waiting(&self) -> Result<OwnedSemaphorePermit, HttpError> {
+        self.waiting.clone().try_acquire_owned().map_err(|_| {
+            self.host.metrics.refused(Limit::Waiters);
+            HttpError::overloaded(Limit::Waiters)
+        })
+    }
+
+    /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
+    /// again every few seconds, and before the answer.
+    pub(super) async fn wait_for(
+        &self,
+        principal: impl Fn() -> Result<Principal, HttpError>,
+        watched: Watched,
+        wait: Duration,
+        timeout_ms: u32,
+    ) -> Result<quorate_wire::Response, HttpError> {
+        let (_place, began) = (
+            (!wait.is_zero()).then(|| self.waiting()).transpose()?,
+            Instant::now(),
+        );
+        loop {
+            let left_ms = wait
+                .saturating_sub(began.elapsed())
+                .as_micros()
+                .div_ceil(1_000);
+            let wait_ms = u32::try_from(left_ms).map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
+            let request = WaitRequest {
+                watched: watched.clone(),
+                wait_ms,
+                timeout_ms: timeout_ms.saturating_add(wait_ms),
+            };
+            let answer = self
+                .ask(
+                    quorate_wire::Request::Wait(Box::new(request)),
+                    &principal()?,
+                )
+                .await?;
+            if answer != quorate_wire::Response::Unchanged || wait <= began.elapsed() {
+                return principal().map(|_| answer);
+            }
+        }
     }
 
     /// Sends a request to the node on behalf of an HTTP client, and waits for the answer.

@@ -22,7 +22,7 @@ use tokio::{task::yield_now, time::timeout};
 
 use super::{
     data::seen,
-    headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version},
+    headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version, untagged},
     refusal::HttpError,
     target::{KeyPath, query, timeout_ms},
     web::Web,
@@ -209,11 +209,7 @@ fn context(headers: &HeaderMap) -> Result<(Option<Bytes>, Condition), HttpError>
         (None, None, None) => Ok((None, Condition::None)),
         (Some(context), None, None) => Ok((Some(parse(context)?), Condition::None)),
         (None, Some(tag), None) => {
-            // Proxies that compress answers mark entity tags as weak. The context in them is
-            // unchanged.
-            let tag = tag.trim();
-            let tag = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"');
-            let tag = tag.and_then(|tag| tag.strip_suffix('"'));
+            let tag = untagged(tag);
             let message = "If-Match takes one entity tag, in quotes, as a get has shown it";
             let tag = tag.ok_or_else(|| HttpError::bad(message))?;
             Ok((Some(parse(tag)?), Condition::IfMatch))

@@ -21,6 +21,9 @@ pub(crate) struct Background {
     scrub_bytes: Counter,
     mended: Gauge,
     tombstones: [Gauge; 3],
+    log_bytes: Gauge,
+    log_oldest: Gauge,
+    waiters: Gauge,
     compacted: Counter,
     dropped: Counter,
     pub(crate) indexes_built: Counter,
@@ -64,6 +67,17 @@ impl Background {
                 registry,
                 "storage_mended_records",
                 "Damaged records repaired since the start",
+            ),
+            log_bytes: single(registry, "feed_log_bytes", "Size of the logs of all feeds"),
+            log_oldest: single(
+                registry,
+                "feed_log_oldest_timestamp_seconds",
+                "When the oldest entry of these logs was written; 0 if there is none",
+            ),
+            waiters: single(
+                registry,
+                "waiters",
+                "Requests that wait for a change, or for a page of a feed",
             ),
             tombstones: {
                 let family = family::<Gauge>(
@@ -144,6 +158,13 @@ impl Background {
     pub(super) fn show_tombstones(&self, live: u64, waiting: usize) {
         self.tombstones[0].set(i64::try_from(live).unwrap_or(i64::MAX));
         self.tombstones[1].set(i64::try_from(waiting).unwrap_or(i64::MAX));
+    }
+
+    pub(super) fn show_feeds(&self, (bytes, oldest_ms): (usize, Option<u64>), waiters: usize) {
+        self.log_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
+        self.log_oldest
+            .set(i64::try_from(oldest_ms.unwrap_or(0) / 1_000).unwrap_or(i64::MAX));
+        self.waiters.set(i64::try_from(waiters).unwrap_or(i64::MAX));
     }
 
     pub(super) fn show_share(&self, thousandths: u32) {

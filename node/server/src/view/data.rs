@@ -201,6 +201,11 @@ pub struct ItemView<'a> {
 }
 
 impl<'a> ItemView<'a> {
+    /// Creates the view of a change in a feed, which looks like a hit in an index.
+    pub fn with_key(item: &'a FoundItem) -> Self {
+        Self::new(&Source::Index(String::new()), item)
+    }
+
     /// Creates the view of what a query of `source` has found. An item always has a sort key, a hit a key.
     pub fn new(source: &Source, item: &'a FoundItem) -> Self {
         let is_hit = matches!(source, Source::Index(_));
@@ -348,6 +353,7 @@ mod tests {
             fallbacks: 0,
             version: None,
             share: None,
+            digest: None,
         };
         let at = "1970-01-01T00:00:00.000Z";
         let expected = json!({

@@ -1,7 +1,8 @@
-//! The commands that read or write whole buckets: `import`, `export`, `backup` and `restore`.
+//! The commands that read or write whole buckets: `import`, `export`, `feed`, `backup` and `restore`.
 
 mod backup;
 mod export;
+mod feed;
 mod import;
 mod progress;
 pub(super) mod record;
@@ -30,6 +31,12 @@ pub(crate) enum BulkCommand {
         "export default --format tsv",
     ]))]
     Export(export::ExportArgs),
+    /// Print a bucket, and then its changes as they happen.
+    #[command(after_help = examples(&[
+        "feed orders --cursor-file orders.cursor",
+        "feed orders --from-now --part 1/4",
+    ]))]
+    Feed(feed::FeedArgs),
     /// Copy buckets into a directory, or inspect such a backup.
     #[command(after_help = examples(&[
         "backup monday",
@@ -57,6 +64,7 @@ impl BulkCommand {
         match self {
             Self::Import(import) => import.run(client, timeout, out).await,
             Self::Export(export) => export.run(client, timeout, out).await,
+            Self::Feed(feed) => feed.run(client, timeout, out).await,
             Self::Backup(backup) => backup.run(client, timeout, out).await,
             Self::Restore(restore) => restore.run(client, timeout, out).await,
         }

@@ -91,6 +91,9 @@ pub(crate) struct BucketArgs {
     /// Make each key a collection of items, in the order of their sort keys.
     #[arg(long)]
     sorted: bool,
+    /// Turn the change feed on, and keep its log this long, such as 24h; 0s turns it off.
+    #[arg(long, value_parser = parse_duration)]
+    feed: Option<Duration>,
     /// Default time to live; 0s means no expiry.
     #[arg(long, value_parser = parse_duration)]
     ttl: Option<Duration>,
@@ -119,6 +122,9 @@ impl From<&BucketArgs> for BucketOptions {
             sloppy: settings.sloppy,
             mode: settings.mode,
             sorted: settings.sorted.then_some(true),
+            feed_ms: settings
+                .feed
+                .map(|kept| u64::try_from(kept.as_micros().div_ceil(1_000)).unwrap_or(u64::MAX)),
             ttl_ms: ttl,
             value_bytes_max: settings.value_bytes_max,
             siblings_warn: settings.siblings_warn,
@@ -136,7 +142,9 @@ fn bucket_line(bucket: &BucketInfo) -> String {
         .collect();
     let indexes = (!names.is_empty()).then(|| format!(" indexes={}", names.join(",")));
     let sorted = if bucket.sorted { " sorted" } else { "" };
-    settings_line(bucket) + sorted + &indexes.unwrap_or_default()
+    let feed =
+        (bucket.feed_ms > 0).then(|| format!(" feed={}", duration(bucket.feed_ms.div_ceil(1_000))));
+    settings_line(bucket) + sorted + &feed.unwrap_or_default() + &indexes.unwrap_or_default()
 }
 
 fn settings_line(bucket: &BucketInfo) -> String {

@@ -2,6 +2,7 @@
 
 mod explain;
 mod last_context;
+mod lock;
 mod query;
 mod target;
 
@@ -19,6 +20,7 @@ use serde_json::json;
 use self::{
     explain::ExplainArgs,
     last_context::LastAnswer,
+    lock::LockArgs,
     query::{FindArgs, ItemsArgs},
     target::KeyArgs,
 };
@@ -28,7 +30,7 @@ use crate::cli::{
     help::examples::examples,
     terminal::{
         input::{Encoding, ValueInput},
-        output::Out,
+        output::{Out, OutputFormat, note},
         quoting::{program, quote, show_name},
     },
 };
@@ -48,6 +50,7 @@ pub(crate) enum DataCommand {
     #[command(after_help = examples(&[
         "get default cart",
         "get default cart --value",
+        "get default cart --wait 60s --unless last",
         "get default cart --r 3 --show-context",
     ]))]
     Get(GetArgs),
@@ -81,6 +84,9 @@ pub(crate) enum DataCommand {
         "find users by-city --prefix O --limit 10",
     ]))]
     Find(FindArgs),
+    /// Run a command while holding a lock in a strong bucket.
+    #[command(after_help = examples(&["lock locks nightly -- ./report.sh"]))]
+    Lock(LockArgs),
     /// List the keys of a bucket.
     #[command(alias = "ls")]
     #[command(after_help = examples(&["keys default", "keys default --prefix user: --limit 10"]))]
@@ -103,6 +109,7 @@ impl DataCommand {
             Self::Remove(member) => member.remove(client, out).await.map(|()| 0),
             Self::Items(items) => items.run(client, out).await.map(|()| 0),
             Self::Find(find) => find.run(client, out).await.map(|()| 0),
+            Self::Lock(lock) => lock.run(client).await,
             Self::Keys(keys) => keys.run(client, out).await.map(|()| 0),
             Self::Explain(explain) => explain.run(client, out).await.map(|()| 0),
         }
@@ -173,6 +180,13 @@ pub(crate) struct GetArgs {
     /// How many of the --r replicas must be primaries.
     #[arg(long)]
     pr: Option<u8>,
+    /// Wait this long until the key differs from --unless, or else until it has a value. Exit code 4 means
+    /// that it has not changed.
+    #[arg(long, value_parser = parse_duration)]
+    wait: Option<Duration>,
+    /// The context of an earlier answer, or `last`.
+    #[arg(long, value_name = "CONTEXT", requires = "wait")]
+    unless: Option<String>,
     /// Print only the bytes of the value.
     #[arg(long)]
     value: bool,
@@ -445,7 +459,16 @@ impl DeleteArgs {
         let key = self.target.name(&self.encoding)?;
         self.options
             .delete(client, &self.target.bucket, &key, self.blind, out)
-            .await
+            .await?;
+        // Who deletes the key of a collection often means all its items. Other buckets refuse this query.
+        let items = client.items(&self.target.bucket, &key.key).limit(1);
+        if key.sort.is_empty()
+            && out.format() == OutputFormat::Table
+            && items.page().await.is_ok_and(|page| !page.items.is_empty())
+        {
+            note("the key still has items with sort keys; `items --delete` deletes them");
+        }
+        Ok(())
     }
 }
 
@@ -598,7 +621,24 @@ impl GetArgs {
         if let Some(pr) = self.pr {
             get = get.pr(pr);
         }
-        let got = tools::get(get).await?;
+        let got = match self.wait {
+            None => tools::get(get).await?,
+            Some(wait) => {
+                let seen = self
+                    .unless
+                    .as_ref()
+                    .map(|text| context(text, client, &self.target.bucket, key));
+                let unchanged = || {
+                    Failure::new(
+                        ErrorCode::UnknownOutcome,
+                        format!("key {} has not changed in time", show_name(key)),
+                    )
+                };
+                tools::wait(get.unless(&seen.transpose()?.flatten()).wait(wait))
+                    .await?
+                    .ok_or_else(unchanged)?
+            }
+        };
         let seen = match &got.context {
             Some(_) if self.value && got.siblings.len() > 1 => LastAnswer::Part,
             Some(context) => LastAnswer::All(Context::from_bytes(context.clone())),

@@ -208,7 +208,8 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
             Some(Table::Meta) if writer.meta.is_some() => {
                 batch.push(delete(Table::Meta, &key[1..]));
             }
-            Some(Table::Meta | Table::Trees | Table::Pieces | Table::Index) | None => {}
+            Some(Table::Meta | Table::Trees | Table::Pieces | Table::Index | Table::Feed)
+            | None => {}
         }
     }
     for table in [Table::Objects, Table::Pieces]
@@ -234,7 +235,8 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
             batch.push(put(Table::Meta, AMNESIA_KEY, reason));
         }
     }
-    if meets(Table::Index) {
+    // Any gap makes the node build its indexes again, and void the positions in its logs.
+    if meets(Table::Index) || meets(Table::Feed) {
         batch.push(Gap { first: 0, last: 0 }.open());
     }
     if meets(Table::Trees) {

@@ -155,7 +155,7 @@ impl Writer {
                 value,
             } => Some((*table, key, value)),
             Write::Put {
-                table: Table::Meta | Table::Trees | Table::Pieces | Table::Index,
+                table: Table::Meta | Table::Trees | Table::Pieces | Table::Index | Table::Feed,
                 ..
             }
             | Write::Delete { .. } => None,

@@ -14,9 +14,13 @@ use crate::{
         Incarnations,
         table::{Announcement, KnownIncarnation, Opinion},
     },
-    message::{gc::*, hint::*, maintenance::*, query::*, ring::*, strong::*, sync::*, *},
+    message::{feed::*, gc::*, hint::*, maintenance::*, query::*, ring::*, strong::*, sync::*, *},
     rebalance::paxos::{Ballot, Vote},
-    storage::{RecordKey, trie::Prefix},
+    storage::{
+        RecordKey,
+        feed::{LogPosition, LoggedName},
+        trie::Prefix,
+    },
     versions::{Actor, Clock, Dot, Stamp, counter::Base, strong::Round},
 };
 
@@ -113,7 +117,40 @@ fn data() -> Vec<Message> {
     queries
         .chain(walks)
         .chain([Message::Gc { id: ID, body }])
+        .chain(feeds())
         .collect()
+}
+
+fn feeds() -> [Message; 6] {
+    let interest = Interest {
+        bucket: BucketId(1),
+        first: 2,
+        last: 3,
+    };
+    let (position, name) = (LogPosition(4, 5), LoggedName(place(), 6));
+    let bodies = [
+        FeedMessage::Listen(interest),
+        FeedMessage::Listening,
+        FeedMessage::Rang,
+        FeedMessage::Ask(LogRequest {
+            epoch: RingEpoch::FIRST,
+            interest,
+            after: Some(position),
+            listing: Some(KEY),
+            limit: 9,
+            listens: true,
+        }),
+        FeedMessage::Log(LogAnswer {
+            directory: 7,
+            entries: vec![(position, name.clone())],
+            reached: position,
+            is_head: true,
+            listed: vec![name],
+            listing: None,
+        }),
+        FeedMessage::Gone,
+    ];
+    bodies.map(|body| Message::Feed { id: ID, body })
 }
 
 fn key(token: u64) -> RecordKey {

@@ -146,6 +146,8 @@ impl Operation for ExplainOp {
             | Notice::Repaired(_)
             | Notice::SlowRead
             | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
             | Notice::Answered(..)
             | Notice::Page(_) => {
                 return self.wait();

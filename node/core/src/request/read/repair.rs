@@ -14,7 +14,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{FetchState, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
-    quorum::{Quorum, Threshold},
+    quorum::Threshold,
     replica::{Caller, Job, Merge},
     request::read_repair::RepairRecord,
     runtime::{
@@ -39,6 +39,7 @@ impl ReadOp {
         for (node, asked) in &self.asked {
             if let FetchState::Answered { known, .. } = asked
                 && !self.fallbacks.contains(node)
+                && self.spread.has_voter(*node)
             {
                 if behind(known) {
                     stale.push(*node);
@@ -53,18 +54,29 @@ impl ReadOp {
             holders.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);
         }
-        if stale.is_empty() {
-            return self.end(cx, Ok(&merged));
-        }
         // Only a read that a majority of the owners has answered guarantees that later reads see its
         // result. A read that needed fallback nodes does not, so it need not wait for its repairs.
         let majority =
             self.quorum.is_majority() && self.quorum.is_met(|node| self.counts_as_replica(node));
-        let blocking = majority && !self.holders_quorum().is_met(|node| holders.contains(&node));
+        let blocking = majority
+            && !merged.clock().is_empty()
+            && !self.spread.is_met(|node| holders.contains(&node));
+        if blocking {
+            stale.extend(
+                self.of_the_other_ring(cx)
+                    .filter(|node| !holders.contains(node) && !self.has_answered(*node)),
+            );
+        }
+        if stale.is_empty() && !blocking {
+            return self.end(cx, Ok(&merged));
+        }
         let record = Record::of(merged.clone());
         let bytes = format::encode(&self.address, &record);
         let patience = stale.iter().map(|node| cx.patience(*node)).max();
         let patience = patience.unwrap_or(cx.limits.replica_limit_max);
+        let is_enough = self
+            .spread
+            .is_met(|node| holders.contains(&node) || stale.contains(&node));
         for node in stale {
             self.repair(cx, node, &merged, &bytes, blocking, recovery);
         }
@@ -79,6 +91,10 @@ impl ReadOp {
             };
             self.late = cx.now.mono + patience;
             self.wake = self.late;
+            // The other ring of a ring change may need a replica that the read has not asked.
+            if !is_enough {
+                self.ask_another_replica(cx);
+            }
             return self.wait();
         }
         self.end(cx, Ok(&merged))
@@ -128,16 +144,17 @@ impl ReadOp {
         cx.submit_for(caller, &self.address, job);
     }
 
+    /// Returns the replicas within reach that only the other ring of a ring change has. Reads never ask them.
+    fn of_the_other_ring(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
+        self.spread
+            .voters()
+            .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.reaches(*node))
+    }
+
     /// True if every replica except `me` has sent an answer that counts.
     fn others_answered(&self, me: NodeId) -> bool {
         let all = self.quorum.with(Threshold::All);
         all.is_met(|node| node == me || self.counts_as_replica(node))
-    }
-
-    /// Returns the quorum of replicas that must hold the result, so that every later majority read
-    /// asks at least one of them. The size of this read's own quorum does not matter.
-    fn holders_quorum(&self) -> Quorum {
-        self.quorum.with(Threshold::Half)
     }
 
     /// Handles the completion of a repair of the local record.
@@ -152,7 +169,6 @@ impl ReadOp {
 
     /// Notes that a replica holds the result, and replies if enough replicas do.
     pub(super) fn repaired(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
-        let needed = self.holders_quorum();
         let ReadPhase::Repairing {
             merged, holders, ..
         } = &mut self.phase
@@ -160,7 +176,7 @@ impl ReadOp {
             return self.wait();
         };
         holders.insert(node);
-        if !needed.is_met(|node| holders.contains(&node)) {
+        if !self.spread.is_met(|node| holders.contains(&node)) {
             return self.wait();
         }
         let merged = std::mem::take(merged);
@@ -191,7 +207,7 @@ impl ReadOp {
         let ReadPhase::Repairing { merged, .. } = &self.phase else {
             return self.wait();
         };
-        if self.fallbacks.contains(&node) {
+        if self.fallbacks.contains(&node) || !self.spread.has_voter(node) {
             return self.wait();
         }
         let known = self.asked.get(&node).and_then(FetchState::known);
@@ -211,7 +227,11 @@ impl ReadOp {
             return;
         };
         let lacks = |node: &&NodeId| self.has_answered(**node) && !holders.contains(node);
-        let lacking: Vec<NodeId> = self.quorum.owners().iter().filter(lacks).copied().collect();
+        let mut lacking: Vec<NodeId> = self.quorum.owners().iter().filter(lacks).copied().collect();
+        lacking.extend(
+            self.of_the_other_ring(cx)
+                .filter(|node| !holders.contains(node)),
+        );
         let pause = lacking.iter().map(|node| cx.patience(*node) * 2).max();
         if let Some(pause) = pause {
             self.late = cx.now.mono + pause + cx.jitter(pause);
@@ -237,17 +257,13 @@ impl ReadOp {
             .iter()
             .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
         let mut troubles: Vec<String> = refused.collect();
-        let down = self
-            .quorum
-            .owners()
-            .iter()
-            .filter(|node| !cx.cluster.reaches(**node));
-        troubles.extend(down.map(|node| format!("{}: out of reach", cx.cluster.name(*node))));
+        let down = self.spread.missing(|node| cx.cluster.reaches(node));
+        troubles.extend(down.map(|node| format!("{}: out of reach", cx.cluster.name(node))));
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Try again, or ask for fewer with a lower r",
             &self.address,
-            self.holders_quorum().needed(),
+            self.spread.needed(),
             self.quorum.owners().len(),
             troubles.join(", "),
         );

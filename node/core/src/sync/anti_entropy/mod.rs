@@ -503,6 +503,7 @@ impl AntiEntropy {
                 RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))
             {
                 cx.replica.occupancy.note(&key);
+                self.scrub.count(cx, &key);
             }
         }
         if let Some(leaf) = progress.complete_below {

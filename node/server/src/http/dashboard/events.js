@@ -23,6 +23,7 @@ function words({ kind, node, state, epoch, count, bucket, key, key_base64, ...re
   if (kind === "ready") return "ready to serve";
   if (kind === "ring") return `ring ${epoch} is ${state}`;
   const where = bucket && named(bucket, key, key_base64);
+  if (kind === "many_items") return `${where} is in a collection of a million items or more`;
   if (kind === "many_siblings") return `${where} has ${plural(count, "sibling")}`;
   const what = [
     where,
@@ -41,7 +42,7 @@ function tell(entry, view) {
     ? "bad"
     : event.kind === "ring"
       ? "info"
-      : event.kind === "many_siblings"
+      : event.kind.startsWith("many_")
         ? "warn"
         : event.state
           ? tone(event.state)

@@ -70,6 +70,9 @@ pub(super) struct BucketBackup {
     /// Where an interrupted backup of this bucket continues; absent if the bucket is complete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) next: Option<ResumePoint>,
+    /// A cursor of the bucket's feed from before its values were read, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) feed: Option<String>,
 }
 
 /// The position in a bucket's key listing up to which the backup has been written.

@@ -3,6 +3,7 @@
 //! The command reads every key as an ordinary client does. A backup therefore has every write that
 //! was acknowledged before it began, but it is no snapshot of one moment.
 
+mod changes;
 mod folder;
 mod manifest;
 mod read;
@@ -26,7 +27,7 @@ use bytes::Bytes;
 use quorate_client::{Client, tools};
 use quorate_ring::Token;
 use quorate_server::text::{rfc3339, size};
-use quorate_wire::ErrorCode;
+use quorate_wire::{ErrorCode, Mode};
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use self::{
@@ -334,11 +335,20 @@ impl BucketCopy {
         place: &AtomicU64,
     ) -> Result<Manifest, Failure> {
         let (name, begins, retry_for) = (self.name.clone(), self.place, self.retry_for);
+        let mut changed = None;
         let bucket = match manifest.part(&name) {
             Some(part) => part.settings.clone(),
             None => {
                 let settings = client.admin().bucket(&name).await?;
+                if let Some(chain) = &*self.earlier {
+                    changed = changes::since(client, chain, &settings).await;
+                }
+                let cursor = match &changed {
+                    Some((_, cursor)) => Some(cursor.clone()),
+                    None => changes::cursor_now(client, &settings).await,
+                };
                 manifest.buckets.push(BucketBackup {
+                    feed: cursor.map(|cursor| cursor.to_text()),
                     settings: settings.clone(),
                     ..BucketBackup::default()
                 });
@@ -351,9 +361,16 @@ impl BucketCopy {
         let (sender, pages) = mpsc::channel(PAGES);
         // Compress and write in another thread, so that the reads do not wait.
         let writing = spawn_blocking(move || self.write(manifest, pages));
-        let mut source = Pages::new(client, &name, None, retry_for, cursor, tally).paced();
+        // The feed names a key once. So the read must see what a majority has.
+        let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
+            .then(|| bucket.r.max(bucket.n / 2 + 1));
+        let settings = bucket.clone();
+        let mut source = Pages::new(client, &name, r, retry_for, cursor, tally).paced();
         if let Some(chain) = &*earlier {
             source = source.since(Box::new(chain.outlines(&name)));
+            if let Some((changed, _)) = changed {
+                source = source.listed(Box::new(changes::listing(chain, &settings, changed)));
+            }
         }
         let reading = async move {
             while let Some(page) = source.next().await? {

@@ -519,6 +519,7 @@ fn options(info: &BucketInfo) -> BucketOptions {
         n: Some(info.n),
         mode: Some(info.mode),
         sorted: Some(info.sorted),
+        feed_ms: Some(info.feed_ms),
         ttl_ms: Some(info.ttl_ms),
         value_bytes_max: Some(info.value_bytes_max),
         version_floor: info.version_floor,

@@ -480,6 +480,7 @@ mod tests {
             fallbacks: 0,
             version: None,
             share: None,
+            digest: None,
         };
         let record = [sibling("a"), sibling("a"), sibling("b")];
         for (values, missing, others) in [

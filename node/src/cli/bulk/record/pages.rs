@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::{Client, Cursor, Error, Keys, tools};
 use quorate_core::versions::listed_digest;
-use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeysReply, Name};
+use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 
 use super::line::BulkRecord;
@@ -40,7 +40,12 @@ pub(crate) struct Pages<'a> {
     /// The number of keys in the next page. The first page is small, to learn how long values are.
     most: u32,
     earlier: Box<Earlier<'a>>,
+    /// The keys, if they are known without a listing.
+    known: Option<Box<KnownKeys<'a>>>,
 }
+
+/// The items of a listing, each with the cursor that follows it.
+type KnownKeys<'a> = dyn Iterator<Item = (KeyItem, Bytes)> + Send + 'a;
 
 /// Looks up the digest and size of a key's values in an earlier backup. Call it with keys in order.
 type Earlier<'a> = dyn FnMut(&Name) -> Option<Outline> + Send + 'a;
@@ -49,7 +54,7 @@ type Earlier<'a> = dyn FnMut(&Name) -> Option<Outline> + Send + 'a;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Outline {
     /// The digest of the key's versions, as a listing reports it.
-    digest: u64,
+    pub(crate) digest: u64,
     pub(crate) siblings: u64,
     /// The total size of the key and its values in bytes.
     pub(crate) bytes: u64,
@@ -113,6 +118,7 @@ impl<'a> Pages<'a> {
             next: None,
             most: 16,
             earlier: Box::new(|_| None),
+            known: None,
         }
     }
 
@@ -128,9 +134,27 @@ impl<'a> Pages<'a> {
         self
     }
 
+    /// Takes these keys instead of a listing.
+    pub(crate) fn listed(mut self, known: Box<KnownKeys<'a>>) -> Self {
+        (self.keys, self.known) = (None, Some(known));
+        self
+    }
+
+    /// Returns the next page of the known keys. The last one is empty.
+    fn next_known(&mut self) -> Option<KeysReply> {
+        let (items, mut cursors): (Vec<_>, Vec<_>) =
+            self.known.as_mut()?.take(self.most as usize).unzip();
+        self.known.take_if(|_| items.is_empty());
+        Some(KeysReply {
+            items,
+            cursor: cursors.pop(),
+        })
+    }
+
     /// Returns the next page, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<ValuePage>, Failure> {
-        let page = match self.next.take() {
+        let is_listed = self.known.is_none();
+        let page = match self.next.take().or_else(|| self.next_known()) {
             Some(page) => page,
             None => match list(&mut self.keys, self.most, self.reader.attempts()).await? {
                 Some(page) => page,
@@ -143,7 +167,7 @@ impl<'a> Pages<'a> {
         let mut unchanged: Vec<_> = unchanged.collect();
         // Read the first key of each page even if it is unchanged: throttling needs the nodes' load,
         // which only answers to reads report.
-        if let Some(first) = unchanged.first_mut() {
+        if let Some(first) = unchanged.first_mut().filter(|_| is_listed) {
             *first = None;
         }
         let began = Instant::now();

@@ -10,6 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
+use nix::{
+    errno::Errno,
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 use quorate_wire::ErrorCode;
 
 use crate::cli::failure::Failure;
@@ -333,13 +338,13 @@ fn has_ended(pid: u32) -> bool {
     matches!(state, Some('Z' | 'X')) && threads <= 1
 }
 
-/// Sends a signal with the `kill` program, because the standard library cannot, and unsafe code is
-/// forbidden here. It is no error if the process is already gone.
+/// Sends a signal, such as `KILL`. It is no error if the process is already gone.
 fn signal(pid: u32, name: &str) -> Result<(), Failure> {
-    let mut kill = Command::new("kill");
-    let kill = kill.arg(format!("-{name}")).arg(pid.to_string());
-    let status = kill.stderr(Stdio::null()).status()?;
-    if status.success() || !Path::new(&format!("/proc/{pid}")).exists() {
+    let send = |signal: Signal| kill(Pid::from_raw(pid.cast_signed()), signal);
+    if matches!(
+        format!("SIG{name}").parse().and_then(send),
+        Ok(()) | Err(Errno::ESRCH)
+    ) {
         return Ok(());
     }
     let message = format!("no signal {name} to process {pid}");

@@ -1,0 +1,48 @@
+//! Waiting until a key, or a page of items, differs from what the caller has seen.
+
+use std::time::Duration;
+
+use quorate_wire::{ErrorCode, Request, Response, WaitRequest, Watched, feed::WAIT_MS_MAX};
+use tokio::time::{Instant, sleep};
+
+use super::Target;
+use crate::{
+    call::Effect,
+    error::{Error, Result},
+};
+
+/// The pause after a read that too few replicas have answered.
+pub(crate) const PAUSE: Duration = Duration::from_millis(250);
+
+/// Returns how long one request waits, in milliseconds, and its timeout.
+pub(super) fn one_wait(target: &Target, wait: Duration) -> (u32, Option<Duration>) {
+    let wait_ms = u32::try_from(wait.as_micros().div_ceil(1_000))
+        .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
+    let timeout = target.client.timeout(target.timeout) + Duration::from_millis(wait_ms.into());
+    (wait_ms, Some(timeout))
+}
+
+/// Returns the answer to the read once it differs, or `None` after `wait`. Outlasts replicas that are down.
+pub(super) async fn until_changed(
+    target: &Target,
+    watched: Watched,
+    wait: Duration,
+) -> Result<Option<Response>> {
+    let began = Instant::now();
+    loop {
+        let (wait_ms, timeout) = one_wait(target, wait.saturating_sub(began.elapsed()));
+        let request = Request::Wait(Box::new(WaitRequest {
+            watched: watched.clone(),
+            wait_ms,
+            timeout_ms: 0,
+        }));
+        let answer = target.client.call(request, Effect::Read, timeout).await;
+        let goes_on = began.elapsed() < wait;
+        match answer.map_err(Error::of_read) {
+            Ok(Response::Unchanged) if goes_on => {}
+            Ok(Response::Unchanged) => return Ok(None),
+            Err(error) if goes_on && error.code() == ErrorCode::Unavailable => sleep(PAUSE).await,
+            answer => return answer.map(Some),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Where a consumer is in the log of each member, and when it must begin again.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
+use quorate_wire::{ErrorBody, ErrorCode, FeedPart, FeedRequest};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::{
+    cluster::{Cluster, buckets::Bucket},
+    message::feed::Interest,
+    request::validate::invalid,
+    storage::{KEY_BYTES_MAX, RecordKey, feed::LogPosition},
+};
+
+/// A cursor has the digests of this many last changes. So a consumer that sends no digests itself does not
+/// get a lone write once for each replica.
+const DIGESTS_KEPT: usize = 4;
+
+/// How far a consumer has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum FeedStage {
+    Snapshot,
+    Behind,
+    /// The last page was current.
+    Current,
+}
+
+/// A consumer's place in one log.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Followed {
+    pub(super) node: NodeId,
+    /// The [hash](directory_hash) of the data directory to which the position belongs, once that is known.
+    pub(super) directory: Option<u64>,
+    /// The last position that is passed. `None` if the snapshot needs a head of this log, and has none.
+    pub(super) after: Option<LogPosition>,
+    /// The store key at which the listing of the node's records goes on, unless that is complete.
+    pub(super) listing: Option<Bytes>,
+    /// True if the log was read to its head in the cursor's epoch, with a complete listing.
+    pub(super) is_drained: bool,
+}
+
+/// All that the cluster needs to know of a consumer. A position belongs to a data directory and not to a
+/// partition, so the cursor does not grow with the ring.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct FeedCursor {
+    pub(super) interest: Interest,
+    /// How often the bucket's feed had been turned on after its creation.
+    starts: u32,
+    /// True if joining nodes may have received records before the feed was on. Their logs lack those.
+    has_unlogged_copies: bool,
+    epoch: RingEpoch,
+    /// The count of retired directories at which a write, or all entries of a tombstone, may be gone.
+    retired_max: u64,
+    pub(super) stage: FeedStage,
+    pub(super) logs: Vec<Followed>,
+    pub(super) digests: Vec<u64>,
+}
+
+/// Returns a short name for a data directory.
+pub(super) fn directory_hash(uuid: NodeUuid) -> u64 {
+    xxh3_64(&uuid.get().to_le_bytes())
+}
+
+/// Returns the error that tells a consumer to begin again.
+pub(super) fn resync(why: &str) -> ErrorBody {
+    let message =
+        format!("changes may be missing, because {why}. Discard the cursor, and begin again");
+    ErrorBody::new(ErrorCode::Resync, message)
+}
+
+/// Binds a cursor to its cluster and to the name of its bucket.
+fn checksum(cluster: &Cluster, bucket: &str, body: &[u8]) -> [u8; 8] {
+    let seed = xxh3_64_with_seed(bucket.as_bytes(), xxh3_64(&cluster.id.to_le_bytes()));
+    xxh3_64_with_seed(body, seed).to_le_bytes()
+}
+
+impl FeedCursor {
+    /// Returns the cursor of a request, or a new one.
+    pub(super) fn of(
+        cluster: &Cluster,
+        bucket: &Bucket,
+        request: &FeedRequest,
+    ) -> Result<Self, ErrorBody> {
+        let part = request.part.map(FeedPart::tokens);
+        let part = part
+            .map(|tokens| tokens.ok_or_else(|| invalid("parts count from 1 to their number")))
+            .transpose()?;
+        if request.cursor.is_empty() {
+            return Ok(Self::new(
+                cluster,
+                bucket,
+                part.unwrap_or((0, u64::MAX)),
+                request.from_now,
+            ));
+        }
+        let parts = request.cursor.split_last_chunk();
+        let body = parts.filter(|(body, sum)| checksum(cluster, &request.bucket, body) == **sum);
+        let cursor = body.and_then(|(body, _)| rmp_serde::from_slice::<Self>(body).ok());
+        let mut cursor = cursor
+            .filter(Self::is_sound)
+            .ok_or_else(|| invalid("the cursor is damaged, or of another bucket or cluster"))?;
+        if let Some((first, last)) = part {
+            if !cursor.interest.covers(first) || !cursor.interest.covers(last) {
+                return Err(invalid(
+                    "the cursor is of another part; a part can only be divided further",
+                ));
+            }
+            (cursor.interest.first, cursor.interest.last) = (first, last);
+            let start = RecordKey::first(first).store_key();
+            for listing in cursor
+                .logs
+                .iter_mut()
+                .filter_map(|log| log.listing.as_mut())
+            {
+                *listing = start.clone().max(listing.clone());
+            }
+        }
+        Ok(cursor)
+    }
+
+    /// False if no node has made this cursor. Anyone can compute the checksum.
+    fn is_sound(&self) -> bool {
+        let mut nodes = BTreeSet::new();
+        let fits = |log: &Followed| {
+            log.listing
+                .as_ref()
+                .is_none_or(|key| key.len() <= KEY_BYTES_MAX)
+        };
+        self.interest.first <= self.interest.last
+            && self
+                .logs
+                .iter()
+                .all(|log| fits(log) && nodes.insert(log.node))
+    }
+
+    /// Returns a cursor that takes the head of every log, and lists each node's records unless `from_now`.
+    fn new(cluster: &Cluster, bucket: &Bucket, (first, last): (u64, u64), from_now: bool) -> Self {
+        let mut cursor = Self {
+            interest: Interest {
+                bucket: bucket.id,
+                first,
+                last,
+            },
+            starts: bucket.info.feed_starts,
+            has_unlogged_copies: bucket.info.feed_starts > 0
+                && cluster.config.phase == Phase::Moving,
+            epoch: cluster.config.epoch,
+            retired_max: retired_max(cluster, bucket),
+            stage: if from_now {
+                FeedStage::Behind
+            } else {
+                FeedStage::Snapshot
+            },
+            logs: Vec::new(),
+            digests: Vec::new(),
+        };
+        cursor.follow_members(cluster);
+        for log in &mut cursor.logs {
+            (log.after, log.listing) = (
+                None,
+                (!from_now).then(|| RecordKey::first(first).store_key()),
+            );
+        }
+        cursor
+    }
+
+    /// Ends the first round. A log without a head is read from its beginning, if that covers all of the
+    /// node's records. Listing it later would miss a key that has moved there, and was deleted and collected.
+    pub(super) fn begun(&mut self) {
+        let is_covered = self.starts == 0 || self.stage != FeedStage::Snapshot;
+        for log in self.logs.iter_mut().filter(|log| log.after.is_none()) {
+            (log.after, log.listing) = (is_covered.then(LogPosition::default), None);
+        }
+    }
+
+    /// Brings the cursor to this node's epoch. Fails if it can no longer be followed.
+    pub(super) fn update(&mut self, cluster: &Cluster, bucket: &Bucket) -> Result<(), ErrorBody> {
+        let config = &cluster.config;
+        if config.epoch < self.epoch {
+            let message = "this node has not yet learnt the configuration of the cursor; try again";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        if bucket.id != self.interest.bucket {
+            return Err(resync("the bucket was dropped and created again"));
+        }
+        if bucket.info.feed_starts != self.starts {
+            return Err(resync("the feed was turned off and on again"));
+        }
+        if config.retired >= self.retired_max {
+            return Err(resync(
+                "too many nodes have left or lost their disks since the cursor was current",
+            ));
+        }
+        if config.epoch != self.epoch {
+            self.epoch = config.epoch;
+            self.follow_members(cluster);
+        }
+        self.logs
+            .retain(|log| config.voters.iter().any(|voter| voter.node == log.node));
+        Ok(())
+    }
+
+    /// Follows the directory of each member that reads ask. A new one is read from its beginning.
+    fn follow_members(&mut self, cluster: &Cluster) {
+        let before = std::mem::take(&mut self.logs);
+        let is_covered = !self.has_unlogged_copies || self.stage != FeedStage::Snapshot;
+        for voter in cluster
+            .config
+            .voters
+            .iter()
+            .filter(|voter| voter.uuid != NodeUuid::NONE)
+        {
+            let named = (voter.uuid != NodeUuid::ANY).then(|| directory_hash(voter.uuid));
+            let is_same = |log: &&Followed| {
+                log.node == voter.node && log.directory.zip(named).is_none_or(|(a, b)| a == b)
+            };
+            let known = before.iter().find(is_same);
+            self.logs.push(Followed {
+                node: voter.node,
+                directory: named.or_else(|| known?.directory),
+                after: known.map_or_else(|| is_covered.then(LogPosition::default), |log| log.after),
+                listing: known.and_then(|log| log.listing.clone()),
+                is_drained: false,
+            });
+        }
+    }
+
+    /// Forgives the retired directories, if all that they held is in the logs that are passed.
+    pub(super) fn forgive(&mut self, cluster: &Cluster, bucket: &Bucket) {
+        let config = &cluster.config;
+        let is_calm = config.phase == Phase::Stable && self.logs.len() == config.voters.len();
+        if is_calm && self.logs.iter().all(|log| log.is_drained) {
+            self.retired_max = retired_max(cluster, bucket);
+        }
+    }
+
+    /// Returns the bytes for the consumer.
+    pub(super) fn seal(&mut self, cluster: &Cluster, bucket: &str, digests: &[u64]) -> Bytes {
+        self.digests.extend(digests);
+        self.digests
+            .drain(..self.digests.len().saturating_sub(DIGESTS_KEPT));
+        let mut bytes = rmp_serde::to_vec(self).expect("writing to memory cannot fail");
+        bytes.extend(checksum(cluster, bucket, &bytes));
+        bytes.into()
+    }
+}
+
+/// A majority read leaves its result on half of the owners. So that many directories must not go unseen.
+fn retired_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
+    let owners = cluster.ring.members().len().min(bucket.info.n.into());
+    cluster.config.retired + owners.div_ceil(2) as u64
+}

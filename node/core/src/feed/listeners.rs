@@ -1,0 +1,101 @@
+//! The operations of any node that want to hear of the next change on this node's disk.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::feed::WAIT_MS_MAX;
+
+use crate::{
+    message::{
+        Class, Message, RpcId,
+        feed::{FeedMessage, Interest},
+    },
+    replica::{OpKey, RecordChange},
+    runtime::context::Cx,
+    storage::{BucketId, feed::state_digest},
+};
+
+/// No request waits longer than this.
+const LIFETIME: Duration = Duration::from_millis(WAIT_MS_MAX as u64);
+
+/// The bucket, the token unless a range is wanted, and the operation that listens.
+type ListenerKey = (BucketId, Option<u64>, NodeId, OpKey);
+
+#[derive(Debug)]
+struct Listener {
+    id: RpcId,
+    interest: Interest,
+    until: Instant,
+}
+
+/// Listeners live in memory, ring once, and end soon. So a lost ring costs seconds, and nothing else.
+#[derive(Debug, Default)]
+pub(crate) struct Listeners(BTreeMap<ListenerKey, Listener>);
+
+impl Listeners {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Adds a listener, in place of an earlier one of its operation. False if there are too many.
+    pub(super) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: Interest) -> bool {
+        let token = (interest.first == interest.last).then_some(interest.first);
+        let (key, until) = (
+            (interest.bucket, token, from, OpKey::of(id).0),
+            cx.now.mono + LIFETIME,
+        );
+        let has_room = self.len() < cx.limits.listeners_max || self.0.contains_key(&key);
+        if has_room {
+            self.0.insert(
+                key,
+                Listener {
+                    id,
+                    interest,
+                    until,
+                },
+            );
+        }
+        has_room
+    }
+
+    /// Rings for those who listen to a record that the store has written.
+    pub(crate) fn changed(&mut self, cx: &mut Cx<'_>, change: &RecordChange) {
+        let key = &change.location.key;
+        let mut hearing = Vec::new();
+        for token in [None, Some(key.token)] {
+            let listeners = self
+                .0
+                .range((key.bucket, token, NodeId::new(0), OpKey(0))..);
+            let listeners = listeners.take_while(|(at, _)| (at.0, at.1) == (key.bucket, token));
+            hearing.extend(
+                listeners
+                    .filter(|(_, one)| one.interest.covers(key.token))
+                    .map(|(at, _)| *at),
+            );
+        }
+        if hearing.is_empty()
+            || state_digest(key, change.old.container())
+                == state_digest(key, change.new.container())
+        {
+            return;
+        }
+        for at @ (_, _, node, _) in hearing {
+            if let Some(Listener { id, .. }) = self.0.remove(&at) {
+                cx.out.send(
+                    node,
+                    Class::Data,
+                    Message::Feed {
+                        id,
+                        body: FeedMessage::Rang,
+                    },
+                );
+            }
+        }
+    }
+
+    /// Forgets the listeners whose requests have ended.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.0.retain(|_, listener| now < listener.until);
+    }
+}

@@ -1,0 +1,28 @@
+//! The change feed of a bucket, and waiting for a change.
+//!
+//! A log is only a doorbell. Each node logs the *names* of the records that change on its disk. The node that
+//! serves a consumer reads the logs of all members, reads each name from a majority, and hands out that
+//! answer. So keys never go back, strong keys show only decided states, and a node that is down causes no
+//! rewind. Nodes keep nothing about consumers.
+//!
+//! A consumer misses nothing, for three reasons. Whoever passes an entry has a state at least as new as that
+//! of the entry's node. Each owner has logged its last state, or was listed. And each owner has logged a
+//! tombstone before it was collected; if too many of those logs may be gone, the consumer must resync.
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `log.rs` | adds entries to this node's logs, and trims them |
+//! | `listeners.rs` | who wants to hear of the next change on this node |
+//! | `serve.rs` | answers the nodes that follow this node's logs |
+//! | `cursor.rs` | where a consumer is in each log, and when it must resync |
+//! | `page.rs` | the coordinator of a page |
+//! | `names.rs` | the names that one round of a page reads, and how far that takes each log |
+//! | `wait.rs` | waits for a key or a range of items, on any bucket, without a log |
+
+mod cursor;
+pub(crate) mod listeners;
+pub(crate) mod log;
+mod names;
+pub(crate) mod page;
+pub(crate) mod serve;
+pub(crate) mod wait;

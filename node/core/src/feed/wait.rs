@@ -1,0 +1,298 @@
+//! Waits until a key, or a page of items, differs from what the caller has seen.
+//!
+//! Listen, then read: the owners are asked to ring at their next change. Once a majority has confirmed that,
+//! the read cannot miss an acknowledged write without a ring. The waiter begins again at each ring, at a new
+//! epoch, and when a value expires.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode, Response, Source, Version, WaitRequest, Watched};
+
+use super::page::end_of_waiting;
+use crate::{
+    message::{
+        Class, Message,
+        feed::{FeedMessage, Interest},
+    },
+    query::{get, page::QueryOp},
+    quorum::{Nodes, Threshold},
+    replica::OpKey,
+    request::validate::{invalid, locate, open},
+    runtime::{
+        context::{Cx, Origin},
+        notice::Notice,
+        operation::{Flow, Operation, Spawned},
+    },
+    storage::RecordKey,
+    versions::{Context, Stamp},
+};
+
+/// The longest pause between two reads. The items of a key share their listeners, so a busy collection rings
+/// all the time.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+#[derive(Clone, Copy, Debug)]
+enum WaitStep {
+    /// The waiter collects confirmations until this instant, and then reads anyway.
+    Listening(Instant),
+    Reading,
+    /// The waiter begins again at this instant.
+    Sleeping(Instant),
+}
+
+/// A client's request that waits on this node.
+#[derive(Debug)]
+pub(crate) struct WaitOp {
+    key: OpKey,
+    origin: Origin,
+    watched: Watched,
+    address: RecordKey,
+    /// What the caller has seen of a key.
+    known: Context,
+    round: u8,
+    confirmed: Nodes,
+    has_rung: bool,
+    /// The next round does not begin before this instant.
+    earliest: Instant,
+    step: WaitStep,
+    until: Instant,
+    deadline: Instant,
+}
+
+impl WaitOp {
+    /// Starts to wait. Fails if the request is invalid.
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        origin: Origin,
+        request: WaitRequest,
+    ) -> Result<Self, ErrorBody> {
+        let (address, unless) = match &request.watched {
+            Watched::Key { get, unless } => (
+                locate(cx, &get.bucket, &get.key, &get.sort)?.1,
+                unless.as_ref(),
+            ),
+            Watched::Items { query, .. } => match &query.source {
+                Source::Items(key) => (locate(cx, &query.bucket, key, &[])?.1, None),
+                Source::Index(_) => {
+                    return Err(invalid(
+                        "an index cannot be waited for; follow the bucket's feed",
+                    ));
+                }
+            },
+        };
+        let known = unless
+            .map(|sealed| open(cx, &address, sealed))
+            .transpose()?;
+        let deadline = cx.cluster.deadline(request.timeout_ms);
+        let mut op = Self {
+            key,
+            origin,
+            until: end_of_waiting(cx, request.wait_ms, deadline),
+            watched: request.watched,
+            address,
+            known: known.unwrap_or_default(),
+            round: 0,
+            confirmed: Nodes::new(),
+            has_rung: false,
+            earliest: cx.now.mono,
+            step: WaitStep::Reading,
+            deadline,
+        };
+        op.listen(cx);
+        Ok(op)
+    }
+
+    fn listen(&mut self, cx: &mut Cx<'_>) {
+        (self.round, self.has_rung) = (self.round.wrapping_add(1), false);
+        self.confirmed.clear();
+        let (now, token) = (cx.now.mono, self.address.token);
+        // The first rings are those of one write, at each of its owners.
+        self.earliest =
+            now + PAUSE_MAX.min(Duration::from_millis(self.round.saturating_sub(4).into()) * 10);
+        let interest = Interest {
+            bucket: self.address.bucket,
+            first: token,
+            last: token,
+        };
+        let owners = cx.by_speed(&cx.cluster.owners(&self.address));
+        let patience = owners
+            .iter()
+            .map(|node| cx.patience(*node))
+            .max()
+            .unwrap_or_default();
+        self.step = WaitStep::Listening(now + patience.min(self.deadline.since(now) / 4));
+        for node in owners {
+            let body = FeedMessage::Listen(interest);
+            cx.out.send(
+                node,
+                Class::Data,
+                Message::Feed {
+                    id: self.key.rpc(self.round),
+                    body,
+                },
+            );
+        }
+    }
+
+    fn confirm(&mut self, cx: &mut Cx<'_>, from: NodeId, spawn: &mut Spawned) -> Flow {
+        self.confirmed.push(from);
+        let majority = cx.cluster.quorum(&self.address, Threshold::Majority);
+        let has_confirmed = |node| self.confirmed.contains(&node);
+        let is_enough = majority.is_met(has_confirmed)
+            || majority
+                .missing(has_confirmed)
+                .all(|node| !cx.cluster.reaches(node));
+        if is_enough {
+            self.read(cx, spawn)
+        } else {
+            self.wait()
+        }
+    }
+
+    fn read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+        if !matches!(self.step, WaitStep::Listening(_)) {
+            return self.wait();
+        }
+        self.step = WaitStep::Reading;
+        let origin = Origin::Query {
+            query: self.key,
+            number: 0,
+            bytes: 0,
+        };
+        let read = match &self.watched {
+            Watched::Key { get, .. } => get::begin(cx, origin, get, self.deadline),
+            Watched::Items { query, .. } => {
+                let key = cx.out.op_key();
+                QueryOp::start(cx, key, origin, query, self.deadline)
+                    .map(|op| (key, Box::new(op) as Box<dyn Operation>))
+            }
+        };
+        match read {
+            Ok(read) => spawn.push(read),
+            Err(error) => return self.end(cx, Response::Error(error)),
+        }
+        self.wait()
+    }
+
+    /// Returns the values in an answer, if it is what the caller has seen.
+    fn unchanged<'a>(&self, cx: &Cx<'_>, answer: &'a Response) -> Option<Vec<&'a Version>> {
+        if let (Response::Found(page), Watched::Items { unless, .. }) = (answer, &self.watched) {
+            return (page.digest == *unless)
+                .then(|| page.items.iter().flat_map(|item| &item.siblings).collect());
+        }
+        let Response::Got(got) = answer else {
+            return None;
+        };
+        let is_same = match got.version {
+            // A key that is deleted or collected is what a caller without a context has seen.
+            Some(version) => self.known.stamp.map_or(got.siblings.is_empty(), |known| {
+                known == Stamp::new(version)
+            }),
+            None => {
+                let context = got
+                    .context
+                    .as_ref()
+                    .map(|sealed| open(cx, &self.address, sealed));
+                context.transpose().ok()?.unwrap_or_default().shown == self.known.shown
+            }
+        };
+        is_same.then(|| got.siblings.iter().collect())
+    }
+
+    fn take_answer(&mut self, cx: &mut Cx<'_>, answer: Response) -> Flow {
+        let Some(values) = self.unchanged(cx, &answer) else {
+            return self.end(cx, answer);
+        };
+        let expires_at_ms = values
+            .iter()
+            .filter_map(|version| version.expires_at_ms)
+            .min();
+        let left_ms =
+            expires_at_ms.map(|at_ms| at_ms.saturating_sub(cx.guessed_time_ms()).saturating_add(1));
+        let left =
+            Duration::from_millis(left_ms.unwrap_or(u64::MAX)).min(self.until.since(cx.now.mono));
+        let wake = if self.has_rung {
+            self.earliest
+        } else {
+            self.earliest.max(cx.now.mono + left)
+        };
+        self.sleep(cx, wake)
+    }
+
+    /// Begins again at `wake`, unless the waiting has ended by then.
+    fn sleep(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
+        if self.until <= cx.now.mono {
+            return self.end(cx, Response::Unchanged);
+        }
+        self.step = WaitStep::Sleeping(wake.min(self.until));
+        if wake <= cx.now.mono {
+            self.listen(cx);
+        }
+        self.wait()
+    }
+
+    fn rang(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.has_rung = true;
+        match self.step {
+            WaitStep::Sleeping(_) => self.sleep(cx, self.earliest),
+            WaitStep::Listening(_) | WaitStep::Reading => self.wait(),
+        }
+    }
+
+    fn end(&self, cx: &mut Cx<'_>, response: Response) -> Flow {
+        cx.reply(self.origin, response);
+        Flow::Over
+    }
+}
+
+impl Operation for WaitOp {
+    fn wait(&self) -> Flow {
+        Flow::Until(match self.step {
+            WaitStep::Listening(at) | WaitStep::Sleeping(at) => at,
+            // The read answers by the deadline, and its error says more.
+            WaitStep::Reading => self.deadline + PAUSE_MAX,
+        })
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
+        if let Notice::Answered(_, answer) = notice {
+            self.take_answer(cx, *answer)
+        } else if let Notice::Feed(from, round, answer) = notice {
+            match (round == self.round, answer == FeedMessage::Rang) {
+                (true, true) => self.rang(cx),
+                (true, false) => self.confirm(cx, from, spawn),
+                (false, _) => self.wait(),
+            }
+        } else {
+            self.read(cx, spawn)
+        }
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        match self.step {
+            WaitStep::Listening(_) => cx.out.notify(self.key, Notice::Due),
+            WaitStep::Reading => return self.give_up(cx),
+            WaitStep::Sleeping(wake) => return self.sleep(cx, wake),
+        }
+        self.wait()
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        Some(self.origin)
+    }
+
+    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let message = "given up by whoever asked for it";
+        self.end(
+            cx,
+            Response::Error(ErrorBody::new(ErrorCode::Unavailable, message)),
+        )
+    }
+
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.rang(cx)
+    }
+}

@@ -1,0 +1,213 @@
+//! The feed of a bucket: `/feed/BUCKET`, as pages or as server-sent events.
+
+use std::{convert::Infallible, fmt::Write as _, sync::Arc, time::Duration};
+
+use axum::{
+    Extension,
+    body::Body,
+    extract::{Request, State},
+    http::{HeaderMap, HeaderValue, header},
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use http_body_util::channel::{Channel, Sender};
+use quorate_client::Cursor;
+use quorate_wire::{FeedReply, FeedRequest, feed::WAIT_MS_MAX};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::{
+    connections::Activity,
+    data::{PAGE_LIMIT, cursor_of},
+    events::send,
+    query::parsed,
+    refusal::HttpError,
+    target::{KeyPath, query, timeout_ms, wait_of},
+    web::{Web, WebState},
+};
+use crate::view::{self, data::ItemView};
+
+const EVENT_STREAM: &str = "text/event-stream";
+/// The id of a `resync` event. A client that reconnects with it gets a snapshot, whatever its URL says.
+const SNAPSHOT: &str = "snapshot";
+/// The pause of a stream after a page that failed for now.
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// The parameters of a page. An empty one counts as missing.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct FeedParameters {
+    cursor: String,
+    from: String,
+    part: String,
+    limit: String,
+    wait: String,
+    timeout: Option<String>,
+    /// The bearer token of a browser's `EventSource`, which cannot send headers.
+    token: Option<String>,
+}
+
+#[derive(Serialize)]
+struct FeedView<'a> {
+    changes: Vec<ItemView<'a>>,
+    cursor: String,
+    snapshot_ends: bool,
+    current: bool,
+    silent: &'a [String],
+}
+
+pub(super) async fn follow(
+    State(web): WebState,
+    Extension(activity): Extension<Arc<Activity>>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let (given, mut headers): (FeedParameters, _) =
+        (query(request.uri())?, request.headers().clone());
+    let accepted = headers
+        .get(header::ACCEPT)
+        .and_then(|accept| accept.to_str().ok());
+    let is_stream = accepted.is_some_and(|accepted| accepted.contains(EVENT_STREAM));
+    let token = given
+        .token
+        .as_ref()
+        .and_then(|token| HeaderValue::try_from(format!("Bearer {token}")).ok());
+    headers.extend(
+        token
+            .filter(|_| is_stream)
+            .map(|token| (header::AUTHORIZATION, token)),
+    );
+    web.principal(&headers)?;
+    let target = KeyPath::of(request.uri(), "/feed/")?;
+    if target.key.is_some() || !matches!(&given.from[..], "" | "now") {
+        return Err(HttpError::bad(
+            "a feed is of a whole bucket, from a cursor or with from=now: /feed/BUCKET",
+        ));
+    }
+    let last = headers
+        .get("last-event-id")
+        .and_then(|last| last.to_str().ok());
+    let wait_ms = u32::try_from(wait_of(&given.wait)?.as_millis())
+        .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
+    let mut request = FeedRequest {
+        bucket: target.bucket,
+        cursor: match last {
+            Some(SNAPSHOT) => Bytes::new(),
+            last => cursor_of(last.unwrap_or(&given.cursor))?,
+        },
+        from_now: given.from == "now" && last != Some(SNAPSHOT),
+        part: parsed("part", &given.part)?,
+        digests: Vec::new(),
+        limit: parsed("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
+        wait_ms: if is_stream { 0 } else { wait_ms },
+        timeout_ms: timeout_ms(given.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
+    };
+    let place = (is_stream || wait_ms > 0)
+        .then(|| web.waiting())
+        .transpose()?;
+    let first = page(&web, &headers, &request).await;
+    if !is_stream {
+        let page = first?;
+        return Ok(web.json(&view::json(FeedView {
+            changes: page.changes.iter().map(ItemView::with_key).collect(),
+            cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
+            snapshot_ends: page.snapshot_ends,
+            current: page.current,
+            silent: &page.silent,
+        })));
+    }
+    // A browser gives up for good at any status but 200. So only an error that lasts is sent as one.
+    let first = match first {
+        Err(error) if !error.is_resync() && !error.is_passing() => return Err(error),
+        first => first,
+    };
+    request.wait_ms = WAIT_MS_MAX;
+    let (sender, body) = Channel::<Bytes, Infallible>::new(1);
+    let busy = activity.begin();
+    web.clone().tasks.spawn(async move {
+        let told = Box::pin(tell(&web, &headers, sender, request, first));
+        let _ = web.stop.run_until_cancelled(told).await;
+        drop((place, busy));
+    });
+    Ok(([(header::CONTENT_TYPE, EVENT_STREAM)], Body::new(body)).into_response())
+}
+
+/// Reads a page. The token is checked before and after, because it may be revoked while the page waits.
+async fn page(
+    web: &Web,
+    headers: &HeaderMap,
+    request: &FeedRequest,
+) -> Result<FeedReply, HttpError> {
+    let (request, principal) = (
+        quorate_wire::Request::Feed(request.clone()),
+        web.principal(headers)?,
+    );
+    let quorate_wire::Response::Changes(page) = web.ask(request, &principal).await? else {
+        return Err(HttpError::odd());
+    };
+    web.principal(headers).map(|_| page)
+}
+
+/// Sends page after page, until the client leaves or stops reading. At most one waits to be sent.
+async fn tell(
+    web: &Web,
+    headers: &HeaderMap,
+    mut sender: Sender<Bytes, Infallible>,
+    mut request: FeedRequest,
+    mut next: Result<FeedReply, HttpError>,
+) -> Option<()> {
+    let (mut text, mut last_digests) = ("retry: 1000\n\n".to_owned(), Vec::new());
+    loop {
+        match next {
+            Ok(page) => {
+                if request.cursor.is_empty() && !request.from_now {
+                    text.push_str("event: snapshot\ndata: {}\n\n");
+                }
+                write_events(&mut text, &page).ok()?;
+                request.cursor = page.cursor;
+                if !page.digests.is_empty() {
+                    request.digests = std::mem::replace(&mut last_digests, page.digests);
+                    request.digests.extend(&last_digests);
+                }
+            }
+            Err(error) if error.is_resync() => {
+                write!(
+                    text,
+                    "event: resync\nid: {SNAPSHOT}\ndata: {}\n\n",
+                    error.json()
+                )
+                .ok()?;
+                (request.cursor, request.from_now) = (Bytes::new(), false);
+                request.digests.clear();
+                last_digests.clear();
+            }
+            Err(error) if error.is_passing() && !web.host.is_draining() => {
+                text.push_str(": waiting\n\n");
+                tokio::time::sleep(PAUSE).await;
+            }
+            Err(error) => {
+                write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
+                return send(&mut sender, text).await;
+            }
+        }
+        send(
+            &mut sender,
+            web.host.buffers.hold(std::mem::take(&mut text).into()),
+        )
+        .await?;
+        next = page(web, headers, &request).await;
+    }
+}
+
+/// Only the end of a page has an id, so a client that loses its connection gets the whole page again.
+fn write_events(text: &mut String, page: &FeedReply) -> std::fmt::Result {
+    for change in &page.changes {
+        write!(
+            text,
+            "event: change\ndata: {}\n\n",
+            view::json(ItemView::with_key(change))
+        )?;
+    }
+    let cursor = Cursor::from_bytes(page.cursor.clone()).to_text();
+    let data = json!({ "current": page.current, "snapshot_ends": page.snapshot_ends, "silent": page.silent });
+    write!(text, "event: page\nid: {cursor}\ndata: {data}\n\n")
+}

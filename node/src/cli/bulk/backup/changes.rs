@@ -1,0 +1,109 @@
+//! Uses a bucket's feed for incremental backups, so that the cluster's work follows what has changed.
+
+use std::{collections::BTreeSet, iter, time::Duration};
+
+use bytes::Bytes;
+use quorate_client::{Client, Cursor, tools};
+use quorate_ring::Token;
+use quorate_wire::{BucketInfo, KeyItem, Name, name};
+
+use super::{
+    manifest::KeyPosition,
+    read::{BackupChain, DELETED},
+};
+use crate::cli::terminal::output::note;
+
+/// With more changed keys than this, a listing is no dearer, and needs less memory.
+const CHANGED_MAX: usize = 1_000_000;
+/// The feed is given up after this many pages in a row without a change that are not current.
+const STALLED_MAX: u32 = 20;
+
+/// Returns a cursor for all that changes from now on. `None` if the bucket has no feed, or that fails.
+pub(super) async fn cursor_now(client: &Client, bucket: &BucketInfo) -> Option<Cursor> {
+    let mut feed = Some(client.feed(&bucket.name))
+        .filter(|_| bucket.feed_ms > 0)?
+        .from_now()
+        .wait(Duration::ZERO);
+    Some(feed.next().await.ok()?.cursor)
+}
+
+/// Returns the keys that have changed since the newest backup of `chain`, and the cursor after them. `None`
+/// if the feed cannot tell. The bucket must then be listed.
+pub(super) async fn since(
+    client: &Client,
+    chain: &BackupChain,
+    bucket: &BucketInfo,
+) -> Option<(BTreeSet<KeyPosition>, Cursor)> {
+    let (manifest, name) = (chain.newest(), &bucket.name);
+    let earlier = manifest
+        .part(name)
+        .filter(|part| part.unreadable.is_empty() && bucket.feed_ms > 0)?;
+    let cursor = Cursor::from_text(earlier.feed.as_ref()?).ok()?;
+    let mut feed = client.feed(name).cursor(Some(&cursor)).wait(Duration::ZERO);
+    let (mut changed, mut stalled) = (BTreeSet::new(), 0);
+    let why = loop {
+        let page = match tools::feed(&mut feed).await {
+            Ok(page) => page,
+            Err(error) => break error.code().to_string(),
+        };
+        // A silent node may have a write that the earlier backup has missed, and that is acknowledged by now.
+        if !page.silent.is_empty() {
+            break format!("no answer from {}", page.silent.join(", "));
+        }
+        stalled = if page.changes.is_empty() {
+            stalled + 1
+        } else {
+            0
+        };
+        let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
+        let names = page
+            .changes
+            .iter()
+            .map(|change| Name::new(copy(&change.key), copy(&change.sort)));
+        changed.extend(names.map(|key| manifest.place(name, key)));
+        if page.current {
+            return Some((changed, Cursor::from_bytes(page.cursor)));
+        } else if changed.len() > CHANGED_MAX || stalled > STALLED_MAX {
+            break "it does not catch up".to_owned();
+        }
+    };
+    note(&format!(
+        "the feed of {name} cannot be used ({why}); listing all its keys"
+    ));
+    None
+}
+
+/// Returns what a listing would: the keys of the earlier backups, and the changed ones, whose digest is that
+/// of no values. Each comes with the cursor of a listing that has stopped there.
+pub(super) fn listing<'a>(
+    chain: &'a BackupChain,
+    bucket: &'a BucketInfo,
+    changed: BTreeSet<KeyPosition>,
+) -> impl Iterator<Item = (KeyItem, Bytes)> + 'a {
+    let mut known = chain
+        .known(&bucket.name)
+        .filter(|(_, known)| known.hash != DELETED)
+        .peekable();
+    let mut changed = changed.into_iter().peekable();
+    let listed = iter::from_fn(move || {
+        let unchanged = known.next_if(|(place, _)| changed.peek().is_none_or(|next| place < next));
+        let unchanged =
+            unchanged.map(|(place, known)| (place, known.outline.map(|outline| outline.digest)));
+        unchanged.or_else(|| {
+            let place = changed.next()?;
+            known.next_if(|(there, _)| *there == place);
+            Some((place, Some(0)))
+        })
+    });
+    listed.map(
+        |(((token, _), Name { key, sort }), digest): (((Token, _), _), _)| {
+            let stored = if bucket.sorted {
+                name::of_item(&key, &sort)
+            } else {
+                key.clone()
+            };
+            let cursor = [&token.get().to_be_bytes(), &stored[..]].concat().into();
+            (KeyItem { key, sort, digest }, cursor)
+        },
+    )
+}

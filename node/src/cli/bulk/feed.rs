@@ -1,0 +1,149 @@
+//! `quorate feed`: prints a bucket, and then its changes.
+
+use std::{
+    fs,
+    io::{ErrorKind, Write as _},
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use quorate_client::{Client, Cursor, Retry, tools};
+use quorate_wire::{ErrorCode, FeedPart, FeedReply, Name};
+use serde_json::Value;
+
+use super::record::BulkRecord;
+use crate::cli::{
+    failure::Failure,
+    terminal::{
+        output::{Out, note},
+        watch::WaitNotes,
+    },
+};
+
+const PAUSE: Duration = Duration::from_millis(500);
+
+/// Print every key of a bucket, and then each key that changes, as lines of an export. A line without
+/// siblings is a deleted key. Exit code 6 means that changes may be missing: delete the cursor file, and
+/// begin again.
+#[derive(Debug, clap::Args)]
+pub(crate) struct FeedArgs {
+    /// A bucket with a feed; `bucket set BUCKET --feed 24h` turns it on.
+    bucket: String,
+    /// Go on from the cursor in this file, if it exists, and save the cursor there after each page.
+    #[arg(long)]
+    cursor_file: Option<PathBuf>,
+    /// Without a cursor, print only what changes from now on.
+    #[arg(long)]
+    from_now: bool,
+    /// Only one of several equal parts of the keys, such as 1/4. A copy of a cursor file can be divided so.
+    #[arg(long)]
+    part: Option<FeedPart>,
+    /// End once all writes are printed that a majority has acknowledged.
+    #[arg(long)]
+    until_current: bool,
+}
+
+impl FeedArgs {
+    /// Outlasts nodes that are down: for `timeout` without progress, or else for ever.
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        timeout: Option<Duration>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        if out.is_kept() && !self.until_current {
+            return Err(Failure::usage("in the shell, a feed needs --until-current"));
+        }
+        let mut feed = client.feed(&self.bucket).cursor(self.saved()?.as_ref());
+        if self.from_now {
+            feed = feed.from_now();
+        }
+        if let Some(FeedPart { number, of }) = self.part {
+            feed = feed.part(number, of);
+        }
+        if self.until_current {
+            feed = feed.wait(Duration::ZERO);
+        }
+        let (mut progressed, mut told) = (Instant::now(), WaitNotes::default());
+        out.begin_items();
+        loop {
+            let reason = match tools::feed(&mut feed).await {
+                Ok(page) => {
+                    let (current, is_stalled) =
+                        (page.current, !page.current && page.changes.is_empty());
+                    let silent = page.silent.join(", ");
+                    self.print(page, out)?;
+                    if current && self.until_current {
+                        return Ok(0);
+                    }
+                    is_stalled
+                        .then(|| format!("a majority of each key's replicas (silent: {silent})"))
+                }
+                Err(error) if error.retry() == Retry::AfterPause => {
+                    tokio::time::sleep(PAUSE).await;
+                    Some(error.to_string())
+                }
+                Err(error) => return Err(error.into()),
+            };
+            match reason {
+                None => progressed = Instant::now(),
+                Some(reason) if timeout.is_some_and(|timeout| progressed.elapsed() >= timeout) => {
+                    return Err(Failure::new(
+                        ErrorCode::Unavailable,
+                        format!("the feed waits for: {reason}"),
+                    ));
+                }
+                Some(reason) if progressed.elapsed() > 4 * PAUSE => told.waits_for(&[reason]),
+                Some(_) => {}
+            }
+        }
+    }
+
+    fn saved(&self) -> Result<Option<Cursor>, Failure> {
+        let Some(path) = &self.cursor_file else {
+            return Ok(None);
+        };
+        let bad =
+            |why: &dyn std::fmt::Display| Failure::usage(format!("{}: {why}", path.display()));
+        match fs::read_to_string(path) {
+            Ok(text) if text.trim().is_empty() => Ok(None),
+            Ok(text) => Cursor::from_text(text.trim())
+                .map(Some)
+                .map_err(|error| bad(&error)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(bad(&error)),
+        }
+    }
+
+    /// Prints a page, and only then saves its cursor.
+    fn print(&self, page: FeedReply, out: &mut Out) -> Result<(), Failure> {
+        for change in page.changes {
+            let line =
+                BulkRecord::new(Name::new(change.key, change.sort), change.siblings).to_line();
+            out.item_bytes(&line, || {
+                serde_json::from_slice(&line).unwrap_or(Value::Null)
+            })?;
+        }
+        out.flush()?;
+        if page.snapshot_ends && !self.until_current {
+            note("the snapshot has ended; changes follow");
+        }
+        let cursor = Cursor::from_bytes(page.cursor).to_text();
+        let saved = self.cursor_file.as_ref().map(|path| {
+            save(path, &cursor)
+                .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
+        });
+        saved.unwrap_or(Ok(()))
+    }
+}
+
+/// Replaces the file in one step, so that a crash leaves the old cursor or the new one.
+fn save(path: &Path, cursor: &str) -> std::io::Result<()> {
+    let folder = path
+        .parent()
+        .filter(|folder| !folder.as_os_str().is_empty());
+    let mut file = tempfile::NamedTempFile::new_in(folder.unwrap_or_else(|| Path::new(".")))?;
+    writeln!(file, "{cursor}")?;
+    file.as_file().sync_data()?;
+    file.persist(path).map(drop).map_err(|error| error.error)
+}

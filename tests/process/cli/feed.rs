@@ -1,0 +1,184 @@
+//! Waiting, feeds and locks on the command line, and backups that use a feed.
+
+use std::{fs, process::Stdio, thread};
+
+use quorate_harness::{Dev, ended, signal, wait_until, words};
+
+/// Returns the sorted lines that a command prints.
+fn lines(dev: &Dev, line: &str) -> Vec<String> {
+    let output = dev.output(&words(line));
+    assert!(output.status.success(), "{line}: {output:?}");
+    let mut lines: Vec<_> = String::from_utf8(output.stdout)
+        .unwrap()
+        .lines()
+        .map(str::to_owned)
+        .collect();
+    lines.sort_unstable();
+    lines.dedup();
+    lines
+}
+
+fn fill(dev: &Dev, keys: usize) {
+    let text: String = (0..keys).map(|n| n.to_string() + "\tfirst\n").collect();
+    let imported = ended(&dev.feed(&words("import default - --format tsv"), text.as_bytes()));
+    assert_eq!(imported.json["imported"], keys);
+}
+
+#[test]
+fn a_get_waits_for_a_write_a_delete_and_an_expiry() {
+    let dev = Dev::start();
+    dev.refused(4, "unknown_outcome", &words("get default k --wait 100ms"));
+    let mut wait = words("get default k --wait 2m");
+    let mut seen = Vec::new();
+    for change in [
+        "put default k one",
+        "delete default k",
+        "put default k two --ttl 3s",
+        "cluster status",
+    ] {
+        let got = thread::scope(|scope| {
+            let waiter = scope.spawn(|| dev.run(&wait));
+            dev.ok(&words(change));
+            waiter.join().unwrap()
+        });
+        seen.push(got.values().join(","));
+        wait = words(format!("get default k --wait 2m --unless {}", got.context()).leak());
+    }
+    assert_eq!(seen, ["one", "", "two", ""]);
+}
+
+#[test]
+fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
+    let dev = Dev::start();
+    fill(&dev, 2_500);
+    dev.refused(2, "invalid_argument", &words("feed default"));
+    dev.ok(&words("bucket set default --feed 1h"));
+    let follow = "feed default --until-current --cursor-file cursor";
+    assert_eq!(lines(&dev, follow), lines(&dev, "export default"));
+    let mut parts = ["1/2", "2/2"]
+        .map(|part| lines(&dev, &format!("feed default --until-current --part {part}")))
+        .concat();
+    parts.sort_unstable();
+    assert_eq!(parts, lines(&dev, "export default"));
+
+    dev.node("kill", 2);
+    dev.ok(&words("delete default 7"));
+    dev.ok(&words("put default new value"));
+    let changes = [
+        r#"{"key":"7","siblings":[]}"#,
+        r#"{"key":"new","siblings":[{"value":"value"}]}"#,
+    ];
+    let printed = lines(&dev, follow);
+    assert!(
+        changes
+            .iter()
+            .all(|change| printed.contains(&(*change).to_owned())),
+        "{printed:?}"
+    );
+    dev.node("start", 2);
+
+    dev.ok(&words("bucket create other --feed 1h"));
+    dev.refused(
+        2,
+        "invalid_argument",
+        &words("feed other --cursor-file cursor"),
+    );
+    dev.ok(&words("bucket set default --feed 0s"));
+    dev.ok(&words("bucket set default --feed 1h"));
+    dev.refused(6, "resync", &words(follow));
+}
+
+#[test]
+fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket set default --feed 1h"));
+    fill(&dev, 500);
+    dev.ok(&words("repair --wait"));
+    dev.ok(&words("backup full"));
+    for line in [
+        "delete default 7",
+        "put default 8 sibling",
+        "put default new value",
+    ] {
+        dev.ok(&words(line));
+    }
+    let listings = || -> usize {
+        let is_listing = |line: &&str| line.starts_with(r#"quorate_requests_total{op="keys""#);
+        let of_node = |number| {
+            let metrics = crate::http::metrics(&dev, number);
+            let counts = metrics
+                .lines()
+                .filter(is_listing)
+                .map(|line| line.rsplit(' ').next().unwrap().parse::<usize>().unwrap());
+            counts.sum::<usize>()
+        };
+        (1..=3).map(of_node).sum()
+    };
+    let before = listings();
+    dev.ok(&words("backup since --since full"));
+    assert!(0 < before && listings() == before);
+    // A cursor that is void makes the next backup list the bucket again.
+    for line in [
+        "bucket set default --feed 0s",
+        "delete default 9",
+        "bucket set default --feed 1h",
+        "backup last --since since",
+        "restore last --bucket default --as copy",
+    ] {
+        dev.ok(&words(line));
+    }
+    assert!(listings() > before);
+    assert_eq!(lines(&dev, "export copy"), lines(&dev, "export default"));
+}
+
+#[test]
+fn commands_under_a_lock_take_turns_and_one_that_loses_it_is_stopped() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create locks --mode strong"));
+    dev.refused(2, "invalid_argument", &words("lock default job -- true"));
+    let under_lock = |script: &str| {
+        dev.command(&[&words("lock locks job --lease 6s -- sh -c")[..], &[script]].concat())
+    };
+    let turn = "for _ in 1 2; do echo $QUORATE_FENCING_TOKEN >> turns; sleep 0.1; done; exit 9";
+    let workers = [(); 4].map(|()| under_lock(turn).spawn().unwrap());
+    assert_eq!(
+        workers.map(|mut worker| worker.wait().unwrap().code()),
+        [Some(9); 4]
+    );
+    let turns = fs::read_to_string(dev.dir.path().join("turns")).unwrap();
+    let tokens: Vec<u64> = turns.lines().map(|token| token.parse().unwrap()).collect();
+    assert!(
+        tokens.len() == 8 && tokens.is_sorted() && tokens.chunks(2).all(|turn| turn[0] == turn[1]),
+        "{turns}"
+    );
+
+    let left_behind = under_lock("(sleep 0.3; touch late) & true")
+        .stdin(Stdio::null())
+        .status();
+    assert!(left_behind.unwrap().success() && dev.dir.path().join("late").exists());
+
+    // The output ends only when the shell's child has ended too.
+    let holder = under_lock("sleep 600; true")
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    // The version rises with each renewal.
+    let first = dev.insist(&words("get locks job"))["version"].as_u64();
+    wait_until("the lock is renewed", || {
+        dev.ok(&words("get locks job")).json["version"].as_u64() > first
+    });
+    dev.refused(
+        4,
+        "unknown_outcome",
+        &words("lock locks job --wait 1s -- true"),
+    );
+    signal(holder.id(), "STOP");
+    assert!(
+        under_lock("true").status().unwrap().success(),
+        "the lease ends"
+    );
+    signal(holder.id(), "CONT");
+    let stopped = ended(&holder.wait_with_output().unwrap());
+    assert_eq!((stopped.exit, stopped.code()), (6, "conflict"));
+}

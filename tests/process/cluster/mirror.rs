@@ -1,0 +1,123 @@
+//! A mirror ends with the bucket's state, although nodes are killed and lose their disks.
+
+use std::{collections::BTreeMap, sync::Mutex, time::Duration};
+
+use quorate_client::{Bytes, Change, Cursor, Error, Sink};
+use quorate_harness::{Dev, wait_until_async, words};
+
+#[derive(Default)]
+struct MirrorTable {
+    /// Each key's value, and whether the row is old.
+    rows: BTreeMap<Bytes, (Bytes, bool)>,
+    cursor: Option<Cursor>,
+    snapshots: u32,
+}
+
+struct TableSink<'a>(&'a Mutex<MirrorTable>);
+
+impl Sink for TableSink<'_> {
+    type Error = Error;
+
+    async fn begin(&mut self) -> Result<(), Error> {
+        let mut table = self.0.lock().unwrap();
+        table.snapshots += 1;
+        table
+            .rows
+            .values_mut()
+            .for_each(|(_, is_old)| *is_old = true);
+        Ok(())
+    }
+
+    async fn apply(&mut self, changes: &[Change]) -> Result<(), Error> {
+        let rows = &mut self.0.lock().unwrap().rows;
+        for change in changes {
+            rows.remove(&change.key);
+            rows.extend(
+                change
+                    .siblings
+                    .first()
+                    .map(|only| (change.key.clone(), (only.value.clone(), false))),
+            );
+        }
+        Ok(())
+    }
+
+    async fn sweep(&mut self) -> Result<(), Error> {
+        self.0
+            .lock()
+            .unwrap()
+            .rows
+            .retain(|_, (_, is_old)| !*is_old);
+        Ok(())
+    }
+
+    async fn save(&mut self, cursor: Option<&Cursor>) -> Result<(), Error> {
+        self.0.lock().unwrap().cursor = cursor.cloned();
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create rows --feed 1h"));
+    let (client, table) = (dev.client().await, Mutex::new(MirrorTable::default()));
+    let (bucket, mut wanted) = (client.bucket("rows"), BTreeMap::new());
+    let faults = [
+        "dev node kill 1",
+        "dev node start 1",
+        "dev node kill 2",
+        "dev node start 2",
+        "bucket set rows --feed 0s",
+    ];
+    for (round, fault) in faults.into_iter().enumerate() {
+        dev.insist(&words(fault));
+        if fault.ends_with("kill 2") {
+            std::fs::remove_dir_all(dev.path("node2/data")).unwrap();
+        }
+        for number in (0..100).filter(|number| number % (round + 1) == 0) {
+            let (key, value) = (
+                Bytes::from(number.to_string()),
+                Bytes::from(round.to_string()),
+            );
+            let got = bucket
+                .get(&key)
+                .timeout(Duration::from_mins(1))
+                .send()
+                .await
+                .unwrap();
+            if (number + round) % 7 == 0 {
+                bucket
+                    .delete(&key)
+                    .context(&got.context)
+                    .send()
+                    .await
+                    .unwrap();
+                wanted.remove(&key);
+            } else {
+                bucket
+                    .put(&key, value.clone())
+                    .context(&got.context)
+                    .send()
+                    .await
+                    .unwrap();
+                wanted.insert(key, (value, false));
+            }
+        }
+        dev.insist(&words("bucket set rows --feed 1h"));
+        // The mirror is dropped at any point of its work, and goes on from the cursor that it has saved.
+        let (feed, mut sink) = (
+            bucket
+                .feed()
+                .limit(30)
+                .cursor(table.lock().unwrap().cursor.as_ref()),
+            TableSink(&table),
+        );
+        let is_equal = async || table.lock().unwrap().rows == wanted;
+        tokio::select! {
+            ended = feed.mirror(&mut sink) => panic!("{ended:?}"),
+            () = wait_until_async("the table equals the bucket", is_equal) => {}
+        }
+    }
+    assert_eq!(table.lock().unwrap().snapshots, 2);
+}

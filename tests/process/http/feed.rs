@@ -1,0 +1,115 @@
+//! Waiting and feeds over HTTP.
+
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    thread,
+};
+
+use quorate_harness::{Dev, words};
+use serde_json::json;
+
+use super::ask::HttpClient;
+
+#[test]
+fn a_read_waits_until_its_entity_tag_differs() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create chat --sorted"));
+    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    for (read, write) in [
+        ("/kv/default/k", "/kv/default/k"),
+        ("/items/chat/room", "/kv/chat/room?sort=a"),
+    ] {
+        other.put(write, b"one", &[]);
+        let first = web.get(read, &[]);
+        let known = [("If-None-Match", first.header("etag").unwrap())];
+        assert_eq!(web.get(&format!("{read}?wait=100ms"), &known).status, 304);
+        assert_eq!(
+            web.get("/kv/default/none", &[("If-None-Match", "*")])
+                .status,
+            404
+        );
+        let changed = thread::scope(|scope| {
+            let waiter = scope.spawn(|| web.get(&format!("{read}?wait=2m"), &known));
+            other.delete(write, &[]);
+            waiter.join().unwrap()
+        });
+        assert!(
+            changed.status == 404 || changed.json()["items"] == json!([]),
+            "{changed:?}"
+        );
+    }
+}
+
+/// Opens a stream as a browser does, and returns its lines up to the first page that is current.
+fn streamed(web: &HttpClient, headers: &[(&str, &str)]) -> String {
+    let path = format!("/feed/default?token={}", web.token);
+    let head = web.without_token().head(
+        "GET",
+        &path,
+        &[headers, &[("Accept", "text/event-stream")]].concat(),
+        None,
+    );
+    let mut stream = web.connect();
+    stream.write_all(head.as_bytes()).unwrap();
+    let lines = BufReader::new(stream).lines().map(Result::unwrap);
+    lines
+        .take_while(|line| !line.contains(r#""current":true"#))
+        .map(|line| line + "\n")
+        .collect()
+}
+
+#[test]
+fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
+    let dev = Dev::start();
+    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    assert_eq!(web.get("/feed/default", &[]).status, 400);
+    dev.ok(&words("bucket set default --feed 1h"));
+    web.put("/kv/default/old?w=3", b"v", &[]);
+    let first = web.get("/feed/default", &[]).json();
+    assert_eq!(
+        (&first["changes"][0]["key"], &first["snapshot_ends"]),
+        (&json!("old"), &json!(true))
+    );
+    let stream = streamed(&web, &[]);
+    assert!(
+        stream.contains("event: snapshot") && stream.contains(r#""key":"old""#),
+        "{stream}"
+    );
+
+    web.put("/kv/default/new", b"v", &[]);
+    let next = format!(
+        "/feed/default?wait=5s&cursor={}",
+        first["cursor"].as_str().unwrap()
+    );
+    assert_eq!(other.get(&next, &[]).json()["changes"][0]["key"], "new");
+    let id = stream
+        .lines()
+        .rev()
+        .find_map(|line| line.strip_prefix("id: "))
+        .unwrap();
+    let resumed = streamed(&other, &[("Last-Event-ID", id)]);
+    assert!(
+        resumed.contains(r#""key":"new""#) && !resumed.contains(r#""key":"old""#),
+        "{resumed}"
+    );
+    assert!(
+        super::metrics(&dev, 1)
+            .lines()
+            .any(|line| line.starts_with("quorate_feed_log_bytes") && !line.ends_with(" 0"))
+    );
+
+    dev.ok(&words("bucket set default --feed 0s"));
+    dev.ok(&words("bucket set default --feed 1h"));
+    assert_eq!(other.get(&next, &[]).status, 410);
+    let again = streamed(&other, &[("Last-Event-ID", id)]);
+    assert!(
+        again.contains("event: resync") && again.contains(r#""key":"old""#),
+        "{again}"
+    );
+    let broken_off = streamed(&other, &[("Last-Event-ID", "snapshot")]);
+    assert!(
+        again.contains("id: snapshot") && broken_off.contains(r#""key":"old""#),
+        "{broken_off}"
+    );
+    assert_eq!(web.without_token().get("/feed/default", &[]).status, 401);
+}

@@ -1,0 +1,284 @@
+//! Waiters, and consumers of a feed at the moments that few seeds reach.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_core::storage::Table;
+use quorate_sim::{Options, story::Story};
+use quorate_store::memory::Image;
+use quorate_wire::{
+    BucketChange, BucketOptions, Condition, ErrorCode, FeedReply, FeedRequest, GetRequest, Request,
+    Response, WaitRequest, Watched, WriteRequest,
+};
+
+const KEY: u32 = 0;
+const MS: u64 = 1_000_000;
+const HOUR_MS: u64 = 3_600_000;
+
+fn patient(seed: u64, feed_ms: u64) -> Story {
+    let mut options = Options::calm(seed);
+    (options.workload.timeout, options.data.feed_ms) = (Duration::from_secs(10), feed_ms);
+    options.limits.tombstone_age = Duration::from_secs(20);
+    Story::with(options)
+}
+
+fn waiting(story: &Story, bucket: &str, unless: Option<Bytes>) -> Request {
+    let key = story.world.workload.name(KEY).key;
+    let get = GetRequest {
+        bucket: bucket.to_owned(),
+        key,
+        ..GetRequest::default()
+    };
+    Request::Wait(Box::new(WaitRequest {
+        watched: Watched::Key { get, unless },
+        wait_ms: 5_000,
+        timeout_ms: 9_000,
+    }))
+}
+
+/// The write lands at every moment between a waiter's request and its first read.
+#[test]
+fn no_waiter_needs_its_five_seconds() {
+    let mut story = patient(1, 0);
+    let mut seen = story.put(story.owner(KEY, 0), KEY, None).1.seen();
+    for step in 0..300 {
+        let op = story.prepare(KEY, false, Some(seen.clone()), Condition::None);
+        let write = story.start(story.owner(KEY, step % 3), op);
+        story
+            .world
+            .run_until(story.world.now + step as u64 * MS / 100);
+        let (began, request) = (
+            story.world.now,
+            waiting(&story, "default", Some(seen.context.clone())),
+        );
+        let answer = story.ask(step % 5, request, 9_000);
+        assert!(matches!(answer, Some(Response::Got(_))), "{answer:?}");
+        assert!(story.world.now < began + 200 * MS, "step {step}");
+        seen = story.hear(write).seen();
+        story.wait(50);
+    }
+    let (began, request) = (
+        story.world.now,
+        waiting(&story, "default", Some(seen.context)),
+    );
+    assert_eq!(story.ask(0, request, 9_000), Some(Response::Unchanged));
+    assert!(story.world.now >= began + 4_900 * MS);
+    story.end();
+}
+
+#[test]
+fn a_waiter_wakes_when_the_value_expires_and_only_once() {
+    let mut story = patient(2, 0);
+    let create = BucketChange::Create(BucketOptions::default()).of("leases");
+    story.ask(0, create.within(5_000), 5_000);
+    let put = Request::Put(WriteRequest {
+        bucket: "leases".to_owned(),
+        key: story.world.workload.name(KEY).key,
+        value: Some("held".into()),
+        op_id: vec![1; 16].into(),
+        ttl_ms: Some(2_000),
+        timeout_ms: 5_000,
+        ..WriteRequest::default()
+    });
+    let Some(Response::Written(written)) = story.ask(0, put, 5_000) else {
+        panic!("the put succeeds");
+    };
+    let (began, request) = (
+        story.world.now,
+        waiting(&story, "leases", Some(written.context)),
+    );
+    let Some(Response::Got(got)) = story.ask(1, request, 9_000) else {
+        panic!("the expiry is a change");
+    };
+    assert!(got.siblings.is_empty() && story.world.now < began + 2_200 * MS);
+    let again = waiting(&story, "leases", got.context);
+    assert_eq!(story.ask(2, again, 9_000), Some(Response::Unchanged));
+}
+
+fn page(story: &mut Story, node: usize, cursor: &Bytes) -> Result<FeedReply, ErrorCode> {
+    let (bucket, cursor) = ("default".to_owned(), cursor.clone());
+    let request = FeedRequest {
+        bucket,
+        cursor,
+        limit: 100,
+        timeout_ms: 9_000,
+        ..FeedRequest::default()
+    };
+    let answer = story.ask(node, Request::Feed(request), 9_000);
+    if let Some(Response::Error(error)) = &answer {
+        return Err(error.code);
+    }
+    let Some(Response::Changes(page)) = answer else {
+        panic!("{answer:?}");
+    };
+    Ok(page)
+}
+
+/// Returns the cursor after a snapshot of one key.
+fn after_a_snapshot(story: &mut Story) -> Bytes {
+    story.put(story.owner(KEY, 0), KEY, None);
+    story.wait(100);
+    let Ok(first) = page(story, 0, &Bytes::new()) else {
+        panic!("no snapshot")
+    };
+    assert!(
+        first.changes.len() == 1 && first.snapshot_ends && first.current,
+        "{first:?}"
+    );
+    first.cursor
+}
+
+#[test]
+fn a_delete_is_handed_out_after_its_tombstone_was_collected() {
+    let mut story = patient(3, HOUR_MS);
+    let cursor = after_a_snapshot(&mut story);
+    let seen = story.get(0, KEY, 2).seen();
+    story.delete(0, KEY, seen);
+    story.wait(90_000);
+    assert!((0..5).all(|node| story.world.stored(node, KEY).is_none()));
+    let next = page(&mut story, 3, &cursor).unwrap();
+    assert!(
+        matches!(&next.changes[..], [only] if only.siblings.is_empty()),
+        "{next:?}"
+    );
+}
+
+#[test]
+fn a_trim_voids_only_the_cursors_before_it_also_after_a_restart() {
+    let mut story = patient(4, 5_000);
+    let before = after_a_snapshot(&mut story);
+    story.put(story.owner(KEY, 0), KEY, None);
+    story.wait(100);
+    let after = page(&mut story, 0, &before).unwrap().cursor;
+    story.wait(10_000);
+    for _ in 0..2 {
+        assert_eq!(page(&mut story, 1, &before), Err(ErrorCode::Resync));
+        assert!(page(&mut story, 1, &after).unwrap().current);
+        for node in 0..5 {
+            assert_eq!(
+                story.world.processes[node]
+                    .machine
+                    .as_ref()
+                    .unwrap()
+                    .view()
+                    .logs(),
+                (0, None)
+            );
+            story.world.crash(node, None);
+            story.world.start(node);
+        }
+        story.wait(10_000);
+    }
+}
+
+#[test]
+fn a_feed_that_was_off_for_a_moment_voids_its_cursors() {
+    let mut story = patient(5, HOUR_MS);
+    let cursor = after_a_snapshot(&mut story);
+    for (feed_ms, code) in [
+        (0, ErrorCode::InvalidArgument),
+        (HOUR_MS, ErrorCode::Resync),
+    ] {
+        let options = BucketOptions {
+            feed_ms: Some(feed_ms),
+            ..BucketOptions::default()
+        };
+        story.ask(
+            0,
+            BucketChange::Set(options).of("default").within(5_000),
+            5_000,
+        );
+        assert_eq!(page(&mut story, 1, &cursor), Err(code));
+    }
+}
+
+#[test]
+fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
+    let mut story = patient(6, HOUR_MS);
+    let cursor = after_a_snapshot(&mut story);
+    let [down, up] = [0, 1].map(|place| story.owner(KEY, place));
+    story.world.crash(down, None);
+    story.put(up, 1, None);
+    let next = page(&mut story, up, &cursor).unwrap();
+    assert_eq!(
+        (next.changes.len(), next.current, next.silent.len()),
+        (1, true, 1)
+    );
+    story.world.start(down);
+    story.wait(20_000);
+    let last = page(&mut story, down, &next.cursor).unwrap();
+    assert!(
+        last.changes.is_empty() && last.silent.is_empty(),
+        "{last:?}"
+    );
+}
+
+#[test]
+fn one_lost_disk_is_forgiven_and_two_unseen_ones_are_not() {
+    let mut story = patient(7, HOUR_MS);
+    let away = after_a_snapshot(&mut story);
+    let mut cursor = away.clone();
+    for node in [0, 1, 2] {
+        story.world.replace_directory(node, None, Image::default());
+        story.world.start(node);
+        story.wait(60_000);
+        cursor = page(&mut story, 4, &cursor).unwrap().cursor;
+        assert_eq!(page(&mut story, 4, &away).is_ok(), node == 0);
+    }
+}
+
+#[test]
+fn the_log_of_a_distant_member_is_followed() {
+    let mut story = patient(8, HOUR_MS);
+    let mut cursor = after_a_snapshot(&mut story);
+    story.world.network.slow(Some(4), 100);
+    // The nodes learn how far it is.
+    for key in 0..40 {
+        story.get(0, key % 3, 3);
+        cursor = page(&mut story, 0, &cursor).unwrap().cursor;
+    }
+    assert_eq!(page(&mut story, 0, &cursor).unwrap().silent, [""; 0]);
+}
+
+#[test]
+fn a_busy_log_does_not_keep_another_from_being_trimmed() {
+    let mut story = patient(9, 2_000);
+    let options = BucketOptions {
+        feed_ms: Some(2_000),
+        n: Some(5),
+        ..BucketOptions::default()
+    };
+    story.ask(
+        0,
+        BucketChange::Create(options).of("quiet").within(5_000),
+        5_000,
+    );
+    let owner = story.owner(KEY, 0);
+    let stay_busy = |story: &mut Story| {
+        for _ in 0..40 {
+            story.put(owner, KEY, None);
+            story.wait(250);
+        }
+    };
+    stay_busy(&mut story);
+    let put = Request::Put(WriteRequest {
+        bucket: "quiet".to_owned(),
+        key: "once".into(),
+        value: Some(Bytes::new()),
+        op_id: vec![1; 16].into(),
+        timeout_ms: 5_000,
+        ..WriteRequest::default()
+    });
+    assert!(matches!(
+        story.ask(owner, put, 5_000),
+        Some(Response::Written(_))
+    ));
+    let logs = |story: &Story| {
+        let entries = story.world.processes[owner].disk.keys(Table::Feed);
+        entries.chunk_by(|a, b| a[..8] == b[..8]).count()
+    };
+    story.wait(100);
+    assert_eq!(logs(&story), 2);
+    stay_busy(&mut story);
+    assert_eq!(logs(&story), 1);
+}

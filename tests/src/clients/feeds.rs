@@ -1,0 +1,339 @@
+//! Consumers of feeds. They keep the rules for consumers, crash, stay away, divide their work and change
+//! nodes.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use bytes::Bytes;
+use quorate_ring::Token;
+use quorate_wire::{
+    BucketChange, BucketOptions, ErrorCode, FeedPart, FeedReply, FeedRequest, GetRequest, Name,
+    Request, Response, Version, WaitRequest, Watched,
+};
+
+use crate::{
+    clients::workload::{Call, Heard},
+    options::{Options, STRONG_BUCKET},
+    oracle::{Ruling, feed, session::Read},
+    world::{
+        Event, World,
+        layout::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
+        rng::Rng,
+    },
+};
+
+const SECOND: u64 = 1_000_000_000;
+
+/// A row of a consumer's copy.
+#[derive(Clone, Debug)]
+pub(crate) struct MirrorRow {
+    pub(crate) versions: Vec<Version>,
+    is_old: bool,
+}
+
+/// One consumer, and its copy of a part of a bucket.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Consumer {
+    pub(crate) request: FeedRequest,
+    pub(crate) rows: BTreeMap<Name, MirrorRow>,
+    saved: Bytes,
+    /// When the last snapshot began: the count of retired directories, and of the feed's starts.
+    pub(crate) began: (u64, u32),
+    /// True if a node has missed the first page of that snapshot.
+    pub(crate) had_silent: bool,
+    /// True if the last page was current.
+    is_current: bool,
+    is_asking: bool,
+}
+
+impl Consumer {
+    /// True if the consumer follows this key.
+    pub(crate) fn follows(&self, key: &[u8]) -> bool {
+        let token = Token::of(TOKEN_SEED, &self.request.bucket, key).get();
+        self.request
+            .part
+            .and_then(FeedPart::tokens)
+            .is_none_or(|(first, last)| (first..=last).contains(&token))
+    }
+
+    fn crash(&mut self) {
+        (self.request.cursor, self.request.digests) = (self.saved.clone(), Vec::new());
+    }
+
+    fn apply(&mut self, page: &FeedReply) {
+        if self.request.cursor.is_empty() {
+            self.had_silent = !page.silent.is_empty();
+        }
+        for change in &page.changes {
+            let row = MirrorRow {
+                versions: change.siblings.clone(),
+                is_old: false,
+            };
+            self.rows
+                .insert(Name::new(change.key.clone(), change.sort.clone()), row);
+        }
+        self.rows
+            .retain(|_, row| !(row.versions.is_empty() || page.snapshot_ends && row.is_old));
+        let digests = &mut self.request.digests;
+        digests.extend(&page.digests);
+        digests.drain(..digests.len().saturating_sub(40));
+        (self.request.cursor, self.is_current) = (page.cursor.clone(), page.current);
+    }
+}
+
+/// The request for one page: whose it is, and what a majority read of each key had to see when it was sent.
+#[derive(Debug)]
+pub struct Polled {
+    pub(crate) consumer: usize,
+    pub(crate) reads: Vec<Read>,
+}
+
+/// All consumers, and counts of their work.
+#[derive(Debug)]
+pub(crate) struct Consumers {
+    rng: Rng,
+    pub(crate) all: Vec<Consumer>,
+    counts: [u64; 3],
+}
+
+impl Consumers {
+    pub(crate) fn new(options: &Options) -> Self {
+        let (is_on, counts) = (options.data.feed_ms > 0, options.data.counters);
+        let buckets = [
+            (options.bucket(), true),
+            (STRONG_BUCKET, options.strong.clients > 0),
+            (COUNTER_BUCKET, counts),
+            (SET_BUCKET, counts),
+        ];
+        let consumer = |(bucket, _): (&str, bool)| Consumer {
+            request: FeedRequest {
+                bucket: bucket.to_owned(),
+                ..FeedRequest::default()
+            },
+            ..Consumer::default()
+        };
+        let all = buckets
+            .into_iter()
+            .filter(|(_, is_used)| is_on && *is_used)
+            .map(consumer)
+            .collect();
+        Self {
+            rng: Rng::new(options.seed, 0xfeed),
+            all,
+            counts: [0; 3],
+        }
+    }
+
+    /// Returns the counts by name, for the summary.
+    pub(crate) const fn named(&self) -> [(&'static str, u64); 3] {
+        [
+            ("feed_changes", self.counts[0]),
+            ("feed_current", self.counts[1]),
+            ("feed_resyncs", self.counts[2]),
+        ]
+    }
+}
+
+impl World {
+    /// Starts the consumers, some of them when the buckets have data.
+    pub(crate) fn plan_consumers(&mut self) {
+        for number in 0..self.consumers.all.len() {
+            let start = *self.consumers.rng.pick(&[1, 3 * SECOND, 10 * SECOND]);
+            self.queue.plan(self.now + start, Event::Follow(number));
+        }
+    }
+
+    /// Lets a consumer ask for its next page. Sometimes it crashes or divides its work first, a client waits
+    /// for a key, or an operator turns the feed off or on.
+    pub(crate) fn follow(&mut self, number: usize) {
+        if !self.faulty {
+            return;
+        }
+        let Consumers { rng, all, .. } = &mut self.consumers;
+        match rng.below(200) {
+            0..6 => all[number].crash(),
+            6 | 7 if all[number].request.part.is_none() => self.divide(number),
+            8 if self.options.data.feed_toggles => self.set_feed(0),
+            9..30
+                if self.options.data.feed_toggles && self.feed_of(self.options.bucket()).0 == 0 =>
+            {
+                self.set_feed(self.options.data.feed_ms);
+            }
+            30..50 => self.wait_for_some_key(),
+            _ => {}
+        }
+        self.poll(number);
+    }
+
+    fn divide(&mut self, number: usize) {
+        let all = &mut self.consumers.all;
+        all[number].crash();
+        all.push(all[number].clone());
+        let last = all.len() - 1;
+        for (at, part) in [(number, 1), (last, 2)] {
+            all[at].request.part = Some(FeedPart {
+                number: part,
+                of: 2,
+            });
+            let rows = std::mem::take(&mut all[at].rows).into_iter();
+            all[at].rows = rows
+                .filter(|(name, _)| all[at].follows(&name.key))
+                .collect();
+        }
+        self.queue.plan(self.now + 1, Event::Follow(last));
+    }
+
+    fn set_feed(&mut self, feed_ms: u64) {
+        let options = BucketOptions {
+            feed_ms: Some(feed_ms),
+            ..BucketOptions::default()
+        };
+        self.ask_ring(
+            BucketChange::Set(options)
+                .of(self.options.bucket())
+                .within(2_000),
+        );
+    }
+
+    fn wait_for_some_key(&mut self) {
+        let key = u32::try_from(self.consumers.rng.index(self.options.workload.keys))
+            .expect("a run has few keys");
+        let Name { key, sort } = self.workload.name(key);
+        let get = GetRequest {
+            bucket: self.options.bucket().to_owned(),
+            key,
+            sort,
+            ..GetRequest::default()
+        };
+        let (watched, timeout_ms) = (Watched::Key { get, unless: None }, self.client_timeout_ms());
+        self.send_for_consumer(
+            Call::Operate,
+            Request::Wait(Box::new(WaitRequest {
+                watched,
+                wait_ms: 300,
+                timeout_ms,
+            })),
+        );
+    }
+
+    fn poll(&mut self, number: usize) {
+        let starts = self.feed_of(&self.consumers.all[number].request.bucket).1;
+        let (timeout_ms, r) = (self.client_timeout_ms(), self.options.replicas / 2 + 1);
+        let Consumers { rng, all, .. } = &mut self.consumers;
+        let consumer = &mut all[number];
+        if consumer.request.cursor.is_empty() {
+            consumer.began = (self.rings.newest().retired, starts);
+            consumer.rows.values_mut().for_each(|row| row.is_old = true);
+        }
+        (consumer.is_asking, consumer.is_current) = (true, false);
+        let (limit, wait_ms) = if self.faulty {
+            (*rng.pick(&[1, 5, 100, 100]), *rng.pick(&[0, 300]))
+        } else {
+            (100, 0)
+        };
+        let request = FeedRequest {
+            limit,
+            wait_ms,
+            timeout_ms,
+            ..consumer.request.clone()
+        };
+        let keys = if request.bucket == self.options.bucket() {
+            self.options.workload.keys
+        } else {
+            0
+        };
+        let reads = (0..)
+            .take(keys)
+            .map(|key| self.session.read(key, r, self.now))
+            .collect();
+        self.send_for_consumer(
+            Call::Feed(Rc::new(Polled {
+                consumer: number,
+                reads,
+            })),
+            Request::Feed(request),
+        );
+    }
+
+    fn send_for_consumer(&mut self, call: Call, request: Request) {
+        let (node, budget) = (
+            self.consumers.rng.index(self.processes.len()),
+            u64::from(self.client_timeout_ms()) * 1_000_000,
+        );
+        let attempt = self.workload.attempt(0, node, budget, call, request);
+        self.send_request(attempt);
+    }
+
+    /// Lets a consumer apply a page, and perhaps save its cursor.
+    pub(crate) fn page_heard(&mut self, polled: &Polled, heard: &Heard) {
+        let (Consumers { rng, all, counts }, number) = (&mut self.consumers, polled.consumer);
+        let consumer = &mut all[number];
+        consumer.is_asking = false;
+        let mean = if rng.chance(5_000) {
+            8 * SECOND
+        } else {
+            SECOND / 12
+        };
+        self.queue
+            .plan(self.now + 1 + rng.exponential(mean), Event::Follow(number));
+        let Heard::Answer(response, _) = heard else {
+            return;
+        };
+        if let Response::Changes(page) = &**response {
+            consumer.apply(page);
+            if rng.chance(500_000) {
+                consumer.saved = page.cursor.clone();
+            }
+            counts[0] += page.changes.len() as u64;
+            counts[1] += u64::from(page.current);
+            let ruling = if page.current {
+                self.check_current(polled)
+            } else {
+                Ok(())
+            };
+            self.rule(ruling);
+        } else if matches!(&**response, Response::Error(error) if error.code == ErrorCode::Resync) {
+            consumer.saved = Bytes::new();
+            consumer.crash();
+            counts[2] += 1;
+            let ruling = self.check_resync(number, response);
+            self.rule(ruling);
+        }
+    }
+
+    /// After all faults have ended: each consumer catches up, and must then have exactly its part of the
+    /// bucket.
+    pub(crate) fn follow_to_the_end(&mut self) -> Ruling {
+        for number in 0..self.consumers.all.len() {
+            let limit = self.now + 200 * SECOND;
+            let mut trouble = String::new();
+            while self.broken.is_none() {
+                if limit < self.now {
+                    return Err(feed::unequal(
+                        &self.consumers.all[number],
+                        &trouble,
+                        self.now,
+                    ));
+                }
+                if self.feed_of(self.options.bucket()).0 == 0 {
+                    self.set_feed(self.options.data.feed_ms);
+                    self.run_until(self.now + SECOND);
+                }
+                if !self.consumers.all[number].is_asking {
+                    self.poll(number);
+                }
+                self.run_until(self.now + SECOND / 10);
+                let consumer = &self.consumers.all[number];
+                match consumer
+                    .is_current
+                    .then(|| self.mirror_difference(consumer))
+                {
+                    Some(None) => break,
+                    Some(Some(difference)) => trouble = difference,
+                    None if trouble.is_empty() => "no page is current".clone_into(&mut trouble),
+                    None => {}
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! Feeds. Each change is a majority read for the other oracles, so no key goes back. A current page leaves
+//! out no value that a majority read must return. A resync has a reason that the simulator has seen. And when
+//! the faults end, each consumer's copy equals the bucket.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_core::{
+    cluster::buckets::Catalogue,
+    storage::{RecordKey, Table, feed::META_FLOORS_KEY, format},
+};
+use quorate_wire::{FeedReply, GetReply, Name, Response};
+
+use super::{Broken, Ruling, excuse_if, session::MOOT};
+use crate::{
+    clients::feeds::{Consumer, Polled},
+    options::Extras,
+    world::World,
+};
+
+const MIRROR: &str = "feed: mirror (P1, P4)";
+const CURRENT: &str = "feed: current (P3)";
+const RESYNC: &str = "feed: no needless resync";
+
+impl World {
+    /// Returns for how long a bucket keeps its log in the newest configuration, and how often it has begun
+    /// to.
+    pub(crate) fn feed_of(&self, bucket: &str) -> (u64, u32) {
+        let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets).ok();
+        let bucket = catalogue.and_then(|catalogue| catalogue.find(bucket).ok());
+        bucket.map_or((0, 0), |bucket| {
+            (bucket.info.feed_ms, bucket.info.feed_starts)
+        })
+    }
+
+    /// Checks the changes of a page as answers to gets.
+    pub(crate) fn check_changes(&mut self, polled: &Polled, page: &FeedReply) -> Ruling {
+        for change in &page.changes {
+            let name = Name::new(change.key.clone(), change.sort.clone());
+            let read = polled
+                .reads
+                .iter()
+                .find(|read| self.workload.name(read.key) == name);
+            // A feed shows values after their time, which a get must not.
+            let can_expire = change
+                .siblings
+                .iter()
+                .any(|version| version.expires_at_ms.is_some());
+            if let Some(read) = read.filter(|_| !can_expire) {
+                let reply = GetReply {
+                    siblings: change.siblings.clone(),
+                    context: Some(change.context.clone()).filter(|context| !context.is_empty()),
+                    answered: self.as_answered(read).r,
+                    ..GetReply::default()
+                };
+                self.check_got(read, &reply)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the copy of a consumer that has just applied a current page.
+    pub(crate) fn check_current(&self, polled: &Polled) -> Ruling {
+        let consumer = &self.consumers.all[polled.consumer];
+        for read in &polled.reads {
+            let (name, read) = (self.workload.name(read.key), self.as_answered(read));
+            let versions = consumer
+                .rows
+                .get(&name)
+                .map_or(&[][..], |row| &row.versions);
+            let is_there = |op: &_| {
+                versions
+                    .iter()
+                    .any(|version| self.history.find(&version.op_id) == Some(*op))
+            };
+            let missing = self
+                .owed_values(&read)
+                .find(|op| consumer.follows(&name.key) && !is_there(op));
+            if let Some(op) =
+                missing.filter(|_| !excuse_if(self.session.is_moot(&read), CURRENT, MOOT))
+            {
+                let detail = format!(
+                    "a current consumer lacks {op:?} of key {}, and has {versions:?}",
+                    read.key
+                );
+                return Err(Broken::new(CURRENT, self.now, detail));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that something has happened since a consumer's snapshot that may have taken entries away.
+    pub(crate) fn check_resync(&self, number: usize, response: &Response) -> Ruling {
+        let (consumer, options) = (&self.consumers.all[number], &self.options);
+        let (retired, starts) = consumer.began;
+        let mut disks = self.processes.iter().map(|process| &process.disk);
+        let owners = self.rings.fewest_since(0).min(options.replicas);
+        let has_reason = options.data.feed_ms < 600_000
+            || options.limits.feed_bytes_max < 1 << 20
+            || disks.any(|disk| {
+                disk.synced(Table::Meta, META_FLOORS_KEY).is_some() || !disk.gaps().is_empty()
+            })
+            || self.rings.newest().retired
+                >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))
+            || self.feed_of(&consumer.request.bucket).1 > starts.min(1)
+            || consumer.had_silent && starts > 0
+            || options.extras != Extras::NONE;
+        has_reason
+            .then_some(())
+            .ok_or_else(|| Broken::new(RESYNC, self.now, format!("{response:?}")))
+    }
+
+    /// Describes a key whose values differ between a consumer's copy and the disks, if there is one.
+    pub(crate) fn mirror_difference(&self, consumer: &Consumer) -> Option<String> {
+        let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets).ok()?;
+        let bucket = catalogue.find(&consumer.request.bucket).ok()?.id;
+        let members = self
+            .processes
+            .iter()
+            .filter(|process| self.rings.newest().directory(process.id).is_some());
+        let mut stored = BTreeMap::new();
+        for (key, value) in members.flat_map(|process| process.disk.objects().unwrap_or_default()) {
+            let key = RecordKey::parse(&key).filter(|key| key.bucket == bucket);
+            if let Some((key, record)) =
+                key.and_then(|key| Some((key.parts(), format::decode(&key, &value).ok()?)))
+            {
+                let state = stored
+                    .entry(Name::new(key.0, key.1))
+                    .or_insert_with(|| record.container.clone());
+                state.sync(&record.container).ok()?;
+            }
+        }
+        let mut names = stored
+            .keys()
+            .chain(consumer.rows.keys())
+            .filter(|name| consumer.follows(&name.key));
+        names.find_map(|name| {
+            let versions = stored
+                .get(name)
+                .into_iter()
+                .flat_map(quorate_core::versions::Container::siblings);
+            let wanted: Vec<&Bytes> = versions
+                .filter_map(|(_, version)| version.value.as_ref())
+                .collect();
+            let versions = consumer
+                .rows
+                .get(name)
+                .into_iter()
+                .flat_map(|row| &row.versions);
+            let copied: Vec<&Bytes> = versions
+                .filter_map(|version| version.value.as_ref())
+                .collect();
+            (wanted != copied).then(|| {
+                format!(
+                    "{name:?} is {:?}, and its copy {:?}",
+                    stored.get(name),
+                    consumer.rows.get(name)
+                )
+            })
+        })
+    }
+}
+
+/// Reports a consumer that does not end with the bucket's state.
+pub(crate) fn unequal(consumer: &Consumer, detail: &str, at: u64) -> Broken {
+    Broken::new(
+        MIRROR,
+        at,
+        format!("in {}: {detail}", consumer.request.bucket),
+    )
+}
