@@ -88,6 +88,25 @@ fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
     story.end();
 }
 
+#[test]
+fn an_owner_that_lacks_items_does_not_carry_a_page_past_them() {
+    let mut story = with_a_collection(Options::calm(5));
+    let (items, behind) = (in_order(&story), story.owner(0, 0));
+    for item in &items[..3] {
+        let seen = story.get(behind, *item, 2).seen();
+        story.delete(behind, *item, seen);
+    }
+    story.wait(100);
+    for item in &items[..30] {
+        assert!(story.world.lose(behind, *item));
+    }
+    let (page, _) = page(&mut story, false, 5);
+    let sorts = items[3..8]
+        .iter()
+        .map(|item| story.world.workload.name(*item).sort);
+    assert!(page.items.into_iter().map(|item| item.sort).eq(sorts));
+}
+
 /// Takes an item from one of its owners, and waits until it is back. `watch` looks ten times a second.
 fn lose_until_repaired(story: &mut Story, place: usize, item: u32, mut watch: impl FnMut(&Story)) {
     let victim = story.owner(item, place);

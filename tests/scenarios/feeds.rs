@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::storage::Table;
-use quorate_sim::{Options, story::Story};
+use quorate_ring::NodeUuid;
+use quorate_sim::{Options, clients::workload::Heard, story::Story};
 use quorate_store::memory::Image;
 use quorate_wire::{
     BucketChange, BucketOptions, Condition, ErrorCode, FeedReply, FeedRequest, GetRequest, Request,
@@ -95,16 +96,18 @@ fn a_waiter_wakes_when_the_value_expires_and_only_once() {
     assert_eq!(story.ask(2, again, 9_000), Some(Response::Unchanged));
 }
 
-fn page(story: &mut Story, node: usize, cursor: &Bytes) -> Result<FeedReply, ErrorCode> {
-    let (bucket, cursor) = ("default".to_owned(), cursor.clone());
-    let request = FeedRequest {
-        bucket,
-        cursor,
+fn next_page(cursor: &Bytes) -> FeedRequest {
+    FeedRequest {
+        bucket: "default".to_owned(),
+        cursor: cursor.clone(),
         limit: 100,
         timeout_ms: 9_000,
         ..FeedRequest::default()
-    };
-    let answer = story.ask(node, Request::Feed(request), 9_000);
+    }
+}
+
+fn page(story: &mut Story, node: usize, cursor: &Bytes) -> Result<FeedReply, ErrorCode> {
+    let answer = story.ask(node, Request::Feed(next_page(cursor)), 9_000);
     if let Some(Response::Error(error)) = &answer {
         return Err(error.code);
     }
@@ -281,4 +284,197 @@ fn a_busy_log_does_not_keep_another_from_being_trimmed() {
     assert_eq!(logs(&story), 2);
     stay_busy(&mut story);
     assert_eq!(logs(&story), 1);
+}
+
+/// Returns the owners of the key, and another node.
+fn cast(story: &Story) -> ([usize; 3], usize) {
+    let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
+    (
+        owners,
+        (0..5).find(|node| !owners.contains(node)).unwrap_or(0),
+    )
+}
+
+fn part(story: &mut Story, one: usize, others: &[usize]) {
+    for other in others {
+        story.world.network.set_cut(one, *other, true);
+        story.world.network.set_cut(*other, one, true);
+    }
+}
+
+/// Reads this many pages. Returns the number of values in the last change.
+fn follow(story: &mut Story, node: usize, cursor: &mut Bytes, pages: usize) -> Option<usize> {
+    let mut values = None;
+    for _ in 0..pages {
+        let Ok(next) = page(story, node, cursor) else {
+            panic!("the feed goes on")
+        };
+        values = next
+            .changes
+            .last()
+            .map(|change| change.siblings.len())
+            .or(values);
+        *cursor = next.cursor;
+    }
+    values
+}
+
+/// Only one owner rings, and the old answer of another one arrives after that.
+#[test]
+fn a_ring_during_the_read_of_a_waiter_is_not_lost() {
+    for step in 0..40 {
+        let mut story = patient(10, 0);
+        let ([a, b, c], node) = cast(&story);
+        let seen = story.put(a, KEY, None).1.seen();
+        story.wait(100);
+        part(&mut story, b, &[a, c]);
+        story.world.network.set_cut(node, c, true);
+        let (began, request) = (
+            story.world.now,
+            waiting(&story, "default", Some(seen.context.clone())),
+        );
+        let waiter = story.send_operator(node, request, 9_000);
+        story.world.run_until(began + step * step * MS / 20);
+        story.world.network.clog(b, node, began + 300 * MS);
+        let (op, _) = story.put(a, KEY, Some(seen));
+        assert_eq!(story.hear(waiter).ops(), [op]);
+        assert!(story.world.now < began + 3_000 * MS, "step {step}");
+    }
+}
+
+/// The link of the only owner with the write is clogged at every moment of a page.
+#[test]
+fn a_name_is_read_from_the_owner_that_has_logged_it() {
+    for step in 0..40 {
+        let mut story = patient(11, HOUR_MS);
+        let ([a, b, c], node) = cast(&story);
+        let request = next_page(&after_a_snapshot(&mut story));
+        part(&mut story, a, &[b, c]);
+        let op = story.prepare(KEY, false, None, Condition::None);
+        story.start(a, op);
+        story.wait(200);
+        let (began, serial) = (
+            story.world.now,
+            story.send_operator(node, Request::Feed(request), 9_000),
+        );
+        story.world.run_until(began + step * step * MS / 50);
+        story.world.network.clog(a, node, began + 1_500 * MS);
+        story.hear(serial);
+        let Some(Heard::Answer(answer, _)) = story.world.heard.as_ref().unwrap().get(&serial)
+        else {
+            panic!("the page is answered");
+        };
+        let Response::Changes(mut first) = (**answer).clone() else {
+            panic!("{answer:?}")
+        };
+        story.wait(2_000);
+        let last = follow(&mut story, node, &mut first.cursor, 2);
+        assert_eq!(
+            last.or(first.changes.last().map(|change| change.siblings.len())),
+            Some(2)
+        );
+    }
+}
+
+/// The new directory has restarted less often than the old one, and is the only one in reach with the write.
+#[test]
+fn the_log_of_a_new_directory_is_read_from_its_beginning() {
+    let mut story = patient(12, HOUR_MS);
+    let ([a, b, c], node) = cast(&story);
+    story.world.crash(a, None);
+    story.world.start(a);
+    story.wait(10_000);
+    let mut cursor = after_a_snapshot(&mut story);
+    story.world.replace_directory(a, None, Image::default());
+    story.world.start(a);
+    story.wait(60_000);
+    part(&mut story, c, &[a, b]);
+    assert_eq!(story.put(a, KEY, None).1.ops().len(), 2);
+    story.world.crash(b, None);
+    assert_eq!(follow(&mut story, node, &mut cursor, 3), Some(2));
+}
+
+#[test]
+fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
+    for is_rebuilding in [true, false] {
+        let mut story = patient(13, HOUR_MS);
+        let mut cursor = after_a_snapshot(&mut story);
+        story.world.replace_directory(0, None, Image::default());
+        story.world.start(0);
+        if is_rebuilding {
+            while story
+                .config()
+                .voters
+                .iter()
+                .all(|voter| voter.uuid != NodeUuid::NONE)
+            {
+                story.world.step();
+            }
+        } else {
+            story.wait(60_000);
+        }
+        story.world.isolate(0);
+        story.wait(10_000);
+        follow(&mut story, 4, &mut cursor, 2);
+        story.world.network.mend();
+        story.wait(60_000);
+        story.world.replace_directory(1, None, Image::default());
+        story.world.start(1);
+        story.wait(60_000);
+        assert_eq!(
+            page(&mut story, 4, &cursor),
+            Err(ErrorCode::Resync),
+            "{is_rebuilding}"
+        );
+    }
+}
+
+#[test]
+fn a_page_that_waits_follows_a_new_configuration() {
+    let mut story = patient(14, HOUR_MS);
+    let request = Request::Feed(FeedRequest {
+        wait_ms: 5_000,
+        ..next_page(&after_a_snapshot(&mut story))
+    });
+    let waiting = story.send_operator(1, request, 9_000);
+    story.wait(100);
+    let off = BucketOptions {
+        feed_ms: Some(0),
+        ..BucketOptions::default()
+    };
+    story.ask(0, BucketChange::Set(off).of("default").within(5_000), 5_000);
+    assert_eq!(story.hear(waiting).code(), Some(ErrorCode::InvalidArgument));
+}
+
+#[test]
+fn a_record_and_its_entry_reach_the_disk_together() {
+    let mut story = patient(15, HOUR_MS);
+    let (owner, op) = (
+        story.owner(KEY, 0),
+        story.prepare(KEY, false, None, Condition::None),
+    );
+    story.start(owner, op);
+    while story.world.stored(owner, KEY).is_none() {
+        story.world.step();
+    }
+    assert_eq!(story.world.processes[owner].disk.keys(Table::Feed).len(), 1);
+}
+
+#[test]
+fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
+    let mut story = patient(16, HOUR_MS);
+    let (owners, node) = cast(&story);
+    let mut cursor = after_a_snapshot(&mut story);
+    for owner in owners {
+        story.world.processes[owner].disk.set_slow(true);
+    }
+    for values in 2..12 {
+        let op = story.prepare(KEY, false, None, Condition::None);
+        story.start(owners[0], op);
+        let (until, mut last) = (story.world.now + 2_000 * MS, None);
+        while story.world.now < until {
+            last = follow(&mut story, node, &mut cursor, 1).or(last);
+        }
+        assert_eq!(last, Some(values));
+    }
 }

@@ -51,6 +51,7 @@ mod hints;
 mod identity;
 mod maintenance;
 mod membership;
+mod merging;
 mod network;
 mod quarantine;
 mod rare_paths;

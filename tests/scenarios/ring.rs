@@ -62,6 +62,45 @@ fn two_join_and_two_leave_at_once_and_reads_follow_writes_all_the_while() {
     story.end();
 }
 
+/// The joining nodes hear only from one member, which has no copy of the keys that it reads.
+#[test]
+fn a_majority_read_leaves_its_result_on_the_new_owners_too() {
+    let mut options = Options::calm(12);
+    (options.spare, options.workload.keys) = (2, 60);
+    let mut story = Story::with(options);
+    let keys: Vec<u32> = (0..60)
+        .filter(|key| (0..3).all(|place| story.owner(*key, place) != 4))
+        .collect();
+    for key in &keys {
+        story.put(story.owner(*key, 0), *key, None);
+    }
+    let digest = story.stage(
+        4,
+        &[
+            (Stage::Join, 5),
+            (Stage::Join, 6),
+            (Stage::Leave, 0),
+            (Stage::Leave, 1),
+        ],
+    );
+    for (old, new) in (0..4).flat_map(|old| [(old, 5), (old, 6)]) {
+        story.world.network.set_cut(old, new, true);
+        story.world.network.set_cut(new, old, true);
+    }
+    story.ring(4, commit(&digest)).expect("it is agreed on");
+    story.wait(2_000);
+    let has_arrived = |story: &Story, key: u32| {
+        [5, 6]
+            .iter()
+            .any(|new| story.world.stored(*new, key).is_some())
+    };
+    assert!(!keys.iter().any(|key| has_arrived(&story, *key)));
+    for key in &keys {
+        assert_eq!(story.get(4, *key, 2).ops().len(), 1);
+    }
+    assert!(keys.iter().any(|key| has_arrived(&story, *key)));
+}
+
 /// A joining node without its data counts for no read, and replaces no
 /// replica's acknowledgement. The change is aborted, the node is gone, and no data is missing.
 #[test]
