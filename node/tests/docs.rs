@@ -23,8 +23,9 @@ use quorate_wire::{
 const PROTOCOL: &str = include_str!("../docs/protocol.md");
 const OPERATIONS: &str = include_str!("../docs/operations.md");
 const REFERENCE: &str = include_str!("../docs/reference.md");
-const GOLDEN: [&str; 2] = [
+const GOLDEN: [&str; 3] = [
     include_str!("../../client/wire/tests/wire.rs"),
+    include_str!("../../client/wire/tests/feed.rs"),
     include_str!("../core/src/message/tests/golden.txt"),
 ];
 

@@ -370,7 +370,7 @@ fn a_name_is_read_from_the_owner_that_has_logged_it() {
         story.wait(2_000);
         let last = follow(&mut story, node, &mut first.cursor, 2);
         assert_eq!(
-            last.or(first.changes.last().map(|change| change.siblings.len())),
+            last.or_else(|| first.changes.last().map(|change| change.siblings.len())),
             Some(2)
         );
     }

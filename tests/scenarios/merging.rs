@@ -1,12 +1,14 @@
-//! What sets and counters keep on the disk.
+//! What sets, counters and indexes keep on the disk.
 
-use bytes::Bytes;
 use quorate_core::{
-    storage::{RecordKey, format},
+    storage::{RecordKey, Table, format},
     versions::Container,
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
-use quorate_wire::{BucketChange, BucketOptions, Mode, Request, Response, Update, WriteRequest};
+use quorate_wire::{
+    BucketChange, BucketOptions, GetRequest, IndexInfo, Mode, Request, Response, Update,
+    WriteRequest,
+};
 
 /// Returns a cluster in which all nodes own the keys of the bucket `merged`.
 fn with_a_bucket(mode: Mode, sorted: bool) -> Story {
@@ -25,17 +27,16 @@ fn with_a_bucket(mode: Mode, sorted: bool) -> Story {
     story
 }
 
-/// Applies an update through the first node, and returns that node's only record.
-fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> Container {
-    let value = if update == Update::Add {
-        Bytes::new()
-    } else {
-        "1".into()
+fn write(update: Update, op: u8, resent: bool) -> WriteRequest {
+    let value = match update {
+        Update::Increment => "1",
+        Update::Set => r#"{"term":"same"}"#,
+        Update::Add | Update::Append | Update::Read | Update::Expire => "",
     };
-    let put = Request::Put(WriteRequest {
+    WriteRequest {
         bucket: "merged".to_owned(),
         key: "key".into(),
-        value: Some(value),
+        value: Some(value.into()),
         update,
         op_id: vec![op; 16].into(),
         retry: resent,
@@ -43,7 +44,12 @@ fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> Container {
         issued_ms: unix_ms(10_000_000_000),
         timeout_ms: 5_000,
         ..WriteRequest::default()
-    });
+    }
+}
+
+/// Applies an update through the first node, and returns that node's only record.
+fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> Container {
+    let put = Request::Put(write(update, op, resent));
     let answer = story.ask(0, put, 5_000);
     assert!(matches!(answer, Some(Response::Written(_))), "{answer:?}");
     story.wait(100);
@@ -68,6 +74,54 @@ fn a_member_that_is_added_again_has_one_value() {
     }
 }
 
+/// One side removes the first attempt of an add. On the other, its retry replaces another add.
+#[test]
+fn an_add_that_no_removal_has_seen_stays() {
+    let mut story = with_a_bucket(Mode::Siblings, true);
+    story.world.isolate(4);
+    story.wait(10_000);
+    let alone = |op| WriteRequest {
+        w: Some(1),
+        ..write(Update::Add, op, false)
+    };
+    let Some(Response::Written(first)) = story.ask(4, Request::Put(alone(1)), 5_000) else {
+        panic!("the add succeeds")
+    };
+    let removal = WriteRequest {
+        value: None,
+        update: Update::Set,
+        context: Some(first.context),
+        ..alone(2)
+    };
+    assert!(matches!(
+        story.ask(4, Request::Delete(removal), 5_000),
+        Some(Response::Written(_))
+    ));
+    apply(&mut story, Update::Add, 3, false);
+    let retried = apply(&mut story, Update::Add, 1, true);
+    assert_eq!(
+        apply(&mut story, Update::Add, 1, true),
+        retried,
+        "a known retry changes nothing"
+    );
+    story.world.network.mend();
+    story.wait(20_000);
+    let get = GetRequest {
+        bucket: "merged".to_owned(),
+        key: "key".into(),
+        r: Some(5),
+        timeout_ms: 5_000,
+        ..GetRequest::default()
+    };
+    let Some(Response::Got(got)) = story.ask(0, Request::Get(get), 5_000) else {
+        panic!("the member is read")
+    };
+    assert!(
+        got.siblings.iter().any(|version| version.value.is_some()),
+        "{got:?}"
+    );
+}
+
 #[test]
 fn the_note_of_a_retry_changes_the_hash_and_is_not_folded_early() {
     let count = |resent| {
@@ -83,4 +137,42 @@ fn the_note_of_a_retry_changes_the_hash_and_is_not_folded_early() {
     assert_eq!((first.value(), again.value()), (Some(1), Some(1)));
     assert_ne!(first.hash(), again.hash());
     assert!(again.propose(&[], 1).is_none() && again.propose(&[], u64::MAX).is_some());
+}
+
+/// The disk refuses the first of two writes with the same term, and takes the second.
+#[test]
+fn a_write_brings_its_entries_although_an_earlier_one_has_them() {
+    for step in 1..20 {
+        let mut story = with_a_bucket(Mode::Siblings, false);
+        let index = IndexInfo {
+            name: "terms".to_owned(),
+            pointer: "/term".to_owned(),
+            ..IndexInfo::default()
+        };
+        story.ask(
+            0,
+            BucketChange::CreateIndex(index).of("merged").within(5_000),
+            5_000,
+        );
+        story.wait(5_000);
+        story.world.processes[1].disk.set_slow(true);
+        story.world.processes[1].disk.set_full(true);
+        for op in [1, 2] {
+            story.ask(0, Request::Put(write(Update::Set, op, false)), 5_000);
+        }
+        story.wait(step * step);
+        story.world.processes[1].disk.set_full(false);
+        while story.world.processes[1]
+            .disk
+            .keys(Table::Objects)
+            .is_empty()
+        {
+            story.world.step();
+        }
+        assert_eq!(
+            story.world.processes[1].disk.keys(Table::Index).len(),
+            1,
+            "step {step}"
+        );
+    }
 }

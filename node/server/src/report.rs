@@ -13,9 +13,7 @@ use super::metrics::Metrics;
 /// Logs one event of the node, and counts it in the metrics. `name` turns a node's id into its name.
 pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
     match event {
-        Event::Minted { .. } => {
-            metrics.minted.inc();
-        }
+        Event::Minted { .. } => _ = metrics.minted.inc(),
         Event::CorruptRecord { key } => {
             metrics.corrupt.inc();
             let (bucket, key) = (key.bucket.0, mark(&key.key));

@@ -66,6 +66,7 @@ impl Replica {
         let others = seen
             .filter(|_| is_member)
             .and_then(Container::without_members);
+        let replaces_members = others.is_some();
         let others = others.as_ref().or(seen);
         admission::check(others, &intent)?;
         let kept = ExpiredLimits {
@@ -86,9 +87,12 @@ impl Replica {
         match coordinated {
             Coordinated::Minted {
                 dot,
-                container,
+                mut container,
                 rule,
             } => {
+                if replaces_members {
+                    container.set_apart(dot);
+                }
                 // The owners are unlikely to include what a fallback holds.
                 let before = seen.filter(|_| !location.is_hint() && container.counter().is_none());
                 let delta = before.map(|before| container.since(before, &named));

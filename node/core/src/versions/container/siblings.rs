@@ -8,6 +8,7 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Container, ExpiredLimits, ModeState, Sibling, Superseded, superseded};
 use crate::versions::{
@@ -137,6 +138,26 @@ impl Container {
             |(_, sibling): &&(_, Sibling)| sibling.value.as_ref().is_some_and(Bytes::is_empty);
         let gone: Vec<_> = self.siblings.iter().filter(is_empty).collect();
         self.without(&gone)
+    }
+
+    /// Gives the version under `dot` an operation id of its own, and remembers its request as superseded.
+    ///
+    /// An add replaces what its coordinator holds, so each attempt of one request may replace other members.
+    /// If its version were dropped as the duplicate of another attempt, nothing would stand for those.
+    pub(crate) fn set_apart(&mut self, dot: Dot) {
+        let Some((_, sibling)) = self.position(dot).map(|at| &mut self.siblings[at]) else {
+            return;
+        };
+        self.recent
+            .remember(superseded(sibling, sibling.written_at_ms));
+        self.recent.forget_oldest();
+        let name = [
+            sibling.op.id,
+            dot.actor.uuid.get(),
+            dot.actor.epoch.into(),
+            dot.n.into(),
+        ];
+        sibling.op.id = xxh3_128(name.map(u128::to_le_bytes).as_flattened());
     }
 
     /// Returns a copy in which these versions are superseded.

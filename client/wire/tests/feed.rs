@@ -1,0 +1,84 @@
+//! The bytes of the messages of waiting reads and feeds.
+
+use bytes::{Bytes, BytesMut};
+use quorate_wire::{
+    FeedPart, FeedReply, FeedRequest, FoundItem, GetRequest, Request, Response, WaitRequest,
+    Watched,
+};
+
+const ID: u64 = 1;
+
+fn bytes(text: &'static str) -> Bytes {
+    text.into()
+}
+
+fn requests_that_wait() -> Vec<(Request, &'static str)> {
+    let get = GetRequest {
+        bucket: "b".to_owned(),
+        key: bytes("k"),
+        ..GetRequest::default()
+    };
+    let wait = WaitRequest {
+        watched: Watched::Key {
+            get,
+            unless: Some(bytes("c")),
+        },
+        wait_ms: 300,
+        timeout_ms: 500,
+    };
+    let feed = FeedRequest {
+        bucket: "b".to_owned(),
+        part: Some(FeedPart { number: 1, of: 4 }),
+        limit: 10,
+        timeout_ms: 500,
+        ..FeedRequest::default()
+    };
+    vec![
+        (
+            Request::Wait(Box::new(wait)),
+            "5a0000000a0000010100000000000000\
+             83a77761746368656481a36b657982a367657485a66275636b6574a162a36b6579c4016b\
+             a172c0a27072c0aa74696d656f75745f6d7300a6756e6c657373c40163a7776169745f6d\
+             73cd012caa74696d656f75745f6d73cd01f4",
+        ),
+        (
+            Request::Feed(feed),
+            "560000000b0000010100000000000000\
+             88a66275636b6574a162a6637572736f72c400a866726f6d5f6e6f77c2a47061727482a6\
+             6e756d62657201a26f6604a76469676573747390a56c696d69740aa7776169745f6d7300\
+             aa74696d656f75745f6d73cd01f4",
+        ),
+    ]
+}
+
+#[test]
+fn requests_have_these_bytes() {
+    for (request, golden) in requests_that_wait() {
+        let mut out = BytesMut::new();
+        request.append_to(&mut out, ID).unwrap();
+        assert_eq!(format!("{out:x}"), golden);
+    }
+}
+
+#[test]
+fn a_page_has_these_bytes() {
+    let changes = Response::Changes(FeedReply {
+        changes: vec![FoundItem {
+            key: bytes("k"),
+            context: bytes("c"),
+            ..FoundItem::default()
+        }],
+        digests: vec![7],
+        cursor: bytes("n"),
+        snapshot_ends: true,
+        current: true,
+        silent: Vec::new(),
+    });
+    let golden = "5b000000700000010100000000000000\
+             86a76368616e6765739183a36b6579c4016ba87369626c696e677390a7636f6e74657874\
+             c40163a7646967657374739107a6637572736f72c4016ead736e617073686f745f656e64\
+             73c3a763757272656e74c3a673696c656e7490";
+    let mut out = BytesMut::new();
+    changes.append_to(&mut out, ID).unwrap();
+    assert_eq!(format!("{out:x}"), golden);
+}
