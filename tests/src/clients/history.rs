@@ -169,7 +169,7 @@ pub struct History {
     /// True if the clocks of most nodes may be wrong. Then nodes may forget recent operation ids as if
     /// they were old.
     pub clocks_differ: bool,
-    /// True if values are JSON with [`terms`].
+    /// True if values are JSON with the terms of an index.
     pub has_terms: bool,
     search: u32,
 }
