@@ -45,6 +45,9 @@ use crate::{
 
 /// Maximum number of passes (compare from the root down, then repair) in one session.
 const PASSES_MAX: u8 = 4;
+/// The most time that one read adds to the rest of a leaf. A longer read has hung, which says nothing about
+/// the cost of the next walk, and must not delay a repair by a multiple of the hang.
+const READ_COUNTED_MAX: Duration = Duration::from_millis(100);
 /// How often the session sends an unanswered request to the peer before it fails.
 const TRIES_MAX: u32 = 4;
 
@@ -722,7 +725,7 @@ impl Session {
         let Some((_, since, mut scan)) = self.own_scan.take_if(|(own, ..)| *own == ticket) else {
             return false;
         };
-        self.read_for += cx.now.mono.since(since);
+        self.read_for += cx.now.mono.since(since).min(READ_COUNTED_MAX);
         let hasher = trees.forest.hasher();
         if let Some(command) = scan.scanned(ticket, items, more, hasher, &cx.cluster.catalogue) {
             self.own_scan = Some((ticket, cx.now.mono, scan));
