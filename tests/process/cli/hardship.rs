@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, OpenOptions},
+    net::TcpStream,
     process::{Child, Command, Stdio},
 };
 
@@ -66,6 +67,10 @@ fn a_low_limit_of_open_files_is_raised_or_named() {
     assert!(message.contains("may open 64 files"), "{message}");
 
     let mut raised = serve("-Sn").stdout(Stdio::null()).spawn().unwrap();
+    // Until the shell has become the node, `dev node start` does not find it, and would start another one.
+    wait_until("the node listens", || {
+        TcpStream::connect(dev.ports.http(1)).is_ok()
+    });
     dev.node("start", 1);
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     signal(raised.id(), "TERM");
