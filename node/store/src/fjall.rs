@@ -25,6 +25,7 @@ mod damage;
 mod database;
 mod draft;
 mod keeper;
+mod markers;
 mod mend;
 mod orders;
 mod reader;

@@ -77,7 +77,9 @@ impl RowScans {
             return answer(cx, from, id, &request, Vec::new(), end);
         }
         let rows = (request.limit as usize).clamp(1, cx.limits.query_step_max);
+        // A deleted key at which the store stops becomes a row that proves nothing, so a get decides on it.
         let bounds = Bounds {
+            markers_max: Some(cx.limits.query_records_max),
             reverse: request.reverse,
             is_urgent: true,
             ..Bounds::new(request.start.clone(), request.end.clone(), rows, PAGE_BYTES)

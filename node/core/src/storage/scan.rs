@@ -24,6 +24,9 @@ pub struct Bounds {
     pub only: Option<OneBucket>,
     /// True if a client waits for this scan, and it is short.
     pub is_urgent: bool,
+    /// Lets the engine stop after about this many of its own markers for deleted keys. The last item may then
+    /// be a deleted key with an empty value, which shows how far the scan has come.
+    pub markers_max: Option<usize>,
 }
 
 impl Bounds {
@@ -37,6 +40,7 @@ impl Bounds {
             reverse: false,
             only: None,
             is_urgent: false,
+            markers_max: None,
         }
     }
 

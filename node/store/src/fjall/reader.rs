@@ -11,11 +11,12 @@ use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use quorate_core::{
     runtime::api::Compaction,
-    storage::{KEY_BYTES_MAX, Table, Unreadable, gap::Gap, pieces},
+    storage::{KEY_BYTES_MAX, Table, Unreadable, gap::Gap, key::successor, pieces},
 };
 
 use super::{
     database::{is_damage, prefixed},
+    markers,
     orders::Orders,
 };
 use crate::engine::{self, Bounds, Page};
@@ -88,23 +89,51 @@ impl FjallReader {
 
     /// Reads a range of keys in order, like [`Engine::scan`](crate::Engine::scan).
     pub fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
-        // A bound may come from a client's cursor, and the engine panics at very long ones. No stored key
-        // lies between a bound and its first bytes, if those are more than any key has.
-        let table_key =
-            |key: &[u8]| prefixed(table as u8, &key[..key.len().min(KEY_BYTES_MAX + 1)]);
-        let end_key = |end: &Bytes| match end[..] {
-            [] => prefixed(table as u8 + 1, &[]),
-            _ => table_key(end),
+        let Some(markers_max) = bounds.markers_max else {
+            return self.scan_all(table, bounds);
         };
+        let range = table_key(table, &bounds.start)..end_key(table, &bounds.end);
+        // Most scans are full after a few entries, so the horizon begins near and moves out in steps.
+        let mut entries = bounds.items_max.saturating_add(1).saturating_mul(2);
+        loop {
+            entries = entries.min(markers_max);
+            let horizon = self.read(|keyspace| {
+                markers::horizon(keyspace, &range, bounds.reverse, entries, markers_max)
+            })?;
+            let Some(last) = horizon.map(|key| Bytes::copy_from_slice(&key[1..])) else {
+                return self.scan_all(table, bounds);
+            };
+            let mut near = bounds.clone();
+            if bounds.reverse {
+                near.start = last.clone();
+            } else {
+                near.end = successor(&last);
+            }
+            let Page { mut items, more } = self.scan_all(table, &near)?;
+            if more || items.len() >= bounds.items_max {
+                return Ok(Page { items, more: true });
+            }
+            if entries == markers_max {
+                if items.last().is_none_or(|(key, _)| *key != last) {
+                    items.push((last, Bytes::new()));
+                }
+                return Ok(Page { items, more: true });
+            }
+            entries = entries.saturating_mul(8);
+        }
+    }
+
+    /// Scans, however many markers of deleted keys are in the way.
+    fn scan_all(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
         let first = if bounds.reverse {
-            end_key(&bounds.end)
+            end_key(table, &bounds.end)
         } else {
-            table_key(&bounds.start)
+            table_key(table, &bounds.start)
         };
         self.read_at(&first, |keyspace| {
             let range = |start: &Bytes, end: &Bytes| {
                 keyspace
-                    .range(&table_key(start)[..]..&end_key(end)[..])
+                    .range(&table_key(table, start)[..]..&end_key(table, end)[..])
                     .map(|entry| {
                         let (key, value) = entry.into_inner()?;
                         let size = value.len();
@@ -193,6 +222,21 @@ impl FjallReader {
             }
             thread::sleep(RETRY_PAUSE);
         }
+    }
+}
+
+/// Returns fjall's key for the bound of a scan.
+fn table_key(table: Table, key: &[u8]) -> Vec<u8> {
+    // A bound may come from a client's cursor, and the engine panics at very long ones. No stored key
+    // lies between a bound and its first bytes, if those are more than any key has.
+    prefixed(table as u8, &key[..key.len().min(KEY_BYTES_MAX + 1)])
+}
+
+/// Returns fjall's key for the end of a scan. An empty one stands for the end of the table.
+fn end_key(table: Table, end: &[u8]) -> Vec<u8> {
+    match end {
+        [] => prefixed(table as u8 + 1, &[]),
+        _ => table_key(table, end),
     }
 }
 
