@@ -319,6 +319,37 @@ fn follow(story: &mut Story, node: usize, cursor: &mut Bytes, pages: usize) -> O
     values
 }
 
+/// The one owner that is left takes writes, so the cursor moves although the feed cannot become current.
+#[test]
+fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
+    let mut story = patient(17, HOUR_MS);
+    let ([a, b, c], node) = cast(&story);
+    let mut cursor = after_a_snapshot(&mut story);
+    for owner in [b, c] {
+        story.world.crash(owner, None);
+    }
+    for key in 0..3 {
+        story.put(a, key, None);
+        let next = page(&mut story, node, &cursor).unwrap();
+        assert!(next.stalled && !next.current, "{next:?}");
+        cursor = next.cursor;
+    }
+    story.world.start(b);
+    story.world.start(c);
+    story.wait(20_000);
+    // A page that is too short to be current is not stalled.
+    let short = Request::Feed(FeedRequest {
+        limit: 1,
+        ..next_page(&Bytes::new())
+    });
+    let Some(Response::Changes(short)) = story.ask(node, short, 9_000) else {
+        panic!("a snapshot begins")
+    };
+    assert!(!short.stalled && !short.current, "{short:?}");
+    let last = page(&mut story, node, &cursor).unwrap();
+    assert!(last.current && !last.stalled, "{last:?}");
+}
+
 /// Only one owner rings, and the old answer of another one arrives after that.
 #[test]
 fn a_ring_during_the_read_of_a_waiter_is_not_lost() {

@@ -48,6 +48,8 @@ pub struct FeedPage {
     pub current: bool,
     /// The nodes that did not answer.
     pub silent: Vec<String>,
+    /// True if the feed cannot become current as things are: some key lacks a majority of its replicas.
+    pub stalled: bool,
 }
 
 /// A copy of a bucket that [`Feed::mirror`] keeps up to date, such as a table or a search index.
@@ -153,6 +155,7 @@ impl Feed {
             snapshot_ends: reply.snapshot_ends,
             current: reply.current,
             silent: reply.silent,
+            stalled: reply.stalled,
         })
     }
 

@@ -83,6 +83,9 @@ pub struct FeedReply {
     pub current: bool,
     /// The members whose logs could not be read.
     pub silent: Vec<String>,
+    /// True if the feed cannot become current as things are: some key lacks a majority of its replicas.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stalled: bool,
 }
 
 #[cfg(test)]

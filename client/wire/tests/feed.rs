@@ -73,6 +73,7 @@ fn a_page_has_these_bytes() {
         snapshot_ends: true,
         current: true,
         silent: Vec::new(),
+        stalled: false,
     });
     let golden = "5b000000700000010100000000000000\
              86a76368616e6765739183a36b6579c4016ba87369626c696e677390a7636f6e74657874\

@@ -89,6 +89,23 @@ fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
 }
 
 #[test]
+fn a_feed_that_cannot_become_current_ends_with_an_error() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket set default --feed 1h"));
+    dev.ok(&words("put default k value"));
+    let follow = "feed default --until-current --cursor-file cursor";
+    assert_eq!(lines(&dev, follow).len(), 1);
+    dev.node("kill", 2);
+    dev.node("kill", 3);
+    let output = dev.output(&words(follow));
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && said.contains("the feed is not current"),
+        "{output:?}"
+    );
+}
+
+#[test]
 fn a_backup_with_a_feed_lists_nothing_and_misses_nothing() {
     let dev = Dev::start();
     dev.ok(&words("bucket set default --feed 1h"));

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
-use quorate_wire::{ErrorBody, ErrorCode, FeedPart, FeedRequest};
+use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid, Phase, RingEpoch};
+use quorate_wire::{ErrorBody, ErrorCode, FeedPart, FeedRequest, decode_body};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -14,6 +14,9 @@ use crate::{
     request::validate::invalid,
     storage::{KEY_BYTES_MAX, RecordKey, feed::LogPosition},
 };
+
+#[cfg(test)]
+mod tests;
 
 /// A cursor has the digests of this many last changes. So a consumer that sends no digests itself does not
 /// get a lone write once for each replica.
@@ -60,7 +63,7 @@ pub(super) struct FeedCursor {
 }
 
 /// Returns a short name for a data directory.
-pub(super) fn directory_hash(uuid: NodeUuid) -> u64 {
+pub(crate) fn directory_hash(uuid: NodeUuid) -> u64 {
     xxh3_64(&uuid.get().to_le_bytes())
 }
 
@@ -98,7 +101,7 @@ impl FeedCursor {
         }
         let parts = request.cursor.split_last_chunk();
         let body = parts.filter(|(body, sum)| checksum(cluster, &request.bucket, body) == **sum);
-        let cursor = body.and_then(|(body, _)| rmp_serde::from_slice::<Self>(body).ok());
+        let cursor = body.and_then(|(body, _)| decode_body::<Self>(body).ok());
         let mut cursor = cursor
             .filter(Self::is_sound)
             .ok_or_else(|| invalid("the cursor is damaged, or of another bucket or cluster"))?;
@@ -130,6 +133,8 @@ impl FeedCursor {
                 .is_none_or(|key| key.len() <= KEY_BYTES_MAX)
         };
         self.interest.first <= self.interest.last
+            && self.digests.len() <= DIGESTS_KEPT
+            && self.logs.len() <= MEMBERS_MAX
             && self
                 .logs
                 .iter()
@@ -194,18 +199,16 @@ impl FeedCursor {
                 "too many nodes have left or lost their disks since the cursor was current",
             ));
         }
-        if config.epoch != self.epoch {
-            self.epoch = config.epoch;
-            self.follow_members(cluster);
-        }
-        self.logs
-            .retain(|log| config.voters.iter().any(|voter| voter.node == log.node));
+        // Also in the same epoch: a forged cursor that lacks a member's log would never become current.
+        self.follow_members(cluster);
         Ok(())
     }
 
     /// Follows the directory of each member that reads ask. A new one is read from its beginning.
     fn follow_members(&mut self, cluster: &Cluster) {
         let before = std::mem::take(&mut self.logs);
+        let epoch = cluster.config.epoch;
+        let is_same_epoch = std::mem::replace(&mut self.epoch, epoch) == epoch;
         let is_covered = !self.has_unlogged_copies || self.stage != FeedStage::Snapshot;
         for voter in cluster
             .config
@@ -223,7 +226,7 @@ impl FeedCursor {
                 directory: named.or_else(|| known?.directory),
                 after: known.map_or_else(|| is_covered.then(LogPosition::default), |log| log.after),
                 listing: known.and_then(|log| log.listing.clone()),
-                is_drained: false,
+                is_drained: is_same_epoch && known.is_some_and(|log| log.is_drained),
             });
         }
     }

@@ -19,7 +19,7 @@
 //! | `names.rs` | the names that one round of a page reads, and how far that takes each log |
 //! | `wait.rs` | waits for a key or a range of items, on any bucket, without a log |
 
-mod cursor;
+pub(crate) mod cursor;
 pub(crate) mod listeners;
 pub(crate) mod log;
 mod names;

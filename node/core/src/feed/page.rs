@@ -399,6 +399,9 @@ impl FeedOp {
         self.page.current = self.is_majority(|node| at_head.contains(&node));
         self.page.snapshot_ends = before == FeedStage::Snapshot && self.is_majority(is_drained);
         self.page.silent = self.silent(cx);
+        // A busy minority moves the cursor for ever, and brings the feed no nearer to being current.
+        let gains = has_moved && self.is_majority(|node| self.answers.contains_key(&node));
+        self.page.stalled = !self.page.current && !gains;
         if self.page.current {
             self.cursor.stage = FeedStage::Current;
         } else if self.page.snapshot_ends || before == FeedStage::Current {

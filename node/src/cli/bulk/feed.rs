@@ -21,6 +21,8 @@ use crate::cli::{
 };
 
 const PAUSE: Duration = Duration::from_millis(500);
+/// How long `--until-current` outlasts a stalled feed, unless `--timeout` says otherwise.
+const WAIT_STALLED: Duration = Duration::from_secs(30);
 
 /// Print every key of a bucket, and then each key that changes, as lines of an export. A line without
 /// siblings is a deleted key. Exit code 6 means that changes may be missing: delete the cursor file, and
@@ -38,13 +40,15 @@ pub(crate) struct FeedArgs {
     /// Only one of several equal parts of the keys, such as 1/4. A copy of a cursor file can be divided so.
     #[arg(long)]
     part: Option<FeedPart>,
-    /// End once all writes are printed that a majority has acknowledged.
+    /// End once all writes are printed that a majority has acknowledged. Fails if some key lacks a majority
+    /// of its replicas for 30 seconds, or for --timeout.
     #[arg(long)]
     until_current: bool,
 }
 
 impl FeedArgs {
-    /// Outlasts nodes that are down: for `timeout` without progress, or else for ever.
+    /// Outlasts nodes that are down: for `timeout` without progress. Without one, a feed that has no end
+    /// waits for ever.
     pub(crate) async fn run(
         &self,
         client: &Client,
@@ -64,20 +68,18 @@ impl FeedArgs {
         if self.until_current {
             feed = feed.wait(Duration::ZERO);
         }
+        let timeout = timeout.or(self.until_current.then_some(WAIT_STALLED));
         let (mut progressed, mut told) = (Instant::now(), WaitNotes::default());
         out.begin_items();
         loop {
             let reason = match tools::feed(&mut feed).await {
                 Ok(page) => {
-                    let (current, is_stalled) =
-                        (page.current, !page.current && page.changes.is_empty());
-                    let silent = page.silent.join(", ");
+                    let (current, stall) = (page.current, page.stalled.then(|| stall(&page)));
                     self.print(page, out)?;
                     if current && self.until_current {
                         return Ok(0);
                     }
-                    is_stalled
-                        .then(|| format!("a majority of each key's replicas (silent: {silent})"))
+                    stall
                 }
                 Err(error) if error.retry() == Retry::AfterPause => {
                     tokio::time::sleep(PAUSE).await;
@@ -90,7 +92,10 @@ impl FeedArgs {
                 Some(reason) if timeout.is_some_and(|timeout| progressed.elapsed() >= timeout) => {
                     return Err(Failure::new(
                         ErrorCode::Unavailable,
-                        format!("the feed waits for: {reason}"),
+                        format!(
+                            "the feed is not current, so changes may follow those that were printed. Check \
+                             `quorate cluster status`, and run this command again. The cause: {reason}"
+                        ),
                     ));
                 }
                 Some(reason) if progressed.elapsed() > 4 * PAUSE => told.waits_for(&[reason]),
@@ -134,6 +139,15 @@ impl FeedArgs {
                 .map_err(|error| Failure::usage(format!("{}: {error}", path.display())))
         });
         saved.unwrap_or(Ok(()))
+    }
+}
+
+/// Says why a page is stalled.
+fn stall(page: &FeedReply) -> String {
+    let reason = "some key cannot be read from a majority of its replicas";
+    match &page.silent[..] {
+        [] => reason.to_owned(),
+        silent => format!("{reason} (no answer from {})", silent.join(", ")),
     }
 }
 

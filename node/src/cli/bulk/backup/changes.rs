@@ -15,7 +15,7 @@ use crate::cli::terminal::output::note;
 
 /// With more changed keys than this, a listing is no dearer, and needs less memory.
 const CHANGED_MAX: usize = 1_000_000;
-/// The feed is given up after this many pages in a row without a change that are not current.
+/// The feed is given up after this many pages in a row that are stalled.
 const STALLED_MAX: u32 = 20;
 
 /// Returns a cursor for all that changes from now on. `None` if the bucket has no feed, or that fails.
@@ -50,11 +50,7 @@ pub(super) async fn since(
         if !page.silent.is_empty() {
             break format!("no answer from {}", page.silent.join(", "));
         }
-        stalled = if page.changes.is_empty() {
-            stalled + 1
-        } else {
-            0
-        };
+        stalled = if page.stalled { stalled + 1 } else { 0 };
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
         let names = page
             .changes

@@ -1,0 +1,134 @@
+//! Cursors that a client has forged, with a right checksum.
+
+use quorate_wire::{BucketOptions, FeedReply, Request, Response};
+
+use super::*;
+use crate::{
+    node::fixture::{Fixture, node},
+    storage::BucketId,
+};
+
+const BUCKET: &str = "followed";
+
+/// Returns a cluster of one node, and a cursor in the middle of the snapshot of its three keys.
+fn following() -> (Fixture, FeedCursor) {
+    let mut fixture = Fixture::new(1);
+    fixture.name_directories();
+    let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
+    let options = BucketOptions {
+        feed_ms: Some(3_600_000),
+        ..BucketOptions::default()
+    };
+    catalogue.create(node(1), BUCKET, &options, 1).unwrap();
+    let buckets = catalogue.to_bytes().into();
+    fixture.adopt(&fixture.config().defining(buckets, String::new()));
+    for key in ["a", "b", "c"] {
+        let put = fixture.put(key, |write| BUCKET.clone_into(&mut write.bucket));
+        fixture.written(put);
+    }
+    let first = page(&mut fixture, Bytes::new(), 1).unwrap().cursor;
+    let cursor = decode_body(&first[..first.len() - 8]).unwrap();
+    (fixture, cursor)
+}
+
+fn page(fixture: &mut Fixture, cursor: Bytes, limit: u32) -> Result<FeedReply, ErrorCode> {
+    let request = fixture.ask(Request::Feed(FeedRequest {
+        bucket: BUCKET.to_owned(),
+        cursor,
+        limit,
+        timeout_ms: 100,
+        ..FeedRequest::default()
+    }));
+    if fixture.reply(request).is_none() {
+        fixture.pass(100);
+    }
+    match fixture.reply(request) {
+        Some(Response::Changes(page)) => Ok(page.clone()),
+        Some(Response::Error(error)) => Err(error.code),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Asks for a page with these bytes as the body of the cursor. Returns whether the page is current.
+fn forged(fixture: &mut Fixture, body: &[u8]) -> Result<bool, ErrorCode> {
+    let sum = checksum(&fixture.node.shared.cluster, BUCKET, body);
+    page(fixture, [body, &sum].concat().into(), 10).map(|page| page.current)
+}
+
+#[test]
+fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
+    use ErrorCode::{InvalidArgument, Resync, Unavailable};
+    type Forgery = fn(&mut FeedCursor);
+    fn strangers(cursor: &mut FeedCursor, count: usize) {
+        let log = cursor.logs[0].clone();
+        cursor.logs.extend((2..).take(count).map(|number| Followed {
+            node: node(number),
+            ..log.clone()
+        }));
+    }
+    let forgeries: [(Forgery, _); 15] = [
+        (|_| {}, Ok(true)),
+        (|it| it.logs.clear(), Ok(true)),
+        (|it| it.logs[0].directory = Some(7), Ok(true)),
+        (|it| it.logs[0].listing = Some("no key".into()), Ok(true)),
+        (|it| strangers(it, 5), Ok(true)),
+        (|it| strangers(it, MEMBERS_MAX), Err(InvalidArgument)),
+        (|it| it.logs.push(it.logs[0].clone()), Err(InvalidArgument)),
+        (|it| it.digests = vec![1; 100_000], Err(InvalidArgument)),
+        (
+            |it| (it.interest.first, it.interest.last) = (1, 0),
+            Err(InvalidArgument),
+        ),
+        (
+            |it| it.logs[0].listing = Some(vec![0; 1 << 20].into()),
+            Err(InvalidArgument),
+        ),
+        (
+            |it| it.logs[0].after = Some(LogPosition(u64::MAX, u64::MAX)),
+            Err(Resync),
+        ),
+        (|it| it.logs[0].after = None, Err(Resync)),
+        (|it| it.interest.bucket = BucketId(u64::MAX), Err(Resync)),
+        (|it| it.retired_max = 0, Err(Resync)),
+        // A node cannot tell this from a configuration that it has not learnt yet.
+        (|it| it.epoch = RingEpoch::new(u64::MAX), Err(Unavailable)),
+    ];
+    let (mut fixture, cursor) = following();
+    for (at, (forge, expected)) in forgeries.into_iter().enumerate() {
+        let mut cursor = cursor.clone();
+        forge(&mut cursor);
+        let body = rmp_serde::to_vec(&cursor).unwrap();
+        assert_eq!(forged(&mut fixture, &body), expected, "forgery {at}");
+    }
+}
+
+#[test]
+fn a_body_that_claims_billions_of_items_or_is_nested_deeply_is_invalid() {
+    let (mut fixture, _) = following();
+    // In `MessagePack`, 0xdd begins an array, 0xdf a map, and 0xc6 bytes, each with a length of 32 bits.
+    let claims = [0xdd, 0xdf, 0xc6].map(|marker| vec![marker, 0xff, 0xff, 0xff, 0xff]);
+    let nested = [&b"\x81\xa1x"[..], &vec![0x91; 100_000]].concat();
+    for body in claims.into_iter().chain([nested, Vec::new()]) {
+        assert_eq!(forged(&mut fixture, &body), Err(ErrorCode::InvalidArgument));
+    }
+}
+
+#[test]
+fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
+    use ErrorCode::{InvalidArgument, Resync, Unavailable};
+    let (mut fixture, cursor) = following();
+    let body = rmp_serde::to_vec(&cursor).unwrap();
+    for at in 0..body.len() {
+        assert_eq!(forged(&mut fixture, &body[..at]), Err(InvalidArgument));
+        for byte in [0, 1, 0x7f, 0x90, 0x9f, 0xc0, 0xc3, 0xc6, 0xcf, 0xdd, 0xff] {
+            let mut body = body.clone();
+            body[at] = byte;
+            let answer = forged(&mut fixture, &body);
+            let is_clear = matches!(
+                answer,
+                Ok(true) | Err(InvalidArgument | Resync | Unavailable)
+            );
+            assert!(is_clear, "{byte:#x} at {at}: {answer:?}");
+        }
+    }
+}
