@@ -140,6 +140,35 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_rests() {
     story.end();
 }
 
+/// Twenty times this hang is longer than `lose_until_repaired` waits.
+#[test]
+fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
+    let mut story = with_a_collection(Options::calm(6));
+    let [victim, other, third] = [0, 1, 2].map(|place| story.owner(0, place));
+    // Only one pair is left, so no other comparison repairs what this one leaves alone.
+    story.world.crash(third, None);
+    story.world.events = Some(Vec::new());
+    assert!(story.world.lose(victim, 300));
+    let until = story.world.now + 600_000_000_000;
+    let leader = loop {
+        story.world.step();
+        assert!(story.world.now < until, "no leaf was walked");
+        let has_walked = |node: &usize| story.has_reached(*node, Mark::LeafWalked);
+        if let Some(leader) = [victim, other].into_iter().find(has_walked) {
+            break leader;
+        }
+        story.world.events = Some(Vec::new());
+    };
+    story.world.hang_reads(leader);
+    story.wait(60_000);
+    assert!(story.world.stored(victim, 300).is_none(), "the walk hangs");
+    story.world.resume_reads(leader);
+    story.wait(10_000);
+    assert!(story.world.stored(victim, 300).is_some());
+    lose_until_repaired(&mut story, 0, 301, |_| {});
+    story.end();
+}
+
 /// The leader of a comparison cuts its own records into chunks. So each owner in turn lacks an item, and also
 /// the last one, which lies behind all chunks.
 #[test]

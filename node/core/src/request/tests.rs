@@ -53,11 +53,16 @@ fn hints(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, NodeId))> {
 
 /// Returns a node in a ring of three, with a bucket of this mode that is also named `mode`.
 fn with_bucket(mode: &str) -> Fixture {
+    with_options(mode, BucketOptions::default())
+}
+
+/// As [`with_bucket`], with further options for the bucket.
+fn with_options(mode: &str, options: BucketOptions) -> Fixture {
     let mut fixture = Fixture::new(3);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options = BucketOptions {
         mode: Some(mode.parse().unwrap()),
-        ..BucketOptions::default()
+        ..options
     };
     catalogue.create(node(2), mode, &options, 3).unwrap();
     let buckets = catalogue.to_bytes().into();

@@ -3,18 +3,22 @@
 
 use std::time::Duration;
 
-use quorate_wire::WriteReply;
+use quorate_ring::NodeUuid;
+use quorate_wire::{FeedRequest, WriteReply};
 
 use super::*;
 use crate::{
+    feed::cursor::directory_hash,
     gc::GcCandidate,
     message::{
+        feed::{FeedMessage, LogAnswer},
         gc::{Candidate, GcReadiness, Goal},
+        query::{QueryMessage, RowSource, RowsRequest},
         strong::StrongMessage,
     },
     node::fixture::moving,
     request::timing::time_in_id,
-    storage::{RecordKey, Table, Write, format},
+    storage::{RecordKey, Table, Write, feed::LoggedName, format, key::successor},
     versions::{Container, Stamp, digest, strong::Round},
 };
 
@@ -338,8 +342,9 @@ fn a_read_shows_a_value_that_expires_while_the_owners_agree_on_it() {
     assert_eq!(fixture.got(get).siblings.len(), 1);
 }
 
-#[test]
-fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
+/// Returns two nodes to which a repair has brought a state of a key, and its address. The first has promised
+/// the round of that state, and the second a higher one.
+fn repaired() -> ([Fixture; 2], RecordKey) {
     let (mut writer, key) = first_owner();
     let record = write(&mut writer, &key, None);
     let round = decode(&writer, &key, &record).ballot().unwrap().round;
@@ -347,9 +352,10 @@ fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
         stamp: Stamp::next(round.stamp),
         ..round
     };
-    let accepted = [round, higher].map(|round| {
+    let (address, _) = locate(&writer, &key);
+    let fixtures = [round, higher].map(|round| {
         let (mut fixture, _) = first_owner();
-        let (id, epoch, address) = (RpcId(1), fixture.config().epoch, locate(&fixture, &key).0);
+        let (id, epoch) = (RpcId(1), fixture.config().epoch);
         let body = StrongMessage::Prepare {
             epoch,
             key: address.clone(),
@@ -362,12 +368,106 @@ fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
             .cluster
             .replicate(&address, id, &record, 0);
         fixture.hear(3, copy);
+        fixture
+    });
+    (fixtures, address)
+}
+
+#[test]
+fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
+    let (fixtures, address) = repaired();
+    let accepted = fixtures.map(|fixture| {
         let stored = &fixture.table(Table::Objects)[0].1;
         let stored = format::decode(&address, stored).unwrap();
         assert!(stored.container.ballot().is_some());
         stored.vote.unwrap().accepted
     });
     assert_eq!(accepted, [true, false]);
+}
+
+/// A query answers from rows with equal digests. The higher round may still replace a mere copy.
+#[test]
+fn a_row_of_a_query_has_a_digest_only_if_its_state_was_accepted() {
+    let (fixtures, address) = repaired();
+    let proves = fixtures.map(|mut fixture| {
+        let body = QueryMessage::Ask(RowsRequest {
+            step: 1,
+            epoch: fixture.config().epoch,
+            source: RowSource::Items(address.clone()),
+            start: address.store_key(),
+            end: successor(&address.store_key()),
+            reverse: false,
+            limit: 1,
+            values: true,
+        });
+        fixture.hear(2, Message::Query { id: RpcId(2), body });
+        let answers = fixture.take(|message| match message {
+            Message::Query {
+                body: QueryMessage::Rows(answer),
+                ..
+            } => Some(answer.rows[0].digest),
+            _ => None,
+        });
+        answers[0].1.is_some()
+    });
+    assert_eq!(proves, [true, false]);
+}
+
+/// Only n2 has accepted a write. A get may answer what n1 and n3 agree on, but a feed passes n2's name.
+#[test]
+fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
+    let (mut writer, key) = first_owner();
+    let record = write(&mut writer, &key, None);
+    let options = BucketOptions {
+        feed_ms: Some(3_600_000),
+        ..BucketOptions::default()
+    };
+    let mut fixture = with_options("strong", options);
+    let name = LoggedName(locate(&fixture, &key).0, 1);
+    let page = fixture.ask(Request::Feed(FeedRequest {
+        bucket: "strong".to_owned(),
+        limit: 10,
+        timeout_ms: 5_000,
+        ..FeedRequest::default()
+    }));
+    let asked = fixture.take(|message| match message {
+        Message::Feed { id, .. } => Some(*id),
+        _ => None,
+    });
+    let id = asked[0].1;
+    for (number, listed) in [(2, vec![name]), (3, Vec::new())] {
+        let body = FeedMessage::Log(LogAnswer {
+            directory: directory_hash(NodeUuid::new(number as u128)),
+            is_head: true,
+            listed,
+            ..LogAnswer::default()
+        });
+        fixture.hear(number, Message::Feed { id, body });
+    }
+    // The read asks a majority, and then the third owner.
+    for _ in 0..2 {
+        for (from, id) in fetches(&mut fixture) {
+            let state = if from == node(2) {
+                ReplicaState::Present(record.clone())
+            } else {
+                ReplicaState::Absent
+            };
+            let answer = Message::Fetched {
+                id,
+                state,
+                suspect: false,
+                digest: false,
+                generation: 0,
+                accepted: true,
+            };
+            fixture.answer(from, answer);
+        }
+    }
+    agree(&mut fixture, &key);
+    let Some(Response::Changes(page)) = fixture.reply(page) else {
+        panic!("{:?}", fixture.reply(page));
+    };
+    assert_eq!(page.changes[0].version, Some(1));
 }
 
 #[test]
