@@ -86,7 +86,7 @@ mod tests {
         Bytes::copy_from_slice(&number.to_be_bytes())
     }
 
-    /// Scans the whole table in pages. Returns the keys with values, and the most keys that a page has passed.
+    /// Scans the whole table in pages. Returns the live keys, and the most keys that a page has passed.
     fn follow(reader: &FjallReader, reverse: bool, items_max: usize) -> (Vec<u32>, u32) {
         let mut bounds = Bounds {
             reverse,
