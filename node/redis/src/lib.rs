@@ -8,6 +8,8 @@
 //! In a sorted bucket, each field of a hash and each member of a set is an item with a queue of its own:
 //! [`plan`] splits a command into such steps.
 //!
+//! [`rdb`] reads snapshots of Redis and Valkey, for `quorate import`.
+//!
 //! This crate does no IO and reads no clock. The server owns the sockets.
 
 pub mod command;
@@ -15,6 +17,7 @@ mod commands;
 pub mod glob;
 pub mod plan;
 pub mod queue;
+pub mod rdb;
 pub mod resp;
 pub mod value;
 

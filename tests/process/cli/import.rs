@@ -1,6 +1,15 @@
 //! Checks that `import` stores exactly the records that it reports, and refuses other file formats.
 
-use quorate_harness::{Dev, Ended, ended};
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    net::TcpStream,
+};
+
+use quorate_harness::{Dev, Ended, ended, words};
+use serde_json::json;
+
+const SNAPSHOT: &[u8] = include_bytes!("../../../node/redis/snapshots/valkey-9.1.rdb");
 
 fn import(dev: &Dev, args: &[&str], input: &[u8]) -> Ended {
     ended(&dev.feed(&[&["import"], args, &["-"]].concat(), input))
@@ -59,5 +68,88 @@ fn rows_may_leave_out_their_last_columns_but_have_no_more_than_are_named() {
         assert_eq!([&done["imported"], &done["failed"]], [2, 2], "{done}");
         let short = dev.ok(&["get", format, "2"]);
         assert_eq!(short.values(), [r#"{"city":"Rome","id":"2","zip":""}"#]);
+    }
+}
+
+/// Sends a command to a database through the Redis port. Returns the lines of the answer without those that
+/// state a length, joined by spaces.
+fn redis(dev: &Dev, database: u8, command: &str) -> String {
+    let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
+    let token = dev.token();
+    write!(
+        stream,
+        "AUTH {token}\r\nSELECT {database}\r\n{command}\r\nQUIT\r\n"
+    )
+    .unwrap();
+    let mut answers = String::new();
+    stream.read_to_string(&mut answers).unwrap();
+    let lines = answers
+        .lines()
+        .filter(|line| *line != "+OK" && !line.starts_with(['$', '*']));
+    lines.collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn redis_clients_read_an_imported_snapshot_with_its_types_and_expiry() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create redis --mode strong"));
+    dev.ok(&words("bucket create redis-1 --mode strong --sorted"));
+    dev.ok(&words("bucket create redis-3"));
+    dev.ok(&words("bucket create counters --mode counter"));
+    let file = dev.path("dump.rdb");
+    let import_file = |bytes: &[u8], args: &[&str]| {
+        fs::write(&file, bytes).unwrap();
+        dev.run(&[&["import"], args, &[file.to_str().unwrap()]].concat())
+    };
+
+    let last = SNAPSHOT.len() - 1;
+    let changed = [&SNAPSHOT[..last], &[!SNAPSHOT[last]]].concat();
+    for (bytes, bucket, why) in [
+        (&changed[..], "redis", "checksum"),
+        (&SNAPSHOT[..last], "redis", "truncated"),
+        (b"", "redis", "truncated"),
+        (SNAPSHOT, "counters", "counters"),
+    ] {
+        let refused = import_file(bytes, &[bucket]);
+        assert_eq!(refused.exit, 2);
+        assert!(refused.json.to_string().contains(why), "{}", refused.json);
+    }
+    assert!(dev.output(&["keys", "redis"]).stdout.is_empty());
+
+    dev.ok(&words("put redis string older"));
+    let Ended { exit, json } = import_file(SNAPSHOT, &["redis"]);
+    assert_eq!(exit, 2, "the stream has not moved");
+    assert_eq!([&json["imported"], &json["failed"]], [19, 0], "{json}");
+    let left_out = json["left_out"].as_array().unwrap().iter();
+    let left_out = left_out.map(|row| json!([row["reason"], row["count"]]));
+    let expected = json!([
+        ["stream", 1],
+        ["field_expiry", 2],
+        ["key_length", 1],
+        ["expired", 1],
+        ["other_database", 1],
+        ["functions", 1],
+    ]);
+    assert_eq!(left_out.collect::<serde_json::Value>(), expected);
+    assert_eq!(json["left_out"][0]["examples"], json!(["stream"]));
+    assert_eq!(import_file(SNAPSHOT, &["redis-1"]).json["failed"], 0);
+    assert_eq!(import(&dev, &["redis-3", "--db", "3"], SNAPSHOT).exit, 0);
+
+    for (database, command, answer) in [
+        (0, "GET string", "hello"),
+        (0, "TTL string", ":-1"),
+        (0, "INCR int8", ":-6"),
+        (0, "PEXPIRETIME hash:small", ":4102444800000"),
+        (0, "HGETALL hash:small", "born 1815 name Ada"),
+        (0, "LRANGE list 0 3", "0 12 13 -1"),
+        (0, "SMEMBERS set:32", "-70000 2"),
+        (0, "ZRANGE zset:small 0 1 WITHSCORES", "low -inf half 1.5"),
+        (0, "EXISTS expired stream elsewhere", ":0"),
+        (1, "GET string", "hello"),
+        (1, "HGETALL fields:small", "goes 2 stays 1"),
+        (1, "SISMEMBER set:small a", ":1"),
+        (3, "KEYS *", "elsewhere"),
+    ] {
+        assert_eq!(redis(&dev, database, command), answer, "{command}");
     }
 }

@@ -17,12 +17,14 @@ use crate::cli::{failure::Failure, help::examples::examples, terminal::output::O
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BulkCommand {
-    /// Write every line of a file to a bucket.
+    /// Write every line of a file, or a snapshot of Redis, to a bucket.
     #[command(after_help = examples(&[
         "import default default.jsonl",
         "import default users.jsonl --key id",
         "import orders orders.jsonl --key customer --sort date",
         "import default pairs.tsv --format tsv",
+        "import redis dump.rdb",
+        "import redis-3 dump.rdb --db 3",
     ]))]
     Import(import::ImportArgs),
     /// Print every key of a bucket with its values, as import reads them.

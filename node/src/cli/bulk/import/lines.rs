@@ -11,7 +11,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::{self, BufRead},
+    io::{self, BufRead, BufReader},
     path::Path,
     sync::{
         Arc,
@@ -21,6 +21,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use flate2::bufread::MultiGzDecoder;
 use quorate_wire::Name;
 use serde_json::{json, value::RawValue};
 use tokio::sync::mpsc;
@@ -306,6 +307,14 @@ impl LineReader {
         };
         Ok((key, line))
     }
+}
+
+/// Decompresses the input if it begins like gzip.
+pub(super) fn unzipped(mut input: Box<dyn BufRead + Send>) -> io::Result<Box<dyn BufRead + Send>> {
+    if input.fill_buf()?.starts_with(b"\x1f\x8b") {
+        input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
+    }
+    Ok(input)
 }
 
 fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {

@@ -8,8 +8,12 @@
 //! earlier writes, and continues from there. After success, every key has the value of its last
 //! line. Concurrent writes of other clients stay as siblings. In a bucket with a time to live, a
 //! repeated import writes every line again, which renews it.
+//!
+//! The keys of a snapshot of Redis are written like the lines of an export.
 
+mod left_out;
 mod lines;
+mod snapshot;
 mod sniff;
 mod worker;
 
@@ -24,9 +28,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use flate2::bufread::MultiGzDecoder;
 use quorate_client::Client;
-use quorate_wire::{ErrorCode, frame::ANSWER_BYTES_MAX};
+use quorate_wire::{BucketInfo, ErrorCode, Mode, frame::ANSWER_BYTES_MAX};
 use serde_json::{Value, json};
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -34,12 +37,14 @@ use tokio::{
 };
 
 use self::{
-    lines::{LineFormat, LineReader, LineResult},
-    worker::{ImportWorker, QueuedLine},
+    left_out::LeftOut,
+    lines::{LineFormat, LineReader, LineResult, unzipped},
+    snapshot::SnapshotFile,
+    worker::{ImportWorker, LineSource, QueuedLine},
 };
 use super::{
     progress::{ProgressTask, stuck_on_full_disks},
-    record::still_exists,
+    record::{RestoreStart, still_exists},
     tally::BulkTally,
 };
 use crate::cli::{failure::Failure, terminal::output::Out};
@@ -57,6 +62,9 @@ const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
 const RESUME: &str = "import the same lines again. Until then, some keys may lack siblings";
 
 /// Write each line of a file to a bucket, replacing the values of its key, also those from earlier lines.
+///
+/// A snapshot of Redis or Valkey (dump.rdb) is recognised, and checked before anything is written. Its keys
+/// keep their types and expiry. The import names what it leaves out, such as streams, and then exits with 2.
 ///
 /// While replicas are down, the import retries a line without end. Full disks end the import after a
 /// minute without progress. Use --timeout to set a limit for each line instead.
@@ -77,9 +85,22 @@ pub(crate) struct ImportArgs {
     /// give numbers the same width.
     #[arg(long, requires = "key")]
     sort: Option<String>,
+    /// The database to take from a snapshot of Redis; without this option, database 0.
+    #[arg(long, conflicts_with_all = ["format", "key"])]
+    db: Option<u16>,
     /// Number of concurrent writes.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=1024))]
     concurrency: u16,
+}
+
+/// An import that has found its bucket.
+struct ImportRun<'a> {
+    args: &'a ImportArgs,
+    client: &'a Client,
+    bucket: BucketInfo,
+    retry_for: Option<Duration>,
+    began: Instant,
+    tally: Arc<BulkTally>,
 }
 
 /// Whether the first line has the fields of an export.
@@ -106,70 +127,65 @@ impl ImportArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let began = Instant::now();
-        let bucket = client.admin().bucket(&self.bucket).await?;
+        let bucket = client.admin().bucket(&self.bucket).await;
+        let bucket = bucket.map_err(|error| self.with_advice(error.into()))?;
         if self.sort.is_some() && !bucket.sorted {
             let message =
                 "--sort needs a bucket that was created with --sorted; nothing was imported";
             return Err(Failure::usage(message));
         }
-        let (mut input, size) = self.open()?;
-        if input.fill_buf()?.starts_with(b"\x1f\x8b") {
-            input = Box::new(BufReader::new(MultiGzDecoder::new(input)));
-        }
-        let format = self.format(input.fill_buf()?)?;
-        let read = Arc::new(AtomicU64::new(0));
-        let mut lines = LineReader {
-            format,
-            field: self.key.clone(),
-            sort: self.sort.clone(),
-            bytes_max: LINE_BYTES_MAX,
+        let (input, file) = self.open()?;
+        let mut input = unzipped(input)?;
+        let run = ImportRun {
+            args: self,
+            client,
+            bucket,
+            retry_for,
+            began,
+            tally: Arc::default(),
         };
-        let has_records = lines.has_records();
-        if has_records {
-            lines.bytes_max = RECORD_LINE_BYTES_MAX;
+        if self.is_snapshot(input.fill_buf()?)? {
+            run.snapshot(input, file, out).await
+        } else {
+            let size = file.and_then(|file| Some(file.metadata().ok()?.len()));
+            run.lines(input, size, out).await
         }
-        let lines = lines.read(input, read.clone());
-        let tally = Arc::new(BulkTally::default());
-        let progress = ProgressTask::start(tally.clone(), "lines", move || {
-            Some((read.load(Ordering::Relaxed), size?))
-        });
-        let workers = (0..self.concurrency).map(|_| {
-            ImportWorker::new(
-                client.clone(),
-                &bucket,
-                has_records,
-                retry_for,
-                tally.clone(),
-            )
-        });
-        let stuck = stuck_on_full_disks(client, &tally, RESUME);
-        let worked = tokio::select! {
-            biased;
-            worked = self.work(workers, lines, &tally) => worked,
-            failure = stuck, if retry_for.is_none() => Err(failure),
-        };
-        progress.end().await;
-        worked.map_err(|mut failure| {
-            if let done @ 1.. = tally.done_count() {
-                failure.message = format!(
-                    "{}; at least {done} lines were imported before",
-                    failure.message
-                );
-            }
-            failure
-        })?;
-        still_exists(client, &bucket).await?;
-        self.report(&tally, began.elapsed(), out)
+    }
+
+    fn is_named_like_snapshot(&self) -> bool {
+        let ending = self.file.extension();
+        ending.is_some_and(|ending| ending.eq_ignore_ascii_case("rdb"))
+    }
+
+    /// Says how to create a missing bucket for a snapshot, because the default mode would lose increments.
+    fn with_advice(&self, mut failure: Failure) -> Failure {
+        if failure.code == ErrorCode::UnknownBucket && self.is_named_like_snapshot() {
+            failure.advice = Some(format!(
+                "for Redis clients: quorate bucket create {} --mode strong --value-bytes-max 4MiB",
+                self.bucket
+            ));
+        }
+        failure
+    }
+
+    /// Whether the input is a snapshot of Redis. The name counts too, so that a snapshot that has lost its
+    /// header is reported as damaged.
+    fn is_snapshot(&self, begin: &[u8]) -> Result<bool, Failure> {
+        let expects_lines = self.format.is_some() || self.key.is_some();
+        if !sniff::is_redis_snapshot(begin) {
+            return Ok(self.db.is_some() || (self.is_named_like_snapshot() && !expects_lines));
+        }
+        if expects_lines {
+            return Err(Failure::usage(
+                "this is a snapshot of Redis, which takes neither --format nor --key; nothing was imported",
+            ));
+        }
+        Ok(true)
     }
 
     /// Determines the format from the options and the first bytes. Refuses a file that would be
     /// misread.
     fn format(&self, begin: &[u8]) -> Result<LineFormat, Failure> {
-        if sniff::is_redis_snapshot(begin) {
-            return Err(Failure::usage(
-                "this is a snapshot of Redis (RDB), which import cannot read; nothing was imported",
-            ));
-        }
         let format = match self.format {
             Some(format) => format,
             None => LineFormat::guess(begin, &self.file)?,
@@ -195,7 +211,8 @@ impl ImportArgs {
         Err(Failure::usage(problem))
     }
 
-    fn open(&self) -> Result<(Box<dyn BufRead + Send>, Option<u64>), Failure> {
+    /// Returns the input, and its file if that can be read again.
+    fn open(&self) -> Result<(Box<dyn BufRead + Send>, Option<File>), Failure> {
         if self.reads_stdin() {
             return Ok((Box::new(BufReader::new(std::io::stdin())), None));
         }
@@ -208,15 +225,107 @@ impl ImportArgs {
                 self.file.display()
             )));
         }
-        let size = about.is_file().then_some(about.len());
-        Ok((Box::new(BufReader::with_capacity(1 << 16, file)), size))
+        let again = about.is_file().then(|| file.try_clone()).transpose()?;
+        Ok((Box::new(BufReader::with_capacity(1 << 16, file)), again))
+    }
+}
+
+impl ImportRun<'_> {
+    async fn lines(
+        &self,
+        mut input: Box<dyn BufRead + Send>,
+        size: Option<u64>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        let mut lines = LineReader {
+            format: self.args.format(input.fill_buf()?)?,
+            field: self.args.key.clone(),
+            sort: self.args.sort.clone(),
+            bytes_max: LINE_BYTES_MAX,
+        };
+        let mut source = LineSource::Values;
+        if lines.has_records() {
+            (source, lines.bytes_max) = (LineSource::Export, RECORD_LINE_BYTES_MAX);
+        }
+        let read = Arc::new(AtomicU64::new(0));
+        let lines = lines.read(input, read.clone());
+        let part = move || Some((read.load(Ordering::Relaxed), size?));
+        self.write(lines, source, part).await?;
+        self.report_lines(out)
+    }
+
+    async fn snapshot(
+        &self,
+        input: Box<dyn BufRead + Send>,
+        file: Option<File>,
+        out: &mut Out,
+    ) -> Result<u8, Failure> {
+        if self.bucket.mode == Mode::Counter {
+            return Err(Failure::usage(
+                "a bucket of counters cannot take a snapshot of Redis; nothing was imported. In a \
+                 strong bucket, INCR counts exactly too",
+            ));
+        }
+        let file = match file {
+            Some(file) => SnapshotFile::new(file)?,
+            None => SnapshotFile::copy_of(input).await?,
+        };
+        file.check().await?;
+        let start = RestoreStart::ask(self.client, Instant::now(), self.retry_for).await?;
+        let database = self.args.db.unwrap_or(0);
+        let (lines, left_out) = file.clone().read(database, &self.bucket, start);
+        self.write(lines, LineSource::Snapshot, move || file.progress())
+            .await?;
+        self.report_snapshot(left_out.await?, out)
+    }
+
+    /// Returns the word for what the import counts.
+    const fn unit(&self, source: LineSource) -> &'static str {
+        match source {
+            LineSource::Values | LineSource::Export => "lines",
+            LineSource::Snapshot if self.bucket.sorted => "items",
+            LineSource::Snapshot => "keys",
+        }
+    }
+
+    /// Writes all lines, and shows the progress. `part` returns the bytes read, and the size of the input.
+    async fn write(
+        &self,
+        lines: mpsc::Receiver<LineResult>,
+        source: LineSource,
+        part: impl Fn() -> Option<(u64, u64)> + Send + 'static,
+    ) -> Result<(), Failure> {
+        let (client, tally, unit) = (self.client, &self.tally, self.unit(source));
+        let progress = ProgressTask::start(tally.clone(), unit, part);
+        let workers = (0..self.args.concurrency).map(|_| {
+            ImportWorker::new(
+                client.clone(),
+                &self.bucket,
+                source,
+                self.retry_for,
+                tally.clone(),
+            )
+        });
+        let stuck = stuck_on_full_disks(client, tally, RESUME);
+        let worked = tokio::select! {
+            biased;
+            worked = self.work(workers, lines) => worked,
+            failure = stuck, if self.retry_for.is_none() => Err(failure),
+        };
+        progress.end().await;
+        worked.map_err(|mut failure| {
+            if let done @ 1.. = tally.done_count() {
+                failure.message = format!("{failure}; at least {done} {unit} were imported before");
+            }
+            failure
+        })?;
+        still_exists(client, &self.bucket).await
     }
 
     async fn work(
         &self,
         idle: impl Iterator<Item = ImportWorker>,
         mut lines: mpsc::Receiver<LineResult>,
-        tally: &BulkTally,
     ) -> Result<(), Failure> {
         let mut workers = JoinSet::new();
         let mut queues = Vec::new();
@@ -231,7 +340,8 @@ impl ImportArgs {
                 Ok(line) => line,
                 Err(bad) => {
                     let code = ErrorCode::InvalidArgument;
-                    tally.failed(bad.number, &Failure::new(code, bad.message));
+                    self.tally
+                        .failed(bad.number, &Failure::new(code, bad.message));
                     continue;
                 }
             };
@@ -241,7 +351,7 @@ impl ImportArgs {
             let Ok(room) = room.clone().acquire_many_owned(kib).await else {
                 break;
             };
-            let queue = line.key_hash() % u64::from(self.concurrency);
+            let queue = line.key_hash() % u64::from(self.args.concurrency);
             let queue = &queues[usize::try_from(queue).unwrap_or(0)];
             if queue.send(QueuedLine { line, _room: room }).await.is_err() {
                 // The worker's queue is closed: it has stopped at a fatal error, which is returned below.
@@ -255,7 +365,47 @@ impl ImportArgs {
         Ok(())
     }
 
-    fn report(&self, tally: &BulkTally, took: Duration, out: &mut Out) -> Result<u8, Failure> {
+    fn report_snapshot(&self, mut left_out: LeftOut, out: &mut Out) -> Result<u8, Failure> {
+        let (tally, seconds) = (&self.tally, self.began.elapsed().as_secs_f64());
+        left_out.add_expired(tally.expired_count());
+        let (imported, failed) = (
+            tally.done_count() - tally.expired_count(),
+            tally.failed_count(),
+        );
+        let failures: Vec<Failure> = tally
+            .failures()
+            .into_iter()
+            .map(|(_, failure)| failure)
+            .collect();
+        let errors = failures
+            .iter()
+            .map(|failure| json!({ "code": failure.code.as_str(), "message": failure.message }));
+        let json = json!({
+            "bucket": self.bucket.name, "imported": imported, "failed": failed,
+            "seconds": (seconds * 1e3).round() / 1e3, "errors": errors.collect::<Value>(),
+            "left_out": left_out.to_json(&self.bucket),
+        });
+        out.answer(json, || {
+            let unit = self.unit(LineSource::Snapshot);
+            let mut text = vec![format!(
+                "imported {imported} {unit} in {seconds:.1} s, {failed} failed"
+            )];
+            text.extend(failures.iter().map(|failure| format!("  {failure}")));
+            if (failures.len() as u64) < failed {
+                text.push(format!("  and {} more", failed - failures.len() as u64));
+            }
+            text.extend(left_out.to_text(&self.bucket));
+            text
+        })?;
+        let incomplete = left_out
+            .has_wanted_keys()
+            .then_some(ErrorCode::InvalidArgument);
+        let code = failures.first().map(|failure| failure.code).or(incomplete);
+        Ok(code.map_or(0, ErrorCode::exit_code))
+    }
+
+    fn report_lines(&self, out: &mut Out) -> Result<u8, Failure> {
+        let (tally, took) = (&self.tally, self.began.elapsed());
         let (imported, failed) = (tally.done_count(), tally.failed_count());
         let (replaced, expired) = (tally.replaced_count(), tally.expired_count());
         let failures = tally.failures();
@@ -271,7 +421,7 @@ impl ImportArgs {
             })
             .collect();
         let json = json!({
-            "bucket": self.bucket, "imported": imported, "failed": failed, "replaced": replaced,
+            "bucket": self.bucket.name, "imported": imported, "failed": failed, "replaced": replaced,
             "expired": expired, "seconds": (took.as_secs_f64() * 1e3).round() / 1e3, "errors": errors,
         });
         out.answer(json, || {

@@ -1,15 +1,14 @@
 //! Recognises files that only look like lines of key, tab and value.
 //!
-//! The checks guess from the beginning of a file. They never change how a file is read: they stop the
-//! import, so that the user can name the format.
+//! The checks guess from the beginning of a file. Only a snapshot of Redis is certain enough to be read
+//! as such. The other checks stop the import, so that the user can name the format.
 
 /// The number of rows that are sampled to guess whether the first line is a header.
 const ROWS: usize = 20;
 
-/// Whether the file begins with `REDIS` and the four digits of a version, and goes on in binary.
+/// Whether the file begins with the header of a snapshot, and goes on in binary.
 pub(super) fn is_redis_snapshot(begin: &[u8]) -> bool {
-    let version = begin.strip_prefix(b"REDIS").and_then(|rest| rest.get(..4));
-    version.is_some_and(|digits| digits.iter().all(u8::is_ascii_digit)) && !is_text(begin)
+    quorate_redis::rdb::is_snapshot(begin) && !is_text(begin)
 }
 
 /// Whether the bytes are UTF-8 without zeros. The last character may be incomplete.

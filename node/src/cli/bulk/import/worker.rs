@@ -27,6 +27,7 @@ use crate::cli::{
         tally::BulkTally,
     },
     failure::Failure,
+    terminal::quoting::show_name,
 };
 
 /// The maximum number of input lines that a worker postpones to the end of the import. It postpones
@@ -49,7 +50,19 @@ enum FirstWrite {
     Taken,
 }
 
+/// What the lines of an import are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LineSource {
+    /// Each line is a value.
+    Values,
+    /// Each line is a key with all its siblings.
+    Export,
+    /// The lines are like those of an export, but no key comes twice, and no file shows them.
+    Snapshot,
+}
+
 pub(super) struct ImportWorker {
+    source: LineSource,
     client: Client,
     bucket: String,
     /// The seed from which the import derives its operation ids: the bucket's name, plus a random id
@@ -69,11 +82,11 @@ impl ImportWorker {
     pub(super) fn new(
         client: Client,
         bucket: &BucketInfo,
-        has_records: bool,
+        source: LineSource,
         retry_for: Option<Duration>,
         tally: Arc<BulkTally>,
     ) -> Self {
-        let apply = has_records.then(|| RecordWriter {
+        let apply = (source != LineSource::Values).then(|| RecordWriter {
             client: client.clone(),
             bucket: bucket.clone(),
             policy: ConflictPolicy::Replace,
@@ -86,6 +99,7 @@ impl ImportWorker {
             scope.extend(client.op_id().as_bytes());
         }
         Self {
+            source,
             client,
             scope,
             bucket: bucket.name.clone(),
@@ -100,9 +114,7 @@ impl ImportWorker {
     /// Writes all queued lines to the bucket. Stops early only at an error that would affect every line.
     pub(super) async fn run(mut self, mut jobs: mpsc::Receiver<QueuedLine>) -> Result<(), Failure> {
         while let Some(QueuedLine { line, _room }) = jobs.recv().await {
-            let times = self.seen.entry(line.key_hash()).or_default();
-            let nth = *times;
-            *times += 1;
+            let nth = self.count(&line);
             if self.later.remove(&line.key).is_some() {
                 // An earlier line for this key was postponed to the end of the import. This line
                 // supersedes it, so count it as done.
@@ -112,26 +124,39 @@ impl ImportWorker {
             if nth > 0 && result.is_ok() {
                 self.tally.replaced();
             }
-            self.note(line.number, result)?;
+            self.note(&line, result)?;
         }
         for (_, (line, nth)) in std::mem::take(&mut self.later) {
             let result = self.replace(&line, nth).await;
-            self.note(line.number, result.map(|()| true))?;
+            self.note(&line, result.map(|()| true))?;
         }
         Ok(())
     }
 
+    /// Returns the number of earlier lines with the same key, and counts this one.
+    fn count(&mut self, line: &ImportLine) -> u32 {
+        if self.source == LineSource::Snapshot {
+            return 0;
+        }
+        let times = self.seen.entry(line.key_hash()).or_default();
+        *times += 1;
+        *times - 1
+    }
+
     /// Counts an input line as imported or failed. `Ok(false)` means that it was postponed to the end
     /// of the import.
-    fn note(&self, number: u64, result: Result<bool, Failure>) -> Result<(), Failure> {
+    fn note(&self, line: &ImportLine, result: Result<bool, Failure>) -> Result<(), Failure> {
         match result {
             Ok(true) => self.tally.done(1),
             Ok(false) => {}
-            Err(failure) => {
+            Err(mut failure) => {
                 if matches!(failure.code, ErrorCode::Denied | ErrorCode::UnknownBucket) {
                     return Err(failure);
                 }
-                self.tally.failed(number, &failure);
+                if self.source == LineSource::Snapshot {
+                    failure.message = format!("key {}: {failure}", show_name(&line.key));
+                }
+                self.tally.failed(line.number, &failure);
             }
         }
         Ok(())

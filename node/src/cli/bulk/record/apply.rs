@@ -45,7 +45,7 @@ pub(crate) enum RecordResult {
     Expired,
 }
 
-/// When a restore began, by the cluster's clock, because the clock of this machine may be wrong.
+/// When a restore or an import began, by the cluster's clock, because the clock of this machine may be wrong.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RestoreStart {
     /// The cluster's time at the start of the restore, in Unix milliseconds.
@@ -70,7 +70,7 @@ impl RestoreStart {
                 let ms = now_ms.saturating_sub(elapsed_ms(at));
                 return Ok(Self { ms, at });
             } else {
-                let message = "the cluster does not know its time yet; nothing was restored. A \
+                let message = "the cluster does not know its time yet; nothing was written. A \
                     majority of the nodes must be up: see quorate cluster status, then try again";
                 let failure = Failure::new(ErrorCode::Unavailable, message);
                 attempts.pause(failure).await?;
@@ -79,6 +79,11 @@ impl RestoreStart {
                 let _ = client.admin().status().await;
             }
         }
+    }
+
+    /// Returns the cluster's time, as counted from the start.
+    pub(crate) fn now_ms(self) -> u64 {
+        self.ms + elapsed_ms(self.at)
     }
 
     /// Returns a version number for strong buckets that exceeds every version issued so far: the
@@ -228,7 +233,7 @@ impl RecordWriter {
         self.began.is_some_and(|began| {
             // The client's estimate of the cluster's time expires after some minutes without a write,
             // so also derive the time from the start of the restore.
-            let now_ms = tools::time_ms(&self.client).max(began.ms + elapsed_ms(began.at));
+            let now_ms = tools::time_ms(&self.client).max(began.now_ms());
             // Ignore timestamps that lie far in the future. They come from a wrong clock, and would
             // otherwise keep every restore from replacing the value.
             let meanwhile = began.ms..=now_ms + SKEW_MAX_MS;

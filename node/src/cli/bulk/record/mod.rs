@@ -6,6 +6,6 @@ mod pages;
 
 pub(crate) use self::{
     apply::{ConflictPolicy, RecordResult, RecordWriter, RestoreStart, amount, check_limits},
-    line::{BulkRecord, name},
+    line::{BulkRecord, BulkSibling, name},
     pages::{Outline, Pages, ValuePage, still_exists},
 };

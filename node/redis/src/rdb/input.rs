@@ -1,0 +1,214 @@
+//! The numbers and strings of which a snapshot consists, and the checksum over them.
+
+use std::io::{self, BufRead, ErrorKind};
+
+use bytes::Bytes;
+use crc::{CRC_64_REDIS, Crc, Digest, Table};
+use quorate_wire::frame::VALUE_BYTES_MAX;
+
+/// Longer strings are skipped. One string may pack a whole collection, less tightly than a record does.
+const STRING_BYTES_MAX: u64 = 4 * VALUE_BYTES_MAX as u64;
+
+static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+
+/// Why a snapshot cannot be read, and where.
+#[derive(Debug, thiserror::Error)]
+#[error("{damage} (at byte {offset})")]
+pub struct SnapshotError {
+    /// What is wrong.
+    pub damage: Damage,
+    /// The number of bytes that had been read.
+    pub offset: u64,
+}
+
+/// What is wrong with a snapshot.
+#[derive(Debug, thiserror::Error)]
+pub enum Damage {
+    /// The header is missing.
+    #[error("it does not begin with REDIS or VALKEY and a version")]
+    Header,
+    /// The format has this version, which is older than that of Redis 5.
+    #[error("its version {0} is too old: load it into Redis 6 or later, and save it again")]
+    Old(u32),
+    /// The input ends within the snapshot.
+    #[error("it is truncated")]
+    Truncated,
+    /// The bytes are not those that the server wrote.
+    #[error("it is damaged: the checksum does not match")]
+    Checksum,
+    /// The named part breaks the rules of the format.
+    #[error("it is damaged: {0} is invalid")]
+    Invalid(&'static str),
+    /// An entry has this type. Entries have no length, so it cannot be skipped.
+    #[error("it has an entry of the unknown type {0}, so it is damaged or from a newer server")]
+    UnknownType(u8),
+    /// The input goes on after the checksum.
+    #[error("more data follows its end, as in an append-only file")]
+    Trailing,
+    /// The input has failed.
+    #[error("{0}")]
+    Io(io::Error),
+}
+
+impl From<io::Error> for Damage {
+    fn from(error: io::Error) -> Self {
+        if error.kind() == ErrorKind::UnexpectedEof {
+            Self::Truncated
+        } else {
+            Self::Io(error)
+        }
+    }
+}
+
+/// The bytes of a snapshot, with the count and the checksum of those that were read.
+pub(super) struct Input<R> {
+    source: R,
+    digest: Digest<'static, u64, Table<16>>,
+    offset: u64,
+}
+
+impl<R: BufRead> Input<R> {
+    pub(super) fn new(source: R) -> Self {
+        Self {
+            source,
+            digest: CRC.digest(),
+            offset: 0,
+        }
+    }
+
+    pub(super) fn checksum(&self) -> u64 {
+        self.digest.clone().finalize()
+    }
+
+    pub(super) const fn error(&self, damage: Damage) -> SnapshotError {
+        SnapshotError {
+            damage,
+            offset: self.offset,
+        }
+    }
+
+    pub(super) fn is_at_end(&mut self) -> Result<bool, Damage> {
+        Ok(self.source.fill_buf()?.is_empty())
+    }
+
+    /// Passes the next `count` bytes to `each`, in pieces.
+    fn pieces(&mut self, mut count: u64, mut each: impl FnMut(&[u8])) -> Result<(), Damage> {
+        while count > 0 {
+            let buffer = self.source.fill_buf()?;
+            let length = buffer
+                .len()
+                .min(usize::try_from(count).unwrap_or(usize::MAX));
+            if length == 0 {
+                return Err(Damage::Truncated);
+            }
+            self.digest.update(&buffer[..length]);
+            each(&buffer[..length]);
+            self.source.consume(length);
+            self.offset += length as u64;
+            count -= length as u64;
+        }
+        Ok(())
+    }
+
+    pub(super) fn skip(&mut self, count: u64) -> Result<(), Damage> {
+        self.pieces(count, |_| {})
+    }
+
+    pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Damage> {
+        let (mut array, mut filled) = ([0; N], 0);
+        self.pieces(N as u64, |piece| {
+            array[filled..filled + piece.len()].copy_from_slice(piece);
+            filled += piece.len();
+        })?;
+        Ok(array)
+    }
+
+    pub(super) fn byte(&mut self) -> Result<u8, Damage> {
+        self.array().map(|[byte]| byte)
+    }
+
+    /// Reads Unix milliseconds. `None` stands for a negative number.
+    pub(super) fn time_ms(&mut self) -> Result<Option<u64>, Damage> {
+        Ok(u64::try_from(i64::from_le_bytes(self.array()?)).ok())
+    }
+
+    /// Reads a length or another number, which takes 1 to 9 bytes.
+    pub(super) fn number(&mut self) -> Result<u64, Damage> {
+        let first = self.byte()?;
+        self.number_after(first)
+    }
+
+    fn number_after(&mut self, first: u8) -> Result<u64, Damage> {
+        Ok(match first {
+            0..0x40 => first.into(),
+            0x40..0x80 => u16::from_be_bytes([first & 0x3f, self.byte()?]).into(),
+            0x80 => u32::from_be_bytes(self.array()?).into(),
+            0x81 => u64::from_be_bytes(self.array()?),
+            _ => return Err(Damage::Invalid("a length")),
+        })
+    }
+
+    pub(super) fn skip_numbers(&mut self, count: usize) -> Result<(), Damage> {
+        (0..count).try_for_each(|_| self.number().map(drop))
+    }
+
+    /// Reads a string, which may be stored as an integer or compressed. Returns `None` if the string is
+    /// too long for any bucket.
+    pub(super) fn string(&mut self) -> Result<Option<Bytes>, Damage> {
+        let integer = match self.byte()? {
+            0xc0 => i8::from_le_bytes(self.array()?).into(),
+            0xc1 => i16::from_le_bytes(self.array()?).into(),
+            0xc2 => i32::from_le_bytes(self.array()?),
+            0xc3 => return self.compressed(),
+            first => {
+                let length = self.number_after(first)?;
+                return Ok(self.bytes(length)?.map(Bytes::from));
+            }
+        };
+        Ok(Some(integer.to_string().into()))
+    }
+
+    fn bytes(&mut self, length: u64) -> Result<Option<Vec<u8>>, Damage> {
+        if length > STRING_BYTES_MAX {
+            return self.skip(length).map(|()| None);
+        }
+        let mut bytes = Vec::new();
+        self.pieces(length, |piece| bytes.extend_from_slice(piece))?;
+        Ok(Some(bytes))
+    }
+
+    fn compressed(&mut self) -> Result<Option<Bytes>, Damage> {
+        let (stored, length) = (self.number()?, self.number()?);
+        let Some(stored) = self.bytes(stored)?.filter(|_| length <= STRING_BYTES_MAX) else {
+            return Ok(None);
+        };
+        let string = decompress(&stored, length).ok_or(Damage::Invalid("a compressed string"))?;
+        Ok(Some(string.into()))
+    }
+}
+
+/// Expands LZF: runs of literal bytes, and references to earlier output. Returns `None` unless the result has
+/// exactly `length` bytes.
+fn decompress(mut rest: &[u8], length: u64) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    while let Some(&control) = rest.split_off_first() {
+        let (mut count, low) = (usize::from(control >> 5), usize::from(control & 0x1f));
+        if count == 0 {
+            out.extend_from_slice(rest.split_off(..=low)?);
+        } else {
+            if count == 7 {
+                count += usize::from(*rest.split_off_first()?);
+            }
+            let distance = (low << 8) + usize::from(*rest.split_off_first()?) + 1;
+            let from = out.len().checked_sub(distance)?;
+            // A reference may reach into the bytes that it produces.
+            for at in from..from + count + 2 {
+                out.push(out[at]);
+            }
+        }
+        if out.len() as u64 > length {
+            return None;
+        }
+    }
+    (out.len() as u64 == length).then_some(out)
+}

@@ -1,0 +1,188 @@
+//! Turns the keys of a snapshot into the records that Redis commands read from a bucket.
+
+use std::io::BufRead;
+
+use bytes::Bytes;
+use quorate_wire::{
+    Name,
+    name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
+};
+
+use super::{
+    input::SnapshotError,
+    reader::{SnapshotKey, SnapshotReader},
+    values::Element,
+};
+use crate::{
+    plan::{FIELD, MEMBER},
+    value::Value,
+};
+
+/// Why a key of a snapshot does not move into a bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Obstacle {
+    /// The value is a stream.
+    Stream,
+    /// The value is an array.
+    Array,
+    /// The value has the type of a module.
+    Module,
+    /// Fields of the hash expire, and the bucket is not sorted.
+    FieldExpiry,
+    /// The value is a list or a sorted set, and the bucket is sorted.
+    Ordered,
+    /// The value exceeds the bucket's limits. In a sorted bucket, the fields and members that fit do move.
+    TooLarge,
+    /// The key is empty or too long.
+    KeyLength,
+    /// The key has expired.
+    Expired,
+    /// The key is in another database, which has this number.
+    Database(u16),
+}
+
+/// A value to write: that of a key, or in a sorted bucket that of an item.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotRecord {
+    /// The key, and the sort key of an item.
+    pub name: Name,
+    /// The value as the bucket stores it.
+    pub value: Bytes,
+    /// When the value expires, in Unix milliseconds.
+    pub expires_at_ms: Option<u64>,
+}
+
+/// Which keys of a snapshot are wanted, and what their bucket takes.
+#[derive(Clone, Copy, Debug)]
+pub struct Target {
+    /// The number of the database in the snapshot.
+    pub database: u16,
+    /// True if the bucket stores each field and member as an item.
+    pub is_sorted: bool,
+    /// The bucket's limit for a value.
+    pub value_bytes_max: usize,
+    /// Keys that expire by this time, in Unix milliseconds, do not move.
+    pub now_ms: u64,
+}
+
+impl Target {
+    /// Reads the value of `key`, which `reader` has just returned, and passes its records to `write`.
+    /// Returns the obstacle if the key does not move, or not all of it.
+    pub fn convert(
+        &self,
+        reader: &mut SnapshotReader<impl BufRead>,
+        key: &SnapshotKey,
+        mut write: impl FnMut(SnapshotRecord),
+    ) -> Result<Option<Obstacle>, SnapshotError> {
+        if key.database != self.database {
+            return Ok(Some(Obstacle::Database(key.database)));
+        }
+        if self.has_passed(key.expires_at_ms) {
+            return Ok(Some(Obstacle::Expired));
+        }
+        if key.name.is_empty() || key.name.len() > KEY_BYTES_MAX {
+            return Ok(Some(Obstacle::KeyLength));
+        }
+        let mut obstacle = None;
+        let mut whole = WholeValue::default();
+        reader.elements(&mut |element| {
+            let added = match element {
+                Element::Field(_, _, expires_at_ms) if self.has_passed(expires_at_ms) => Ok(()),
+                Element::Field(name, value, expires_at_ms) if self.is_sorted => self
+                    .item(key, [FIELD, &name], value, expires_at_ms)
+                    .map(&mut write),
+                Element::Member(name) if self.is_sorted => self
+                    .item(key, [MEMBER, &name], Bytes::new(), None)
+                    .map(&mut write),
+                Element::Scored(..) | Element::Listed(_) if self.is_sorted => {
+                    Err(Obstacle::Ordered)
+                }
+                Element::String(_)
+                | Element::Field(..)
+                | Element::Member(_)
+                | Element::Scored(..)
+                | Element::Listed(_)
+                | Element::TooLarge
+                | Element::Stream
+                | Element::Array
+                | Element::Module => whole.add(element, self.value_bytes_max),
+            };
+            obstacle = obstacle.or_else(|| added.err());
+        })?;
+        if let (None, Some(value)) = (obstacle, whole.value) {
+            let value = value.encode();
+            if value.len() > self.value_bytes_max {
+                return Ok(Some(Obstacle::TooLarge));
+            }
+            write(SnapshotRecord {
+                name: Name::plain(key.name.clone()),
+                value,
+                expires_at_ms: key.expires_at_ms,
+            });
+        }
+        Ok(obstacle)
+    }
+
+    fn has_passed(&self, expires_at_ms: Option<u64>) -> bool {
+        expires_at_ms.is_some_and(|at| at <= self.now_ms)
+    }
+
+    /// Returns the item for a field or member. It expires with its key, or earlier.
+    fn item(
+        &self,
+        key: &SnapshotKey,
+        sort: [&[u8]; 2],
+        value: Bytes,
+        expires_at_ms: Option<u64>,
+    ) -> Result<SnapshotRecord, Obstacle> {
+        let (sort, value) = (sort.concat(), Value::String(value).encode());
+        if sort.len() > SORT_BYTES_MAX || value.len() > self.value_bytes_max {
+            return Err(Obstacle::TooLarge);
+        }
+        Ok(SnapshotRecord {
+            name: Name::new(key.name.clone(), sort),
+            value,
+            expires_at_ms: expires_at_ms.into_iter().chain(key.expires_at_ms).min(),
+        })
+    }
+}
+
+/// The elements of a key that is stored as one value.
+#[derive(Default)]
+struct WholeValue {
+    value: Option<Value>,
+    /// The encoded value has at least this many bytes.
+    bytes: usize,
+}
+
+impl WholeValue {
+    /// Adds an element, if one value can hold it and has not outgrown `bytes_max`.
+    fn add(&mut self, element: Element, bytes_max: usize) -> Result<(), Obstacle> {
+        if self.bytes > bytes_max {
+            return Err(Obstacle::TooLarge);
+        }
+        // `MessagePack` puts two bytes or more before each string.
+        self.bytes += 2 + element.bytes();
+        match (element, &mut self.value) {
+            (Element::Stream, _) => return Err(Obstacle::Stream),
+            (Element::Array, _) => return Err(Obstacle::Array),
+            (Element::Module, _) => return Err(Obstacle::Module),
+            (Element::TooLarge, _) => return Err(Obstacle::TooLarge),
+            (Element::Field(_, _, Some(_)), _) => return Err(Obstacle::FieldExpiry),
+            (Element::Field(name, text, _), Some(Value::Hash(hash))) => _ = hash.insert(name, text),
+            (Element::Member(name), Some(Value::Set(set))) => _ = set.insert(name),
+            (Element::Scored(name, score), Some(Value::Sorted(set))) => _ = set.insert(name, score),
+            (Element::Listed(text), Some(Value::List(list))) => list.push_back(text),
+            (Element::String(text), first) => *first = Some(Value::String(text)),
+            (Element::Field(name, text, _), first) => {
+                *first = Some(Value::Hash([(name, text)].into()));
+            }
+            (Element::Member(name), first) => *first = Some(Value::Set([name].into())),
+            (Element::Scored(name, score), first) => {
+                *first = Some(Value::Sorted([(name, score)].into()));
+            }
+            (Element::Listed(text), first) => *first = Some(Value::List([text].into())),
+        }
+        Ok(())
+    }
+}

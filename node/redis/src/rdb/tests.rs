@@ -1,0 +1,380 @@
+//! Reads the snapshots of real servers, which `snapshots/make` has made, and damaged copies of them.
+
+use std::{collections::BTreeMap, io::BufReader};
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use super::*;
+use crate::value::Value;
+
+const REDIS_6: &[u8] = include_bytes!("../../snapshots/redis-6.2.rdb");
+const REDIS_7_0: &[u8] = include_bytes!("../../snapshots/redis-7.0.rdb");
+const REDIS_7_2: &[u8] = include_bytes!("../../snapshots/redis-7.2.rdb");
+const REDIS_7_4: &[u8] = include_bytes!("../../snapshots/redis-7.4.rdb");
+const REDIS_8: &[u8] = include_bytes!("../../snapshots/redis-8.8.rdb");
+const VALKEY_9: &[u8] = include_bytes!("../../snapshots/valkey-9.1.rdb");
+const ALL: [&[u8]; 6] = [REDIS_6, REDIS_7_0, REDIS_7_2, REDIS_7_4, REDIS_8, VALKEY_9];
+const WITH_FIELD_EXPIRY: [&[u8]; 3] = [REDIS_7_4, REDIS_8, VALKEY_9];
+
+const YEAR_2100: u64 = 4_102_444_800_000;
+const PLAIN: Target = Target {
+    database: 0,
+    is_sorted: false,
+    value_bytes_max: 1 << 20,
+    now_ms: YEAR_2100 - 1,
+};
+const SORTED: Target = Target {
+    is_sorted: true,
+    ..PLAIN
+};
+
+/// What becomes of a snapshot. Records are found by key and sort key.
+#[derive(Debug, Default)]
+struct Converted {
+    records: BTreeMap<(Bytes, Bytes), (Value, Option<u64>)>,
+    obstacles: BTreeMap<Bytes, Obstacle>,
+    others: Vec<SnapshotEntry>,
+}
+
+impl Converted {
+    fn get(&self, key: &str, sort: &str) -> Option<(Value, Option<u64>)> {
+        self.records.get(&(bytes(key), bytes(sort))).cloned()
+    }
+
+    fn obstacle(&self, key: &str) -> Option<Obstacle> {
+        self.obstacles.get(key.as_bytes()).copied()
+    }
+}
+
+fn convert(snapshot: &[u8], target: Target) -> Result<Converted, SnapshotError> {
+    // A small buffer splits numbers and strings.
+    let mut reader = SnapshotReader::new(BufReader::with_capacity(7, snapshot))?;
+    let mut found = Converted::default();
+    while let Some(entry) = reader.next_entry()? {
+        let SnapshotEntry::Key(key) = entry else {
+            found.others.push(entry);
+            continue;
+        };
+        let obstacle = target.convert(&mut reader, &key, |record| {
+            let value = (Value::decode(&record.value).unwrap(), record.expires_at_ms);
+            found
+                .records
+                .insert((record.name.key, record.name.sort), value);
+        })?;
+        found
+            .obstacles
+            .extend(obstacle.map(|obstacle| (key.name, obstacle)));
+    }
+    Ok(found)
+}
+
+/// Reads a snapshot without asking for values. Returns whether it has a checksum.
+fn check(snapshot: &[u8]) -> Result<bool, Damage> {
+    let mut reader = SnapshotReader::new(snapshot).map_err(|error| error.damage)?;
+    while reader.next_entry().map_err(|error| error.damage)?.is_some() {}
+    Ok(reader.is_verified())
+}
+
+/// Returns a snapshot with these entries, and without a checksum.
+fn snapshot_of(entries: &[&[u8]]) -> Vec<u8> {
+    [b"REDIS0011", &entries.concat()[..], b"\xff", &[0; 8]].concat()
+}
+
+fn bytes(text: &str) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+fn words<T: FromIterator<Bytes>>(text: &str) -> T {
+    text.split(' ').map(bytes).collect()
+}
+
+fn string(text: &str) -> Value {
+    Value::String(bytes(text))
+}
+
+fn hash(names: &str, values: &str) -> Value {
+    Value::Hash(
+        names
+            .split(' ')
+            .map(bytes)
+            .zip(words::<Vec<_>>(values))
+            .collect(),
+    )
+}
+
+fn scored(members: &str, scores: &[f64]) -> Value {
+    Value::Sorted(
+        members
+            .split(' ')
+            .map(bytes)
+            .zip(scores.iter().copied())
+            .collect(),
+    )
+}
+
+#[test]
+fn every_type_and_encoding_of_every_server_is_read() {
+    let long =
+        [("b", 64), ("c", 300), ("d", 16_378), ("e", 17_000)].map(|(text, n)| text.repeat(n));
+    let list = format!(
+        "0 12 13 -1 127 128 -4096 4095 -32768 32767 -8388608 8388607 -2147483648 2147483647 {}  {} end",
+        i64::MIN,
+        long.join(" ")
+    );
+    let infinity = f64::INFINITY;
+    let expected = [
+        ("string", string("hello")),
+        ("empty", string("")),
+        ("int8", string("-7")),
+        ("int16", string("-300")),
+        ("int32", string("70000")),
+        ("int64", string("9007199254740993")),
+        ("compressed", string(&"a".repeat(20_000))),
+        ("expiring", string("soon")),
+        ("list", Value::List(words(&list))),
+        ("hash:small", hash("name born", "Ada 1815")),
+        (
+            "hash:large",
+            hash("a b c d e", &format!("1 2 3 4 {}", "e".repeat(100))),
+        ),
+        ("set:16", Value::Set(words("-1 2"))),
+        ("set:32", Value::Set(words("-70000 2"))),
+        ("set:64", Value::Set(words("-5000000000 2"))),
+        ("set:small", Value::Set(words("a 1"))),
+        (
+            "set:large",
+            Value::Set(words(&format!("a {}", "b".repeat(2_000)))),
+        ),
+        (
+            "zset:small",
+            scored("low half 7 high", &[-infinity, 1.5, 3.0, infinity]),
+        ),
+        (
+            "zset:large",
+            scored("a b c d e", &[-infinity, -0.25, 0.0, 1e100, infinity]),
+        ),
+    ];
+    for snapshot in ALL {
+        assert!(is_snapshot(snapshot) && check(snapshot).unwrap());
+        let found = convert(snapshot, PLAIN).unwrap();
+        for (key, value) in expected.clone() {
+            let expiry = matches!(key, "expiring" | "hash:small").then_some(YEAR_2100);
+            assert_eq!(found.get(key, ""), Some((value, expiry)), "{key}");
+        }
+        let binary = &found.records[&(Bytes::from_static(b"binary\xff"), Bytes::new())];
+        assert_eq!(binary.0, Value::String(Bytes::from_static(b"\xc1Rh\0")));
+    }
+}
+
+#[test]
+fn what_does_not_move_is_named() {
+    for snapshot in ALL {
+        let mut obstacles = vec![
+            ("stream", Obstacle::Stream),
+            ("expired", Obstacle::Expired),
+            ("", Obstacle::KeyLength),
+            ("elsewhere", Obstacle::Database(3)),
+        ];
+        if WITH_FIELD_EXPIRY.contains(&snapshot) {
+            obstacles
+                .extend(["fields:small", "fields:large"].map(|key| (key, Obstacle::FieldExpiry)));
+        }
+        if snapshot == REDIS_8 {
+            obstacles.extend([("vectors", Obstacle::Module), ("array", Obstacle::Array)]);
+        }
+        let found = convert(snapshot, PLAIN).unwrap();
+        assert!(
+            obstacles
+                .iter()
+                .all(|(key, _)| found.get(key, "").is_none())
+        );
+        let obstacles = obstacles.into_iter().map(|(key, why)| (bytes(key), why));
+        assert_eq!(found.obstacles, obstacles.collect());
+        let library = (snapshot != REDIS_6).then(|| SnapshotEntry::Functions(bytes("tools")));
+        assert_eq!(found.others, Vec::from_iter(library));
+    }
+}
+
+#[test]
+fn another_database_can_be_chosen() {
+    let found = convert(
+        REDIS_6,
+        Target {
+            database: 3,
+            ..PLAIN
+        },
+    )
+    .unwrap();
+    assert_eq!(found.get("elsewhere", ""), Some((string("3"), None)));
+    assert_eq!(found.records.len(), 1);
+}
+
+#[test]
+fn a_value_moves_exactly_if_it_fits_the_bucket() {
+    let all = convert(REDIS_7_2, PLAIN).unwrap();
+    for key in [
+        "compressed",
+        "list",
+        "hash:large",
+        "set:large",
+        "zset:large",
+    ] {
+        let size = all.get(key, "").unwrap().0.encode().len();
+        for (value_bytes_max, fits) in [(size, true), (size - 1, false), (1, false)] {
+            let found = convert(
+                REDIS_7_2,
+                Target {
+                    value_bytes_max,
+                    ..PLAIN
+                },
+            )
+            .unwrap();
+            assert_eq!(found.get(key, "").is_some(), fits, "{key}");
+            assert_eq!(found.obstacle(key), (!fits).then_some(Obstacle::TooLarge));
+        }
+    }
+}
+
+#[test]
+fn in_a_sorted_bucket_fields_and_members_are_items_with_their_own_expiry() {
+    for snapshot in WITH_FIELD_EXPIRY {
+        let found = convert(snapshot, SORTED).unwrap();
+        for (key, sort, value, expiry) in [
+            ("string", "", "hello", None),
+            ("hash:small", "hname", "Ada", Some(YEAR_2100)),
+            ("fields:small", "hstays", "1", None),
+            ("fields:small", "hgoes", "2", Some(YEAR_2100)),
+            ("fields:large", "hstays", "1", None),
+            ("fields:large", "hlater", "3", Some(YEAR_2100 + 5)),
+            ("set:large", "sa", "", None),
+        ] {
+            assert_eq!(
+                found.get(key, sort),
+                Some((string(value), expiry)),
+                "{key} {sort}"
+            );
+        }
+        assert_eq!(found.obstacle("set:large"), Some(Obstacle::TooLarge));
+        assert_eq!(found.obstacle("list"), Some(Obstacle::Ordered));
+        assert_eq!(found.obstacle("zset:small"), Some(Obstacle::Ordered));
+    }
+}
+
+#[test]
+fn a_hash_moves_without_the_fields_that_have_expired() {
+    for snapshot in WITH_FIELD_EXPIRY {
+        let found = convert(
+            snapshot,
+            Target {
+                now_ms: YEAR_2100,
+                ..PLAIN
+            },
+        )
+        .unwrap();
+        assert_eq!(
+            found.get("fields:small", ""),
+            Some((hash("stays", "1"), None))
+        );
+        assert_eq!(found.obstacle("fields:large"), Some(Obstacle::FieldExpiry));
+    }
+}
+
+#[test]
+fn the_data_of_a_module_is_skipped_and_named() {
+    // The name is "BAAAAAAA_". An integer, a float, a double and a string follow.
+    let id = ((1_u64 << 58) + (63 << 10) + 1).to_be_bytes();
+    let snapshot = snapshot_of(&[b"\xf7\x81", &id, b"\x02\x02\x03four\x04eight...\x05\x01x\0"]);
+    let found = convert(&snapshot, PLAIN).unwrap();
+    assert_eq!(
+        found.others,
+        [SnapshotEntry::ModuleData(bytes("BAAAAAAA_"))]
+    );
+}
+
+#[test]
+fn every_truncation_and_every_changed_byte_is_noticed() {
+    for snapshot in [REDIS_6, REDIS_8] {
+        for at in 0..snapshot.len() {
+            assert!(
+                matches!(check(&snapshot[..at]), Err(Damage::Truncated)),
+                "{at}"
+            );
+            let mut changed = snapshot.to_vec();
+            changed[at] ^= 1 << (at % 8);
+            assert!(check(&changed).is_err(), "{at}");
+        }
+    }
+}
+
+#[test]
+fn damage_is_named() {
+    let huge = b"\x81\xff\xff\xff\xff\xff\xff\xff\xff";
+    let not_a_number = f64::NAN.to_le_bytes();
+    let last = REDIS_6.len() - 1;
+    for (snapshot, why) in [
+        (b"id\tcity\n7\tOslo\n".to_vec(), "does not begin"),
+        (b"REDIS0006\xff".to_vec(), "too old"),
+        ([&REDIS_6[..last], &[!REDIS_6[last]]].concat(), "checksum"),
+        ([REDIS_6, b"*1\r\n$4\r\nPING\r\n"].concat(), "append-only"),
+        (snapshot_of(&[b"\x63\x01k"]), "unknown type 99"),
+        (snapshot_of(&[b"\xfe", huge]), "database"),
+        (snapshot_of(&[b"\0\x01k", huge]), "truncated"),
+        (snapshot_of(&[b"\x02\x01k", huge, b"\x01a"]), "a length"),
+        (snapshot_of(&[b"\0\x01k\xc3\x02\x03\x20\x00"]), "compressed"),
+        (snapshot_of(&[b"\0\x01k\xc3\x02\x03\x00a"]), "compressed"),
+        (
+            snapshot_of(&[b"\x05\x01k\x01\x01a", &not_a_number]),
+            "score",
+        ),
+        (
+            snapshot_of(&[b"\x0b\x01k\x08\x02\0\0\0\xff\xff\xff\xff"]),
+            "intset",
+        ),
+        (
+            snapshot_of(&[b"\x0b\x01k\x09\0\0\0\0\x01\0\0\0a"]),
+            "intset",
+        ),
+        // A field without a value.
+        (
+            snapshot_of(&[b"\x10\x01k\x09\x09\0\0\0\x01\0\x05\x01\xff"]),
+            "listpack",
+        ),
+    ] {
+        let damage = check(&snapshot).unwrap_err().to_string();
+        assert!(damage.contains(why), "{why}: {damage}");
+    }
+}
+
+#[test]
+fn a_string_that_claims_to_be_huge_is_not_expanded() {
+    let snapshot = snapshot_of(&[b"\0\x01k\xc3\x02\x81\x7f\xff\xff\xff\xff\xff\xff\xff\x00a"]);
+    assert_eq!(
+        convert(&snapshot, PLAIN).unwrap().obstacle("k"),
+        Some(Obstacle::TooLarge)
+    );
+}
+
+#[test]
+fn a_snapshot_may_lack_its_checksum_or_end_with_the_mark_of_a_transfer() {
+    assert!(!check(&snapshot_of(&[b"\0\x01k\x01v"])).unwrap());
+    assert!(check(&[REDIS_7_2, "5e".repeat(20).as_bytes()].concat()).unwrap());
+}
+
+proptest! {
+    /// The import relies on this: after the check has passed, no key fails to be read.
+    #[test]
+    fn without_a_checksum_damage_causes_no_panic_and_both_passes_agree(
+        snapshot in prop::sample::select(&ALL[..]),
+        changes in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4),
+        is_sorted: bool,
+    ) {
+        let mut changed = snapshot[..snapshot.len() - 8].to_vec();
+        for (at, byte) in changes {
+            *at.get_mut(&mut changed) = byte;
+        }
+        changed.extend([0; 8]);
+        let converted = convert(&changed, Target { is_sorted, ..PLAIN });
+        prop_assert_eq!(check(&changed).is_ok(), converted.is_ok());
+    }
+}

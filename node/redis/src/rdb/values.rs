@@ -1,0 +1,260 @@
+//! The value of a key in a snapshot: its encodings, and its elements.
+
+use std::io::BufRead;
+
+use bytes::Bytes;
+
+use super::{
+    input::{Damage, Input},
+    packed::Packing,
+};
+
+/// The length of the id of a stream's entry.
+const STREAM_ID_BYTES: u64 = 16;
+
+/// The server that wrote a snapshot. The two give different meanings to the types from 22 on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Dialect {
+    /// Redis, and Valkey before version 9.
+    Redis,
+    Valkey,
+}
+
+/// A part of a value.
+#[derive(Debug)]
+pub(super) enum Element {
+    String(Bytes),
+    /// A field of a hash, its value, and when the field expires.
+    Field(Bytes, Bytes, Option<u64>),
+    /// A member of a set.
+    Member(Bytes),
+    /// A member of a sorted set.
+    Scored(Bytes, f64),
+    /// An element of a list.
+    Listed(Bytes),
+    /// One or more elements that no bucket could store.
+    TooLarge,
+    /// A whole stream.
+    Stream,
+    /// A whole array, which is a type of Redis 8.
+    Array,
+    /// A whole value of a module's type.
+    Module,
+}
+
+impl Element {
+    /// Returns the length of the element's strings.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::String(text)
+            | Self::Member(text)
+            | Self::Scored(text, _)
+            | Self::Listed(text) => text.len(),
+            Self::Field(name, value, _) => name.len() + value.len(),
+            Self::TooLarge | Self::Stream | Self::Array | Self::Module => 0,
+        }
+    }
+}
+
+/// Reads one value, and passes its elements on. It holds one string of the snapshot at a time.
+pub(super) struct ValueReader<'a, R> {
+    pub(super) input: &'a mut Input<R>,
+    pub(super) each: &'a mut dyn FnMut(Element),
+}
+
+impl<R: BufRead> ValueReader<'_, R> {
+    /// Reads a value whose entry began with the byte `kind`.
+    pub(super) fn read(&mut self, kind: u8, dialect: Dialect) -> Result<(), Damage> {
+        use Packing::{Intset, Listpack, Ziplist};
+        let member = |[member]: [Bytes; 1]| Ok(Element::Member(member));
+        let listed = |[element]: [Bytes; 1]| Ok(Element::Listed(element));
+        let field = |[name, value]: [Bytes; 2]| Ok(Element::Field(name, value, None));
+        let scored = |[member, score]: [Bytes; 2]| scored(member, parse(&score)?);
+        match (kind, dialect) {
+            (0, _) => self.single(Element::String),
+            (2, _) => self.repeat(|this| this.single(Element::Member)),
+            (11, _) => self.packed(Intset, member),
+            (20, _) => self.packed(Listpack, member),
+            (4, _) => self.repeat(|this| this.field(|_| Ok(None))),
+            (13, _) => self.packed(Ziplist, field),
+            (16, _) => self.packed(Listpack, field),
+            (22, Dialect::Valkey) => self.repeat(|this| this.field(Input::time_ms)),
+            (24, Dialect::Redis) => self.expiring_fields(),
+            (25, Dialect::Redis) => self.packed_expiring_fields(),
+            (5, _) => self.repeat(Self::scored_member),
+            (12, _) => self.packed(Ziplist, scored),
+            (17, _) => self.packed(Listpack, scored),
+            (14, _) => self.repeat(|this| this.packed(Ziplist, listed)),
+            // A part of a list is either one large element, or packed.
+            (18, _) => self.repeat(|this| match this.input.number()? {
+                1 => this.single(Element::Listed),
+                2 => this.packed(Listpack, listed),
+                _ => Err(Damage::Invalid("a part of a list")),
+            }),
+            (15, _) => self.stream(1),
+            (19, _) => self.stream(2),
+            (21, _) => self.stream(3),
+            (26, Dialect::Redis) => self.stream(4),
+            (27, Dialect::Redis) => self.stream(5),
+            (28, Dialect::Redis) => self.array(),
+            (7, _) => skip_module(self.input).map(|_| (self.each)(Element::Module)),
+            _ => Err(Damage::UnknownType(kind)),
+        }
+    }
+
+    /// Reads a count, and then as many parts. Each part takes a byte or more, so a false count ends with the
+    /// input.
+    fn repeat(&mut self, part: impl Fn(&mut Self) -> Result<(), Damage>) -> Result<(), Damage> {
+        (0..self.input.number()?).try_for_each(|_| part(self))
+    }
+
+    fn pass(&mut self, element: Option<Element>) {
+        (self.each)(element.unwrap_or(Element::TooLarge));
+    }
+
+    fn single(&mut self, element: fn(Bytes) -> Element) -> Result<(), Damage> {
+        let string = self.input.string()?;
+        self.pass(string.map(element));
+        Ok(())
+    }
+
+    fn packed<const N: usize>(
+        &mut self,
+        packing: Packing,
+        element: impl Fn([Bytes; N]) -> Result<Element, Damage>,
+    ) -> Result<(), Damage> {
+        let Some(packed) = self.input.string()? else {
+            self.pass(None);
+            return Ok(());
+        };
+        packing.unpack(packed, |group| element(group).map(&mut *self.each))
+    }
+
+    fn scored_member(&mut self) -> Result<(), Damage> {
+        let member = self.input.string()?;
+        let score = f64::from_le_bytes(self.input.array()?);
+        self.pass(member.map(|member| scored(member, score)).transpose()?);
+        Ok(())
+    }
+
+    /// Reads a field and its value. `expiry` then gives the field's expiry.
+    fn field(
+        &mut self,
+        expiry: impl Fn(&mut Input<R>) -> Result<Option<u64>, Damage>,
+    ) -> Result<(), Damage> {
+        let pair = self.input.string()?.zip(self.input.string()?);
+        let expires_at_ms = expiry(self.input)?;
+        self.pass(pair.map(|(name, value)| Element::Field(name, value, expires_at_ms)));
+        Ok(())
+    }
+
+    fn expiring_fields(&mut self) -> Result<(), Damage> {
+        let earliest = self.input.time_ms()?.unwrap_or(0);
+        self.repeat(|this| {
+            // Zero means no expiry, and one means the earliest.
+            let later = this.input.number()?.checked_sub(1);
+            this.field(|_| Ok(later.map(|later| earliest.saturating_add(later))))
+        })
+    }
+
+    fn packed_expiring_fields(&mut self) -> Result<(), Damage> {
+        self.input.time_ms()?;
+        self.packed(Packing::Listpack, |[name, value, expiry]| {
+            let expires_at_ms = Some(parse(&expiry)?).filter(|at| *at > 0);
+            Ok(Element::Field(name, value, expires_at_ms))
+        })
+    }
+
+    /// Skips a stream. Each `revision` of the encoding has added to the one before.
+    fn stream(&mut self, revision: u8) -> Result<(), Damage> {
+        // The blocks of entries, each with its first id; then the length, ids and counters.
+        self.repeat(|this| {
+            this.input
+                .string()
+                .and_then(|_| this.input.string())
+                .map(drop)
+        })?;
+        self.input.skip_numbers(if revision >= 2 { 8 } else { 3 })?;
+        self.repeat(|this| this.consumer_group(revision))?;
+        if revision >= 4 {
+            // What recognises repeated adds: two limits, the adds of each producer, and two counters.
+            self.input.skip_numbers(2)?;
+            self.repeat(|this| {
+                this.input.string()?;
+                this.repeat(|this| this.input.string().and_then(|_| this.input.skip_numbers(2)))
+            })?;
+            self.input.skip_numbers(2)?;
+        }
+        (self.each)(Element::Stream);
+        Ok(())
+    }
+
+    fn consumer_group(&mut self, revision: u8) -> Result<(), Damage> {
+        let ids = |this: &mut Self| this.repeat(|this| this.input.skip(STREAM_ID_BYTES));
+        // The name and the position.
+        self.input.string()?;
+        self.input.skip_numbers(if revision >= 2 { 3 } else { 2 })?;
+        // The pending entries: id, time and count of deliveries.
+        self.repeat(|this| {
+            this.input.skip(STREAM_ID_BYTES + 8)?;
+            this.input.skip_numbers(1)
+        })?;
+        // The consumers: name, one or two times, and pending entries.
+        self.repeat(|this| {
+            this.input.string()?;
+            this.input.skip(if revision >= 3 { 16 } else { 8 })?;
+            ids(this)
+        })?;
+        // The entries that consumers have given back.
+        if revision >= 5 { ids(self) } else { Ok(()) }
+    }
+
+    /// Skips an array: a count, perhaps a cursor, and elements with an index and a type.
+    fn array(&mut self) -> Result<(), Damage> {
+        let count = self.input.number()?;
+        if self.input.number()? != 0 {
+            self.input.number()?;
+        }
+        for _ in 0..count {
+            self.input.number()?;
+            match self.input.number()? {
+                0 | 3 => drop(self.input.string()?),
+                1 | 2 => self.input.skip(8)?,
+                _ => return Err(Damage::Invalid("an array")),
+            }
+        }
+        (self.each)(Element::Array);
+        Ok(())
+    }
+}
+
+/// Skips the data of a module, in which each number and string follows its type. Returns the name that the
+/// module has given to its data.
+pub(super) fn skip_module(input: &mut Input<impl BufRead>) -> Result<Bytes, Damage> {
+    const LETTERS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+    // Nine letters of six bits, and a version of ten bits.
+    let id = input.number()?;
+    let name = (0..9).map(|at| LETTERS[((id >> (58 - 6 * at)) & 0x3f) as usize]);
+    loop {
+        match input.number()? {
+            0 => return Ok(name.collect()),
+            1 | 2 => input.skip_numbers(1)?,
+            3 => input.skip(4)?,
+            4 => input.skip(8)?,
+            5 => drop(input.string()?),
+            _ => return Err(Damage::Invalid("the data of a module")),
+        }
+    }
+}
+
+fn scored(member: Bytes, score: f64) -> Result<Element, Damage> {
+    if score.is_nan() {
+        return Err(Damage::Invalid("a score"));
+    }
+    Ok(Element::Scored(member, score))
+}
+
+fn parse<T: std::str::FromStr>(text: &[u8]) -> Result<T, Damage> {
+    let number = str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+    number.ok_or(Damage::Invalid("a score or an expiry"))
+}

@@ -1,0 +1,140 @@
+//! Counts and names what an import has left out of a snapshot.
+
+use std::collections::BTreeMap;
+
+use quorate_redis::rdb::Obstacle;
+use quorate_wire::{
+    BucketInfo,
+    frame::VALUE_BYTES_MAX,
+    name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
+};
+use serde_json::{Value, json};
+
+use crate::cli::terminal::quoting::{quote, show_key};
+
+/// The number of names that are shown for each reason.
+const EXAMPLES: usize = 5;
+/// Longer names are cut.
+const EXAMPLE_BYTES_MAX: usize = 100;
+
+/// Why a part of a snapshot was left out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Omission {
+    Key(Obstacle),
+    Functions,
+    ModuleData,
+}
+
+impl Omission {
+    /// Returns the reason as JSON names it, and as a person reads it.
+    fn describe(self, bucket: &BucketInfo) -> (&'static str, String) {
+        let (reason, text) = match self {
+            Self::Key(Obstacle::Stream) => ("stream", "streams"),
+            Self::Key(Obstacle::Array) => ("array", "arrays"),
+            Self::Key(Obstacle::Module) => ("module", "keys with the type of a module"),
+            Self::Key(Obstacle::FieldExpiry) => (
+                "field_expiry",
+                "hashes whose fields expire, which need a sorted bucket",
+            ),
+            Self::Key(Obstacle::Ordered) => (
+                "ordered",
+                "lists and sorted sets, which need a bucket that is not sorted",
+            ),
+            Self::Key(Obstacle::TooLarge) => return ("too_large", too_large(bucket)),
+            Self::Key(Obstacle::KeyLength) => {
+                let text = format!("keys that are empty, or longer than {KEY_BYTES_MAX} bytes");
+                return ("key_length", text);
+            }
+            Self::Key(Obstacle::Expired) => ("expired", "keys that have expired"),
+            Self::Key(Obstacle::Database(number)) => {
+                let text = format!("keys of database {number}, which --db {number} imports");
+                return ("other_database", text);
+            }
+            Self::Functions => ("functions", "libraries of functions"),
+            Self::ModuleData => ("module_data", "data of modules beside the keys"),
+        };
+        (reason, text.to_owned())
+    }
+}
+
+fn too_large(bucket: &BucketInfo) -> String {
+    let most = bucket.value_bytes_max as usize;
+    let mut text = format!("values of more than {most} bytes");
+    if most < VALUE_BYTES_MAX {
+        text += " (`quorate bucket set --value-bytes-max 4MiB` allows more)";
+    }
+    if bucket.sorted {
+        let most = SORT_BYTES_MAX - 1;
+        text = format!("{text}, or members of more than {most}; the rest of such a key has moved");
+    }
+    text
+}
+
+/// For each reason, how much was left out, and the first names.
+#[derive(Debug, Default)]
+pub(super) struct LeftOut(BTreeMap<Omission, OmissionCount>);
+
+#[derive(Debug, Default)]
+struct OmissionCount {
+    count: u64,
+    examples: Vec<Vec<u8>>,
+}
+
+impl LeftOut {
+    pub(super) fn add(&mut self, omission: Omission, name: &[u8]) {
+        let row = self.0.entry(omission).or_default();
+        row.count += 1;
+        if row.examples.len() < EXAMPLES {
+            row.examples.push(match name.get(..EXAMPLE_BYTES_MAX) {
+                Some(begin) if begin.len() < name.len() => [begin, b"..."].concat(),
+                Some(_) | None => name.to_vec(),
+            });
+        }
+    }
+
+    /// Adds keys that expired between their reading and their writing.
+    pub(super) fn add_expired(&mut self, count: u64) {
+        if count > 0 {
+            let expired = Omission::Key(Obstacle::Expired);
+            self.0.entry(expired).or_default().count += count;
+        }
+    }
+
+    /// Whether the bucket lacks a live key of the chosen database, or a part of one.
+    pub(super) fn has_wanted_keys(&self) -> bool {
+        self.0.keys().any(|omission| match omission {
+            Omission::Key(obstacle) => {
+                !matches!(obstacle, Obstacle::Expired | Obstacle::Database(_))
+            }
+            Omission::Functions | Omission::ModuleData => false,
+        })
+    }
+
+    pub(super) fn to_json(&self, bucket: &BucketInfo) -> Value {
+        let rows = self.0.iter().map(|(omission, row)| {
+            let (reason, message) = omission.describe(bucket);
+            let examples: Vec<String> = row.examples.iter().map(|name| show_key(name)).collect();
+            let mut json = json!({
+                "reason": reason, "count": row.count, "message": message, "examples": examples,
+            });
+            if let Omission::Key(Obstacle::Database(number)) = omission {
+                json["database"] = json!(number);
+            }
+            json
+        });
+        rows.collect()
+    }
+
+    pub(super) fn to_text(&self, bucket: &BucketInfo) -> Vec<String> {
+        let rows = self.0.iter().map(|(omission, row)| {
+            let mut names: Vec<String> = row.examples.iter().map(|name| quote(name)).collect();
+            if row.count > names.len() as u64 {
+                names.push("...".to_owned());
+            }
+            let (_, what) = omission.describe(bucket);
+            format!("{:>8}  {what}: {}", row.count, names.join(" "))
+        });
+        let heading = (!self.0.is_empty()).then(|| "left out:".to_owned());
+        heading.into_iter().chain(rows).collect()
+    }
+}

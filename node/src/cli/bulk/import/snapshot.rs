@@ -1,0 +1,181 @@
+//! Reads a snapshot of Redis or Valkey, and turns its keys into the lines of an export.
+//!
+//! The file is read twice. The first pass only checks it, so that a damaged snapshot changes nothing.
+
+use std::{
+    fs::File,
+    io::{self, BufRead, BufReader, Seek as _},
+    sync::Arc,
+};
+
+use quorate_redis::rdb::{SnapshotEntry, SnapshotError, SnapshotReader, SnapshotRecord, Target};
+use quorate_wire::{BucketInfo, ErrorCode};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{
+    left_out::{LeftOut, Omission},
+    lines::{ImportLine, LineResult, unzipped},
+};
+use crate::cli::{
+    bulk::{
+        progress::ProgressTask,
+        record::{BulkRecord, BulkSibling, RestoreStart},
+        tally::BulkTally,
+    },
+    failure::Failure,
+    terminal::output::note,
+};
+
+/// The number of lines that are read ahead. Each may have megabytes.
+const QUEUE: usize = 8;
+
+/// An open snapshot. Both passes read the same file, even if a server saves a new one under its name.
+#[derive(Clone)]
+pub(super) struct SnapshotFile {
+    file: Arc<File>,
+    size: u64,
+}
+
+impl SnapshotFile {
+    pub(super) fn new(file: File) -> io::Result<Self> {
+        Ok(Self {
+            size: file.metadata()?.len(),
+            file: Arc::new(file),
+        })
+    }
+
+    /// Copies input that can be read only once into a temporary file.
+    pub(super) async fn copy_of(mut input: Box<dyn BufRead + Send>) -> Result<Self, Failure> {
+        let copy = in_thread(move || {
+            let mut file = tempfile::tempfile()?;
+            io::copy(&mut input, &mut file)?;
+            Self::new(file)
+        });
+        copy.await?.map_err(|error| {
+            Failure::usage(format!(
+                "the snapshot cannot be copied into a temporary file: {error}; nothing was imported"
+            ))
+        })
+    }
+
+    /// Returns how many bytes of the file the current pass has read, and how many there are.
+    pub(super) fn progress(&self) -> Option<(u64, u64)> {
+        Some(((&*self.file).stream_position().ok()?, self.size))
+    }
+
+    fn reader(&self) -> Result<SnapshotReader<Box<dyn BufRead + Send>>, Failure> {
+        (&*self.file).rewind()?;
+        let input = BufReader::with_capacity(1 << 16, self.file.clone());
+        SnapshotReader::new(unzipped(Box::new(input))?).map_err(unreadable)
+    }
+
+    /// Reads the whole snapshot, and fails if it is damaged.
+    pub(super) async fn check(&self) -> Result<(), Failure> {
+        let (tally, watched, file) = (Arc::new(BulkTally::default()), self.clone(), self.clone());
+        let progress =
+            ProgressTask::start(tally.clone(), "keys checked", move || watched.progress());
+        let checked = in_thread(move || {
+            let mut reader = file.reader()?;
+            while reader.next_entry().map_err(unreadable)?.is_some() {
+                tally.done(1);
+            }
+            Ok::<_, Failure>(reader.is_verified())
+        });
+        let checked = checked.await;
+        progress.end().await;
+        let is_verified = checked?.map_err(|failure| Failure {
+            message: format!("{failure}; nothing was imported"),
+            advice: Some("fetch a new snapshot: redis-cli --rdb dump.rdb".to_owned()),
+            ..failure
+        })?;
+        if !is_verified {
+            note("the snapshot has no checksum, so damage within a value would go unnoticed");
+        }
+        Ok(())
+    }
+
+    /// Starts to read the keys of one database. Returns their lines, and what is known once they have ended.
+    pub(super) fn read(
+        self,
+        database: u16,
+        bucket: &BucketInfo,
+        start: RestoreStart,
+    ) -> (
+        mpsc::Receiver<LineResult>,
+        impl Future<Output = Result<LeftOut, Failure>> + use<>,
+    ) {
+        let (sender, lines) = mpsc::channel(QUEUE);
+        let (is_sorted, value_bytes_max) = (bucket.sorted, bucket.value_bytes_max as usize);
+        let target = move || Target {
+            database,
+            is_sorted,
+            value_bytes_max,
+            now_ms: start.now_ms(),
+        };
+        let left_out = in_thread(move || {
+            self.send_lines(target, &sender).unwrap_or_else(|failure| {
+                let _ = sender.blocking_send(Err(failure));
+                LeftOut::default()
+            })
+        });
+        (lines, left_out)
+    }
+
+    fn send_lines(
+        &self,
+        target: impl Fn() -> Target,
+        sender: &mpsc::Sender<LineResult>,
+    ) -> Result<LeftOut, Failure> {
+        let mut reader = self.reader()?;
+        let (mut left_out, mut number) = (LeftOut::default(), 0);
+        while !sender.is_closed()
+            && let Some(entry) = reader.next_entry().map_err(unreadable)?
+        {
+            match entry {
+                SnapshotEntry::Functions(name) => left_out.add(Omission::Functions, &name),
+                SnapshotEntry::ModuleData(name) => left_out.add(Omission::ModuleData, &name),
+                SnapshotEntry::Key(key) => {
+                    let converted = target().convert(&mut reader, &key, |record| {
+                        number += 1;
+                        let _ = sender.blocking_send(Ok(Ok(line(number, record))));
+                    });
+                    if let Some(obstacle) = converted.map_err(unreadable)? {
+                        left_out.add(Omission::Key(obstacle), &key.name);
+                    }
+                }
+            }
+        }
+        Ok(left_out)
+    }
+}
+
+fn line(number: u64, record: SnapshotRecord) -> ImportLine {
+    let record = BulkRecord {
+        key: record.name,
+        siblings: vec![BulkSibling {
+            value: record.value,
+            expires_at_ms: record.expires_at_ms,
+        }],
+    };
+    ImportLine {
+        number,
+        value: record.to_line().into(),
+        key: record.key,
+    }
+}
+
+fn unreadable(error: SnapshotError) -> Failure {
+    Failure::usage(format!("the snapshot of Redis cannot be read: {error}"))
+}
+
+/// Starts work that blocks. Unlike a blocking task, a thread does not delay the end of the program.
+fn in_thread<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, Failure>> {
+    let (sender, result) = oneshot::channel();
+    std::thread::spawn(move || drop(sender.send(work())));
+    async {
+        let stopped = |_| Failure::new(ErrorCode::Internal, "reading the snapshot has stopped");
+        result.await.map_err(stopped)
+    }
+}
