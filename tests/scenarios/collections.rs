@@ -140,7 +140,7 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_rests() {
     story.end();
 }
 
-/// Twenty times this hang is longer than `lose_until_repaired` waits.
+/// The second repair gets ten times as long as the hang, and a rest by the whole hang would be twenty times.
 #[test]
 fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
     let mut story = with_a_collection(Options::calm(6));
@@ -165,7 +165,13 @@ fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
     story.world.resume_reads(leader);
     story.wait(10_000);
     assert!(story.world.stored(victim, 300).is_some());
-    lose_until_repaired(&mut story, 0, 301, |_| {});
+    assert!(story.world.lose(victim, 301));
+    let is_repaired = (0..600).any(|_| {
+        story.wait(1_000);
+        story.world.stored(victim, 301).is_some()
+    });
+    assert!(is_repaired, "the leaf still rests");
+    story.world.start(third);
     story.end();
 }
 

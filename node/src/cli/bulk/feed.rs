@@ -68,7 +68,7 @@ impl FeedArgs {
         if self.until_current {
             feed = feed.wait(Duration::ZERO);
         }
-        let timeout = timeout.or(self.until_current.then_some(WAIT_STALLED));
+        let timeout = timeout.or_else(|| self.until_current.then_some(WAIT_STALLED));
         let (mut progressed, mut told) = (Instant::now(), WaitNotes::default());
         out.begin_items();
         loop {
