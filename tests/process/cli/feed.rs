@@ -97,12 +97,9 @@ fn a_feed_that_cannot_become_current_ends_with_an_error() {
     assert_eq!(lines(&dev, follow).len(), 1);
     dev.node("kill", 2);
     dev.node("kill", 3);
-    let output = dev.output(&words(follow));
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        !output.status.success() && said.contains("the feed is not current"),
-        "{output:?}"
-    );
+    let refused = dev.refused(5, "unavailable", &words(follow));
+    let message = refused.json["error"]["message"].as_str().unwrap();
+    assert!(message.contains("the feed is not current"), "{message}");
 }
 
 #[test]

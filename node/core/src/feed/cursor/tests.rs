@@ -1,6 +1,6 @@
 //! Cursors that a client has forged, with a right checksum.
 
-use quorate_wire::{BucketOptions, FeedReply, Request, Response};
+use quorate_wire::{BucketChange, BucketOptions, FeedReply, Request, Response};
 
 use super::*;
 use crate::{
@@ -13,15 +13,15 @@ const BUCKET: &str = "followed";
 /// Returns a cluster of one node, and a cursor in the middle of the snapshot of its three keys.
 fn following() -> (Fixture, FeedCursor) {
     let mut fixture = Fixture::new(1);
-    fixture.name_directories();
-    let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
+    fixture.pass(5_000);
     let options = BucketOptions {
         feed_ms: Some(3_600_000),
         ..BucketOptions::default()
     };
-    catalogue.create(node(1), BUCKET, &options, 1).unwrap();
-    let buckets = catalogue.to_bytes().into();
-    fixture.adopt(&fixture.config().defining(buckets, String::new()));
+    let create = fixture.ask(BucketChange::Create(options).of(BUCKET).within(0));
+    fixture.pass(1_000);
+    let created = fixture.reply(create);
+    assert!(matches!(created, Some(Response::Bucket(_))), "{created:?}");
     for key in ["a", "b", "c"] {
         let put = fixture.put(key, |write| BUCKET.clone_into(&mut write.bucket));
         fixture.written(put);
