@@ -175,6 +175,11 @@ fn row(cx: &Cx<'_>, request: &RowsRequest, store_key: &Bytes, skip: usize, value
     };
     let held = cx.replica.decoded(&(&key).into(), value);
     let is_strong = cx.cluster.catalogue.strong(key.bucket).is_some();
+    // A scan sees a write before the node hears that it is complete. Until then, this node answers gets with
+    // the older state, so a later get could go back behind this row.
+    if is_strong && cx.replica.is_storing(&key) {
+        return row;
+    }
     let proves = !held.is_suspect() && (!is_strong || cx.has_accepted(&key, &held));
     if let Some(state) = held.container().filter(|_| proves) {
         row.digest = Some(u64::try_from(digest(state) >> 64).expect("half of 128 bits"));

@@ -247,6 +247,12 @@ impl Replica {
         is_record.then(|| leaf_of(location.key.token))
     }
 
+    /// True if the store may already show a state of this key that the node does not know to be durable.
+    pub(crate) fn is_storing(&self, key: &RecordKey) -> bool {
+        let entry = self.entries.get(&key.into());
+        entry.is_some_and(|entry| !entry.writes.is_empty())
+    }
+
     /// True if a record of this Merkle leaf is being written.
     pub(crate) fn is_writing(&self, leaf: u32) -> bool {
         self.writing.contains_key(&leaf)
