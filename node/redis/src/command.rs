@@ -110,6 +110,7 @@ pub static COMMANDS: &[CommandSpec] = &[
     writes("decr", 2, strings::decr),
     writes("decrby", 3, strings::decrby),
     each("del", -2, true, keys::del, 1, Joined::Sum),
+    writes("delifeq", 3, strings::delifeq),
     server("discard", 1, false),
     server("echo", 2, false),
     server("exec", 1, false),

@@ -16,6 +16,7 @@ pub mod glob;
 pub mod plan;
 pub mod queue;
 pub mod resp;
+pub mod script;
 pub mod value;
 
 pub use self::commands::{Env, ScanOptions, no_time};

@@ -23,7 +23,7 @@ pub const FIELD: &[u8] = b"h";
 pub const MEMBER: &[u8] = b"s";
 
 /// The commands that work on the string of a sorted bucket's key as they do elsewhere.
-const ON_STRINGS: &str = "append bitcount decr decrby get getbit getdel getrange getset incr incrby \
+const ON_STRINGS: &str = "append bitcount decr decrby delifeq get getbit getdel getrange getset incr incrby \
                           incrbyfloat mget mset psetex set setbit setex setnx setrange strlen substr";
 /// The commands that read a range of a collection.
 const ON_RANGES: &str =

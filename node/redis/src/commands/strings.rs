@@ -52,12 +52,15 @@ pub(crate) fn set_plain(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Re
 pub(crate) fn set(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let mut expiry = ExpiryOption::default();
     let (mut if_absent, mut if_present, mut keeps, mut gets) = (false, false, false, false);
+    let mut if_equal = None;
     let mut options = rest[1..].iter();
     while let Some(option) = options.next() {
-        if is(option, "nx") && !if_present {
+        if is(option, "nx") && !if_present && if_equal.is_none() {
             if_absent = true;
-        } else if is(option, "xx") && !if_absent {
+        } else if is(option, "xx") && !if_absent && if_equal.is_none() {
             if_present = true;
+        } else if is(option, "ifeq") && !if_absent && !if_present && if_equal.is_none() {
+            if_equal = Some(options.next().ok_or_else(syntax)?);
         } else if is(option, "get") {
             gets = true;
         } else if is(option, "keepttl") && !expiry.is_given() {
@@ -71,7 +74,8 @@ pub(crate) fn set(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replie
     } else {
         None
     };
-    if (if_absent && entry.value.is_some()) || (if_present && entry.value.is_none()) {
+    let differs = if_equal.is_some() && string(entry)? != if_equal;
+    if differs || (if_absent && entry.value.is_some()) || (if_present && entry.value.is_none()) {
         return Ok(before.unwrap_or(Reply::Nil));
     }
     let kept = entry.expires_at_ms.filter(|_| keeps);
@@ -121,6 +125,11 @@ pub(crate) fn getdel(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied 
     let before = Reply::maybe(string(entry)?);
     entry.delete();
     Ok(before)
+}
+
+pub(crate) fn delifeq(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
+    let is_equal = string(entry)? == Some(&rest[0]);
+    Ok(Reply::flag(is_equal && entry.delete()))
 }
 
 pub(crate) fn getex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
@@ -281,4 +290,37 @@ pub(crate) fn bitcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Rep
     let bits = part(start, end, held.len() * 8);
     let set = bits.filter(|bit| held[bit / 8] >> (7 - bit % 8) & 1 == 1);
     Ok(Reply::count(set.count()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(apply: super::super::Apply, entry: &mut KeyState, rest: &'static str) -> Reply {
+        let rest: Vec<Bytes> = rest.split(' ').map(Bytes::from).collect();
+        apply(entry, &rest, &mut Env::new(0)).unwrap_or_else(|error| error)
+    }
+
+    #[test]
+    fn a_string_is_replaced_or_deleted_only_if_it_is_the_expected_one() {
+        let entry = &mut KeyState::default();
+        assert_eq!(run(set, entry, "b IFEQ a"), Reply::Nil);
+        assert_eq!(run(delifeq, entry, "a"), Reply::Integer(0));
+        assert!(!entry.changed);
+        assert_eq!(run(set, entry, "a"), Reply::OK);
+        assert_eq!(run(set, entry, "b IFEQ x"), Reply::Nil);
+        assert_eq!(run(set, entry, "b IFEQ x GET"), Reply::text("a"));
+        assert_eq!(run(set, entry, "b ifeq a PXAT 5"), Reply::OK);
+        assert_eq!(entry.expires_at_ms, Some(5));
+        assert_eq!(run(set, entry, "c GET IFEQ b"), Reply::text("b"));
+        for rest in ["d IFEQ", "d IFEQ c NX", "d XX IFEQ c", "d IFEQ c IFEQ c"] {
+            assert_eq!(run(set, entry, rest), syntax(), "{rest}");
+        }
+        assert_eq!(run(delifeq, entry, "b"), Reply::Integer(0));
+        assert_eq!(run(delifeq, entry, "c"), Reply::Integer(1));
+        assert_eq!(entry.value, None);
+        entry.store(Value::List([Bytes::from("a")].into()));
+        assert_eq!(run(set, entry, "b IFEQ a"), wrong_type());
+        assert_eq!(run(delifeq, entry, "a"), wrong_type());
+    }
 }

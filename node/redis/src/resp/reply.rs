@@ -7,6 +7,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 pub enum Reply {
     /// A short text, such as `OK`.
     Simple(&'static str),
+    /// A short text that a script has made. It has no line break.
+    Status(String),
     /// An error. The first word is its kind.
     Error(String),
     /// An integer.
@@ -117,6 +119,7 @@ impl Encoder {
             |pairs: Vec<(Reply, Reply)>| pairs.into_iter().flat_map(<[_; 2]>::from).collect();
         let (mark, count, items) = match part {
             Reply::Simple(text) => return line(out, b'+', text),
+            Reply::Status(text) => return line(out, b'+', &text),
             Reply::Error(text) => return line(out, b'-', &text.replace(['\r', '\n'], " ")),
             Reply::Integer(number) => return line(out, b':', &number.to_string()),
             Reply::Double(number) if is_new => return line(out, b',', &double(number)),

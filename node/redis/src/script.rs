@@ -1,0 +1,188 @@
+//! Lua scripts on one key, as `EVAL` runs them.
+//!
+//! A [`Script`] is compiled once. A [`Call`] runs it on a copy of the key's state, and keeps the copy only if
+//! the script ends well. So a call is one atomic step, and may be repeated when its write loses a race.
+//!
+//! The language is Luau, a descendant of Lua 5.1 that is made for code which nobody trusts. `machine` builds
+//! the sandbox, `meter` counts what a script uses, and `access` carries out its commands.
+
+mod access;
+mod convert;
+mod json;
+mod machine;
+mod meter;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+pub use self::meter::MEMORY;
+use self::{access::Access, machine::Ending, meter::Meter};
+use crate::{commands::Env, resp::Reply, value::KeyState};
+
+/// The maximum size of a script's source, in bytes. The compiler has no other limit on its time and memory.
+pub const SOURCE_BYTES_MAX: usize = 64 << 10;
+
+/// The flags that Redis knows besides `no-writes`. They concern states that a node does not have.
+const IGNORED_FLAGS: [&str; 4] = [
+    "allow-cross-slot-keys",
+    "allow-oom",
+    "allow-stale",
+    "no-cluster",
+];
+
+/// A compiled script.
+#[derive(Debug)]
+pub struct Script {
+    sha: String,
+    bytecode: Box<[u8]>,
+    /// Whether the script may write, by its `#!` line. `None` if it has no such line.
+    writes: Option<bool>,
+}
+
+impl Script {
+    /// Compiles a script. A long one takes milliseconds, so do not call this on the node's thread.
+    ///
+    /// # Errors
+    ///
+    /// If the source is too long, is bytecode, or has an error in its syntax or its `#!` line.
+    pub fn compile(source: Bytes) -> Result<Self, Reply> {
+        let invalid =
+            |why: &str| Reply::error(&format!("Error compiling script (new function): {why}"));
+        if source.len() > SOURCE_BYTES_MAX {
+            return Err(invalid(&format!(
+                "a script has at most {SOURCE_BYTES_MAX} bytes"
+            )));
+        }
+        // The compiler would take a zero byte for the end, and silently drop the rest.
+        if source.starts_with(b"\x1b") || source.contains(&0) {
+            return Err(invalid(
+                "a script is text, not bytecode; write a zero byte as \\0",
+            ));
+        }
+        let (writes, body) = shebang(&source)?;
+        let bytecode = machine::compile(body).map_err(|why| invalid(&why))?;
+        Ok(Self {
+            sha: machine::sha1_hex(&source),
+            bytecode: bytecode.into(),
+            writes,
+        })
+    }
+
+    /// Returns the SHA-1 of the source, in lower-case hexadecimal.
+    #[must_use]
+    pub fn sha(&self) -> &str {
+        &self.sha
+    }
+
+    /// Returns the bytes of memory that the script holds.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        size_of::<Self>() + self.sha.len() + self.bytecode.len()
+    }
+}
+
+/// Reads the `#!` line, if there is one. Returns whether it lets the script write, and the rest of the
+/// source. The rest begins with the line break, so that the numbers of lines stay right.
+fn shebang(source: &[u8]) -> Result<(Option<bool>, &[u8]), Reply> {
+    if !source.starts_with(b"#!") {
+        return Ok((None, source));
+    }
+    let end = source.iter().position(|byte| *byte == b'\n');
+    let (line, body) = source.split_at(end.ok_or_else(|| Reply::error("Invalid script shebang"))?);
+    let line = String::from_utf8_lossy(line);
+    let mut words = line.split_ascii_whitespace();
+    let refuse = |what: &str, word: &str| Reply::error(&format!("{what}: {word}"));
+    if let Some(engine) = words.next().filter(|engine| *engine != "#!lua") {
+        return Err(refuse("Unexpected engine in script shebang", engine));
+    }
+    let mut writes = true;
+    for option in words {
+        let flags = option.strip_prefix("flags=");
+        let flags = flags.ok_or_else(|| refuse("Unknown lua shebang option", option))?;
+        for flag in flags.split_terminator(',') {
+            if flag == "no-writes" {
+                writes = false;
+            } else if !IGNORED_FLAGS.contains(&flag) {
+                return Err(refuse("Unexpected flag in script shebang", flag));
+            }
+        }
+    }
+    Ok((Some(writes), body))
+}
+
+/// A script with its arguments.
+#[derive(Clone, Debug)]
+pub struct Call {
+    /// The script.
+    pub script: Arc<Script>,
+    /// `KEYS`. The script may touch only the first.
+    pub keys: Vec<Bytes>,
+    /// `ARGV`.
+    pub args: Vec<Bytes>,
+    /// True for `EVAL_RO` and `EVALSHA_RO`.
+    pub read_only: bool,
+}
+
+impl Call {
+    /// True if the call may change its key.
+    #[must_use]
+    pub fn writes(&self) -> bool {
+        !self.read_only && self.script.writes != Some(false)
+    }
+
+    /// Runs the script on the state of its first key, and returns its reply. The state stays as it is if the
+    /// script raises an error, exceeds a limit or touches another key.
+    ///
+    /// The limits are counted, so the result does not depend on the load of the machine.
+    pub fn run(&self, entry: &mut KeyState, env: &mut Env) -> Reply {
+        self.run_until(entry, env, || false)
+    }
+
+    /// Like [`run`](Self::run), but also stops the script once `is_late` returns true. It is asked at every
+    /// step, and must be cheap.
+    ///
+    /// A server needs this against hostile scripts. Lua does not report the cost of its operators, so a
+    /// comparison of two huge strings counts as little as one of two numbers.
+    pub fn run_until(
+        &self,
+        entry: &mut KeyState,
+        env: &mut Env,
+        is_late: impl Fn() -> bool + 'static,
+    ) -> Reply {
+        if self.read_only && self.script.writes == Some(true) {
+            return Reply::error("Can not execute a script with write flag using *_ro command.");
+        }
+        let mut own_env = Env::new(env.random());
+        own_env.time_ms = env.time_ms;
+        let access = Access::new(self.keys.first(), entry, own_env, self.writes());
+        let meter = Meter::new(self.script.bytecode.len(), Box::new(is_late));
+        let Ending {
+            result,
+            line,
+            state,
+        } = machine::run(&self.script.bytecode, &self.keys, &self.args, access, meter);
+        match result {
+            Ok(reply) => {
+                if state.changed {
+                    *entry = state;
+                }
+                reply
+            }
+            Err(error) => {
+                let place = line.map(|line| format!(", on @user_script:{line}"));
+                let (sha, place) = (self.script.sha(), place.unwrap_or_default());
+                // Redis would have kept the writes, so the client must hear that they are gone.
+                let undone = if state.changed {
+                    " Its writes were undone."
+                } else {
+                    ""
+                };
+                Reply::Error(format!("{error} script: {sha}{place}.{undone}"))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

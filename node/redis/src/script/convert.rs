@@ -1,0 +1,187 @@
+//! Conversions between replies and Lua values, by Redis's rules.
+//!
+//! Tables are read without their metatables, so no code of the script runs during a conversion.
+
+use bytes::Bytes;
+use mlua::{IntoLua, Lua, LuaString, Result, Value};
+
+use super::meter::{Allowance, Meter};
+use crate::resp::{Reply, double};
+
+/// The maximum depth of the tables in a script's reply.
+const DEPTH_MAX: usize = 100;
+/// The text of an error or a status is cut after this many bytes.
+const LINE_BYTES_MAX: usize = 16 << 10;
+
+/// Returns a Lua number as what it is in Lua: a float.
+#[expect(clippy::cast_precision_loss, reason = "the integer was a float")]
+pub(super) fn number(value: &Value) -> Option<f64> {
+    let whole = || value.as_integer().map(|whole| whole as f64);
+    value.as_number().or_else(whole)
+}
+
+/// Formats a number as C's `%.{digits}g` does.
+pub(super) fn general(number: f64, digits: u8) -> String {
+    let scientific = format!("{number:.*e}", usize::from(digits - 1));
+    let parts = scientific.split_once('e');
+    let Some((mantissa, Ok(power))) = parts.map(|(left, right)| (left, right.parse::<i32>()))
+    else {
+        return scientific.to_ascii_lowercase();
+    };
+    let trimmed = |text: &str| {
+        if text.contains('.') {
+            text.trim_end_matches('0').trim_end_matches('.').to_owned()
+        } else {
+            text.to_owned()
+        }
+    };
+    match usize::try_from(i32::from(digits) - 1 - power) {
+        Ok(decimals) if power >= -4 => trimmed(&format!("{number:.decimals$}")),
+        _ => format!("{}e{power:+03}", trimmed(mantissa)),
+    }
+}
+
+/// Returns a string as the text of an error or a status, which is one line.
+pub(super) fn line(text: &LuaString) -> String {
+    let bytes = text.as_bytes();
+    String::from_utf8_lossy(&bytes[..bytes.len().min(LINE_BYTES_MAX)]).replace(['\r', '\n'], " ")
+}
+
+/// Converts values in either direction, within the limits of a script.
+pub(super) struct Converter<'a> {
+    pub(super) lua: &'a Lua,
+    pub(super) meter: &'a mut Meter,
+    pub(super) allowance: &'a mut Allowance,
+    /// True after `redis.setresp(3)`.
+    pub(super) is_resp3: bool,
+}
+
+impl Converter<'_> {
+    /// Converts an argument of `redis.call`. `None` if it is neither a string nor a number.
+    pub(super) fn word(&mut self, value: &Value) -> Result<Option<Bytes>> {
+        if let Some(text) = value.as_string() {
+            return self.bytes(text).map(Some);
+        }
+        self.allowance.take(0, self.meter)?;
+        let whole = value.as_integer().map(|whole| whole.to_string());
+        let text = whole.or_else(|| number(value).map(|number| general(number, 17)));
+        Ok(text.map(Bytes::from))
+    }
+
+    fn bytes(&mut self, text: &LuaString) -> Result<Bytes> {
+        let bytes = text.as_bytes();
+        self.allowance.take(bytes.len(), self.meter)?;
+        Ok(Bytes::copy_from_slice(&bytes))
+    }
+
+    /// Converts the reply of a command.
+    pub(super) fn value(&mut self, reply: Reply) -> Result<Value> {
+        self.allowance.take(0, self.meter)?;
+        match reply {
+            Reply::Simple(text) => self.tagged("ok", text),
+            Reply::Status(text) => self.tagged("ok", text),
+            Reply::Error(text) => self.tagged("err", text),
+            Reply::Integer(number) => Ok(Value::Integer(number)),
+            Reply::Double(number) if self.is_resp3 => self.tagged("double", number),
+            Reply::Double(number) => double(number).into_lua(self.lua),
+            Reply::Bulk(bytes) => {
+                self.allowance.take(bytes.len(), self.meter)?;
+                self.lua.create_string(bytes).map(Value::String)
+            }
+            Reply::Nil | Reply::NilArray if self.is_resp3 => Ok(Value::Nil),
+            Reply::Nil | Reply::NilArray => Ok(Value::Boolean(false)),
+            Reply::Set(members) if self.is_resp3 => {
+                let set = self.lua.create_table()?;
+                for member in members {
+                    set.raw_set(self.value(member)?, true)?;
+                }
+                self.tagged("set", set)
+            }
+            Reply::Map(pairs) if self.is_resp3 => {
+                let map = self.lua.create_table()?;
+                for (key, value) in pairs {
+                    map.raw_set(self.value(key)?, self.value(value)?)?;
+                }
+                self.tagged("map", map)
+            }
+            Reply::Pairs(pairs) if self.is_resp3 => {
+                let nested = |(key, value)| Reply::Array(vec![key, value]);
+                self.sequence(pairs.into_iter().map(nested).collect())
+            }
+            Reply::Array(items) | Reply::Set(items) => self.sequence(items),
+            Reply::Map(pairs) | Reply::Pairs(pairs) => {
+                self.sequence(pairs.into_iter().flat_map(<[_; 2]>::from).collect())
+            }
+        }
+    }
+
+    fn tagged(&self, tag: &str, value: impl IntoLua) -> Result<Value> {
+        self.lua.create_table_from([(tag, value)]).map(Value::Table)
+    }
+
+    fn sequence(&mut self, items: Vec<Reply>) -> Result<Value> {
+        let table = self.lua.create_table_with_capacity(items.len(), 0)?;
+        for (item, place) in items.into_iter().zip(1..) {
+            table.raw_seti(place, self.value(item)?)?;
+        }
+        Ok(Value::Table(table))
+    }
+
+    /// Converts what a script returns. `depth` is the number of tables around the value.
+    pub(super) fn reply(&mut self, value: &Value, depth: usize) -> Result<Reply> {
+        if let Some(text) = value.as_string() {
+            return self.bytes(text).map(Reply::Bulk);
+        }
+        self.allowance.take(0, self.meter)?;
+        if let Some(number) = number(value) {
+            #[expect(clippy::cast_possible_truncation, reason = "Redis drops the fraction")]
+            return Ok(Reply::Integer(number as i64));
+        }
+        let Some(table) = value.as_table() else {
+            let flag = value.as_boolean().filter(|yes| *yes || self.is_resp3);
+            return Ok(flag.map_or(Reply::Nil, Reply::flag));
+        };
+        if depth >= DEPTH_MAX {
+            let limit = format!("{DEPTH_MAX} nested tables in its reply");
+            return Err(self.meter.exceed(&limit));
+        }
+        for (tag, kind) in [("err", Reply::Error as fn(_) -> _), ("ok", Reply::Status)] {
+            if let Value::String(text) = table.raw_get(tag)? {
+                let text = line(&text);
+                self.allowance.take(text.len(), self.meter)?;
+                return Ok(kind(text));
+            }
+        }
+        if let Some(number) = number(&table.raw_get("double")?) {
+            return Ok(Reply::Double(number));
+        }
+        if let Value::String(digits) = table.raw_get("big_number")? {
+            return self.bytes(&digits).map(Reply::Bulk);
+        }
+        if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
+            && let Value::String(text) = verbatim.raw_get("string")?
+        {
+            return self.bytes(&text).map(Reply::Bulk);
+        }
+        if let Value::Table(map) = table.raw_get("map")? {
+            let mut pairs = Vec::new();
+            map.for_each(|key, value| {
+                pairs.push((self.reply(&key, depth + 1)?, self.reply(&value, depth + 1)?));
+                Ok(())
+            })?;
+            return Ok(Reply::Map(pairs));
+        }
+        let mut items = Vec::new();
+        if let Value::Table(set) = table.raw_get("set")? {
+            set.for_each(|member, _: Value| {
+                items.push(self.reply(&member, depth + 1)?);
+                Ok(())
+            })?;
+            return Ok(Reply::Set(items));
+        }
+        for item in table.sequence_values() {
+            items.push(self.reply(&item?, depth + 1)?);
+        }
+        Ok(Reply::Array(items))
+    }
+}

@@ -1,0 +1,294 @@
+//! `cjson.encode` and `cjson.decode`.
+//!
+//! Scripts put any bytes into JSON strings, and expect them back. `serde_json` takes only UTF-8.
+
+use mlua::{Error, Lua, Result, Table, Value};
+
+use super::{
+    convert::{general, number},
+    meter::{Allowance, Meter, STEP_BYTES},
+};
+
+/// The maximum depth of arrays and objects. It bounds the recursion.
+const DEPTH_MAX: usize = 200;
+/// The letters that may follow a backslash, and the bytes that they stand for.
+const ESCAPES: [(u8, u8); 8] = [
+    (b'"', b'"'),
+    (b'\\', b'\\'),
+    (b'/', b'/'),
+    (b'b', 8),
+    (b'f', 12),
+    (b'n', b'\n'),
+    (b'r', b'\r'),
+    (b't', b'\t'),
+];
+
+/// Returns the JSON text of a value.
+pub(super) fn encode(value: &Value, meter: &mut Meter) -> Result<Vec<u8>> {
+    let mut writer = Writer {
+        out: Vec::new(),
+        allowance: Allowance::new("JSON"),
+        meter,
+    };
+    writer.value(value, 0)?;
+    Ok(writer.out)
+}
+
+struct Writer<'a> {
+    out: Vec<u8>,
+    allowance: Allowance,
+    meter: &'a mut Meter,
+}
+
+fn cannot(what: &str) -> Error {
+    Error::runtime(format!("Cannot serialise {what}"))
+}
+
+impl Writer<'_> {
+    fn put(&mut self, bytes: &[u8]) -> Result<()> {
+        self.allowance.take(bytes.len(), self.meter)?;
+        self.out.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
+        if let Some(text) = value.as_string() {
+            self.string(&text.as_bytes())
+        } else if let Some(number) = number(value) {
+            if !number.is_finite() {
+                return Err(cannot("number: must not be NaN or Inf"));
+            }
+            self.meter.spend(10)?;
+            self.put(general(number, 14).as_bytes())
+        } else if let Some(table) = value.as_table() {
+            self.table(table, depth + 1)
+        } else if let Some(yes) = value.as_boolean() {
+            self.put(if yes { b"true" } else { b"false" })
+        } else if value.is_nil() || value.is_null() {
+            self.put(b"null")
+        } else {
+            let kind = value.type_name();
+            Err(cannot(&format!("{kind}: type not supported")))
+        }
+    }
+
+    fn string(&mut self, text: &[u8]) -> Result<()> {
+        let is_special = |byte: &u8| byte.is_ascii_control() || b"\"\\/".contains(byte);
+        let specials = text.iter().filter(|byte| is_special(byte)).count();
+        self.allowance.take(text.len() + 5 * specials, self.meter)?;
+        self.meter.spend(specials + text.len() / 16)?;
+        self.out.push(b'"');
+        for byte in text {
+            if !is_special(byte) {
+                self.out.push(*byte);
+            } else if let Some((letter, _)) = ESCAPES.iter().find(|(_, meant)| meant == byte) {
+                self.out.extend([b'\\', *letter]);
+            } else {
+                self.out.extend(format!("\\u{byte:04x}").bytes());
+            }
+        }
+        self.out.push(b'"');
+        Ok(())
+    }
+
+    /// Returns the length of a table whose keys are all positive integers, and zero for any other.
+    fn array_length(&mut self, table: &Table) -> Result<usize> {
+        let (mut count, mut last) = (0, 0);
+        for pair in table.pairs::<Value, Value>() {
+            self.meter.spend(1)?;
+            let Some(place) = pair?.0.as_usize().filter(|place| *place > 0) else {
+                return Ok(0);
+            };
+            (count, last) = (count + 1, last.max(place));
+        }
+        if last > 10 && last > 2 * count {
+            return Err(cannot("table: excessively sparse array"));
+        }
+        Ok(last)
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
+        if depth > DEPTH_MAX {
+            let message = format!("Cannot serialise, excessive nesting ({depth})");
+            return Err(Error::runtime(message));
+        }
+        let length = self.array_length(table)?;
+        if length > 0 {
+            for place in 1..=length {
+                self.out.push(if place == 1 { b'[' } else { b',' });
+                self.value(&table.raw_get(place)?, depth)?;
+            }
+            return self.put(b"]");
+        }
+        self.out.push(b'{');
+        for (at, pair) in table.pairs::<Value, Value>().enumerate() {
+            let (key, value) = pair?;
+            if at > 0 {
+                self.out.push(b',');
+            }
+            if let Some(text) = key.as_string() {
+                self.string(&text.as_bytes())?;
+            } else {
+                let key =
+                    number(&key).ok_or_else(|| cannot("a key that is no number or string"))?;
+                self.string(general(key, 14).as_bytes())?;
+            }
+            self.out.push(b':');
+            self.value(&value, depth)?;
+        }
+        self.put(b"}")
+    }
+}
+
+/// Returns the value of a JSON text.
+pub(super) fn decode(lua: &Lua, text: &[u8], meter: &mut Meter) -> Result<Value> {
+    meter.spend(text.len() * 8 / STEP_BYTES)?;
+    let mut reader = Reader {
+        lua,
+        meter,
+        text,
+        at: 0,
+    };
+    let value = reader.value(0)?;
+    match reader.peek() {
+        None => Ok(value),
+        Some(_) => Err(reader.expected("the end")),
+    }
+}
+
+struct Reader<'a> {
+    lua: &'a Lua,
+    meter: &'a mut Meter,
+    text: &'a [u8],
+    at: usize,
+}
+
+impl Reader<'_> {
+    fn expected(&self, what: &str) -> Error {
+        let place = self.at + 1;
+        Error::runtime(format!(
+            "Expected {what} but found invalid token at character {place}"
+        ))
+    }
+
+    /// Skips white space, and returns the next byte.
+    fn peek(&mut self) -> Option<u8> {
+        self.at = self.text.len() - self.text[self.at..].trim_ascii_start().len();
+        self.text.get(self.at).copied()
+    }
+
+    /// Skips white space, and then this token if it comes next.
+    fn eat(&mut self, token: &str) -> bool {
+        self.peek();
+        let is_next = self.text[self.at..].starts_with(token.as_bytes());
+        if is_next {
+            self.at += token.len();
+        }
+        is_next
+    }
+
+    fn value(&mut self, depth: usize) -> Result<Value> {
+        self.meter.spend(2)?;
+        match self.peek() {
+            Some(b'"') => self.string(),
+            Some(b'[') => self.table(false, depth + 1),
+            Some(b'{') => self.table(true, depth + 1),
+            Some(b'-' | b'0'..=b'9') => self.number(),
+            _ if self.eat("true") => Ok(Value::Boolean(true)),
+            _ if self.eat("false") => Ok(Value::Boolean(false)),
+            _ if self.eat("null") => Ok(Value::NULL),
+            _ => Err(self.expected("value")),
+        }
+    }
+
+    fn number(&mut self) -> Result<Value> {
+        let rest = &self.text[self.at..];
+        let is_part = |byte: &&u8| byte.is_ascii_digit() || b"+-.eE".contains(byte);
+        let length = rest.iter().take_while(is_part).count();
+        let number = String::from_utf8_lossy(&rest[..length]).parse();
+        let number = number.map_err(|_| self.expected("value"))?;
+        self.at += length;
+        Ok(Value::Number(number))
+    }
+
+    fn table(&mut self, is_object: bool, depth: usize) -> Result<Value> {
+        self.at += 1;
+        if depth > DEPTH_MAX {
+            return Err(Error::runtime(format!(
+                "Found too many nested data structures ({depth}) at character {}",
+                self.at
+            )));
+        }
+        let table = self.lua.create_table()?;
+        let end = if is_object { "}" } else { "]" };
+        let mut count = 0;
+        while !self.eat(end) {
+            if count > 0 && !self.eat(",") {
+                return Err(self.expected(&format!("comma or '{end}'")));
+            }
+            count += 1;
+            let key = if is_object {
+                self.key()?
+            } else {
+                Value::Integer(count)
+            };
+            table.raw_set(key, self.value(depth)?)?;
+        }
+        Ok(Value::Table(table))
+    }
+
+    fn key(&mut self) -> Result<Value> {
+        if self.peek() != Some(b'"') {
+            return Err(self.expected("object key string"));
+        }
+        let key = self.string()?;
+        if !self.eat(":") {
+            return Err(self.expected("colon"));
+        }
+        Ok(key)
+    }
+
+    fn byte(&mut self) -> Option<u8> {
+        let byte = *self.text.get(self.at)?;
+        self.at += 1;
+        Some(byte)
+    }
+
+    fn string(&mut self) -> Result<Value> {
+        self.at += 1;
+        let mut out = Vec::new();
+        loop {
+            match self.byte() {
+                None => return Err(self.expected("the end of the string")),
+                Some(b'"') => return self.lua.create_string(out).map(Value::String),
+                Some(b'\\') => {
+                    let meant = self.escape().ok_or_else(|| self.expected("escape code"))?;
+                    out.extend(meant.encode_utf8(&mut [0; 4]).bytes());
+                }
+                Some(byte) => out.push(byte),
+            }
+        }
+    }
+
+    /// Reads what follows a backslash.
+    fn escape(&mut self) -> Option<char> {
+        let letter = self.byte()?;
+        if letter != b'u' {
+            let (_, meant) = ESCAPES.iter().find(|(known, _)| *known == letter)?;
+            return Some(char::from(*meant));
+        }
+        let first = self.code_unit()?;
+        if let Some(whole) = char::from_u32(first.into()) {
+            return Some(whole);
+        }
+        if [self.byte()?, self.byte()?] != *b"\\u" {
+            return None;
+        }
+        char::decode_utf16([first, self.code_unit()?]).next()?.ok()
+    }
+
+    fn code_unit(&mut self) -> Option<u16> {
+        let digit = |unit: u32, _| Some(unit << 4 | char::from(self.byte()?).to_digit(16)?);
+        (0..4).try_fold(0, digit)?.try_into().ok()
+    }
+}
