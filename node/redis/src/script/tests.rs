@@ -174,7 +174,7 @@ fn the_libraries_of_lua_5_1_are_there() {
         return {('abc'):sub(-2), ('%5.2f %s'):format(1, 'x'), ('ab'):byte(1, -1)} => [bc  1.00 x :97 :98]
         return {tonumber('ff', 16), tonumber('1e2'), tonumber(false) == nil} => [:255 :100 :1]
         return tostring(setmetatable({}, {__tostring = function() return 'mine' end})) => mine
-        return {bit.tobit(2 ^ 32 + 1), bit.bnot(0), bit.band(7, 6, 3), bit.lshift(1, 63) < 0} => [:1 :-1 :2 :1]
+        return {bit.tobit(2 ^ 32 + 1), bit.bnot(0), bit.band(7, 6, 3), bit.lshift(1, 33)} => [:1 :-1 :2 :2]
         return {bit.rshift(-1, 28), bit.arshift(-256, 4), bit.rol(1, 33), bit.bxor(1, 3)} => [:15 :-16 :2 :2]
         return {bit.tohex(255), bit.tohex(-1, -4), bit.tohex(bit.bswap(1))} => [000000ff FFFF 01000000]
         return redis.sha1hex('') => da39a3ee5e6b4b0d3255bfef95601890afd80709
@@ -327,7 +327,7 @@ fn a_script_that_touches_another_key_is_refused_as_a_whole() {
     replies(
         r"
         redis.call('mset', 'k', 1, 'k', 2) return redis.call('mget', 'k', 'k') => [2 2]
-        redis.call('incr', 'k') return {redis.call('exists', 'k', 'k'), redis.call('del', 'k', 'k')} => [:2 :1]
+        local r = redis.call r('incr', 'k') return {r('exists', 'k', 'k'), r('del', 'k', 'k')} => [:2 :1]
         ",
     );
 }
