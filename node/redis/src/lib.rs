@@ -19,6 +19,7 @@ pub mod plan;
 pub mod queue;
 pub mod rdb;
 pub mod resp;
+pub mod script;
 pub mod value;
 
 pub use self::commands::{Env, ScanOptions, no_time};
