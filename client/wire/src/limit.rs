@@ -74,6 +74,10 @@ words! {
         BatchAnswerBytes = "batch_answer_bytes",
         /// The node has its maximum of Redis connections.
         RedisConnections = "redis_connections",
+        /// The subscriptions of one Redis connection, or of all on the node, have reached their memory limit.
+        RedisSubscriptions = "redis_subscriptions",
+        /// A Redis subscriber has left too many published messages unread, and was disconnected.
+        RedisBacklog = "redis_backlog",
         /// The client library's unfinished operations have reached their memory limit.
         ClientOperations = "client_operations",
         /// Too many bytes wait in the client library to be sent to one node.

@@ -30,6 +30,8 @@ use crate::{
 const JOBS_MAX: usize = 256;
 /// The maximum number of retries of a conditional write that fails because another node wrote the key first.
 const LOSSES_MAX: u32 = 200;
+/// The longest time for such retries, in milliseconds.
+const LOSING_MS_MAX: u64 = 5_000;
 /// The most work (commands times bytes of value) that `advance` may do on a thread that serves
 /// requests. That takes a few milliseconds at most; heavier calls need a separate thread.
 const LIGHT_MAX: usize = 256 << 10;
@@ -91,6 +93,8 @@ pub struct KeyQueue<W> {
     /// The key's state after this queue's last write, which saves the next read.
     known: Option<Base>,
     losses: u32,
+    /// When the commands in progress first lost to another writer.
+    first_loss_ms: Option<u64>,
     /// How many of the next commands or transactions run one at a time instead of in a batch, to find
     /// the one that makes the value too large.
     singly: usize,
@@ -110,6 +114,7 @@ impl<W> KeyQueue<W> {
             phase: QueuePhase::Idle,
             known: None,
             losses: 0,
+            first_loss_ms: None,
             singly: 0,
             written: 0,
         }
@@ -150,10 +155,46 @@ impl<W> KeyQueue<W> {
             self.singly = self.singly.saturating_sub(1);
             let count = self.alike().min(most);
             let jobs = self.waiting.drain(..count).collect();
-            self.losses = 0;
+            (self.losses, self.first_loss_ms) = (0, None);
             ask = self.begin(jobs, env, &mut done);
         }
         QueueTurn { ask, done }
+    }
+
+    /// Returns how many times in a row another writer has come before the commands in progress.
+    #[must_use]
+    pub const fn losses(&self) -> u32 {
+        self.losses
+    }
+
+    /// Replaces a write that was not sent, because the key has probably changed since. Returns the read
+    /// to send in its place, or `None` if the last request was no write of a value.
+    pub fn read_again(&mut self) -> Option<Request> {
+        let QueuePhase::Writing(jobs, ..) = &mut self.phase else {
+            return None;
+        };
+        let jobs = std::mem::take(jobs);
+        Some(self.read(jobs))
+    }
+
+    /// Counts a lost write. Returns the read that begins the next attempt, or fails the commands if they
+    /// have lost too often or for too long.
+    fn lost(
+        &mut self,
+        jobs: Vec<Submission<W>>,
+        env: &Env,
+        done: &mut Vec<(W, Replies)>,
+    ) -> Option<Request> {
+        self.losses += 1;
+        self.first_loss_ms = self.first_loss_ms.or(env.time_ms);
+        let times = self.first_loss_ms.zip(env.time_ms);
+        let is_late = times.is_some_and(|(first, now)| now > first + LOSING_MS_MAX);
+        if self.losses <= LOSSES_MAX && !is_late {
+            return Some(self.read(jobs));
+        }
+        let message = "TRYAGAIN other writers kept changing the key; nothing was applied";
+        fail(jobs, &Reply::Error(message.to_owned()), done);
+        None
     }
 
     /// Returns how many of the first waiting submissions may share a request. A counter cannot be written
@@ -326,10 +367,7 @@ impl<W> KeyQueue<W> {
             (
                 QueuePhase::Writing(jobs, ..) | QueuePhase::Adding(jobs, _),
                 Response::Error(error),
-            ) if error.code == ErrorCode::Conflict && self.losses < LOSSES_MAX => {
-                self.losses += 1;
-                return Some(self.read(jobs));
-            }
+            ) if error.code == ErrorCode::Conflict => return self.lost(jobs, env, done),
             // The batch has made the value too large. Retry its commands one at a time, so that only
             // the culprit fails.
             (QueuePhase::Writing(jobs, ..), Response::Error(error))

@@ -90,6 +90,22 @@ impl MemoryBudget {
         self.share(128 * KIB, 10_000)
     }
 
+    /// The most bytes of Redis subscriptions. They are part of the reserve, as are the next two shares.
+    pub(crate) fn subscription_bytes(self) -> usize {
+        self.share(64, 64 * MIB)
+    }
+
+    /// The most bytes of published messages that Redis subscribers have not read.
+    pub(crate) fn backlog_bytes(self) -> usize {
+        self.share(32, 128 * MIB)
+    }
+
+    /// The most bytes of published messages that wait to be sent to peers. As many may wait after their
+    /// arrival.
+    pub(crate) fn relay_bytes(self) -> usize {
+        self.share(64, 32 * MIB)
+    }
+
     /// The most bytes that a client may send ahead on its connection, while this many are open.
     pub(crate) fn client_window(self, connections: usize) -> usize {
         // A power of two seldom changes when clients come and go.

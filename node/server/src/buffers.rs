@@ -29,6 +29,7 @@ pub(super) struct Buffers {
     pub(super) requests: Arc<BytePool>,
     pub(super) answers: Arc<BytePool>,
     pub(super) peers: Arc<BytePool>,
+    pub(super) relay: Arc<BytePool>,
     pub(super) reads: Arc<BytePool>,
     pub(super) sizes: AnswerSizes,
 }
@@ -40,6 +41,7 @@ impl Buffers {
             requests: BytePool::new(budget.request_bytes()),
             answers: BytePool::new(budget.answer_bytes()),
             peers: BytePool::new(budget.peer_bytes()),
+            relay: BytePool::new(budget.relay_bytes()),
             reads: BytePool::new(budget.read_bytes()),
             sizes: AnswerSizes::new(),
         }

@@ -8,6 +8,7 @@
 //! No code touches the disk or awaits while it holds the lock.
 
 mod gauges;
+mod relay;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -81,6 +82,7 @@ pub(super) struct Host {
     pub(super) name: String,
     disk: DiskSpace,
     dialler: Dialler,
+    relayed: relay::Receiver,
     /// Cancelled when the node has to stop because its store failed.
     pub(super) failed: CancellationToken,
 }
@@ -224,7 +226,7 @@ impl Dialler {
             dial,
             self.hello.clone(),
             cluster,
-            &buffers.peers,
+            buffers,
         ))
     }
 }
@@ -276,6 +278,7 @@ impl Host {
             name: parts.name,
             disk: parts.disk,
             dialler: parts.dialler,
+            relayed: relay::Receiver::new(),
             failed: CancellationToken::new(),
         };
         host.input(|_, _| ());
@@ -426,7 +429,7 @@ impl Host {
             if let Message::Gossip(gossip) = &message {
                 self.metrics.gossip.received(&gossip.kind);
             }
-            messages.push(message);
+            messages.extend(self.divert(from, message));
         }
         self.input(|inner, now| {
             for message in messages {

@@ -5,7 +5,7 @@
 //! messages would only delay new ones. The link does not decide whether the peer is alive.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -25,6 +25,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    buffers::Buffers,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
     lane::{Lane, PushError},
     metrics::Metrics,
@@ -52,6 +53,9 @@ pub(super) struct Link {
     control: Lane,
     data: Lane,
     bulk: Lane,
+    /// Messages that Redis clients have published. With a stream and memory of their own, they stay in
+    /// order whatever their size, and take no room from replication.
+    published: Lane,
     connection: Mutex<Option<Connection>>,
     /// Why the last attempt to connect failed.
     failure: Mutex<Option<String>>,
@@ -80,7 +84,7 @@ impl Link {
         config: quinn::ClientConfig,
         hello: Hello,
         cluster: u128,
-        peers: &Arc<BytePool>,
+        buffers: &Buffers,
     ) -> Self {
         Self {
             name,
@@ -89,8 +93,9 @@ impl Link {
             hello,
             cluster,
             control: Lane::new(BytePool::new(CONTROL_BYTES_MAX)),
-            data: Lane::new(peers.part(LANE_PARTS)),
-            bulk: Lane::new(peers.part(LANE_PARTS)),
+            data: Lane::new(buffers.peers.part(LANE_PARTS)),
+            bulk: Lane::new(buffers.peers.part(LANE_PARTS)),
+            published: Lane::new(buffers.relay.part(LANE_PARTS)),
             connection: Mutex::new(None),
             failure: Mutex::new(None),
             back: Notify::new(),
@@ -165,6 +170,33 @@ impl Link {
                 metrics.dropped(name);
                 tracing::error!(to = self.name, %error, "a message cannot be sent");
             }
+        }
+    }
+
+    /// Sends a published message. If the lane is full, waits for room as long as `patience` says, and then
+    /// drops the message.
+    pub(super) async fn publish(
+        &self,
+        message: &Message,
+        patience: impl FnOnce() -> Duration,
+        metrics: &Metrics,
+    ) {
+        let lane = &self.published;
+        // Even a timeout of zero would wait for the timer's next tick.
+        let wait = async {
+            let patience = patience();
+            !patience.is_zero() && timeout(patience, lane.pool.reserve(0)).await.is_ok()
+        };
+        let has_room = !lane.pool.is_full() || wait.await;
+        // Not `offer`: another publisher may fill the lane meanwhile, and that must not cost this message.
+        let pushed = if has_room {
+            lane.push(|buffer| wire::append(message, buffer))
+        } else {
+            Err(PushError::Full)
+        };
+        match pushed {
+            Ok(()) => drop(metrics.sent.inc()),
+            Err(_) => metrics.dropped("published"),
         }
     }
 
@@ -289,13 +321,14 @@ impl Link {
         connection: Connection,
         (mut control, mut frames): (quinn::SendStream, Frames),
     ) -> String {
-        let (Ok(mut data), Ok(mut bulk)) =
-            (connection.open_uni().await, connection.open_uni().await)
+        let open = || connection.open_uni();
+        let (Ok(mut data), Ok(mut bulk), Ok(mut published)) =
+            (open().await, open().await, open().await)
         else {
             return "no streams".to_owned();
         };
         // Set the stream priorities: gossip and control messages first, then requests, then
-        // background transfers.
+        // background transfers and published messages.
         let _ = control.set_priority(2);
         let _ = data.set_priority(1);
         self.set_connection(Some(connection.clone()));
@@ -311,11 +344,12 @@ impl Link {
             error = self.control.write_to(&mut control) => error.to_string(),
             error = self.data.write_to(&mut data) => error.to_string(),
             error = self.bulk.write_to(&mut bulk) => error.to_string(),
+            error = self.published.write_to(&mut published) => error.to_string(),
             reason = nothing => reason,
             reason = connection.closed() => reason.to_string(),
         };
         self.set_connection(None);
-        for lane in [&self.control, &self.data, &self.bulk] {
+        for lane in [&self.control, &self.data, &self.bulk, &self.published] {
             lane.close();
         }
         connection.close(code(close::REPLACED), b"another connection follows");

@@ -225,6 +225,12 @@ pub enum Message {
     },
     /// A SWIM membership message.
     Gossip(quorate_gossip::Message),
+    /// A note between the Redis interfaces of two nodes, such as a published message. The server sends
+    /// and receives it, at most once; the core ignores it.
+    Redis {
+        /// The note, in the server's format.
+        note: Bytes,
+    },
 }
 
 /// A client's write that another node has passed on.

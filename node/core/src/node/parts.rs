@@ -234,6 +234,7 @@ impl Parts {
             Message::Heartbeat { id } => cx.tell_clock(from, id),
             Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
+            Message::Redis { .. } => {}
         }
     }
 

@@ -151,6 +151,7 @@ impl RingChange {
             | Message::Tree { .. }
             | Message::Hint { .. }
             | Message::Maintenance { .. }
+            | Message::Redis { .. }
             | Message::Gossip(_) => return true,
         };
         let config = &cx.cluster.config;

@@ -382,3 +382,38 @@ fn without_the_time_no_expiry_is_computed() {
     assert_eq!(turn.done, [(0, Ok(Some(vec![crate::no_time()])))]);
     assert_eq!(register.value, None);
 }
+
+#[test]
+fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
+    for (step_ms, attempts) in [(0, LOSSES_MAX + 1), (2_000, 4)] {
+        let (mut register, mut env) = (Register::default(), Env::new(1));
+        env.time_ms = Some(1_000);
+        let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
+        queue.push(job(0, "RPUSH k a"));
+        let mut turn = queue.advance(None, &mut env);
+        while let Some(request) = turn.ask {
+            if let Request::Put(_) = request {
+                register.version += 1;
+                env.time_ms = env.time_ms.map(|now_ms| now_ms + step_ms);
+            }
+            turn = queue.advance(Some(register.answer(&request)), &mut env);
+        }
+        let error = shown(turn.done[0].1.as_ref().unwrap_err());
+        assert!(error.contains("TRYAGAIN") && error.contains("nothing was applied"));
+        assert_eq!((queue.losses(), register.value), (attempts, None));
+    }
+}
+
+#[test]
+fn a_write_that_was_not_sent_is_made_anew() {
+    let (mut register, mut env) = (Register::default(), Env::new(1));
+    let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
+    queue.push(job(0, "RPUSH k b"));
+    let read = queue.advance(None, &mut env).ask.unwrap();
+    queue.advance(Some(register.answer(&read)), &mut env);
+    run(&mut register, &["RPUSH k a"]);
+    let read = queue.read_again().unwrap();
+    let write = queue.advance(Some(register.answer(&read)), &mut env);
+    let turn = queue.advance(Some(register.answer(&write.ask.unwrap())), &mut env);
+    assert_eq!(turn.done, [(0, Ok(Some(vec![Reply::Integer(2)])))]);
+}

@@ -2,6 +2,10 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
+/// The most bytes of a pushed string that are encoded at once. Thousands of connections share a published
+/// message, and must not each hold a copy of all of it.
+const PIECE_BYTES: usize = 32 << 10;
+
 /// An answer to a command.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
@@ -27,6 +31,8 @@ pub enum Reply {
     Map(Vec<(Self, Self)>),
     /// Ordered pairs. RESP2 clients get one flat array.
     Pairs(Vec<(Self, Self)>),
+    /// A published message, or the confirmation of a subscription. RESP2 clients get an array.
+    Push(Vec<Self>),
 }
 
 impl Reply {
@@ -89,6 +95,9 @@ pub struct Encoder {
     /// A stack of the parts that are not encoded yet.
     left: Vec<Reply>,
     is_new: bool,
+    is_push: bool,
+    /// What is not encoded yet of a long pushed string.
+    rest: Bytes,
 }
 
 impl Encoder {
@@ -96,6 +105,8 @@ impl Encoder {
     #[must_use]
     pub fn new(reply: Reply, version: u8) -> Self {
         Self {
+            is_push: matches!(reply, Reply::Push(_)),
+            rest: Bytes::new(),
             left: vec![reply],
             is_new: version == 3,
         }
@@ -103,12 +114,19 @@ impl Encoder {
 
     /// Encodes more of the reply into `out`, until `out` has at least `bytes`. True if the reply is complete.
     pub fn fill(&mut self, out: &mut BytesMut, bytes: usize) -> bool {
-        while out.len() < bytes
-            && let Some(part) = self.left.pop()
-        {
-            self.write(part, out);
+        while out.len() < bytes {
+            if !self.rest.is_empty() {
+                out.put_slice(&self.rest.split_to(self.rest.len().min(PIECE_BYTES)));
+                if self.rest.is_empty() {
+                    out.put_slice(b"\r\n");
+                }
+            } else if let Some(part) = self.left.pop() {
+                self.write(part, out);
+            } else {
+                break;
+            }
         }
-        self.left.is_empty()
+        self.left.is_empty() && self.rest.is_empty()
     }
 
     fn write(&mut self, part: Reply, out: &mut BytesMut) {
@@ -121,12 +139,19 @@ impl Encoder {
             Reply::Integer(number) => return line(out, b':', &number.to_string()),
             Reply::Double(number) if is_new => return line(out, b',', &double(number)),
             Reply::Double(number) => return bulk(out, double(number).as_bytes()),
+            Reply::Bulk(bytes) if self.is_push && bytes.len() > PIECE_BYTES => {
+                self.rest = bytes;
+                return line(out, b'$', &self.rest.len().to_string());
+            }
             Reply::Bulk(bytes) => return bulk(out, &bytes),
             Reply::Nil | Reply::NilArray if is_new => return out.put_slice(b"_\r\n"),
             Reply::Nil => return out.put_slice(b"$-1\r\n"),
             Reply::NilArray => return out.put_slice(b"*-1\r\n"),
             Reply::Set(items) if is_new => (b'~', items.len(), items),
-            Reply::Array(items) | Reply::Set(items) => (b'*', items.len(), items),
+            Reply::Push(items) if is_new => (b'>', items.len(), items),
+            Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => {
+                (b'*', items.len(), items)
+            }
             Reply::Map(pairs) if is_new => (b'%', pairs.len(), flat(pairs)),
             Reply::Pairs(pairs) if is_new => {
                 let nested = |(key, value)| Reply::Array(vec![key, value]);
@@ -166,5 +191,28 @@ pub(crate) fn double(number: f64) -> String {
         Some((digits, power)) if !power.starts_with('-') => format!("{digits}e+{power}"),
         _ if text == "-0" => "-0".to_owned(),
         _ => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_pushed_string_is_encoded_in_pieces() {
+        let long = "x".repeat(3 * PIECE_BYTES + 1);
+        for (version, mark) in [(2, '*'), (3, '>')] {
+            let push = Reply::Push(vec![Reply::text(long.clone()), Reply::Integer(1)]);
+            let (mut encoder, mut all) = (Encoder::new(push, version), Vec::new());
+            let mut is_complete = false;
+            while !is_complete {
+                let mut out = BytesMut::new();
+                is_complete = encoder.fill(&mut out, 1);
+                assert!(out.len() <= PIECE_BYTES + 2);
+                all.extend(out);
+            }
+            let expected = format!("{mark}2\r\n${}\r\n{long}\r\n:1\r\n", long.len());
+            assert!(all == expected.as_bytes());
+        }
     }
 }

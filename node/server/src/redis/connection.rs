@@ -64,14 +64,15 @@ where
         answers: front.host.buffers.answers.clone(),
         answer_bytes: answer_bytes.clone(),
     };
+    let mut session = RedisSession::new(front.clone(), answering);
+    let overflowed = session.subscriber.overflowed();
     let writing = front.tasks.spawn(async move {
-        write(writer, queued).await;
+        overflowed.run_until_cancelled(write(writer, queued)).await;
         drop(ends);
     });
     let mut stranger = Some(stranger);
     // The bytes of pipelined commands received since the client last had no unanswered ones.
     let mut ahead = 0;
-    let mut session = RedisSession::new(front.clone(), answering);
     let mut parser = Parser::default();
     // The memory of a large command or transaction, and when that began to arrive.
     let (mut large, mut since) = (None, None);
@@ -119,6 +120,9 @@ where
             () = gone.cancelled() => break,
             () = replaced(stranger.as_ref()) => break,
             read = reader.read_buf(parser.buffer()) => read,
+            message = session.subscriber.message() => {
+                session.answer(PendingReply::Ready(message)).await.map_or(Ok(0), |()| Ok(1))
+            }
             () = stalled(since) => break,
         };
         if !matches!(read, Ok(1..)) {

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{cursors::ScanCursors, keys::KeyQueues};
+use super::{channels::Channels, cursors::ScanCursors, keys::KeyQueues};
 use crate::{host::Host, token::Tokens};
 
 /// The settings of the Redis interface.
@@ -28,6 +28,7 @@ pub(crate) struct RedisSettings {
 pub(crate) struct Front {
     pub(super) host: Arc<Host>,
     pub(super) keys: Arc<KeyQueues>,
+    pub(super) channels: Arc<Channels>,
     tokens: Tokens,
     pub(super) tls: watch::Receiver<TlsAcceptor>,
     pub(super) tasks: TaskTracker,
@@ -47,7 +48,10 @@ impl Front {
         stop: CancellationToken,
     ) -> Self {
         let connections = host.buffers.budget.redis_connections();
+        let counting = host.clone();
+        let refused = move |limit| counting.metrics.refused(limit);
         Self {
+            channels: Arc::new(Channels::new(host.buffers.budget, refused)),
             keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
             host,
             tokens,

@@ -27,6 +27,7 @@ use tokio::{
 };
 use tokio_util::task::TaskTracker;
 
+use super::turns::{Attempt, Turns};
 use crate::host::Host;
 
 /// How long a bucket's settings are cached.
@@ -58,6 +59,7 @@ pub(super) struct KeyQueues {
     /// The name of the bucket behind each Redis database.
     names: Vec<String>,
     threads: Semaphore,
+    pub(super) turns: Turns,
     inner: Mutex<QueueTable>,
     /// The user as which the key queues send requests to the node. One request may combine the
     /// commands of several clients, so each connection checks its own client's role beforehand.
@@ -73,7 +75,9 @@ struct QueueTable {
 
 impl KeyQueues {
     pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, names: Vec<String>, seed: u64) -> Self {
+        let relay = host.clone();
         Self {
+            turns: Turns::new(move |note| relay.tell_peers(note.encode())),
             host,
             tasks,
             names,
@@ -154,6 +158,7 @@ impl KeyQueues {
     /// Runs the queued Redis commands of one key until none is left.
     async fn carry_out(self: Arc<Self>, place: BucketAndKey, mut queue: KeyQueue<ReplySender>) {
         let (mut env, mut answer) = (Env::new(self.random()), None);
+        let mut line = self.turns.line(&place.0, &place.1, env.random());
         while let Some(jobs) = self.take(&place, answer.is_none()) {
             for job in jobs {
                 queue.push(job);
@@ -169,12 +174,20 @@ impl KeyQueues {
             } else {
                 self.compute(advance).await
             };
+            if !turn.done.is_empty() {
+                line.leave();
+            }
             for (waiter, answers) in turn.done {
                 // Ignore a send error: the Redis client has disconnected.
                 drop(waiter.send(answers));
             }
             answer = match turn.ask {
-                Some(request) => Some(self.ask(request).await.unwrap_or_else(Response::Error)),
+                Some(mut request) => {
+                    if line.wait(Attempt::of(&request, queue.losses())).await {
+                        request = queue.read_again().unwrap_or(request);
+                    }
+                    Some(self.ask(request).await.unwrap_or_else(Response::Error))
+                }
                 None => None,
             };
         }

@@ -16,15 +16,25 @@
 //! | `collections` | commands that read a range of a hash or set, in a sorted bucket |
 //! | `cursors` | the cursors of scans of such hashes and sets |
 //! | `about` | commands about the server, such as `INFO` |
+//! | `pubsub` | the subscriptions of one connection |
+//! | `channels` | the subscriptions of the node; publishes messages, and limits the unread ones |
+//! | `turns` | lets the nodes take turns at a key that all of them write |
+//! | `notes` | what `channels` and `turns` tell other nodes |
+//! | `inbox` | receives the notes of other nodes |
 
 mod about;
+mod channels;
 mod collections;
 mod connection;
 mod cursors;
 mod database;
 mod front;
+mod inbox;
 mod keys;
+mod notes;
+mod pubsub;
 mod session;
+mod turns;
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,6 +57,7 @@ const REPLACED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
+    inbox::open(&front);
     while let Some(stream) = accept(&listener, &front.stop, || {}).await {
         let Some(permit) = permit(&front).await else {
             front.host.metrics.refused(Limit::RedisConnections);

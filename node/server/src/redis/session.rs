@@ -21,6 +21,7 @@ use super::{
     about::{self, Who},
     front::Front,
     keys::{Database, unexpected},
+    pubsub::Subscriber,
 };
 use crate::{config::REDIS_DATABASES, pool::SMALL_BYTES};
 
@@ -120,6 +121,7 @@ pub(super) struct RedisSession {
     pub(super) front: Arc<Front>,
     answering: Answering,
     who: Who,
+    pub(super) subscriber: Subscriber,
     user: Option<Principal>,
     token: Bytes,
     /// When the session last checked its bearer token.
@@ -149,6 +151,7 @@ impl RedisSession {
                 version: 2,
                 database: 0,
             },
+            subscriber: Subscriber::new(front.channels.clone()),
             front,
             answering,
             user: None,
@@ -236,6 +239,11 @@ impl RedisSession {
             return Err(error(
                 "LOADING the node has just started and is not ready yet",
             ));
+        }
+        if self.who.version == 2
+            && let Some(refusal) = self.subscriber.refusal(command.name)
+        {
+            return Err(refusal);
         }
         match &self.user {
             None if needs_nothing => Ok(command),
@@ -396,13 +404,35 @@ impl RedisSession {
                 self.watched = None;
                 Ok(Reply::OK)
             }
+            _ if Subscriber::runs(name) => match self.subscriber.run(name, rest) {
+                Ok(mut replies) => {
+                    let last = replies.pop().unwrap_or(Reply::Nil);
+                    for reply in replies {
+                        self.answer(PendingReply::Ready(reply)).await?;
+                    }
+                    Ok(last)
+                }
+                Err(refusal) => Err(refusal),
+            },
+            "publish" | "spublish" => {
+                // A subscriber must find what the publisher has written before.
+                self.settle().await?;
+                let front = &self.front;
+                front.channels.publish(&front.host, name, rest).await
+            }
+            "pubsub" => self.front.channels.describe(rest).await,
+            "ping" if self.who.version == 2 && self.subscriber.is_subscribed() => {
+                Subscriber::pong(rest)
+            }
             "auth" => self.authenticate(rest),
             "hello" => self.hello(rest),
             "select" => self.select(&rest[0]),
             "quit" => Ok(Reply::OK),
             "reset" => {
                 let (front, answering) = (self.front.clone(), self.answering.clone());
-                *self = Self::new(front, answering);
+                let old = std::mem::replace(self, Self::new(front, answering));
+                self.subscriber = old.subscriber;
+                self.subscriber.reset();
                 Ok(Reply::Simple("RESET"))
             }
             _ => match about::answer(&mut self.who, &self.front.host, name, rest) {

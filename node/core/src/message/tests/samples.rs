@@ -50,6 +50,9 @@ pub(super) fn samples() -> Vec<Message> {
         strong(),
         savings().to_vec(),
         data(),
+        vec![Message::Redis {
+            note: Bytes::from_static(b"note"),
+        }],
     ]
     .concat()
 }

@@ -1,0 +1,70 @@
+//! Carries notes between the Redis interfaces of the nodes, past the node's state machine.
+//!
+//! A note goes once to each peer that this node is connected to. Nothing is confirmed or repeated.
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_core::message::{Class, Message};
+use quorate_ring::NodeId;
+use tokio::time::Instant;
+
+use super::Host;
+use crate::link::Link;
+
+/// How long a publisher waits for peers that take messages more slowly than it sends them.
+const ROOM_WAIT: Duration = Duration::from_secs(1);
+
+/// The function that takes the notes of peers. A node without a Redis interface has none.
+pub(super) type Receiver = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
+
+impl Host {
+    /// Passes the notes of peers to `receive` from now on. It must not wait. Only the first call counts.
+    pub(crate) fn receive_notes(&self, receive: impl Fn(NodeId, Bytes) + Send + Sync + 'static) {
+        self.relayed.get_or_init(|| Box::new(receive));
+    }
+
+    /// Hands a note to the Redis interface. Returns any other message.
+    pub(super) fn divert(&self, from: NodeId, message: Message) -> Option<Message> {
+        let Message::Redis { note } = message else {
+            return Some(message);
+        };
+        if let Some(receive) = self.relayed.get() {
+            receive(from, note);
+        }
+        None
+    }
+
+    /// Sends a small note to all peers. It does not wait behind published messages.
+    pub(crate) fn tell_peers(&self, note: Bytes) {
+        let message = Message::Redis { note };
+        for (_, link) in self.peers() {
+            link.send(Class::Data, &message, &self.metrics);
+        }
+    }
+
+    /// Sends a published message to all peers, behind the earlier ones. A slow peer slows the publisher
+    /// down. A peer that is out of reach, or makes no room in time, misses the message.
+    pub(crate) async fn publish(&self, note: Bytes) {
+        let (message, until) = (Message::Redis { note }, Instant::now() + ROOM_WAIT);
+        for (peer, link) in self.peers() {
+            let patience = || {
+                if self.inner().node.view().out_of_reach().contains(&peer) {
+                    return Duration::ZERO;
+                }
+                until.saturating_duration_since(Instant::now())
+            };
+            link.publish(&message, patience, &self.metrics).await;
+        }
+    }
+
+    fn peers(&self) -> Vec<(NodeId, Arc<Link>)> {
+        let inner = self.inner();
+        let links = inner.links.iter();
+        let others = links.filter(|(_, link)| !link.leads_to(&self.name));
+        others.map(|(peer, link)| (*peer, link.clone())).collect()
+    }
+}

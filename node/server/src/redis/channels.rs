@@ -1,0 +1,509 @@
+//! The subscriptions of this node, and the published messages that its subscribers have not read yet.
+//!
+//! A publisher never waits for a subscriber. All subscribers share one copy of a message, which counts as
+//! unread until the last of them has written it to its socket. A subscriber that falls too far behind is
+//! disconnected, so it never misses a message without noticing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, Mutex, MutexGuard, Weak,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use quorate_redis::{glob, resp::Reply};
+use quorate_wire::Limit;
+use tokio::{
+    sync::{Semaphore, mpsc},
+    task::{spawn_blocking, yield_now},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::notes::{Note, Published};
+use crate::{
+    budget::MemoryBudget,
+    host::Host,
+    pool::{ByteLease, BytePool},
+};
+
+const CHANNEL_BYTES_MAX: usize = 1 << 10;
+const PATTERN_BYTES_MAX: usize = 256;
+const PAYLOAD_BYTES_MAX: usize = 1 << 20;
+/// The memory of a subscription, in addition to its name.
+const SUBSCRIPTION_BYTES: usize = 512;
+/// Each byte of a pattern counts as this many, because every message is compared with every pattern.
+const PATTERN_WEIGHT: usize = 256;
+/// One connection may use one of this many parts of the node's memory for subscriptions.
+const SUBSCRIPTION_PARTS: usize = 2;
+/// The memory of an unread message, in addition to its channel and payload.
+const MESSAGE_BYTES: usize = 256;
+/// The most steps of matching (bytes of patterns times bytes of the channel) on a thread that serves
+/// requests.
+const LIGHT_STEPS_MAX: usize = 64 << 10;
+/// After this many bytes of messages, a publisher lets the connections of the subscribers run.
+const BURST_BYTES: u64 = 64 << 10;
+
+/// The kind of a subscription. Each kind has its own names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Topic {
+    Channel,
+    Pattern,
+    Shard,
+}
+
+impl Topic {
+    /// Refuses a name that is too long.
+    pub(super) fn check(self, name: &[u8]) -> Result<(), Reply> {
+        let (what, max) = match self {
+            Self::Channel | Self::Shard => ("channel's name", CHANNEL_BYTES_MAX),
+            Self::Pattern => ("pattern", PATTERN_BYTES_MAX),
+        };
+        if name.len() > max {
+            let message = format!("a {what} has at most {max} bytes; nothing was applied");
+            return Err(Reply::error(&message));
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes for which a subscription counts.
+    const fn weight(self, name: &[u8]) -> usize {
+        match self {
+            Self::Channel | Self::Shard => SUBSCRIPTION_BYTES + name.len(),
+            Self::Pattern => SUBSCRIPTION_BYTES + PATTERN_WEIGHT * name.len(),
+        }
+    }
+}
+
+/// A message for the subscribers of one channel or pattern.
+struct Delivery {
+    message: Published,
+    pattern: Option<Bytes>,
+    /// The value of `ChannelTable::position` when the message arrived.
+    position: u64,
+    _lease: ByteLease,
+}
+
+impl Delivery {
+    fn bytes(&self) -> usize {
+        MESSAGE_BYTES + self.message.channel.len() + self.message.payload.len()
+    }
+}
+
+/// How far one connection is behind.
+struct Backlog {
+    bytes: AtomicUsize,
+    /// A position at or before the oldest unread message.
+    position: AtomicU64,
+    overflowed: CancellationToken,
+}
+
+/// A message for one connection. It is part of the connection's backlog until it is dropped.
+pub(super) struct Letter {
+    delivery: Arc<Delivery>,
+    backlog: Arc<Backlog>,
+}
+
+impl Letter {
+    /// Returns the reply for the subscriber. Its payload keeps the letter until the reply is written.
+    pub(super) fn into_reply(self) -> Reply {
+        let Delivery {
+            message, pattern, ..
+        } = &*self.delivery;
+        let word = |word: &'static str| Reply::Bulk(word.into());
+        let mut parts = match pattern {
+            Some(pattern) => vec![word("pmessage"), Reply::Bulk(pattern.clone())],
+            None if message.is_sharded => vec![word("smessage")],
+            None => vec![word("message")],
+        };
+        parts.push(Reply::Bulk(message.channel.clone()));
+        parts.push(Reply::Bulk(Bytes::from_owner(self)));
+        Reply::Push(parts)
+    }
+}
+
+impl AsRef<[u8]> for Letter {
+    fn as_ref(&self) -> &[u8] {
+        &self.delivery.message.payload
+    }
+}
+
+impl Drop for Letter {
+    fn drop(&mut self) {
+        let (backlog, delivery) = (&self.backlog, &self.delivery);
+        backlog
+            .position
+            .fetch_max(delivery.position, Ordering::Relaxed);
+        backlog.bytes.fetch_sub(delivery.bytes(), Ordering::Relaxed);
+    }
+}
+
+/// The address of one subscribed connection.
+#[derive(Clone)]
+pub(super) struct Mailbox {
+    id: u64,
+    letters: mpsc::UnboundedSender<Letter>,
+    backlog: Arc<Backlog>,
+}
+
+#[derive(Default)]
+struct ChannelTable {
+    /// For each topic and name: the subscribers, in the order of their ids.
+    names: [BTreeMap<Bytes, Vec<Mailbox>>; 3],
+    /// The sum of the weights of all subscriptions.
+    weight: usize,
+    /// The sum of the lengths of the distinct patterns.
+    pattern_bytes: usize,
+    /// All backlogs, also those of connections that are closing and still hold messages.
+    backlogs: Vec<Weak<Backlog>>,
+    mailboxes: u64,
+    /// The bytes of all messages that were ever charged to the memory for backlogs.
+    position: u64,
+}
+
+/// The subscriptions of all Redis connections of this node.
+pub(super) struct Channels {
+    table: Mutex<ChannelTable>,
+    weight_max: usize,
+    unread: Arc<BytePool>,
+    /// The one thread that matches messages with costly patterns.
+    matching: Arc<Semaphore>,
+    /// The one thread that lists channels.
+    listing: Arc<Semaphore>,
+    refused: Box<dyn Fn(Limit) + Send + Sync>,
+}
+
+impl Channels {
+    /// Returns a table without subscriptions. `refused` counts that a limit was reached.
+    pub(super) fn new(
+        budget: MemoryBudget,
+        refused: impl Fn(Limit) + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            table: Mutex::default(),
+            weight_max: budget.subscription_bytes(),
+            unread: BytePool::new(budget.backlog_bytes()),
+            matching: Arc::new(Semaphore::new(1)),
+            listing: Arc::new(Semaphore::new(1)),
+            refused: Box::new(refused),
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, ChannelTable> {
+        self.table.lock().expect("a panic ends the process")
+    }
+
+    /// Returns the number of distinct names of this topic that have subscribers on this node.
+    pub(super) fn count(&self, topic: Topic) -> usize {
+        self.table().names[topic as usize].len()
+    }
+
+    /// True if this node has no subscriptions.
+    pub(super) fn is_unused(&self) -> bool {
+        self.table().weight == 0
+    }
+
+    /// Returns a new mailbox and its letters. `overflowed` is cancelled if too many stay unread.
+    pub(super) fn mailbox(
+        &self,
+        overflowed: CancellationToken,
+    ) -> (Mailbox, mpsc::UnboundedReceiver<Letter>) {
+        let (letters, receiver) = mpsc::unbounded_channel();
+        let backlog = Arc::new(Backlog {
+            bytes: AtomicUsize::new(0),
+            position: AtomicU64::new(0),
+            overflowed,
+        });
+        let mut table = self.table();
+        if table.backlogs.len() == table.backlogs.capacity() {
+            table.backlogs.retain(|backlog| backlog.strong_count() > 0);
+        }
+        table.backlogs.push(Arc::downgrade(&backlog));
+        table.mailboxes += 1;
+        let id = table.mailboxes;
+        (
+            Mailbox {
+                id,
+                letters,
+                backlog,
+            },
+            receiver,
+        )
+    }
+
+    /// Subscribes a mailbox to all of these names, or to none. They must be new to it. `held` is the weight
+    /// of its subscriptions, which this call updates.
+    pub(super) fn subscribe(
+        &self,
+        mailbox: &Mailbox,
+        held: &mut usize,
+        topic: Topic,
+        names: &BTreeSet<Bytes>,
+    ) -> Result<(), Reply> {
+        let weight: usize = names.iter().map(|name| topic.weight(name)).sum();
+        let table = &mut *self.table();
+        let is_greedy = *held + weight > self.weight_max / SUBSCRIPTION_PARTS;
+        if is_greedy || table.weight + weight > self.weight_max {
+            let limit = Limit::RedisSubscriptions;
+            (self.refused)(limit);
+            let place = if is_greedy { "connection" } else { "node" };
+            return Err(Reply::error(&format!(
+                "limit {limit} is reached on this {place}; nothing was applied. Unsubscribe from \
+                 something, or use another {place}"
+            )));
+        }
+        *held += weight;
+        table.weight += weight;
+        for name in names {
+            let subscribers = table.names[topic as usize].entry(name.clone());
+            let subscribers = subscribers.or_insert_with(|| Vec::with_capacity(1));
+            if subscribers.is_empty() && topic == Topic::Pattern {
+                table.pattern_bytes += name.len();
+            }
+            let at = subscribers.partition_point(|other| other.id < mailbox.id);
+            subscribers.insert(at, mailbox.clone());
+        }
+        Ok(())
+    }
+
+    /// Ends a subscription of a mailbox, and updates the weight that it has `held`.
+    pub(super) fn unsubscribe(
+        &self,
+        mailbox: &Mailbox,
+        held: &mut usize,
+        topic: Topic,
+        name: &[u8],
+    ) {
+        let table = &mut *self.table();
+        let names = &mut table.names[topic as usize];
+        let Some(subscribers) = names.get_mut(name) else {
+            return;
+        };
+        let Ok(at) = subscribers.binary_search_by_key(&mailbox.id, |other| other.id) else {
+            return;
+        };
+        subscribers.remove(at);
+        subscribers.shrink_to(2 * subscribers.len());
+        *held -= topic.weight(name);
+        table.weight -= topic.weight(name);
+        if subscribers.is_empty() {
+            names.remove(name);
+            if topic == Topic::Pattern {
+                table.pattern_bytes -= name.len();
+            }
+        }
+    }
+
+    /// Runs `PUBLISH` or `SPUBLISH`. The reply counts the receivers on this node. The messages of a
+    /// connection keep their order if it awaits each call before the next.
+    pub(super) async fn publish(
+        &self,
+        host: &Host,
+        name: &str,
+        rest: &[Bytes],
+    ) -> Result<Reply, Reply> {
+        let [channel, payload] = rest else {
+            return Err(Reply::wrong_number(name));
+        };
+        Topic::Channel.check(channel)?;
+        if payload.len() > PAYLOAD_BYTES_MAX {
+            return Err(Reply::error(&format!(
+                "a message has at most {PAYLOAD_BYTES_MAX} bytes; nothing was published. Store the \
+                 data in a key, and publish its name"
+            )));
+        }
+        let message = Published {
+            is_sharded: name == "spublish",
+            channel: channel.clone(),
+            payload: payload.clone(),
+        };
+        host.publish(Note::Published(message.clone()).encode())
+            .await;
+        Ok(Reply::count(self.deliver(message).await))
+    }
+
+    /// Gives a message to the subscribers on this node, and returns their number.
+    pub(super) async fn deliver(&self, message: Published) -> usize {
+        let patterns = if message.is_sharded {
+            Vec::new()
+        } else {
+            self.patterns_of(&message.channel).await
+        };
+        let (receivers, ends_burst) = self.post(&message, patterns);
+        if ends_burst {
+            yield_now().await;
+        }
+        receivers
+    }
+
+    /// Returns the subscribed patterns that match a channel.
+    async fn patterns_of(&self, channel: &Bytes) -> Vec<Bytes> {
+        const PATTERNS: usize = Topic::Pattern as usize;
+        let channel = channel.clone();
+        let steps = channel.len().max(1);
+        let fits = move |pattern: &Bytes| glob::matches(pattern, &channel);
+        {
+            let table = self.table();
+            if table.pattern_bytes * steps <= LIGHT_STEPS_MAX {
+                let patterns = table.names[PATTERNS].keys();
+                return patterns.filter(|pattern| fits(pattern)).cloned().collect();
+            }
+        }
+        self.select(&self.matching, Topic::Pattern, fits).await
+    }
+
+    /// Returns the names of a topic that `fits` accepts. It runs on a thread that serves no requests.
+    async fn select(
+        &self,
+        thread: &Arc<Semaphore>,
+        topic: Topic,
+        fits: impl Fn(&Bytes) -> bool + Send + 'static,
+    ) -> Vec<Bytes> {
+        // The thread owns the permit, because it goes on if the caller is dropped.
+        let permit = thread.clone().acquire_owned().await;
+        let mut names: Vec<_> = self.table().names[topic as usize].keys().cloned().collect();
+        let selected = spawn_blocking(move || {
+            names.retain(fits);
+            drop(permit);
+            names
+        });
+        // The task is cancelled only when the node stops.
+        selected.await.unwrap_or_default()
+    }
+
+    /// Posts a message to the subscribers of its channel and of these patterns. Returns their number, and
+    /// whether the message ends a burst.
+    fn post(&self, message: &Published, patterns: Vec<Bytes>) -> (usize, bool) {
+        let table = &mut *self.table();
+        let direct = if message.is_sharded {
+            Topic::Shard
+        } else {
+            Topic::Channel
+        };
+        let (mut receivers, before, mut copy) = (0, table.position, None);
+        for pattern in [None].into_iter().chain(patterns.into_iter().map(Some)) {
+            let subscribers = match &pattern {
+                Some(pattern) => table.names[Topic::Pattern as usize].get(pattern),
+                None => table.names[direct as usize].get(&message.channel),
+            };
+            let Some(subscribers) = subscribers else {
+                continue;
+            };
+            let message = copy.get_or_insert_with(|| {
+                // A slice would keep the publisher's whole buffer alive.
+                let whole = Bytes::from([&message.channel[..], &message.payload].concat());
+                table.position += whole.len() as u64;
+                let mut payload = self.unread.charge(whole.len()).attach(whole);
+                Published {
+                    is_sharded: message.is_sharded,
+                    channel: payload.split_to(message.channel.len()),
+                    payload,
+                }
+            });
+            let lease = self
+                .unread
+                .charge(MESSAGE_BYTES + subscribers.len() * size_of::<Letter>());
+            table.position += lease.bytes() as u64;
+            let delivery = Arc::new(Delivery {
+                message: message.clone(),
+                pattern,
+                position: table.position,
+                _lease: lease,
+            });
+            let sent = subscribers
+                .iter()
+                .filter(|mailbox| self.send(mailbox, &delivery));
+            receivers += sent.count();
+        }
+        if receivers > 0 && self.unread.is_full() {
+            self.shed(table);
+        }
+        (
+            receivers,
+            before / BURST_BYTES != table.position / BURST_BYTES,
+        )
+    }
+
+    /// Puts a message into a mailbox. Returns false if its connection is closing.
+    fn send(&self, mailbox: &Mailbox, delivery: &Arc<Delivery>) -> bool {
+        let backlog = mailbox.backlog.clone();
+        if backlog.overflowed.is_cancelled() {
+            return false;
+        }
+        let unread = backlog.bytes.fetch_add(delivery.bytes(), Ordering::Relaxed);
+        if unread == 0 {
+            backlog
+                .position
+                .fetch_max(delivery.position, Ordering::Relaxed);
+        }
+        let delivery = delivery.clone();
+        let letter = Letter { delivery, backlog };
+        if unread > self.unread.max() / 2 {
+            self.disconnect(&letter.backlog);
+            return false;
+        }
+        mailbox.letters.send(letter).is_ok()
+    }
+
+    /// Frees half of the memory for backlogs: disconnects all who hold a message that is older than the
+    /// newest half. The size of a backlog would be the wrong measure, because one large message would make a
+    /// good reader the worst.
+    fn shed(&self, table: &ChannelTable) {
+        let recent = table.position.saturating_sub(self.unread.max() as u64 / 2);
+        for backlog in table.backlogs.iter().filter_map(Weak::upgrade) {
+            let is_behind = backlog.bytes.load(Ordering::Relaxed) > 0
+                && backlog.position.load(Ordering::Relaxed) < recent;
+            if is_behind && !backlog.overflowed.is_cancelled() {
+                self.disconnect(&backlog);
+            }
+        }
+    }
+
+    fn disconnect(&self, backlog: &Backlog) {
+        let limit = Limit::RedisBacklog;
+        (self.refused)(limit);
+        tracing::warn!(%limit, "a Redis subscriber reads too slowly, and is disconnected");
+        backlog.overflowed.cancel();
+    }
+
+    /// Runs `PUBSUB`, which tells about the subscriptions of this node.
+    pub(super) async fn describe(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let (verb, names) = rest
+            .split_first()
+            .ok_or_else(|| Reply::wrong_number("pubsub"))?;
+        let verb = String::from_utf8_lossy(&verb[..verb.len().min(128)]).to_ascii_lowercase();
+        let topic = if verb.starts_with("shard") {
+            Topic::Shard
+        } else {
+            Topic::Channel
+        };
+        match (&*verb, names) {
+            ("channels" | "shardchannels", [] | [_]) => {
+                let pattern = names.first().cloned().unwrap_or_else(|| "*".into());
+                Topic::Pattern.check(&pattern)?;
+                let fits = move |channel: &Bytes| glob::matches(&pattern, channel);
+                Ok(Reply::strings(
+                    &self.select(&self.listing, topic, fits).await,
+                ))
+            }
+            ("numsub" | "shardnumsub", _) => {
+                let pair = |name: &Bytes| {
+                    let count = self.table().names[topic as usize]
+                        .get(name)
+                        .map_or(0, Vec::len);
+                    [Reply::Bulk(name.clone()), Reply::count(count)]
+                };
+                Ok(Reply::Array(names.iter().flat_map(pair).collect()))
+            }
+            ("numpat", []) => Ok(Reply::count(self.count(Topic::Pattern))),
+            ("channels" | "shardchannels" | "numpat", _) => {
+                Err(Reply::wrong_number(&format!("pubsub|{verb}")))
+            }
+            _ => Err(Reply::error(&format!(
+                "unknown subcommand '{verb}'. PUBSUB has CHANNELS, NUMSUB, NUMPAT, SHARDCHANNELS and \
+                 SHARDNUMSUB"
+            ))),
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The notes that the Redis interfaces of the nodes send each other, and their bytes.
+//!
+//! The first byte names the kind of a note. Numbers are big-endian. A reader drops a note of an unknown kind.
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+
+const PUBLISHED: u8 = 1;
+const PUBLISHED_TO_SHARD: u8 = 2;
+const CLAIM: u8 = 3;
+const RELEASE: u8 = 4;
+
+/// A message that a client has published.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Published {
+    /// True for `SPUBLISH`, whose channels are apart from those of `PUBLISH`.
+    pub(super) is_sharded: bool,
+    pub(super) channel: Bytes,
+    pub(super) payload: Bytes,
+}
+
+/// A place in the line for a key. The lower ticket goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ticket {
+    /// Higher than all numbers that the node had seen when it drew the ticket.
+    pub(super) number: u64,
+    /// A random number, which decides between tickets that were drawn at the same time.
+    pub(super) lot: u64,
+}
+
+/// What one node tells the others. Keys are named by a hash: a collision only costs time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Note {
+    Published(Published),
+    /// The sender asks for a turn to write the key.
+    Claim {
+        key: u64,
+        ticket: Ticket,
+    },
+    /// The sender's turn at the key is over.
+    Release {
+        key: u64,
+    },
+}
+
+impl Note {
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = Vec::new();
+        match self {
+            Self::Published(message) => {
+                out.reserve_exact(9 + message.channel.len() + message.payload.len());
+                out.put_u8(if message.is_sharded {
+                    PUBLISHED_TO_SHARD
+                } else {
+                    PUBLISHED
+                });
+                out.put_u64(message.channel.len() as u64);
+                out.put_slice(&message.channel);
+                out.put_slice(&message.payload);
+            }
+            Self::Claim { key, ticket } => {
+                out.put_u8(CLAIM);
+                out.put_u64(*key);
+                out.put_u64(ticket.number);
+                out.put_u64(ticket.lot);
+            }
+            Self::Release { key } => {
+                out.put_u8(RELEASE);
+                out.put_u64(*key);
+            }
+        }
+        out.into()
+    }
+
+    /// Returns `None` if the bytes are no note that this release knows.
+    pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
+        let (kind, first) = (bytes.try_get_u8().ok()?, bytes.try_get_u64().ok()?);
+        match kind {
+            PUBLISHED | PUBLISHED_TO_SHARD => {
+                let length = usize::try_from(first)
+                    .ok()
+                    .filter(|length| *length <= bytes.len())?;
+                Some(Self::Published(Published {
+                    is_sharded: kind == PUBLISHED_TO_SHARD,
+                    channel: bytes.split_to(length),
+                    payload: bytes,
+                }))
+            }
+            CLAIM => {
+                let (number, lot) = (bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?);
+                let ticket = Ticket { number, lot };
+                Some(Self::Claim { key: first, ticket })
+            }
+            RELEASE => Some(Self::Release { key: first }),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use data_encoding::HEXLOWER;
+
+    use super::*;
+
+    #[test]
+    fn every_note_has_fixed_bytes_and_a_cut_one_is_dropped() {
+        let published = |is_sharded, payload: &'static str| {
+            Note::Published(Published {
+                is_sharded,
+                channel: "ch".into(),
+                payload: payload.into(),
+            })
+        };
+        let ticket = Ticket { number: 2, lot: 3 };
+        for (note, hex) in [
+            (published(false, "hi"), "01 0000000000000002 6368 6869"),
+            (published(true, ""), "02 0000000000000002 6368"),
+            (
+                Note::Claim { key: 1, ticket },
+                "03 0000000000000001 0000000000000002 0000000000000003",
+            ),
+            (Note::Release { key: 1 }, "04 0000000000000001"),
+        ] {
+            let bytes = note.encode();
+            assert_eq!(HEXLOWER.encode(&bytes), hex.replace(' ', ""));
+            assert_eq!(Note::decode(bytes.clone()), Some(note));
+            for end in 0..bytes.len().min(11) {
+                assert_eq!(Note::decode(bytes.slice(..end)), None);
+            }
+        }
+        assert_eq!(Note::decode(vec![9; 30].into()), None);
+    }
+}

@@ -1,0 +1,199 @@
+//! The subscriptions of one connection, and the commands that change them.
+
+use std::{collections::BTreeSet, future::pending, iter, sync::Arc};
+
+use bytes::Bytes;
+use quorate_redis::resp::Reply;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::channels::{Channels, Letter, Mailbox, Topic};
+
+/// The commands that change subscriptions: each one's name and topic, and whether it subscribes.
+const COMMANDS: [(&str, Topic, bool); 6] = [
+    ("subscribe", Topic::Channel, true),
+    ("unsubscribe", Topic::Channel, false),
+    ("psubscribe", Topic::Pattern, true),
+    ("punsubscribe", Topic::Pattern, false),
+    ("ssubscribe", Topic::Shard, true),
+    ("sunsubscribe", Topic::Shard, false),
+];
+/// The most names in one command. Its confirmations are in memory all at once.
+const NAMES_MAX: usize = 16 << 10;
+
+/// The subscriptions of one connection. They end when it is dropped.
+pub(super) struct Subscriber {
+    channels: Arc<Channels>,
+    overflowed: CancellationToken,
+    /// Created by the first subscription.
+    mail: Option<(Mailbox, mpsc::UnboundedReceiver<Letter>)>,
+    /// The subscribed names of each topic.
+    names: [BTreeSet<Bytes>; 3],
+    /// The bytes for which the subscriptions count.
+    weight: usize,
+}
+
+impl Subscriber {
+    pub(super) fn new(channels: Arc<Channels>) -> Self {
+        Self {
+            channels,
+            overflowed: CancellationToken::new(),
+            mail: None,
+            names: Default::default(),
+            weight: 0,
+        }
+    }
+
+    /// True for the names of the commands that [`run`](Self::run) takes.
+    pub(super) fn runs(name: &str) -> bool {
+        COMMANDS.iter().any(|(known, ..)| *known == name)
+    }
+
+    pub(super) const fn is_subscribed(&self) -> bool {
+        self.weight > 0
+    }
+
+    /// Returns the error for a command that a subscribed RESP2 connection may not send: its client could not
+    /// tell the reply from a message. RESP3 allows all commands.
+    pub(super) fn refusal(&self, name: &str) -> Option<Reply> {
+        if !self.is_subscribed() || Self::runs(name) || matches!(name, "ping" | "quit" | "reset") {
+            return None;
+        }
+        // Client libraries recognise this error by its words.
+        Some(Reply::error(&format!(
+            "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
+             allowed in this context"
+        )))
+    }
+
+    /// Answers `PING` on a subscribed RESP2 connection.
+    pub(super) fn pong(rest: &[Bytes]) -> Result<Reply, Reply> {
+        if rest.len() > 1 {
+            return Err(Reply::wrong_number("ping"));
+        }
+        let text = rest.first().cloned().unwrap_or_default();
+        Ok(Reply::strings(&["pong".into(), text]))
+    }
+
+    /// Returns the token that is cancelled when too many messages are unread. The connection must then close
+    /// at once and drop its pending replies, also if it is in the middle of a write.
+    pub(super) fn overflowed(&self) -> CancellationToken {
+        self.overflowed.clone()
+    }
+
+    /// Waits for the next published message. Cancel-safe.
+    pub(super) async fn message(&mut self) -> Reply {
+        if let Some((_, letters)) = &mut self.mail
+            && let Some(letter) = letters.recv().await
+        {
+            return letter.into_reply();
+        }
+        pending().await
+    }
+
+    /// Runs a command that subscribes or unsubscribes. Returns one confirmation for each name. The caller
+    /// must queue all replies before the next [`message`](Self::message).
+    ///
+    /// When a client unsubscribes, the waiting messages come first: after the confirmation, it would take
+    /// them for the replies to its next commands.
+    pub(super) fn run(&mut self, name: &str, rest: &[Bytes]) -> Result<Vec<Reply>, Reply> {
+        let command = COMMANDS.into_iter().find(|(known, ..)| *known == name);
+        let (name, topic, subscribes) = command.ok_or_else(|| Reply::error("unknown command"))?;
+        if rest.len() > NAMES_MAX {
+            let message = format!("'{name}' takes at most {NAMES_MAX} names; nothing was applied");
+            return Err(Reply::error(&message));
+        }
+        if subscribes {
+            return self.subscribe(name, topic, rest);
+        }
+        let names = match rest {
+            [] => self.names[topic as usize].iter().cloned().collect(),
+            _ => rest.to_vec(),
+        };
+        let mut confirmations = Vec::new();
+        for left in &names {
+            self.unsubscribe(topic, left);
+            confirmations.push(self.confirmation(name, topic, Some(left)));
+        }
+        if names.is_empty() {
+            confirmations.push(self.confirmation(name, topic, None));
+        }
+        let mut replies = Vec::new();
+        if let Some((_, letters)) = &mut self.mail {
+            // Other subscriptions may go on, so take only what is there now.
+            let count = letters.len();
+            let waiting = iter::from_fn(|| letters.try_recv().ok()).take(count);
+            replies.extend(waiting.map(Letter::into_reply));
+        }
+        replies.append(&mut confirmations);
+        Ok(replies)
+    }
+
+    /// Ends all subscriptions without confirmations, and drops the waiting messages.
+    pub(super) fn reset(&mut self) {
+        let Some((mailbox, _letters)) = self.mail.take() else {
+            return;
+        };
+        for topic in [Topic::Channel, Topic::Pattern, Topic::Shard] {
+            for name in std::mem::take(&mut self.names[topic as usize]) {
+                self.channels
+                    .unsubscribe(&mailbox, &mut self.weight, topic, &name);
+            }
+        }
+    }
+
+    fn subscribe(
+        &mut self,
+        command: &'static str,
+        topic: Topic,
+        names: &[Bytes],
+    ) -> Result<Vec<Reply>, Reply> {
+        names.iter().try_for_each(|name| topic.check(name))?;
+        let new = names
+            .iter()
+            .filter(|name| !self.names[topic as usize].contains(*name));
+        // A slice would keep the connection's whole buffer alive.
+        let mut new: BTreeSet<_> = new.map(|name| Bytes::copy_from_slice(name)).collect();
+        let open = || self.channels.mailbox(self.overflowed.clone());
+        let (mailbox, _) = self.mail.get_or_insert_with(open);
+        self.channels
+            .subscribe(mailbox, &mut self.weight, topic, &new)?;
+        let confirm = |name: &Bytes| {
+            self.names[topic as usize].extend(new.take(name));
+            self.confirmation(command, topic, Some(name))
+        };
+        Ok(names.iter().map(confirm).collect())
+    }
+
+    fn unsubscribe(&mut self, topic: Topic, name: &Bytes) {
+        if let Some((mailbox, _)) = &self.mail
+            && self.names[topic as usize].remove(name)
+        {
+            self.channels
+                .unsubscribe(mailbox, &mut self.weight, topic, name);
+        }
+    }
+
+    /// Returns a confirmation with the number of subscriptions. Sharded ones are counted apart.
+    fn confirmation(&self, command: &'static str, topic: Topic, name: Option<&Bytes>) -> Reply {
+        let [channels, patterns, shards] = self.names.each_ref().map(BTreeSet::len);
+        let count = match topic {
+            Topic::Channel | Topic::Pattern => channels + patterns,
+            Topic::Shard => shards,
+        };
+        Reply::Push(vec![
+            Reply::Bulk(command.into()),
+            Reply::maybe(name),
+            Reply::count(count),
+        ])
+    }
+}
+
+impl Drop for Subscriber {
+    fn drop(&mut self) {
+        self.reset();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,177 @@
+//! Tests of subscribers and the channels of one node with the smallest memory.
+
+use std::{
+    pin::pin,
+    task::{Context, Poll, Waker},
+};
+
+use super::*;
+use crate::{budget::MemoryBudget, redis::notes::Published};
+
+const MIB: usize = 1 << 20;
+
+fn channels() -> Arc<Channels> {
+    Arc::new(Channels::new(
+        MemoryBudget::new(None, None).unwrap(),
+        |_| {},
+    ))
+}
+
+fn words(text: &str) -> Vec<Bytes> {
+    text.split(' ').map(|word| word.to_owned().into()).collect()
+}
+
+fn shown(reply: &Reply) -> String {
+    if let Reply::Push(parts) | Reply::Array(parts) = reply {
+        return parts.iter().map(shown).collect::<Vec<_>>().join(" ");
+    }
+    if let Reply::Bulk(text) = reply {
+        return text.escape_ascii().to_string();
+    }
+    if let Reply::Integer(number) = reply {
+        return number.to_string();
+    }
+    format!("{reply:?}")
+}
+
+fn run(subscriber: &mut Subscriber, command: &str) -> Vec<String> {
+    let name = command.split(' ').next().unwrap();
+    let replies = subscriber.run(name, &words(command)[1..]);
+    replies
+        .unwrap_or_else(|error| vec![error])
+        .iter()
+        .map(shown)
+        .collect()
+}
+
+fn subscribed(channels: &Arc<Channels>, command: &str) -> Subscriber {
+    let mut subscriber = Subscriber::new(channels.clone());
+    run(&mut subscriber, command);
+    subscriber
+}
+
+fn message(channel: &str, payload: impl Into<Bytes>) -> Published {
+    Published {
+        is_sharded: false,
+        channel: channel.to_owned().into(),
+        payload: payload.into(),
+    }
+}
+
+#[tokio::test]
+async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
+    let channels = channels();
+    let mut one = Subscriber::new(channels.clone());
+    assert_eq!(run(&mut one, "unsubscribe"), ["unsubscribe Nil 0"]);
+    let confirmed = ["subscribe a 1", "subscribe a 1", "subscribe b 2"];
+    assert_eq!(run(&mut one, "subscribe a a b"), confirmed);
+    assert_eq!(run(&mut one, "psubscribe [ac]*"), ["psubscribe [ac]* 3"]);
+    assert_eq!(run(&mut one, "ssubscribe a"), ["ssubscribe a 1"]);
+    assert!(one.refusal("get").is_some() && one.refusal("ping").is_none());
+    let other = subscribed(&channels, "subscribe a");
+    for (question, answer) in [
+        ("CHANNELS", "a b"),
+        ("channels b*", "b"),
+        ("numsub a c", "a 2 c 0"),
+        ("numpat", "1"),
+        ("shardnumsub a b", "a 1 b 0"),
+    ] {
+        assert_eq!(
+            shown(&channels.describe(&words(question)).await.unwrap()),
+            answer
+        );
+    }
+    drop(other);
+
+    assert_eq!(channels.deliver(message("a", "1")).await, 2);
+    let sharded = Published {
+        is_sharded: true,
+        ..message("a", "2")
+    };
+    assert_eq!(channels.deliver(sharded).await, 1);
+    assert_eq!(shown(&one.message().await), "message a 1");
+    let last = [
+        "pmessage [ac]* a 1",
+        "smessage a 2",
+        "unsubscribe a 2",
+        "unsubscribe b 1",
+    ];
+    assert_eq!(run(&mut one, "unsubscribe"), last);
+    assert_eq!(channels.deliver(message("b", "3")).await, 0);
+    one.reset();
+    assert!(!one.is_subscribed() && one.refusal("get").is_none() && channels.is_unused());
+}
+
+#[test]
+fn subscriptions_beyond_a_limit_are_refused_as_a_whole() {
+    let channels = channels();
+    let names: Vec<_> = (0..7_000).map(|number| number.to_string()).collect();
+    let many = format!("subscribe {}", names.join(" "));
+    let mut first = subscribed(&channels, &many);
+    let refusal = &run(&mut first, &many.replace(' ', " x"))[0];
+    assert!(refusal.contains("redis_subscriptions is reached on this connection"));
+    assert!(run(&mut first, &format!("psubscribe a {}", "*".repeat(257)))[0].contains("256 bytes"));
+    assert_eq!(
+        [Topic::Channel, Topic::Pattern].map(|topic| channels.count(topic)),
+        [7_000, 0]
+    );
+    let _second = subscribed(&channels, &many);
+    let mut third = Subscriber::new(channels);
+    assert!(run(&mut third, &many)[0].contains("on this node") && !third.is_subscribed());
+    drop(first);
+    assert_eq!(run(&mut third, &many).len(), 7_000);
+}
+
+#[tokio::test]
+async fn replies_that_are_not_written_count_as_unread() {
+    let channels = channels();
+    let [mut reader, mut stuck] = [(); 2].map(|()| subscribed(&channels, "subscribe a"));
+    let mut unwritten = Vec::new();
+    while channels.deliver(message("a", vec![0; MIB])).await == 2 {
+        reader.message().await;
+        unwritten.push(stuck.message().await);
+        assert!(unwritten.len() <= 8);
+    }
+    assert!(stuck.overflowed().is_cancelled() && !reader.overflowed().is_cancelled());
+}
+
+#[tokio::test]
+async fn a_full_node_disconnects_those_with_old_messages() {
+    let channels = channels();
+    // One message for many subscribers counts once.
+    let readers: Vec<_> = (0..100)
+        .map(|_| subscribed(&channels, "subscribe all"))
+        .collect();
+    let mut stuck = Vec::new();
+    for number in 0..60 {
+        stuck.push(subscribed(&channels, &format!("subscribe {number}")));
+        channels
+            .deliver(message(&number.to_string(), vec![0; MIB / 4]))
+            .await;
+    }
+    let is_open = |subscriber: &Subscriber| !subscriber.overflowed().is_cancelled();
+    assert!(stuck.iter().all(is_open));
+    assert_eq!(channels.deliver(message("all", vec![0; MIB])).await, 100);
+    assert!(readers.iter().all(is_open) && !stuck[..30].iter().any(is_open));
+}
+
+#[test]
+fn costly_patterns_are_matched_on_another_thread() {
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let runtime = builder.max_blocking_threads(1).build().unwrap();
+    runtime.block_on(async {
+        let channels = channels();
+        let _hostile = subscribed(&channels, &format!("psubscribe *{}b a*", "a".repeat(250)));
+        // While the only other thread is busy, only cheap matching ends.
+        let (release, held) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || held.recv());
+        assert_eq!(channels.deliver(message("a", "")).await, 1);
+        let mut costly = pin!(channels.deliver(message(&"a".repeat(1_000), "")));
+        let polled = costly
+            .as_mut()
+            .poll(&mut Context::from_waker(Waker::noop()));
+        assert_eq!(polled, Poll::Pending);
+        drop(release);
+        assert_eq!(costly.await, 1);
+    });
+}

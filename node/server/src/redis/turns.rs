@@ -1,0 +1,311 @@
+//! Lets the nodes take turns at a key that all of them write.
+//!
+//! The queue that wrote a key last knows its value, and writes again at once. The queues of other nodes must
+//! read first, so they would lose every time. A queue that keeps losing therefore draws a ticket, and sends
+//! it to all nodes as a claim. A queue that hears of a claim draws a later ticket before it writes, and
+//! waits for the earlier ones. So the nodes write in rounds until only one of them is left.
+//!
+//! Turns are advice; only the condition of a write keeps a key correct. A claim runs out by itself, so a lost
+//! note or a dead node only costs time. A key with one writer causes no notes.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use quorate_ring::NodeId;
+use quorate_wire::{Name, Request};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::notes::{Note, Ticket};
+
+/// A queue claims a turn after this many lost writes in a row. One loss may just be an outdated cache.
+const LOSSES_BEFORE_CLAIM: u32 = 2;
+/// How long a claim counts, and the longest wait of one attempt.
+const CLAIM_LASTS: Duration = Duration::from_millis(500);
+/// The most keys whose claims a node remembers. It ignores claims of further keys.
+const KEYS_MAX: usize = 8_192;
+
+/// What a queue's next request means for the other writers of its key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Attempt {
+    /// A read that follows this many lost writes.
+    Read { losses: u32 },
+    /// A write that fails if the key has changed since it was read.
+    Conditional,
+    /// A write that cannot lose, but makes others lose.
+    Blind,
+}
+
+impl Attempt {
+    pub(super) fn of(request: &Request, losses: u32) -> Self {
+        let (Request::Put(write) | Request::Delete(write)) = request else {
+            return Self::Read { losses };
+        };
+        write.if_version.map_or(Self::Blind, |_| Self::Conditional)
+    }
+}
+
+/// The claims of other nodes.
+pub(super) struct Turns {
+    table: Mutex<ClaimTable>,
+    /// `CLAIM_LASTS`, except in tests.
+    lasts: Duration,
+    tell: Box<dyn Fn(Note) + Send + Sync>,
+}
+
+struct ClaimTable {
+    keys: HashMap<u64, KeyClaims>,
+    /// The highest number of a ticket that this node has seen.
+    highest: u64,
+    /// When the claims that have run out were last removed.
+    swept: Instant,
+}
+
+#[derive(Default)]
+struct KeyClaims {
+    /// Each node's ticket, and when its claim runs out.
+    nodes: BTreeMap<NodeId, (Ticket, Instant)>,
+    changed: Arc<Notify>,
+}
+
+impl Turns {
+    /// Returns a table without claims. `tell` sends a note to all other nodes.
+    pub(super) fn new(tell: impl Fn(Note) + Send + Sync + 'static) -> Self {
+        let table = ClaimTable {
+            keys: HashMap::new(),
+            highest: 0,
+            swept: Instant::now(),
+        };
+        Self {
+            table: Mutex::new(table),
+            lasts: CLAIM_LASTS,
+            tell: Box::new(tell),
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, ClaimTable> {
+        self.table.lock().expect("a panic ends the process")
+    }
+
+    /// Returns the line for a key. `lot` is a random number.
+    pub(super) fn line(&self, bucket: &str, name: &Name, lot: u64) -> Line<'_> {
+        let parts = [bucket.as_bytes(), &name.key, &name.sort].into_iter();
+        Line {
+            turns: self,
+            key: parts.fold(0, |seed, part| xxh3_64_with_seed(part, seed)),
+            lot,
+            ticket: None,
+        }
+    }
+
+    /// Records the claim of another node. It replaces that node's earlier claim.
+    pub(super) fn claimed(&self, from: NodeId, key: u64, ticket: Ticket) {
+        let (mut table, now) = (self.table(), Instant::now());
+        table.highest = table.highest.max(ticket.number);
+        if now > table.swept + self.lasts {
+            table.swept = now;
+            let counts = |claims: &KeyClaims| claims.nodes.values().any(|(_, end)| *end > now);
+            table.keys.retain(|_, claims| counts(claims));
+        }
+        if table.keys.len() < KEYS_MAX || table.keys.contains_key(&key) {
+            let claims = table.keys.entry(key).or_default();
+            claims.nodes.insert(from, (ticket, now + self.lasts));
+            claims.changed.notify_waiters();
+        }
+    }
+
+    /// Ends the claim of another node.
+    pub(super) fn released(&self, from: NodeId, key: u64) {
+        let mut table = self.table();
+        if let Some(claims) = table.keys.get_mut(&key) {
+            claims.nodes.remove(&from);
+            claims.changed.notify_waiters();
+            if claims.nodes.is_empty() {
+                table.keys.remove(&key);
+            }
+        }
+    }
+
+    /// Returns when the claims of a key run out, and the signal of their changes. With a ticket, only earlier
+    /// claims count. `None` if there are none.
+    fn ahead(&self, key: u64, of: Option<Ticket>) -> Option<(Instant, Arc<Notify>)> {
+        let table = self.table();
+        let claims = table.keys.get(&key)?;
+        let all = claims.nodes.values();
+        let earlier = all.filter(|(ticket, _)| of.is_none_or(|own| *ticket < own));
+        let end = earlier.map(|(_, end)| *end).max()?;
+        (end > Instant::now()).then(|| (end, claims.changed.clone()))
+    }
+}
+
+/// The place of one queue among the writers of its key.
+pub(super) struct Line<'a> {
+    turns: &'a Turns,
+    key: u64,
+    lot: u64,
+    /// The ticket with which this queue has claimed a turn.
+    ticket: Option<Ticket>,
+}
+
+impl Line<'_> {
+    /// Waits for the queue's turn, if it needs one. Returns true if the attempt is a conditional write that
+    /// had to give way: it would lose now, so the queue should read again.
+    pub(super) async fn wait(&mut self, attempt: Attempt) -> bool {
+        match attempt {
+            Attempt::Read { losses } if losses >= LOSSES_BEFORE_CLAIM => self.claim().await,
+            Attempt::Read { .. } => {}
+            _ if self.ticket.is_some() || self.turns.ahead(self.key, None).is_none() => {}
+            Attempt::Conditional => {
+                self.claim().await;
+                return true;
+            }
+            // A claim would make blind writers wait for each other, long after the last loser has left.
+            Attempt::Blind => self.give_way(self.draw()).await,
+        }
+        false
+    }
+
+    /// Ends the queue's turn, if it has claimed one.
+    pub(super) fn leave(&mut self) {
+        if self.ticket.take().is_some() {
+            (self.turns.tell)(Note::Release { key: self.key });
+        }
+    }
+
+    fn draw(&self) -> Ticket {
+        let mut table = self.turns.table();
+        table.highest = table.highest.saturating_add(1);
+        let number = table.highest;
+        // A new lot for each ticket, so that no queue wins every tie.
+        let lot = xxh3_64_with_seed(&number.to_le_bytes(), self.lot);
+        Ticket { number, lot }
+    }
+
+    /// Claims a turn, and waits for it. A queue that loses again keeps its ticket, and so its place.
+    async fn claim(&mut self) {
+        let (key, ticket) = (self.key, self.ticket.unwrap_or_else(|| self.draw()));
+        self.ticket = Some(ticket);
+        (self.turns.tell)(Note::Claim { key, ticket });
+        self.give_way(ticket).await;
+    }
+
+    async fn give_way(&self, ticket: Ticket) {
+        let latest = Instant::now() + self.turns.lasts;
+        let ahead = || self.turns.ahead(self.key, Some(ticket));
+        while let Some((_, signal)) = ahead() {
+            // Listen first and then look again, or a release in between would be missed.
+            let changed = signal.notified();
+            let Some((end, current)) = ahead() else {
+                return;
+            };
+            if Arc::ptr_eq(&signal, &current) && timeout_at(end.min(latest), changed).await.is_err()
+            {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        pin::{Pin, pin},
+        sync::mpsc,
+        task::{Context, Poll, Waker},
+    };
+
+    use super::*;
+
+    const LOSING: Attempt = Attempt::Read {
+        losses: LOSSES_BEFORE_CLAIM,
+    };
+
+    /// The turns of one node, and the notes that it has sent.
+    struct TestNode(NodeId, Turns, mpsc::Receiver<Note>);
+
+    impl TestNode {
+        fn new(name: &str) -> Self {
+            let (sender, sent) = mpsc::channel();
+            let mut turns = Turns::new(move |note| sender.send(note).unwrap());
+            turns.lasts = Duration::from_hours(1);
+            Self(NodeId::of_name(name), turns, sent)
+        }
+
+        fn line(&self, lot: u64) -> Line<'_> {
+            self.1.line("redis", &"k".into(), lot)
+        }
+
+        /// Delivers this node's notes, and returns their number.
+        fn reach(&self, other: &Self) -> usize {
+            let deliver = |note| match note {
+                Note::Claim { key, ticket } => other.1.claimed(self.0, key, ticket),
+                Note::Release { key } => other.1.released(self.0, key),
+                Note::Published(_) => panic!("turns publish nothing"),
+            };
+            self.2.try_iter().map(deliver).count()
+        }
+    }
+
+    fn poll(waiting: Pin<&mut impl Future<Output = bool>>) -> Poll<bool> {
+        waiting.poll(&mut Context::from_waker(Waker::noop()))
+    }
+
+    #[tokio::test]
+    async fn a_winner_gives_way_to_a_loser_and_is_next() {
+        let (a, b) = (TestNode::new("a"), TestNode::new("b"));
+        let (mut winner, mut loser) = (a.line(1), b.line(2));
+        for attempt in [
+            Attempt::Read { losses: 1 },
+            Attempt::Conditional,
+            Attempt::Blind,
+        ] {
+            assert_eq!(poll(pin!(winner.wait(attempt))), Poll::Ready(false));
+            winner.leave();
+        }
+        assert_eq!(a.reach(&b), 0, "a single writer sends nothing");
+
+        assert_eq!(poll(pin!(loser.wait(LOSING))), Poll::Ready(false));
+        b.reach(&a);
+        assert!(poll(pin!(winner.wait(Attempt::Read { losses: 0 }))).is_ready());
+        assert!(poll(pin!(winner.wait(Attempt::Blind))).is_pending());
+        let mut waiting = pin!(winner.wait(Attempt::Conditional));
+        assert!(poll(waiting.as_mut()).is_pending());
+        assert_eq!(a.reach(&b), 1);
+        assert!(poll(pin!(loser.wait(Attempt::Conditional))).is_ready());
+        loser.leave();
+        assert!(poll(pin!(loser.wait(Attempt::Conditional))).is_pending());
+        b.reach(&a);
+        assert_eq!(poll(waiting), Poll::Ready(true));
+    }
+
+    #[tokio::test]
+    async fn one_of_two_equal_claims_goes_first() {
+        let (a, b) = (TestNode::new("a"), TestNode::new("b"));
+        let mut lines = [a.line(1), b.line(2)];
+        for line in &mut lines {
+            line.wait(LOSING).await;
+        }
+        assert_eq!((a.reach(&b), b.reach(&a)), (1, 1));
+        let goes = lines
+            .each_mut()
+            .map(|line| poll(pin!(line.wait(LOSING))).is_ready());
+        assert_ne!(goes[0], goes[1]);
+    }
+
+    #[tokio::test]
+    async fn a_lost_release_only_costs_time() {
+        let (a, mut b) = (TestNode::new("a"), TestNode::new("b"));
+        b.1.lasts = Duration::from_millis(20);
+        a.line(1).wait(LOSING).await;
+        a.reach(&b);
+        let mut line = b.line(2);
+        line.wait(LOSING).await;
+        assert!(b.1.ahead(line.key, None).is_none());
+    }
+}
