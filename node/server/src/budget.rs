@@ -103,7 +103,7 @@ impl MemoryBudget {
     /// The most bytes of published messages that wait to be sent to peers. As many may wait after their
     /// arrival.
     pub(crate) fn relay_bytes(self) -> usize {
-        self.share(64, 32 * MIB)
+        self.share(64, 64 * MIB)
     }
 
     /// The most bytes that a client may send ahead on its connection, while this many are open.

@@ -187,7 +187,8 @@ impl Link {
             let patience = patience();
             !patience.is_zero() && timeout(patience, lane.pool.reserve(0)).await.is_ok()
         };
-        let has_room = !lane.pool.is_full() || wait.await;
+        // The wait also fails if only the lanes to other peers stay full, so look again.
+        let has_room = !lane.pool.is_full() || wait.await || !lane.pool.is_full();
         // Not `offer`: another publisher may fill the lane meanwhile, and that must not cost this message.
         let pushed = if has_room {
             lane.push(|buffer| wire::append(message, buffer))

@@ -209,7 +209,8 @@ impl Parts {
                 error: None,
             } => operations.answer(id, |op| op.on_scanned(cx, from, items, end)),
             // A replica that cannot scan counts as silent: the listing asks again after its timeout.
-            Message::Scanned { .. } => {}
+            // A Redis note is for the server, which takes it out before.
+            Message::Scanned { .. } | Message::Redis { .. } => {}
             Message::Tree { id, body } => self.compare(cx, from, id, body),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.maintain(shared, from, id, body),
@@ -234,7 +235,6 @@ impl Parts {
             Message::Heartbeat { id } => cx.tell_clock(from, id),
             Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
-            Message::Redis { .. } => {}
         }
     }
 
