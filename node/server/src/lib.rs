@@ -360,12 +360,21 @@ fn assemble(
     let (redis_tls, tls) = watch::channel(files::redis_tls(config)?);
     let redis = match sockets.redis {
         Some(listener) => {
+            let bound = listener.local_addr().map_err(ServeError::Start)?;
+            let member = config.own_member();
+            let member = member.map_err(|error| ServeError::config(&error))?;
+            let address = redis::OwnAddress::new(bound, &member.address);
             let listener = tokio::net::TcpListener::from_std(listener);
             let buckets = config.redis_databases();
             let seed = u64::from_le_bytes(random::random()?);
             Some((
                 listener.map_err(ServeError::Start)?,
-                redis::RedisSettings { tls, buckets, seed },
+                redis::RedisSettings {
+                    tls,
+                    buckets,
+                    seed,
+                    address,
+                },
             ))
         }
         None => None,

@@ -3,7 +3,7 @@
 //!
 //! The metrics are read from `/proc` on request. Values that cannot be read are left out.
 
-use std::{fmt::Write as _, fs};
+use std::{fmt::Write as _, fs, time::Duration};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -32,12 +32,10 @@ pub(super) fn raise_open_files() -> Result<u64, ServeError> {
 
 /// The metrics in the text format of Prometheus.
 pub(super) fn text() -> String {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let files = fs::read_dir("/proc/self/fd").map(Iterator::count);
     let mut out = String::new();
-    if let Some(ticks) = cpu_ticks(&stat) {
-        let (whole, hundredths) = (ticks / TICKS, ticks % TICKS);
-        let value = format!("{whole}.{hundredths:02}");
+    if let Some((user, system)) = cpu_times() {
+        let value = format!("{:.2}", (user + system).as_secs_f64());
         sample(&mut out, "process_cpu_seconds", "counter", "_total", &value);
     }
     if let Some(bytes) = resident() {
@@ -66,13 +64,20 @@ fn sample(out: &mut String, name: &str, kind: &str, suffix: &str, value: &str) {
     let _ = writeln!(out, "# TYPE {name} {kind}\n{name}{suffix} {value}");
 }
 
+/// The time that this process has computed in user mode, and in the kernel.
+pub(super) fn cpu_times() -> Option<(Duration, Duration)> {
+    let (user, system) = cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
+    let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS);
+    Some((time(user), time(system)))
+}
+
 /// User and system time in ticks. The process name in parentheses may contain anything, so count
 /// fields from its end.
-fn cpu_ticks(stat: &str) -> Option<u64> {
+fn cpu_ticks(stat: &str) -> Option<(u64, u64)> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11);
     let (user, system) = (fields.next()?, fields.next()?);
-    Some(user.parse::<u64>().ok()? + system.parse::<u64>().ok()?)
+    Some((user.parse().ok()?, system.parse().ok()?))
 }
 
 /// The resident memory of this process, in bytes.
@@ -95,7 +100,7 @@ mod tests {
     #[test]
     fn odd_names_of_processes_do_not_shift_the_fields() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 900 0 0 0 12 30 0 0 20 0";
-        assert_eq!(cpu_ticks(stat), Some(42));
+        assert_eq!(cpu_ticks(stat), Some((12, 30)));
         assert_eq!(cpu_ticks(""), None);
         assert_eq!(resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"), Some(12_288));
     }

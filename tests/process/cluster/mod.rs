@@ -11,6 +11,7 @@ mod moving;
 mod operator;
 mod programs;
 mod redis;
+mod redis_failover;
 mod restart;
 mod salvage;
 mod strong;

@@ -112,7 +112,7 @@ pub fn fingerprint(message: &Message) -> u64 {
         }
         Message::Announced(AnnounceAnswer { mark, .. }) => name(28, RpcId(0), &mark.to_le_bytes()),
         Message::Gossip(_) => 15,
-        Message::Heartbeat { id } => name(32, *id, &[]),
+        Message::Heartbeat { id, .. } => name(32, *id, &[]),
         Message::HeartbeatAnswer { id, .. } => name(33, *id, &[]),
         Message::Ring { id, .. } => name(16, *id, &[]),
     }

@@ -8,7 +8,8 @@
 //! Silence is counted in heartbeats, not in time. So a process that was paused does not take its
 //! own pause for a network failure.
 //!
-//! Each answer carries the peer's wall clock, for `hybrid_clock`.
+//! Each answer carries the peer's wall clock, for `hybrid_clock`. Heartbeats and answers also say where
+//! their sender serves Redis clients, so that every node can tell those clients about the others.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -59,6 +60,10 @@ pub(crate) struct Heartbeats {
     first_id: u64,
     next_round: Instant,
     wakes: Instant,
+    /// Where this node serves Redis clients now.
+    own_redis: Option<String>,
+    /// Where the peers serve Redis clients, according to their latest heartbeat or answer.
+    redis: BTreeMap<NodeId, String>,
 }
 
 impl Heartbeats {
@@ -69,12 +74,34 @@ impl Heartbeats {
             first_id,
             next_round: now,
             wakes: now,
+            own_redis: None,
+            redis: BTreeMap::new(),
         }
     }
 
     /// False if the peer has stopped answering this node.
     pub(crate) fn reaches(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_none_or(|peer| !peer.is_lost())
+    }
+
+    /// Sets where this node serves Redis clients. The peers learn of a change at once.
+    pub(crate) fn offer_redis(&mut self, now: Instant, address: Option<String>) {
+        if self.own_redis != address {
+            self.own_redis = address;
+            (self.next_round, self.wakes) = (now, now);
+        }
+    }
+
+    /// Returns where a peer serves Redis clients. `None` if it serves none, or is out of reach.
+    pub(crate) fn redis_of(&self, node: NodeId) -> Option<&str> {
+        let address = self.redis.get(&node).filter(|_| self.reaches(node));
+        address.map(String::as_str)
+    }
+
+    /// Returns the answer to the heartbeat `id`.
+    pub(crate) fn answer(&self, id: RpcId, wall_ms: u64) -> Message {
+        let redis = self.own_redis.clone();
+        Message::HeartbeatAnswer { id, wall_ms, redis }
     }
 
     /// Returns when [`timeout`](Self::timeout) must be called next.
@@ -89,11 +116,13 @@ impl Heartbeats {
             self.next_round = now + INTERVAL;
             let known = |node: &NodeId| (*node, self.peers.get(node).copied().unwrap_or_default());
             self.peers = peers.iter().map(known).collect();
+            self.redis.retain(|node, _| peers.contains(node));
         }
         let id = self.id(now);
         for (&node, peer) in &mut self.peers {
             if is_round || peer.is_awaited() {
-                out.send(node, Class::Gossip, Message::Heartbeat { id });
+                let redis = self.own_redis.clone();
+                out.send(node, Class::Gossip, Message::Heartbeat { id, redis });
                 if peer.unanswered == UNANSWERED_MAX {
                     out.event(Event::OutOfReach { node });
                 }
@@ -117,6 +146,12 @@ impl Heartbeats {
     )]
     pub(crate) fn hear(&mut self, out: &mut Outbox, now: Instant, from: NodeId, what: &Message) {
         let id = self.id(now);
+        if let Message::Heartbeat { redis, .. } | Message::HeartbeatAnswer { redis, .. } = what {
+            match redis {
+                Some(address) => self.redis.insert(from, address.clone()),
+                None => self.redis.remove(&from),
+            };
+        }
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
@@ -143,7 +178,8 @@ impl Heartbeats {
         } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + REPEAT <= now) {
             // A message came from an unreachable peer, so the link may work again: send a heartbeat now.
             peer.prompted = Some(now);
-            out.send(from, Class::Gossip, Message::Heartbeat { id });
+            let redis = self.own_redis.clone();
+            out.send(from, Class::Gossip, Message::Heartbeat { id, redis });
         }
     }
 
@@ -169,7 +205,7 @@ mod tests {
     use crate::node::fixture::{node, sent};
 
     fn heartbeat_id(message: &Message) -> RpcId {
-        let Message::Heartbeat { id } = message else {
+        let Message::Heartbeat { id, .. } = message else {
             panic!("not a heartbeat: {message:?}");
         };
         *id
@@ -210,7 +246,11 @@ mod tests {
     }
 
     const fn answer(id: RpcId) -> Message {
-        Message::HeartbeatAnswer { id, wall_ms: 1 }
+        Message::HeartbeatAnswer {
+            id,
+            wall_ms: 1,
+            redis: None,
+        }
     }
 
     #[test]
@@ -220,13 +260,38 @@ mod tests {
         test.hear(&answer(first));
         while test.reaches() {
             let id = test.wake(0).unwrap_or(first);
-            test.hear(&Message::Heartbeat { id });
+            test.hear(&Message::Heartbeat { id, redis: None });
         }
         assert_eq!(test.now.since(Instant::START).as_millis(), 2_250);
         let prompted = sent(&mut test.out);
         assert_eq!(prompted.len(), 1, "its message prompts a heartbeat");
         test.hear(&answer(heartbeat_id(&prompted[0].1)));
         assert!(test.reaches());
+    }
+
+    #[test]
+    fn an_address_for_redis_clients_counts_until_it_is_withdrawn_or_its_node_is_lost() {
+        let (mut test, mut peer) = (Test::new(), Heartbeats::new(0, Instant::START));
+        let id = test.wake(0).unwrap();
+        for address in [Some("b:6379"), None, Some("b:6380")] {
+            peer.offer_redis(test.now, address.map(str::to_owned));
+            test.hear(&peer.answer(id, 1));
+            assert_eq!(test.heartbeats.redis_of(node(2)), address);
+        }
+        test.heartbeats.lose(node(2));
+        assert_eq!(test.heartbeats.redis_of(node(2)), None);
+    }
+
+    #[test]
+    fn only_a_changed_address_brings_the_next_heartbeat_forward() {
+        let mut test = Test::new();
+        test.wake(0);
+        test.heartbeats.offer_redis(test.now, None);
+        assert!(test.now < test.heartbeats.wakes());
+        test.heartbeats
+            .offer_redis(test.now, Some("a:6379".to_owned()));
+        assert_eq!(test.now, test.heartbeats.wakes());
+        assert!(test.wake(0).is_some());
     }
 
     #[test]

@@ -215,6 +215,9 @@ pub enum Message {
     Heartbeat {
         /// The heartbeat's id, which [`Message::HeartbeatAnswer`] repeats.
         id: RpcId,
+        /// Where the sender serves Redis clients now, as `HOST:PORT`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        redis: Option<String>,
     },
     /// The answer to a `Heartbeat`.
     HeartbeatAnswer {
@@ -222,6 +225,9 @@ pub enum Message {
         id: RpcId,
         /// The node's wall clock in unix milliseconds.
         wall_ms: u64,
+        /// Where the sender serves Redis clients now, as `HOST:PORT`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        redis: Option<String>,
     },
     /// A SWIM membership message.
     Gossip(quorate_gossip::Message),

@@ -383,7 +383,14 @@ impl Fixture {
             };
             self.answer(from, Message::Gossip(message));
             let (id, wall_ms) = (RpcId(0), self.now.wall_ms);
-            self.answer(from, Message::HeartbeatAnswer { id, wall_ms });
+            self.answer(
+                from,
+                Message::HeartbeatAnswer {
+                    id,
+                    wall_ms,
+                    redis: None,
+                },
+            );
         }
     }
 
@@ -445,7 +452,8 @@ impl Fixture {
                 id: *id,
                 status: Box::<NodeStatus>::default(),
             },
-            Message::Heartbeat { id } => Message::HeartbeatAnswer {
+            Message::Heartbeat { id, .. } => Message::HeartbeatAnswer {
+                redis: None,
                 id: *id,
                 wall_ms: self.now.wall_ms,
             },

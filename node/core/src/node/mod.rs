@@ -478,6 +478,12 @@ impl Node {
         self.parts.set_drained(&mut self.shared, on)
     }
 
+    /// Tells the peers where this node serves Redis clients, as `HOST:PORT`, or that it serves none now.
+    pub fn offer_redis(&mut self, now: Moment, address: Option<String>) {
+        let heartbeats = &mut self.shared.cluster.heartbeats;
+        heartbeats.offer_redis(now.mono, address);
+    }
+
     /// Returns the progress of this node's scrub. `begin` first requests a new pass over all
     /// records.
     pub fn scrub(&mut self, begin: bool) -> ScrubProgress {

@@ -231,8 +231,8 @@ impl Parts {
                 self.directory.announced(cx, from, &who, left, &heard);
             }
             Message::Announced(answer) => self.directory.announcement_answered(cx, from, answer),
-            Message::Heartbeat { id } => cx.tell_clock(from, id),
-            Message::HeartbeatAnswer { id, wall_ms } => cx.hear_clock(from, id, wall_ms),
+            Message::Heartbeat { id, .. } => cx.tell_clock(from, id),
+            Message::HeartbeatAnswer { id, wall_ms, .. } => cx.hear_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
         }
     }

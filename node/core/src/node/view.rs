@@ -72,6 +72,26 @@ impl<'a> View<'a> {
         self.shared.cluster.is_draining()
     }
 
+    /// True once the grace period of a drain or a shutdown is over, so that data requests are refused.
+    #[must_use]
+    pub fn is_drained(self, now: Moment) -> bool {
+        let cluster = &self.shared.cluster;
+        let since = cluster.stopping.or(cluster.drained);
+        since.is_some_and(|since| since + cluster.limits.drain_grace <= now.mono)
+    }
+
+    /// The other members of the ring that serve Redis clients and are within reach: the name of each,
+    /// and its address for those clients.
+    #[must_use]
+    pub fn redis_peers(self) -> Vec<(String, String)> {
+        let cluster = &self.shared.cluster;
+        let offer = |member: &Member| {
+            let address = cluster.heartbeats.redis_of(member.id)?;
+            Some((member.name.clone(), address.to_owned()))
+        };
+        cluster.ring.members().iter().filter_map(offer).collect()
+    }
+
     /// True while the copies of this node may lack writes that it has acknowledged.
     #[must_use]
     pub fn is_rebuilding(self) -> bool {

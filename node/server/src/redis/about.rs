@@ -1,13 +1,14 @@
 //! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `INFO`.
 
 use bytes::Bytes;
-use quorate_redis::{
-    command::{COMMANDS, CommandSpec, Scope},
-    glob, no_time,
-    resp::Reply,
-};
+use quorate_redis::{glob, no_time, resp::Reply};
 
-use crate::host::Host;
+use super::{
+    command_info,
+    front::Front,
+    info::{REDIS_VERSION, info},
+    topology,
+};
 
 /// The id, name, RESP version and selected database of a connection.
 pub(super) struct Who {
@@ -17,9 +18,6 @@ pub(super) struct Who {
     pub(super) version: u8,
     pub(super) database: u32,
 }
-
-/// The Redis release that this interface reports. Client libraries choose their commands by this version.
-const REDIS_VERSION: &str = "7.2.0";
 
 /// The settings that `CONFIG GET` reports.
 const SETTINGS: [(&str, &str); 8] = [
@@ -46,26 +44,38 @@ const ENCODINGS: [&str; 5] = [
 /// Returns the reply to a command that needs no keys, or `None` for any other command.
 pub(super) fn answer(
     who: &mut Who,
-    host: &Host,
+    front: &Front,
     name: &str,
     rest: &[Bytes],
 ) -> Option<Result<Reply, Reply>> {
     Some(match name {
         "ping" => match rest {
-            [] => Ok(Reply::Simple("PONG")),
-            [text] => Ok(Reply::Bulk(text.clone())),
+            [] => front
+                .standing
+                .check(who.database)
+                .map(|()| Reply::Simple("PONG")),
+            [text] => front
+                .standing
+                .check(who.database)
+                .map(|()| Reply::Bulk(text.clone())),
             _ => Err(Reply::wrong_number("ping")),
         },
         "echo" => Ok(Reply::Bulk(rest[0].clone())),
-        "time" => host.time_ms().ok_or_else(no_time).map(|now_ms| {
+        "time" => front.host.time_ms().ok_or_else(no_time).map(|now_ms| {
             let (seconds, micros) = (now_ms / 1_000, now_ms % 1_000 * 1_000);
             let parts = [seconds, micros].map(|part| Reply::text(part.to_string()));
             Reply::Array(parts.into())
         }),
         "client" => client(who, rest),
-        "command" => commands(rest),
+        "command" => command_info::answer(rest),
         "config" => config(rest),
-        "info" => Ok(Reply::text(info(host, rest))),
+        "info" => Ok(Reply::text(info(front, rest))),
+        "cluster" => topology::cluster(front, rest),
+        "sentinel" => topology::sentinel(front, rest),
+        "role" => Ok(topology::role()),
+        "wait" => topology::wait(front, who.database, rest),
+        // Every node serves every key, for reading and for writing, so these modes change nothing.
+        "asking" | "readonly" | "readwrite" => Ok(Reply::OK),
         // No scripts or functions are stored, so flushing them succeeds.
         "function" if rest[0].eq_ignore_ascii_case(b"flush") => Ok(Reply::OK),
         "function" => Err(Reply::error("functions and scripts are not supported")),
@@ -110,54 +120,18 @@ fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
             who.name = name.clone();
             Ok(Reply::OK)
         }
-        // `CLIENT SETINFO` gives the client library's name and version. Accept and ignore them.
-        (b"setinfo", [_, _]) => Ok(Reply::OK),
+        // These give the client library's name, version and capabilities. Accept and ignore them.
+        (b"setinfo", [_, _]) | (b"capa", [_, ..]) => Ok(Reply::OK),
+        // No client is evicted for its memory, and no key records its last use.
+        (b"no-evict" | b"no-touch", [mode]) => match &mode.to_ascii_lowercase()[..] {
+            b"on" | b"off" => Ok(Reply::OK),
+            _ => Err(Reply::error("syntax error")),
+        },
         (b"info", []) => Ok(Reply::text(described(who))),
         _ => {
             let name = String::from_utf8_lossy(&rest[0]);
             Err(Reply::error(&format!("CLIENT {name} is not supported")))
         }
-    }
-}
-
-fn described(command: &CommandSpec) -> Reply {
-    let (first, last, step) = match command.scope {
-        Scope::Key(_) => (1, 1, 1),
-        Scope::Each(_, step, _) => (1, -1, i64::try_from(step).unwrap_or(1)),
-        Scope::Several => (1, 2, 1),
-        Scope::Server => (0, 0, 0),
-    };
-    let flag = if command.writes { "write" } else { "readonly" };
-    Reply::Array(vec![
-        Reply::text(command.name),
-        Reply::Integer(command.arity.into()),
-        Reply::Set(vec![Reply::Simple(flag)]),
-        Reply::Integer(first),
-        Reply::Integer(last),
-        Reply::Integer(step),
-    ])
-}
-
-fn commands(rest: &[Bytes]) -> Result<Reply, Reply> {
-    let Some((what, names)) = rest.split_first() else {
-        return Ok(Reply::Array(COMMANDS.iter().map(described).collect()));
-    };
-    let of = |name: &Bytes| {
-        let mut all = COMMANDS.iter();
-        let found = all.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()));
-        found.map_or(Reply::NilArray, described)
-    };
-    match &what.to_ascii_lowercase()[..] {
-        b"count" => Ok(Reply::count(COMMANDS.len())),
-        b"info" => Ok(Reply::Array(names.iter().map(of).collect())),
-        b"list" => {
-            let names = COMMANDS.iter().map(|command| Reply::text(command.name));
-            Ok(Reply::Array(names.collect()))
-        }
-        b"docs" => Ok(Reply::Map(Vec::new())),
-        _ => Err(Reply::error(
-            "only COMMAND COUNT, DOCS, INFO and LIST are supported",
-        )),
     }
 }
 
@@ -186,29 +160,4 @@ fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
             "only CONFIG GET, RESETSTAT and SET are supported",
         )),
     }
-}
-
-/// Returns the named sections of `INFO`, or all if none is named.
-fn info(host: &Host, names: &[Bytes]) -> String {
-    let all = format!(
-        "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\n\
-         server_name:quorate\r\nquorate_version:{}\r\nnode:{}\r\n\r\n\
-         # Persistence\r\nloading:{}\r\n\r\n\
-         # Replication\r\nrole:master\r\nconnected_slaves:0\r\nring_epoch:{}\r\n",
-        env!("CARGO_PKG_VERSION"),
-        host.name,
-        u8::from(!host.is_ready()),
-        host.ring_epoch(),
-    );
-    let is_wanted = |section: &&str| {
-        names.is_empty()
-            || names.iter().any(|name| {
-                let title = section.get(2..2 + name.len()).unwrap_or_default();
-                let is_all = ["all", "default", "everything"].map(str::as_bytes);
-                let name = name.to_ascii_lowercase();
-                is_all.contains(&&name[..]) || title.as_bytes().eq_ignore_ascii_case(&name)
-            })
-    };
-    let sections: Vec<&str> = all.split("\r\n\r\n").filter(is_wanted).collect();
-    sections.join("\r\n\r\n")
 }

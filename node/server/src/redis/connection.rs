@@ -75,6 +75,7 @@ where
     let mut parser = Parser::default();
     // The memory of a large command or transaction, and when that began to arrive.
     let (mut large, mut since) = (None, None);
+    let mut closing = std::pin::pin!(front.closing());
     'connection: loop {
         loop {
             match parser.command() {
@@ -115,7 +116,7 @@ where
         // Biased: stopping comes first. Reading is cancel-safe.
         let read = tokio::select! {
             biased;
-            () = front.stop.cancelled() => break,
+            () = &mut closing => break,
             () = gone.cancelled() => break,
             () = replaced(stranger.as_ref()) => break,
             read = reader.read_buf(parser.buffer()) => read,

@@ -10,9 +10,17 @@ use std::sync::{
 use quorate_core::message::Principal;
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::{
+    sync::{CancellationToken, WaitForCancellationFutureOwned},
+    task::TaskTracker,
+};
 
-use super::{cursors::ScanCursors, keys::KeyQueues};
+use super::{
+    cursors::ScanCursors,
+    keys::KeyQueues,
+    standing::{OwnAddress, Standing},
+    stats::Stats,
+};
 use crate::{host::Host, token::Tokens};
 
 /// The settings of the Redis interface.
@@ -22,6 +30,7 @@ pub(crate) struct RedisSettings {
     /// The name of the bucket behind each Redis database.
     pub(crate) buckets: Vec<String>,
     pub(crate) seed: u64,
+    pub(crate) address: OwnAddress,
 }
 
 /// The state that all Redis connections share: the handle of the node, and the limits.
@@ -35,6 +44,8 @@ pub(crate) struct Front {
     pub(super) connections: Arc<Semaphore>,
     pub(super) strangers: Strangers,
     pub(super) cursors: ScanCursors,
+    pub(super) standing: Arc<Standing>,
+    pub(super) stats: Stats,
     sessions: AtomicU64,
 }
 
@@ -42,12 +53,20 @@ impl Front {
     pub(crate) fn new(
         host: Arc<Host>,
         tokens: Tokens,
-        RedisSettings { tls, buckets, seed }: RedisSettings,
+        RedisSettings {
+            tls,
+            buckets,
+            seed,
+            address,
+        }: RedisSettings,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
         let connections = host.buffers.budget.redis_connections();
+        let standing = Standing::new(host.clone(), buckets.clone(), address, stop.clone());
         Self {
+            standing: Arc::new(standing),
+            stats: Stats::new(seed),
             keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
             host,
             tokens,
@@ -72,6 +91,12 @@ impl Front {
     pub(super) fn window(&self) -> usize {
         let budget = self.host.buffers.budget;
         budget.client_window(budget.redis_connections() - self.connections.available_permits())
+    }
+
+    /// Completes when the connections that are open now have to close: the node stops, is drained, or
+    /// has lost its quorum. A connection makes this future once, so that it misses none of these.
+    pub(super) fn closing(&self) -> WaitForCancellationFutureOwned {
+        self.standing.closing().cancelled_owned()
     }
 
     pub(super) fn next_session(&self) -> u64 {

@@ -15,16 +15,25 @@
 //! | `database` | commands about several keys, or all |
 //! | `collections` | commands that read a range of a hash or set, in a sorted bucket |
 //! | `cursors` | the cursors of scans of such hashes and sets |
-//! | `about` | commands about the server, such as `INFO` |
+//! | `about` | commands about the server, such as `HELLO` and `CONFIG` |
+//! | `info`, `stats` | `INFO`, and the counters that it reports |
+//! | `command_info` | `COMMAND`: where the keys of each command are |
+//! | `topology` | the nodes, as clients for Redis Cluster and Sentinel ask for them |
+//! | `standing` | whether this node is of use to clients now; closes their connections if it is not |
 
 mod about;
 mod collections;
+mod command_info;
 mod connection;
 mod cursors;
 mod database;
 mod front;
+mod info;
 mod keys;
 mod session;
+mod standing;
+mod stats;
+mod topology;
 
 use std::{sync::Arc, time::Duration};
 
@@ -35,9 +44,11 @@ use tokio::{
     time::timeout,
 };
 
-pub(super) use self::front::{Front, RedisSettings};
 use self::{connection::converse, front::Stranger};
-use super::listener::accept;
+pub(super) use self::{
+    front::{Front, RedisSettings},
+    standing::OwnAddress,
+};
 
 /// The first byte of a TLS handshake. No Redis command begins with this byte.
 const TLS_HANDSHAKE: u8 = 0x16;
@@ -47,13 +58,20 @@ const REPLACED_WITHIN: Duration = Duration::from_secs(1);
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
-    while let Some(stream) = accept(&listener, &front.stop, || {}).await {
+    let watch = front.standing.clone().watch();
+    front
+        .tasks
+        .spawn(front.stop.clone().run_until_cancelled_owned(watch));
+    let mut listener = Some(listener);
+    while let Some(stream) = front.standing.accept(&mut listener).await {
         let Some(permit) = permit(&front).await else {
             front.host.metrics.refused(Limit::RedisConnections);
+            front.stats.count_rejected();
             let refusal = b"-ERR max number of clients reached\r\n";
             let _ = stream.try_write(refusal);
             continue;
         };
+        front.stats.count_connection();
         let (one, stranger) = (front.clone(), front.strangers.admit());
         front.tasks.spawn(async move {
             one.host.metrics.connected("redis", 1);
@@ -83,7 +101,7 @@ async fn greet(front: &Arc<Front>, stream: TcpStream, stranger: Stranger) {
     let mut first = [0];
     let peeked = tokio::select! {
         biased;
-        () = front.stop.cancelled() => return,
+        () = front.closing() => return,
         () = stranger.replaced.cancelled() => return,
         peeked = stream.peek(&mut first) => peeked,
     };

@@ -197,6 +197,7 @@ impl RedisSession {
             self.checked = Instant::now();
             self.user = self.front.principal(&self.token);
         }
+        self.front.stats.count_command();
         let command = match find(&words).and_then(|command| self.permitted(command)) {
             Ok(command) => command,
             Err(refusal) => {
@@ -405,7 +406,7 @@ impl RedisSession {
                 *self = Self::new(front, answering);
                 Ok(Reply::Simple("RESET"))
             }
-            _ => match about::answer(&mut self.who, &self.front.host, name, rest) {
+            _ => match about::answer(&mut self.who, &self.front, name, rest) {
                 Some(reply) => reply,
                 None => {
                     self.settle().await?;

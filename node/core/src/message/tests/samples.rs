@@ -32,8 +32,15 @@ const RECORD: Bytes = Bytes::from_static(b"\x00record");
 /// Returns all samples, in the order of `golden.txt`.
 pub(super) fn samples() -> Vec<Message> {
     let heartbeats = vec![
-        Message::Heartbeat { id: ID },
-        Message::HeartbeatAnswer { id: ID, wall_ms: 7 },
+        Message::Heartbeat {
+            id: ID,
+            redis: None,
+        },
+        Message::HeartbeatAnswer {
+            id: ID,
+            wall_ms: 7,
+            redis: None,
+        },
     ];
     [
         hot(),

@@ -8,7 +8,7 @@ use quorate_ring::NodeId;
 
 use crate::{
     cluster::hybrid_clock::META_BOUND_KEY,
-    message::{Class, Message, RpcId},
+    message::{Class, RpcId},
     runtime::{api::Output, context::Cx, event::Event, outbox::Then},
     storage::{Command, Table},
 };
@@ -17,7 +17,7 @@ impl Cx<'_> {
     /// Answers a peer's heartbeat with this node's wall clock.
     pub(crate) fn tell_clock(&mut self, to: NodeId, id: RpcId) {
         let wall_ms = self.now.wall_ms;
-        let answer = Message::HeartbeatAnswer { id, wall_ms };
+        let answer = self.cluster.heartbeats.answer(id, wall_ms);
         self.out.send(to, Class::Gossip, answer);
     }
 

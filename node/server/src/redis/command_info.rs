@@ -1,0 +1,240 @@
+//! Answers `COMMAND`, in the form of Redis 7. Cluster clients and proxies learn from it where the keys of a
+//! command are.
+
+use bytes::Bytes;
+use quorate_redis::{
+    command::{COMMANDS, CommandSpec, Scope, find},
+    resp::Reply,
+};
+
+/// Which words of a command are keys. The name is word 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum KeyWords {
+    None,
+    /// Every `step`th word from the first argument to `last`. A negative `last` counts from the end.
+    Range {
+        last: i8,
+        step: u8,
+    },
+    /// The word at this place is the number of the keys that follow it.
+    Counted(u8),
+}
+
+fn key_words(command: &CommandSpec) -> KeyWords {
+    let until = |last| KeyWords::Range { last, step: 1 };
+    match (command.name, command.scope) {
+        ("eval" | "eval_ro" | "evalsha" | "evalsha_ro", _) => KeyWords::Counted(2),
+        ("sintercard" | "lmpop" | "zmpop", _) => KeyWords::Counted(1),
+        ("blpop" | "brpop" | "bzpopmax" | "bzpopmin", _) => until(-2),
+        ("copy" | "lmove" | "rename" | "renamenx" | "rpoplpush" | "smove", _) => until(2),
+        ("msetnx", _) => KeyWords::Range { last: -1, step: 2 },
+        ("sdiff" | "sinter" | "sunion" | "watch", _) | (_, Scope::Several) => until(-1),
+        ("quorate.get" | "quorate.put", _) | (_, Scope::Key(_)) => until(1),
+        (_, Scope::Each(_, step, _)) => KeyWords::Range {
+            last: -1,
+            step: u8::try_from(step).unwrap_or(1),
+        },
+        (_, Scope::Server) => KeyWords::None,
+    }
+}
+
+fn map<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
+    Reply::Map(
+        fields
+            .map(|(name, value)| (Reply::text(name), value))
+            .into(),
+    )
+}
+
+/// Returns the key specification: the word at which the search for keys begins, and how it goes on.
+fn key_spec(command: &CommandSpec) -> Option<Reply> {
+    let number = |number: i8| Reply::Integer(number.into());
+    let (index, kind, spec) = match key_words(command) {
+        KeyWords::None => return None,
+        KeyWords::Range { last, step } => {
+            // Here a last key that does not count from the end counts from the first key.
+            let last = if last < 0 { last } else { last - 1 };
+            let step = Reply::Integer(step.into());
+            let spec = [
+                ("lastkey", number(last)),
+                ("keystep", step),
+                ("limit", number(0)),
+            ];
+            (1, "range", spec)
+        }
+        KeyWords::Counted(at) => {
+            let spec = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
+            (
+                at,
+                "keynum",
+                spec.map(|(name, value)| (name, number(value))),
+            )
+        }
+    };
+    let typed = |kind, spec| map([("type", Reply::text(kind)), ("spec", spec)]);
+    let index = map([("index", Reply::Integer(index.into()))]);
+    let access = if command.writes { "RW" } else { "RO" };
+    Some(map([
+        ("flags", Reply::Set(vec![Reply::Simple(access)])),
+        ("begin_search", typed("index", index)),
+        ("find_keys", typed(kind, map(spec))),
+    ]))
+}
+
+fn described(command: &CommandSpec) -> Reply {
+    let keys = key_words(command);
+    let (mut flags, mut categories) = (Vec::new(), Vec::new());
+    if command.writes {
+        flags.push(Reply::Simple("write"));
+        categories.push(Reply::Simple("@write"));
+    } else if keys != KeyWords::None
+        || matches!(command.name, "dbsize" | "keys" | "randomkey" | "scan")
+    {
+        flags.push(Reply::Simple("readonly"));
+        categories.push(Reply::Simple("@read"));
+    }
+    let (first, last, step) = match keys {
+        KeyWords::None => (0, 0, 0),
+        KeyWords::Range { last, step } => (1, last, step),
+        KeyWords::Counted(_) => {
+            flags.push(Reply::Simple("movablekeys"));
+            (0, 0, 0)
+        }
+    };
+    let (tips, subcommands) = (Reply::Set(Vec::new()), Reply::Array(Vec::new()));
+    Reply::Array(vec![
+        Reply::text(command.name),
+        Reply::Integer(command.arity.into()),
+        Reply::Set(flags),
+        Reply::Integer(first),
+        Reply::Integer(last.into()),
+        Reply::Integer(step.into()),
+        Reply::Set(categories),
+        tips,
+        Reply::Array(key_spec(command).into_iter().collect()),
+        subcommands,
+    ])
+}
+
+/// Returns the keys among the words of a command. `None` if the number of keys is not valid.
+fn keys_among(keys: KeyWords, words: &[Bytes]) -> Option<Vec<&Bytes>> {
+    match keys {
+        KeyWords::None => Some(Vec::new()),
+        KeyWords::Range { last, step } => {
+            let from_end = || words.len().checked_add_signed(last.into());
+            let last = usize::try_from(last).ok().or_else(from_end)?;
+            Some(words.get(1..=last)?.iter().step_by(step.into()).collect())
+        }
+        KeyWords::Counted(at) => {
+            let (count, rest) = words.get(usize::from(at)..)?.split_first()?;
+            let count: usize = std::str::from_utf8(count).ok()?.parse().ok()?;
+            Some(rest.get(..count)?.iter().collect())
+        }
+    }
+}
+
+/// Answers `COMMAND GETKEYS`. Clients recognize the errors by their words.
+fn get_keys(words: &[Bytes]) -> Result<Reply, Reply> {
+    let invalid = || Reply::error("Invalid arguments specified for command");
+    let keys = match key_words(find(words).map_err(|_| invalid())?) {
+        KeyWords::None => return Err(Reply::error("The command has no key arguments")),
+        keys @ (KeyWords::Range { .. } | KeyWords::Counted(_)) => keys,
+    };
+    Ok(Reply::strings(keys_among(keys, words).ok_or_else(invalid)?))
+}
+
+/// Answers `COMMAND`.
+pub(super) fn answer(rest: &[Bytes]) -> Result<Reply, Reply> {
+    let all = || Reply::Array(COMMANDS.iter().map(described).collect());
+    let Some((what, words)) = rest.split_first() else {
+        return Ok(all());
+    };
+    let of = |name: &Bytes| {
+        let mut all = COMMANDS.iter();
+        let found = all.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()));
+        found.map_or(Reply::Nil, described)
+    };
+    match (&what.to_ascii_lowercase()[..], words) {
+        (b"count", []) => Ok(Reply::count(COMMANDS.len())),
+        (b"info", []) => Ok(all()),
+        // Each description takes a hundred times the memory of its name.
+        (b"info", names) if names.len() > 4 * COMMANDS.len() => Err(Reply::error(
+            "COMMAND INFO has too many names; without names it describes all commands",
+        )),
+        (b"info", names) => Ok(Reply::Array(names.iter().map(of).collect())),
+        (b"getkeys", [_, ..]) => get_keys(words),
+        (b"list", []) => {
+            let names = COMMANDS.iter().map(|command| Reply::text(command.name));
+            Ok(Reply::Array(names.collect()))
+        }
+        // The server has no help texts.
+        (b"docs", _) => Ok(Reply::Map(Vec::new())),
+        _ => Err(Reply::error(
+            "only COMMAND COUNT, DOCS, GETKEYS, INFO and LIST (without a filter) are supported",
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(line: &'static str) -> Vec<Bytes> {
+        line.split_whitespace().map(Bytes::from).collect()
+    }
+
+    #[test]
+    fn the_keys_of_commands_are_found() {
+        for (line, keys) in [
+            ("SET a 1", "a"),
+            ("MSET a 1 b 2", "a b"),
+            ("MSETNX a 1 b 2", "a b"),
+            ("COPY a b REPLACE", "a b"),
+            ("LMOVE a a LEFT LEFT", "a a"),
+            ("SUNIONSTORE a b c", "a b c"),
+            ("WATCH a b", "a b"),
+            ("SINTERCARD 2 a b LIMIT 1", "a b"),
+        ] {
+            let keys = Reply::strings(&words(keys));
+            assert_eq!(get_keys(&words(line)), Ok(keys), "{line}");
+        }
+        for line in [
+            "PING",
+            "GET",
+            "NOTHING a",
+            "SINTERCARD 3 a b",
+            "SINTERCARD x a",
+        ] {
+            get_keys(&words(line)).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn timeouts_and_arguments_of_scripts_are_no_keys() {
+        for (line, keys) in [
+            ("blpop a b 0", "a b"),
+            ("eval s 1 a b", "a"),
+            ("evalsha s 0 a", ""),
+        ] {
+            let name = line.split(' ').next().unwrap();
+            let command = CommandSpec {
+                name,
+                ..*find(&words("PING")).unwrap()
+            };
+            let (line, keys) = (words(line), words(keys));
+            assert_eq!(
+                keys_among(key_words(&command), &line),
+                Some(keys.iter().collect())
+            );
+        }
+    }
+
+    #[test]
+    fn a_description_has_ten_elements() {
+        let Reply::Array(mset) = described(find(&words("MSET a 1")).unwrap()) else {
+            panic!("not an array");
+        };
+        assert_eq!(mset.len(), 10);
+        assert_eq!(mset[3..6], [1, -1, 2].map(Reply::Integer));
+    }
+}

@@ -1,0 +1,137 @@
+//! Answers `INFO`. The figures are those of this node. A field that has no true value here is left out.
+
+use std::{
+    fmt::{Display, Write as _},
+    sync::atomic::Ordering::Relaxed,
+};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+
+use super::front::Front;
+use crate::{host::service::ServiceStage, process};
+
+/// The Redis release that this interface reports. Client libraries choose their commands by this version.
+pub(super) const REDIS_VERSION: &str = "7.2.0";
+
+/// The text of an answer.
+struct InfoText(String);
+
+impl InfoText {
+    fn field(&mut self, name: &str, value: impl Display) {
+        let _ = write!(self.0, "{name}:{value}\r\n");
+    }
+}
+
+/// The title of a section, and the function that writes its fields.
+type Section = (&'static str, fn(&Front, &mut InfoText));
+
+const SECTIONS: [Section; 8] = [
+    ("Server", server),
+    ("Clients", clients),
+    ("Memory", memory),
+    ("Persistence", persistence),
+    ("Stats", stats),
+    ("Replication", replication),
+    ("CPU", cpu),
+    ("Cluster", cluster),
+];
+
+/// Returns the named sections, or all if none is named.
+pub(super) fn info(front: &Front, names: &[Bytes]) -> String {
+    let is_named = |word: &str| {
+        let mut names = names.iter();
+        names.any(|name| name.eq_ignore_ascii_case(word.as_bytes()))
+    };
+    let is_all = names.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
+    let section = |(title, write): &Section| {
+        let mut text = InfoText(format!("# {title}\r\n"));
+        write(front, &mut text);
+        text.0
+    };
+    let wanted = SECTIONS
+        .iter()
+        .filter(|(title, _)| is_all || is_named(title));
+    wanted.map(section).collect::<Vec<_>>().join("\r\n")
+}
+
+fn server(front: &Front, text: &mut InfoText) {
+    let uptime = front.host.clock.mono().since(Instant::START).as_secs();
+    text.field("redis_version", REDIS_VERSION);
+    text.field("redis_mode", "standalone");
+    text.field("server_name", "quorate");
+    text.field("quorate_version", env!("CARGO_PKG_VERSION"));
+    text.field("node", &front.host.name);
+    text.field("os", std::env::consts::OS);
+    text.field("arch_bits", usize::BITS);
+    text.field("process_id", std::process::id());
+    text.field("run_id", &front.stats.run_id);
+    text.field("tcp_port", front.standing.address.bound.port());
+    text.field("uptime_in_seconds", uptime);
+    text.field("uptime_in_days", uptime / 86_400);
+}
+
+fn clients(front: &Front, text: &mut InfoText) {
+    let most = front.host.buffers.budget.redis_connections();
+    text.field(
+        "connected_clients",
+        most - front.connections.available_permits(),
+    );
+    text.field("maxclients", most);
+    text.field("blocked_clients", front.stats.blocked.load(Relaxed));
+}
+
+fn memory(front: &Front, text: &mut InfoText) {
+    if let Some(bytes) = process::resident() {
+        let hundredths = (bytes as u64 * 100) >> 20;
+        let human = format!("{}.{:02}M", hundredths / 100, hundredths % 100);
+        text.field("used_memory", bytes);
+        text.field("used_memory_human", human);
+        text.field("used_memory_rss", bytes);
+    }
+    // The data is on disk, so memory does not limit it, and no key is ever evicted.
+    text.field("maxmemory", 0);
+    text.field("maxmemory_policy", "noeviction");
+    text.field("memory_budget", front.host.buffers.budget.total());
+}
+
+fn persistence(front: &Front, text: &mut InfoText) {
+    let is_starting = front.host.service().stage == ServiceStage::Starting;
+    text.field("loading", u8::from(is_starting));
+    text.field("rdb_bgsave_in_progress", 0);
+    text.field("aof_enabled", 1);
+    text.field("aof_rewrite_in_progress", 0);
+}
+
+fn stats(front: &Front, text: &mut InfoText) {
+    let stats = &front.stats;
+    text.field(
+        "total_connections_received",
+        stats.connections.load(Relaxed),
+    );
+    text.field("total_commands_processed", stats.commands.load(Relaxed));
+    text.field("rejected_connections", stats.rejected.load(Relaxed));
+    text.field("evicted_keys", 0);
+}
+
+fn replication(front: &Front, text: &mut InfoText) {
+    let service = front.host.service();
+    text.field("role", "master");
+    text.field("connected_slaves", 0);
+    text.field("ring_epoch", front.host.ring_epoch());
+    text.field("ring_members", service.members);
+    text.field("ring_members_reached", service.reached);
+}
+
+fn cpu(_: &Front, text: &mut InfoText) {
+    if let Some((user, system)) = process::cpu_times() {
+        text.field("used_cpu_sys", format!("{:.6}", system.as_secs_f64()));
+        text.field("used_cpu_user", format!("{:.6}", user.as_secs_f64()));
+    }
+}
+
+fn cluster(_: &Front, text: &mut InfoText) {
+    // At 1, libraries replace their plain client with one for Redis Cluster, and give up databases and
+    // commands on several keys. Clients for Redis Cluster ask `CLUSTER SLOTS` instead.
+    text.field("cluster_enabled", 0);
+}

@@ -1,0 +1,262 @@
+//! Decides whether this node is of use to Redis clients now, and gives them a reason to leave if it is not.
+//!
+//! | the node | `PING` | open connections | new connections | named to clients |
+//! |---|---|---|---|---|
+//! | is drained or stops, within `drain_grace` | fails | stay | accepted | no |
+//! | is drained or stops, after that | | closed | refused | no |
+//! | reaches too few nodes for one database | fails in that database | stay | accepted | yes |
+//! | reaches too few nodes for every database | fails | closed once | accepted | no |
+//!
+//! A node without a quorum accepts new connections, because all other nodes may be down. Then its errors
+//! tell more than a closed port.
+
+use std::{
+    io,
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use quorate_redis::resp::Reply;
+use quorate_wire::{BucketInfo, Mode};
+use tokio::{
+    net::{TcpListener, TcpSocket, TcpStream},
+    sync::watch,
+    time::sleep,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    host::{
+        Host,
+        service::{Service, ServiceStage},
+    },
+    listener::accept,
+};
+
+/// The time between two looks at the state of the node.
+const WATCH_EVERY: Duration = Duration::from_millis(100);
+/// The pause after a failed attempt to listen again.
+const LISTEN_AGAIN: Duration = Duration::from_secs(1);
+/// The most connections that wait to be accepted. The system may allow fewer.
+const BACKLOG: u32 = 1_024;
+
+/// Where Redis clients reach this node.
+#[derive(Clone, Debug)]
+pub(crate) struct OwnAddress {
+    /// The address of the listening socket.
+    pub(super) bound: SocketAddr,
+    /// The host that clients are told. An IPv6 address has no brackets.
+    pub(super) host: String,
+    /// False if the socket is on loopback while the cluster is not. The clients of other nodes would
+    /// look for this node on their own machines.
+    is_shared: bool,
+}
+
+impl OwnAddress {
+    /// `advertised` is the `HOST:PORT` at which other nodes reach this one. Its host stands in for a socket
+    /// that listens on every address.
+    pub(crate) fn new(bound: SocketAddr, advertised: &str) -> Self {
+        let member = advertised
+            .rsplit_once(':')
+            .map_or(advertised, |(host, _)| host);
+        let member = member.trim_matches(['[', ']']);
+        let is_local = member == "localhost"
+            || advertised
+                .parse()
+                .is_ok_and(|at: SocketAddr| at.ip().is_loopback());
+        let host = if bound.ip().is_unspecified() {
+            member.to_owned()
+        } else {
+            bound.ip().to_string()
+        };
+        Self {
+            bound,
+            host,
+            is_shared: is_local || !bound.ip().is_loopback(),
+        }
+    }
+
+    /// The address that the other nodes pass on to their clients.
+    fn offer(&self) -> Option<String> {
+        let address = || format!("{}:{}", self.host, self.bound.port());
+        self.is_shared.then(address)
+    }
+}
+
+/// Whether this node is of use to Redis clients.
+pub(super) struct Standing {
+    host: Arc<Host>,
+    /// The name of the bucket behind each Redis database.
+    buckets: Vec<String>,
+    pub(super) address: OwnAddress,
+    stop: CancellationToken,
+    /// Cancelled to close the open connections. A new token replaces it when connections may stay again.
+    closing: Mutex<CancellationToken>,
+    is_drained: watch::Sender<bool>,
+}
+
+const fn has_majority(service: Service) -> bool {
+    service.members < 2 * service.reached
+}
+
+/// True if a node that reaches no majority can still read or write the bucket.
+fn serves_in_minority(bucket: &BucketInfo, reached: usize) -> bool {
+    bucket.mode != Mode::Strong && usize::from(bucket.r.min(bucket.w)) <= reached
+}
+
+impl Standing {
+    pub(super) fn new(
+        host: Arc<Host>,
+        buckets: Vec<String>,
+        address: OwnAddress,
+        stop: CancellationToken,
+    ) -> Self {
+        Self {
+            host,
+            buckets,
+            address,
+            closing: Mutex::new(stop.child_token()),
+            stop,
+            is_drained: watch::Sender::new(false),
+        }
+    }
+
+    fn token(&self) -> MutexGuard<'_, CancellationToken> {
+        self.closing.lock().expect("a panic ends the process")
+    }
+
+    /// Returns the token that is cancelled when the connections that are open now have to close.
+    pub(super) fn closing(&self) -> CancellationToken {
+        self.token().clone()
+    }
+
+    /// Returns the bucket of a database, if it exists.
+    pub(super) fn bucket(&self, database: u32) -> Option<BucketInfo> {
+        let name = &self.buckets[database as usize];
+        let mut known = self.host.known_buckets().into_iter();
+        known.find(|bucket| bucket.name == *name)
+    }
+
+    /// Fails with the reason why a client of this database should use another node.
+    pub(super) fn check(&self, database: u32) -> Result<(), Reply> {
+        let buckets = std::slice::from_ref(&self.buckets[database as usize]);
+        self.check_buckets(self.host.service(), buckets)
+    }
+
+    /// Fails with the reason why every client should use another node.
+    pub(super) fn check_any(&self) -> Result<(), Reply> {
+        self.check_buckets(self.host.service(), &self.buckets)
+    }
+
+    fn check_buckets(&self, service: Service, buckets: &[String]) -> Result<(), Reply> {
+        let name = &self.host.name;
+        let serves = |bucket: &BucketInfo| {
+            buckets.contains(&bucket.name) && serves_in_minority(bucket, service.reached)
+        };
+        Err(Reply::Error(match service.stage {
+            ServiceStage::Starting => {
+                format!("LOADING {name} has just started and is not ready yet")
+            }
+            ServiceStage::Draining | ServiceStage::Drained => {
+                format!("LOADING {name} is drained or stops: use another node")
+            }
+            ServiceStage::Ready
+                if has_majority(service) || self.host.known_buckets().iter().any(serves) =>
+            {
+                return Ok(());
+            }
+            ServiceStage::Ready => format!(
+                "CLUSTERDOWN {name} reaches only {} of {} nodes: use another node, or start the others",
+                service.reached, service.members
+            ),
+        }))
+    }
+
+    /// Follows the state of the node: tells the peers, and closes connections. Never returns.
+    pub(super) async fn watch(self: Arc<Self>) {
+        let mut was_useful = false;
+        loop {
+            let service = self.host.service();
+            let is_useful = self.check_buckets(service, &self.buckets).is_ok();
+            if is_useful != was_useful {
+                let offer = self.address.offer().filter(|_| is_useful);
+                self.host.offer_redis(offer);
+            }
+            let is_drained = service.stage == ServiceStage::Drained;
+            let has_lost_quorum = was_useful && !is_useful && service.stage == ServiceStage::Ready;
+            if is_drained || has_lost_quorum {
+                self.token().cancel();
+            }
+            // The new token comes before the new listener, or the first connections would be closed.
+            if !is_drained && self.token().is_cancelled() {
+                *self.token() = self.stop.child_token();
+            }
+            self.is_drained
+                .send_if_modified(|was| std::mem::replace(was, is_drained) != is_drained);
+            was_useful = is_useful;
+            sleep(WATCH_EVERY).await;
+        }
+    }
+
+    /// Returns the next connection, or `None` once the node stops.
+    ///
+    /// While the node is drained, there is no listener. Only a refused connection makes a client try the
+    /// next address of a name.
+    pub(super) async fn accept(&self, listener: &mut Option<TcpListener>) -> Option<TcpStream> {
+        let mut drained = self.is_drained.subscribe();
+        loop {
+            if let Some(open) = listener {
+                // Biased: the drain comes first. Accepting is cancel-safe.
+                tokio::select! {
+                    biased;
+                    _ = drained.wait_for(|is_drained| *is_drained) => {}
+                    stream = accept(open, &self.stop, || {}) => return stream,
+                }
+            }
+            *listener = None;
+            // A bound socket refuses connections, and keeps the system from using the port for others.
+            let socket = bind(self.address.bound);
+            let let_back = drained.wait_for(|is_drained| !is_drained);
+            self.stop.run_until_cancelled(let_back).await?.ok()?;
+            match socket.and_then(|socket| socket.listen(BACKLOG)) {
+                Ok(open) => *listener = Some(open),
+                Err(error) => {
+                    tracing::warn!(%error, "the port for Redis clients cannot be opened again; retrying");
+                    self.stop.run_until_cancelled(sleep(LISTEN_AGAIN)).await?;
+                }
+            }
+        }
+    }
+}
+
+fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // Connections that are closing still use the port.
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peers_are_offered_an_address_that_their_clients_can_reach() {
+        for (bound, advertised, offer) in [
+            ("10.0.0.1:6379", "a.example:7000", Some("10.0.0.1:6379")),
+            ("0.0.0.0:6379", "a.example:7000", Some("a.example:6379")),
+            ("[::]:6379", "[fd00::1]:7000", Some("fd00::1:6379")),
+            ("127.0.0.1:6379", "127.0.0.1:7000", Some("127.0.0.1:6379")),
+            ("127.0.0.1:6379", "localhost:7000", Some("127.0.0.1:6379")),
+            ("127.0.0.1:6379", "10.0.0.1:7000", None),
+        ] {
+            let address = OwnAddress::new(bound.parse().unwrap(), advertised);
+            assert_eq!(address.offer().as_deref(), offer, "{bound} {advertised}");
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! Describes the nodes to clients for Redis Cluster and for Sentinel, so that they go on when one fails.
+//!
+//! Every node serves every key. So the answers here only spread the clients, and nodes need not agree on
+//! them: a client that follows an old answer is served all the same, and never sees `MOVED`.
+//!
+//! A cluster client learns of one master for each serving node, with an equal share of the hash slots. A
+//! Sentinel client learns that the node it has asked is the master, and that the others are sentinels. It
+//! asks the next node when its own fails, so it need not wait until the cluster has noticed the failure.
+
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use crc::{CRC_16_XMODEM, Crc};
+use quorate_redis::resp::Reply;
+use quorate_wire::Mode;
+
+use super::{front::Front, stats::id_of};
+use crate::host::service::ServiceStage;
+
+/// The number of hash slots of Redis Cluster.
+const SLOTS: usize = 16_384;
+/// The names that `SENTINEL MASTERS` lists, in which redis-py looks for its own. The other subcommands
+/// take any name.
+const MASTER_NAMES: [&str; 2] = ["mymaster", "quorate"];
+
+/// A node that serves Redis clients now.
+#[derive(Debug)]
+struct ServingNode {
+    id: String,
+    host: String,
+    port: u16,
+    is_me: bool,
+}
+
+fn node_id(front: &Front, name: &str) -> String {
+    id_of(&[&front.host.cluster.to_le_bytes(), name.as_bytes()].concat())
+}
+
+/// Returns the serving nodes, at least one, in the order of their ids. Fails if the client should ask
+/// another node.
+fn serving(front: &Front) -> Result<Vec<ServingNode>, Reply> {
+    let peer = |(name, address): (String, String)| {
+        let (host, port) = address.rsplit_once(':')?;
+        Some(ServingNode {
+            id: node_id(front, &name),
+            host: host.to_owned(),
+            port: port.parse().ok()?,
+            is_me: false,
+        })
+    };
+    let peers = front.host.redis_peers().into_iter();
+    let mut nodes: Vec<_> = peers.filter_map(peer).collect();
+    let own = &front.standing.address;
+    match front.standing.check_any() {
+        Ok(()) => nodes.push(ServingNode {
+            id: node_id(front, &front.host.name),
+            host: own.host.clone(),
+            port: own.bound.port(),
+            is_me: true,
+        }),
+        // A draining node knows the others well. One that starts or is cut off does not.
+        Err(_) if front.host.service().stage == ServiceStage::Draining && !nodes.is_empty() => {}
+        Err(refusal) => return Err(refusal),
+    }
+    nodes.sort_unstable_by(|a, b| a.id.cmp(&b.id));
+    Ok(nodes)
+}
+
+/// Returns each node with the first and the last of its hash slots.
+fn shares(nodes: &[ServingNode]) -> impl Iterator<Item = (&ServingNode, usize, usize)> {
+    let first = |at: usize| at * SLOTS / nodes.len();
+    let all = nodes.iter().enumerate();
+    all.map(move |(at, node)| (node, first(at), first(at + 1) - 1))
+}
+
+/// Returns the hash slot of a key. If the key has a part in braces, only that part counts.
+fn slot(key: &[u8]) -> usize {
+    const CRC: Crc<u16> = Crc::<u16>::new(&CRC_16_XMODEM);
+    let tag = key.iter().position(|byte| *byte == b'{').and_then(|open| {
+        let rest = &key[open + 1..];
+        Some(&rest[..rest.iter().position(|byte| *byte == b'}')?])
+    });
+    usize::from(CRC.checksum(tag.filter(|tag| !tag.is_empty()).unwrap_or(key))) % SLOTS
+}
+
+fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
+    let pair = |(name, value)| (Reply::text(name), value);
+    Reply::Map(fields.into_iter().map(pair).collect())
+}
+
+/// Answers `CLUSTER`.
+pub(super) fn cluster(front: &Front, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let epoch = front.host.ring_epoch();
+    match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+        (b"slots", []) => Ok(slots(&serving(front)?)),
+        (b"shards", []) => Ok(shards(&serving(front)?)),
+        (b"nodes", []) => Ok(Reply::text(node_lines(&serving(front)?, epoch))),
+        (b"info", []) => {
+            let count = serving(front).map_or(0, |nodes| nodes.len());
+            Ok(Reply::text(cluster_info(count, epoch)))
+        }
+        (b"myid", []) => Ok(Reply::text(node_id(front, &front.host.name))),
+        (b"keyslot", [key]) => Ok(Reply::count(slot(key))),
+        _ => Err(Reply::error(
+            "only CLUSTER INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS are supported; \
+             the command quorate manages the cluster",
+        )),
+    }
+}
+
+fn slots(nodes: &[ServingNode]) -> Reply {
+    let range = |(node, first, last): (&ServingNode, _, _)| {
+        let master = Reply::Array(vec![
+            Reply::text(&node.host),
+            Reply::Integer(node.port.into()),
+            Reply::text(&node.id),
+            Reply::Map(Vec::new()),
+        ]);
+        Reply::Array(vec![Reply::count(first), Reply::count(last), master])
+    };
+    Reply::Array(shares(nodes).map(range).collect())
+}
+
+fn shards(nodes: &[ServingNode]) -> Reply {
+    let shard = |(node, first, last): (&ServingNode, _, _)| {
+        let master = map([
+            ("id", Reply::text(&node.id)),
+            ("port", Reply::Integer(node.port.into())),
+            ("ip", Reply::text(&node.host)),
+            ("endpoint", Reply::text(&node.host)),
+            ("role", Reply::text("master")),
+            ("replication-offset", Reply::Integer(0)),
+            ("health", Reply::text("online")),
+        ]);
+        let range = Reply::Array([first, last].map(Reply::count).into());
+        map([("slots", range), ("nodes", Reply::Array(vec![master]))])
+    };
+    Reply::Array(shares(nodes).map(shard).collect())
+}
+
+fn node_lines(nodes: &[ServingNode], epoch: u64) -> String {
+    let mut lines = String::new();
+    for (node, first, last) in shares(nodes) {
+        let ServingNode { id, host, port, .. } = node;
+        let flags = if node.is_me {
+            "myself,master"
+        } else {
+            "master"
+        };
+        let _ = writeln!(
+            lines,
+            "{id} {host}:{port}@0 {flags} - 0 0 {epoch} connected {first}-{last}"
+        );
+    }
+    lines
+}
+
+fn cluster_info(nodes: usize, epoch: u64) -> String {
+    let (state, ok) = if nodes > 0 {
+        ("ok", SLOTS)
+    } else {
+        ("fail", 0)
+    };
+    format!(
+        "cluster_state:{state}\r\ncluster_slots_assigned:{SLOTS}\r\ncluster_slots_ok:{ok}\r\n\
+         cluster_slots_pfail:0\r\ncluster_slots_fail:{}\r\ncluster_known_nodes:{}\r\n\
+         cluster_size:{nodes}\r\ncluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n",
+        SLOTS - ok,
+        nodes.max(1),
+    )
+}
+
+/// Answers `SENTINEL`.
+pub(super) fn sentinel(front: &Front, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let nodes = serving(front)?;
+    let master = nodes.iter().find(|node| node.is_me).unwrap_or(&nodes[0]);
+    let others = || nodes.iter().filter(|node| !node.is_me);
+    let fields = |node: &ServingNode, name, flags| {
+        [
+            ("name", name),
+            ("ip", Reply::text(&node.host)),
+            ("port", Reply::text(node.port.to_string())),
+            ("runid", Reply::text(&node.id)),
+            ("flags", Reply::Bulk(Bytes::from_static(flags))),
+        ]
+    };
+    let described = |name| {
+        map(fields(master, name, b"master").into_iter().chain([
+            ("role-reported", Reply::text("master")),
+            ("num-slaves", Reply::text("0")),
+            (
+                "num-other-sentinels",
+                Reply::text(others().count().to_string()),
+            ),
+        ]))
+    };
+    match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+        (b"get-master-addr-by-name", [_]) => {
+            let address = [master.host.clone(), master.port.to_string()];
+            Ok(Reply::Array(address.map(Reply::text).into()))
+        }
+        (b"master", [name]) => Ok(described(Reply::Bulk(name.clone()))),
+        (b"masters", []) => Ok(Reply::Array(
+            MASTER_NAMES.map(Reply::text).map(described).into(),
+        )),
+        // Clients check that a replica calls itself one, and every node is a master.
+        (b"replicas" | b"slaves", [_]) => Ok(Reply::Array(Vec::new())),
+        (b"sentinels", [_]) => {
+            let other = |node: &ServingNode| map(fields(node, Reply::text(&node.id), b"sentinel"));
+            Ok(Reply::Array(others().map(other).collect()))
+        }
+        _ => Err(Reply::error(
+            "only SENTINEL GET-MASTER-ADDR-BY-NAME, MASTER, MASTERS, REPLICAS and SENTINELS are supported",
+        )),
+    }
+}
+
+/// Answers `ROLE`: a master without replicas.
+pub(super) fn role() -> Reply {
+    let replicas = Reply::Array(Vec::new());
+    Reply::Array(vec![Reply::text("master"), Reply::Integer(0), replicas])
+}
+
+/// Answers `WAIT` at once, with the copies beyond the first that every acknowledged write to the database
+/// has. More copies usually follow, but no node reports them.
+pub(super) fn wait(front: &Front, database: u32, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let number = |word: &Bytes| {
+        let number = std::str::from_utf8(word)
+            .ok()
+            .and_then(|text| text.parse::<i64>().ok());
+        number.ok_or_else(|| Reply::error("value is not an integer or out of range"))
+    };
+    number(&rest[0])?;
+    if number(&rest[1])? < 0 {
+        return Err(Reply::error("timeout is negative"));
+    }
+    let members = front.host.service().members;
+    let copies = front.standing.bucket(database).map_or(0, |bucket| {
+        if bucket.mode == Mode::Strong {
+            usize::from(bucket.n).min(members) / 2 + 1
+        } else {
+            usize::from(bucket.w).min(members)
+        }
+    });
+    Ok(Reply::count(copies.saturating_sub(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn nodes(count: u16) -> Vec<ServingNode> {
+        let node = |number| ServingNode {
+            id: format!("id{number}"),
+            host: "h".to_owned(),
+            port: number,
+            is_me: number == 1,
+        };
+        (1..=count).map(node).collect()
+    }
+
+    #[test]
+    fn every_slot_has_one_node() {
+        for count in 1..=100 {
+            let mut next = 0;
+            for (_, first, last) in shares(&nodes(count)) {
+                assert!(first == next && first < last);
+                next = last + 1;
+            }
+            assert_eq!(next, SLOTS);
+        }
+    }
+
+    #[test]
+    fn keys_have_the_slots_that_clients_compute() {
+        assert_eq!(slot(b"123456789"), 0x31c3);
+        assert_eq!(slot(b"foo"), 12_182);
+        assert_eq!(slot(b"a}{foo}{b}"), 12_182);
+        assert_ne!(slot(b"{}{foo}"), 12_182);
+        assert_ne!(slot(b"{foo"), 12_182);
+    }
+
+    #[test]
+    fn each_node_is_one_line() {
+        assert_eq!(
+            node_lines(&nodes(2), 7),
+            "id1 h:1@0 myself,master - 0 0 7 connected 0-8191\n\
+             id2 h:2@0 master - 0 0 7 connected 8192-16383\n"
+        );
+    }
+}

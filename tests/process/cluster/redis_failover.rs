@@ -1,0 +1,200 @@
+//! Redis clients learn which nodes serve them, and get a reason to leave a node that does not.
+
+use std::{
+    collections::BTreeSet,
+    io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _},
+    net::TcpStream,
+};
+
+use quorate_harness::{Dev, PATIENCE, wait_until, words};
+use serde_json::{Value, json};
+
+/// A connection that returns replies as JSON. Simple strings and errors keep their `+` and `-`.
+struct JsonRedis(BufReader<TcpStream>);
+
+impl JsonRedis {
+    fn open(dev: &Dev, number: u16) -> Self {
+        wait_until("the node accepts a connection", || {
+            let stream = TcpStream::connect(dev.ports.redis(number)).ok()?;
+            stream.set_read_timeout(Some(PATIENCE)).unwrap();
+            let mut redis = Self(BufReader::new(stream));
+            (redis.try_ask(&format!("AUTH {}", dev.token()))? == "+OK").then_some(redis)
+        })
+    }
+
+    /// Returns `None` if the node has closed the connection.
+    fn try_ask(&mut self, command: &str) -> Option<Value> {
+        let line = format!("{command}\r\n");
+        self.0.get_mut().write_all(line.as_bytes()).ok()?;
+        self.read()
+    }
+
+    fn ask(&mut self, command: &str) -> Value {
+        self.try_ask(command).expect("the connection is open")
+    }
+
+    fn read(&mut self) -> Option<Value> {
+        let mut line = String::new();
+        self.0.read_line(&mut line).ok()?;
+        let line = line.strip_suffix("\r\n")?;
+        let number = || line[1..].parse::<usize>().unwrap();
+        Some(match &line[..1] {
+            ":" => number().into(),
+            "*" => (0..number()).map(|_| self.read()).collect::<Option<_>>()?,
+            "$" => {
+                let mut text = vec![0; number() + 2];
+                self.0.read_exact(&mut text).ok()?;
+                str::from_utf8(&text[..number()]).unwrap().into()
+            }
+            _ => line.into(),
+        })
+    }
+
+    /// Waits until the node closes the connection.
+    fn expect_end(mut self) {
+        assert_eq!(self.0.read(&mut [0]).unwrap(), 0);
+    }
+
+    fn field(&mut self, name: &str) -> String {
+        let (info, prefix) = (self.ask("INFO"), format!("{name}:"));
+        let mut lines = info.as_str().unwrap().lines();
+        let value = lines.find_map(|line| line.strip_prefix(&prefix));
+        value.expect(name).to_owned()
+    }
+}
+
+/// Asks on a new connection, since a node that loses its quorum for a moment closes the old ones.
+fn ask(dev: &Dev, number: u16, command: &str) -> Value {
+    wait_until(command, || JsonRedis::open(dev, number).try_ask(command))
+}
+
+/// Waits until the command succeeds through a node, and returns its reply.
+fn insist(dev: &Dev, number: u16, command: &str) -> Value {
+    wait_until(command, || match ask(dev, number, command) {
+        Value::String(error) if error.starts_with('-') => Err(error),
+        reply => Ok(reply),
+    })
+}
+
+/// Waits until the node `asked` spreads all slots over exactly the nodes `serving`. Returns its answer.
+fn wait_for_slots(dev: &Dev, asked: u16, serving: &[u16]) -> Value {
+    let port = |number: &u16| u64::from(dev.ports.redis(*number).port());
+    let expected: BTreeSet<_> = serving.iter().map(port).collect();
+    wait_until("the slots are on the serving nodes", || {
+        let slots = insist(dev, asked, "CLUSTER SLOTS");
+        let (mut next, mut ports) = (0, BTreeSet::new());
+        for range in slots.as_array().unwrap() {
+            assert_eq!(range[0], next, "{slots}");
+            next = range[1].as_u64().unwrap() + 1;
+            ports.insert(range[2][1].as_u64().unwrap());
+        }
+        assert_eq!(next, 16_384);
+        if ports == expected {
+            Ok(slots)
+        } else {
+            Err(slots)
+        }
+    })
+}
+
+#[test]
+fn slots_and_sentinels_leave_a_killed_node_and_return_to_it() {
+    let dev = Dev::start();
+    let slots = wait_for_slots(&dev, 1, &[1, 2, 3]);
+    assert_eq!(wait_for_slots(&dev, 2, &[1, 2, 3]), slots);
+    for number in 1..=3 {
+        assert_eq!(insist(&dev, number, "SET k v"), "+OK", "any node serves it");
+        let own = dev.ports.redis(number);
+        assert_eq!(
+            insist(&dev, number, "SENTINEL get-master-addr-by-name any"),
+            json!([own.ip().to_string(), own.port().to_string()])
+        );
+    }
+    assert_eq!(insist(&dev, 1, "WAIT 2 0"), 1, "two of three have a write");
+    assert_eq!(insist(&dev, 1, "ROLE")[0], "master");
+    assert_eq!(insist(&dev, 1, "SENTINEL masters")[1][1], "quorate");
+
+    dev.node("kill", 3);
+    wait_for_slots(&dev, 1, &[1, 2]);
+    let others = insist(&dev, 1, "SENTINEL sentinels any");
+    assert_eq!(others.as_array().unwrap().len(), 1);
+    assert_eq!(others[0][5], dev.ports.redis(2).port().to_string());
+
+    dev.node("start", 3);
+    assert_eq!(wait_for_slots(&dev, 1, &[1, 2, 3]), slots);
+    assert_eq!(wait_for_slots(&dev, 3, &[1, 2, 3]), slots);
+}
+
+#[test]
+fn a_drained_node_closes_its_connections_and_its_port_until_it_is_let_back() {
+    let dev = Dev::start();
+    wait_for_slots(&dev, 1, &[1, 2, 3]);
+    let pooled = JsonRedis::open(&dev, 2);
+    dev.insist(&words("drain n2"));
+    pooled.expect_end();
+    wait_until("the port is closed", || {
+        let connected = TcpStream::connect(dev.ports.redis(2));
+        connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    });
+    wait_for_slots(&dev, 1, &[1, 3]);
+
+    dev.insist(&words("drain n2 --undo"));
+    assert_eq!(insist(&dev, 2, "PING"), "+PONG");
+    wait_for_slots(&dev, 1, &[1, 2, 3]);
+}
+
+#[test]
+fn a_node_without_a_quorum_sends_away_only_the_clients_that_it_cannot_serve() {
+    let dev = Dev::start();
+    insist(&dev, 3, "SET k v");
+    wait_for_slots(&dev, 1, &[1, 2, 3]);
+    let is_down = |reply: Value| {
+        reply
+            .as_str()
+            .is_some_and(|text| text.starts_with("-CLUSTERDOWN"))
+    };
+    let pooled = JsonRedis::open(&dev, 3);
+    dev.ok(&words("dev cut n3"));
+    pooled.expect_end();
+    for command in ["PING", "CLUSTER SLOTS", "SENTINEL masters"] {
+        wait_until(command, || is_down(ask(&dev, 3, command)));
+    }
+
+    dev.ok(&words("dev heal"));
+    dev.insist(&words("bucket create redis-1 --mode lww --r 1 --w 1"));
+    wait_until("n3 knows the bucket", || {
+        dev.through(3, &words("bucket show redis-1")).exit == 0
+    });
+    wait_for_slots(&dev, 1, &[1, 2, 3]);
+    let mut kept = JsonRedis::open(&dev, 3);
+    dev.ok(&words("dev cut n3"));
+    wait_until("database 0 is strong", || is_down(kept.ask("PING")));
+    assert_eq!(kept.ask("SELECT 1"), "+OK");
+    assert_eq!(kept.ask("PING"), "+PONG");
+    assert_eq!(kept.ask("SET k v"), "+OK");
+}
+
+#[test]
+fn info_counts_clients_and_commands() {
+    let dev = Dev::of(1);
+    let mut redis = JsonRedis::open(&dev, 1);
+    let mut number = |name| redis.field(name).parse::<u64>().unwrap();
+    let (commands, connections) = (
+        number("total_commands_processed"),
+        number("total_connections_received"),
+    );
+    let other = JsonRedis::open(&dev, 1);
+    assert_eq!(number("total_commands_processed"), commands + 3);
+    assert_eq!(number("total_connections_received"), connections + 1);
+    wait_until("two are connected", || number("connected_clients") == 2);
+    drop(other);
+    wait_until("one has left", || number("connected_clients") == 1);
+    wait_until("time passes", || number("uptime_in_seconds") > 0);
+    assert!(number("used_memory") > 1 << 20);
+    assert_eq!(number("process_id"), u64::from(dev.pid(1).unwrap()));
+    assert_eq!(redis.field("maxmemory_policy"), "noeviction");
+    assert_eq!(
+        redis.ask("INFO cluster"),
+        "# Cluster\r\ncluster_enabled:0\r\n"
+    );
+}
