@@ -9,6 +9,7 @@
 
 mod gauges;
 mod relay;
+pub(crate) mod service;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

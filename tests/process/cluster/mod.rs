@@ -12,6 +12,7 @@ mod operator;
 mod programs;
 mod redis;
 mod redis_relay;
+mod redis_failover;
 mod restart;
 mod salvage;
 mod strong;
