@@ -1,6 +1,7 @@
-"""The table of results. Each suite adds its row to the file in $ROWS.
+"""The tables of results. Each part adds its rows to a file in the directory $ROWS.
 
-usage: table.py DOCUMENT      puts the rows into the document
+usage: table.py DOCUMENT [--keep]      puts the rows into the document, below the head of their table
+  --keep   keeps the document's rows that this run has no result for
 """
 
 import os
@@ -8,31 +9,60 @@ import pathlib
 import re
 import sys
 
-HEAD = "| suite | version | passed | failed | skipped, and why |\n|---|---|---|---|---|\n"
+HEADS = {
+    "applications": "| application | version | used for | `redis_multi` | three nodes | one is killed |",
+    "clients": "| client | version | restart of its node | large pipeline | full scan |",
+    "failover": "| client with failover | version | goes on when its node is killed | longest gap |",
+    "suites": "| suite | version | passed | failed | skipped, and why |",
+}
 # Parts of the errors with which a node refuses what it does not offer.
 REFUSALS = {
     "several keys": "only one key changes",
     "missing command": "unknown command|not supported|(is|are) supported|not possible in a transaction",
     "inside of Redis": "cannot be set by clients",
 }
+# A node must know these commands, so their absence excuses no test.
+OFFERED = "EVAL(SHA)?(_RO)?|SCRIPT|PUBLISH|P?(UN)?SUBSCRIBE|B[LR]POP|BZPOP(MIN|MAX)"
 
 
 def refusal(error):
     """Why a test with this error counts as skipped; None if it has failed."""
+    if re.search(f"unknown command '({OFFERED})'", error, re.I):
+        return None
     return next((why for why, pattern in REFUSALS.items() if re.search(pattern, error)), None)
 
 
-def row(suite, version, passed, failed=0, skipped=()):
-    """`skipped` has one reason for each test."""
-    reasons = "; ".join(f"{skipped.count(why)} {why}" for why in sorted(set(skipped)))
-    line = f"| {suite} | {version} | {passed} | {failed} | {reasons or 0} |"
+def add(table, *cells):
+    line = f"| {' | '.join(map(str, cells))} |"
     print(line, flush=True)
-    with open(os.environ["ROWS"], "a", encoding="utf-8") as rows:
+    with pathlib.Path(os.environ["ROWS"], table).open("a", encoding="utf-8") as rows:
         print(line, file=rows)
+
+
+def row(suite, version, passed, failed=0, skipped=()):
+    """Adds a row to the table of suites. `skipped` has one reason for each test."""
+    reasons = "; ".join(f"{skipped.count(why)} {why}" for why in sorted(set(skipped)))
+    add("suites", suite, version, passed, failed, reasons or 0)
+
+
+def verdict(passed):
+    return "works" if passed else "**fails**"
+
+
+def replace(text, head, rows, keep):
+    """Returns the text with these rows in the table that begins with `head`."""
+    table = re.search(rf"^{re.escape(head)}\n\|[-|]+\n((?:\|.*\n)*)", text, re.M)
+    if not table:
+        sys.exit(f"The document is unchanged, because it lacks a table with this head:\n{head}")
+    kept = table[1].splitlines(keepends=True) if keep else []
+    by_name = {line.split("|")[1]: line for line in kept + rows}
+    return text[: table.start(1)] + "".join(by_name.values()) + text[table.end(1) :]
 
 
 if __name__ == "__main__":
     document = pathlib.Path(sys.argv[1])
-    before, after = document.read_text().split(HEAD)
-    rows = pathlib.Path(os.environ["ROWS"]).read_text()
-    document.write_text(before + HEAD + rows + re.sub(r"\A(\|.*\n)*", "", after))
+    text = document.read_text(encoding="utf-8")
+    for file in pathlib.Path(os.environ["ROWS"]).iterdir():
+        rows = file.read_text(encoding="utf-8").splitlines(keepends=True)
+        text = replace(text, HEADS[file.name], rows, keep="--keep" in sys.argv)
+    document.write_text(text, encoding="utf-8")

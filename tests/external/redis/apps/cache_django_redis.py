@@ -1,0 +1,30 @@
+"""django-redis: the same calls as for Django's own cache, its delete_pattern and its lock."""
+
+from django.conf import settings
+from django.core.cache import cache
+from kit import NAME, URL, check, midway, together
+
+backend = "django_redis.cache.RedisCache"
+settings.configure(CACHES={"default": {"BACKEND": backend, "LOCATION": URL, "KEY_PREFIX": NAME}})
+
+
+def count():
+    for _ in range(25):
+        cache.incr("visits")
+
+
+cache.set("user", {"name": "a"}, 3600)
+check("read back", cache.get("user"), {"name": "a"})
+check("add keeps what is there", cache.add("user", 1), False)
+cache.set("visits", 0, 3600)
+midway()
+check("still there", cache.get("user"), {"name": "a"})
+together(4, count)
+check("4 x 25 increments", cache.get("visits"), 100)
+cache.set_many({"page1": 1, "page2": 2})
+check("after set_many", cache.get_many(["page1", "page2"]), {"page1": 1, "page2": 2})
+cache.delete_pattern("page*")
+check("after delete_pattern", cache.get_many(["page1", "page2"]), {})
+with cache.lock("lock"):
+    check("a second holder", cache.lock("lock").acquire(blocking=False), False)
+check("the next holder", cache.lock("lock").acquire(blocking=False), True)

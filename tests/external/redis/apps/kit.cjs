@@ -1,0 +1,35 @@
+// What the Node applications share.
+const { deepStrictEqual } = require("node:assert");
+const { once } = require("node:events");
+const { inspect } = require("node:util");
+
+exports.url = process.env.REDIS_URL;
+exports.name = process.env.NAME;
+exports.sleep = require("node:timers/promises").setTimeout;
+
+exports.check = (what, found, expected) =>
+  deepStrictEqual(found, expected, `${what}: ${inspect(found)}, not ${inspect(expected)}`);
+
+/** Gives the test the chance to kill a node. */
+exports.midway = () => {
+  console.log("midway");
+  return once(process.stdin.resume(), "end");
+};
+
+/** Starts a server on a free port. Returns its address. */
+exports.serve = async (server) => {
+  const open = server.listen(0, "127.0.0.1");
+  await once(open, "listening");
+  return `http://127.0.0.1:${open.address().port}`;
+};
+
+exports.main = (run) => {
+  process.exitCode = 1; // Node also ends when nothing is left that could settle a promise
+  run().then(
+    () => process.exit(0),
+    (error) => {
+      console.error(String(error));
+      process.exit(1);
+    },
+  );
+};

@@ -1,0 +1,24 @@
+"""The lock of redis-py: two processes read, pause and write under it."""
+
+import time
+
+import redis
+from kit import NAME, PATIENCE, URL, check, midway, together
+
+
+def count():
+    client = redis.from_url(URL)
+    for _ in range(5):
+        with client.lock(f"{NAME}:lock", timeout=PATIENCE, blocking_timeout=PATIENCE):
+            seen = int(client.get(f"{NAME}:count") or 0)
+            time.sleep(0.01)
+            client.set(f"{NAME}:count", seen + 1)
+
+
+together(2, count)
+with redis.from_url(URL).lock(NAME, timeout=3600) as held:
+    midway()
+    check("a second holder", redis.from_url(URL).lock(NAME).acquire(blocking=False), False)
+    check("extended", held.extend(60), True)
+together(2, count)
+check("4 x 5 changes", redis.from_url(URL).get(f"{NAME}:count"), b"20")
