@@ -41,7 +41,7 @@ APPS = [
     App("session_php.php", "PHP with phpredis", "php:redis", "sessions"),
     App("flags_launchdarkly.py", "LaunchDarkly", "pypi:launchdarkly-server-sdk", "flags", in_order=True),
     App("fanout_socket_io.cjs", "Socket.IO's Redis adapter", "npm:@socket.io/redis-adapter", "fan-out"),
-    App("fanout_broadcaster.py", "Broadcaster", "pypi:broadcaster", "fan-out"),
+    App("fanout_channels.py", "Django Channels, with its pub/sub layer", "pypi:channels-redis", "fan-out"),
     App("queue_huey.py", "Huey", "pypi:huey", "job queue"),
     App("queue_celery_results.py", "Celery's result backend", "pypi:celery", "job results", in_order=True),
     App("idempotency_powertools.py", "Powertools for AWS Lambda", "pypi:aws-lambda-powertools", "idempotency"),

@@ -1,9 +1,10 @@
 """Runs Redis's own tests against a node, and counts what passes.
 
-usage: suite.py REDIS-SOURCES PORT [--brief]
+usage: suite.py REDIS-SOURCES PORT WORD [--brief]      runs the units that have the word in their name
 """
 
 import os
+import pathlib
 import re
 import subprocess
 import sys
@@ -12,38 +13,71 @@ from table import refusal, row
 
 UNITS = [f"type/{name}" for name in ("string", "incr", "hash", "set", "zset", "list")]
 # The units that list keys come first: a listing also reads the tombstones of earlier tests.
-UNITS = ["keyspace", "expire", "scan", "protocol", "quit"] + UNITS
+UNITS = ["keyspace", "expire", "scan", "protocol", "quit", "pubsub"] + UNITS + ["scripting"]
 OPTIONS = ["--host", "127.0.0.1", "--singledb", "--ignore-encoding", "--ignore-digest", "--durable"]
 # Tests that are left out, by name. A refused command in the middle of one would disturb the next tests.
 SKIPPED = {
     "several keys": "STORE|SMOVE|MSETNX with|RENAME|MOVE|RPOPLPUSH|ZRANGE BY(LEX|SCORE REV LIMIT)$",
-    "missing command": "LCS|[LZ]MPOP|DUMP|dump|[Bb]lock|B[LR]POP|BZ|SORT|SWAPDB|WAIT|EVAL|ZINTER",
+    "missing command": "LCS|[LZ]MPOP|DUMP|dump|client unblock|SORT|SWAPDB|WAIT|ZINTER",
     "slow": "issue #4906",
+}
+# These units have lists of their own. No error excuses any of their other tests.
+SKIPPED_IN = {
+    "pubsub": {"missing command": "Keyspace notifications|CLIENT REPLY"},
+    "scripting": {
+        "several keys": "Correct handling of reused argv",
+        "undeclared key": "non-deterministic commands|massive arguments|key with expiration set",
+        "missing command": "SORT|XREAD|run (brpoplpush|blmove)|ACL|Timedout (read-only|script does not)",
+        "missing library": "cmsgpack|JSON smoke test|Binary code loading",
+        # Redis 7.0 refuses blocking pops in a script. Later versions pop without waiting, as a node does.
+        "changed in later Redis": "can't run (b[lr]pop|bzpopm..) command",
+        "inside of Redis": "OOM|allow-oom|good replicas|Lua stack|FLUSH ASYNC|Timedout script link"
+        "|Consistent eval error|LUA redis.(error|status)_reply",
+    },
 }
 # Tests that --brief leaves out: they make thousands of writes, or depend on the machine's speed.
 LENGTHY = "fuzzing|[Ss]tress|expired volatile|order consistency|Mass|histogram|desync|precision|sub-second|actively|lazy"
+BRIEF = "--brief" in sys.argv
 
 
-def reason(state, name, details):
+def left_out(unit):
+    """The patterns for the names of the tests that do not run, by reason."""
+    if unit in SKIPPED_IN:
+        return SKIPPED_IN[unit]
+    return SKIPPED | {"slow": f"{SKIPPED['slow']}|{LENGTHY}"} if BRIEF else SKIPPED
+
+
+def adapt(sources):
+    """Changes the fetched tests of scripts, where Redis's own options cannot."""
+    file = pathlib.Path(sources, "tests/unit/scripting.tcl")
+    text = file.read_text()
+    # Each test would run twice, once through FUNCTION.
+    text = text.replace("foreach is_eval {0 1}", "foreach is_eval {1}")
+    # Luau words this error with a small letter.
+    file.write_text(text.replace("*Attempt to modify a readonly", "*ttempt to modify a readonly"))
+
+
+def reason(unit, state, name, details):
     """Why a test was skipped; None if it has failed."""
     if state == "err":
-        return refusal(details)
+        return None if unit in SKIPPED_IN else refusal(details)
     if state == "skip":
-        return next(why for why, names in SKIPPED.items() if re.search(names, name))
+        return next(why for why, names in left_out(unit).items() if re.search(names, name))
     return "slow" if "slow" in name else "several databases" if "singledb" in name else "inside of Redis"
 
 
 def run(sources, port, unit):
     """Returns whether no test has failed."""
     words = ["./runtest", *OPTIONS, "--port", port, "--single", f"unit/{unit}", "--clients", "1"]
-    words += ["--skiptest", "/" + "|".join(SKIPPED.values()), "--tags", "-needs:debug -needs:repl -slow"]
+    words += ["--skiptest", "/" + "|".join(left_out(unit).values()), "--tags", "-needs:debug -needs:repl -slow"]
+    words += ["--timeout", "90" if BRIEF else "600"]  # a test may wait for ever for a message or an element
     plain = os.environ | {"TERM": "dumb"}
     text = subprocess.run(words, cwd=sources, env=plain, capture_output=True, errors="replace").stdout
     passed, failed, skipped = 0, 0, []
     for state, name, details in re.findall(r"^\[(ok|err|ignore|skip)\]: (.*)((?:\n(?!\[).*)*)", text, re.M):
         if state == "ok":
             passed += 1
-        elif why := reason(state, name, details):
+        elif why := reason(unit, state, name, details):
             skipped.append(why)
         else:
             failed += 1
@@ -55,9 +89,8 @@ def run(sources, port, unit):
 
 
 if __name__ == "__main__":
-    tries = 1
-    if "--brief" in sys.argv:
-        SKIPPED["slow"] += f"|{LENGTHY}"
-        tries = 2  # some tests expect a ttl to within 100 ms, which a busy machine can miss
-    passed = [any(run(sys.argv[1], sys.argv[2], unit) for _ in range(tries)) for unit in UNITS]
-    sys.exit(not all(passed))
+    sources, port, word = sys.argv[1:4]
+    adapt(sources)
+    tries = 2 if BRIEF else 1  # some tests expect a ttl to within 100 ms, which a busy machine can miss
+    passed = [any(run(sources, port, unit) for _ in range(tries)) for unit in UNITS if word in unit]
+    sys.exit(not all(passed) if passed else f'No unit has "{word}" in its name.')
