@@ -40,10 +40,10 @@ mod keys;
 mod notes;
 mod pubsub;
 mod session;
-mod turns;
 mod standing;
 mod stats;
 mod topology;
+mod turns;
 
 use std::{sync::Arc, time::Duration};
 
