@@ -78,6 +78,8 @@ words! {
         RedisSubscriptions = "redis_subscriptions",
         /// A Redis subscriber has left too many published messages unread, and was disconnected.
         RedisBacklog = "redis_backlog",
+        /// Redis clients have sent more than the node can keep, without reading their replies.
+        RedisPipeline = "redis_pipeline",
         /// The client library's unfinished operations have reached their memory limit.
         ClientOperations = "client_operations",
         /// Too many bytes wait in the client library to be sent to one node.

@@ -1,6 +1,6 @@
 //! The table of Redis commands.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use bytes::Bytes;
 
@@ -103,6 +103,12 @@ pub static COMMANDS: &[CommandSpec] = &[
     server("asking", 1, false),
     server("auth", -2, false),
     reads("bitcount", -2, strings::bitcount),
+    several("blmove"),
+    server("blpop", -3, true),
+    server("brpop", -3, true),
+    several("brpoplpush"),
+    server("bzpopmax", -3, true),
+    server("bzpopmin", -3, true),
     server("client", -2, false),
     server("cluster", -2, false),
     server("command", -1, false),
@@ -115,6 +121,10 @@ pub static COMMANDS: &[CommandSpec] = &[
     writes("delifeq", 3, strings::delifeq),
     server("discard", 1, false),
     server("echo", 2, false),
+    server("eval", -3, true),
+    server("eval_ro", -3, false),
+    server("evalsha", -3, true),
+    server("evalsha_ro", -3, false),
     server("exec", 1, false),
     each("exists", -2, false, keys::exists, 1, Joined::Sum),
     writes("expire", -3, keys::expire),
@@ -197,6 +207,7 @@ pub static COMMANDS: &[CommandSpec] = &[
     writes("sadd", -3, sets::sadd),
     server("scan", -2, false),
     reads("scard", 2, sets::scard),
+    server("script", -2, false),
     server("sdiff", -2, false),
     several("sdiffstore"),
     server("select", 2, false),
@@ -379,9 +390,7 @@ pub fn unite(name: &str, sets: Vec<Reply>, most: usize) -> Result<Reply, Reply> 
 /// A command with its arguments, ready to be applied to one key.
 #[derive(Clone, Debug)]
 pub struct KeyCommand {
-    apply: Apply,
-    /// The arguments after the key.
-    rest: Words,
+    action: KeyAction,
     /// True if the command may write.
     pub(crate) writes: bool,
     /// The command's effect, if it can be carried out without reading the key first.
@@ -390,6 +399,24 @@ pub struct KeyCommand {
     pub(crate) bytes: usize,
     /// True if the command's reply must be wrapped in a one-element array.
     is_listed: bool,
+}
+
+type Function = dyn Fn(&mut KeyState, &mut Env) -> Reply + Send + Sync;
+
+#[derive(Clone)]
+enum KeyAction {
+    /// A command of the table, with the arguments after the key.
+    Listed(Apply, Words),
+    Custom(Arc<Function>),
+}
+
+impl fmt::Debug for KeyAction {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Listed(_, rest) => rest.fmt(out),
+            Self::Custom(_) => out.write_str("custom"),
+        }
+    }
 }
 
 /// The effect of a command that does not depend on the key's present value, so that the queue can skip
@@ -437,10 +464,25 @@ impl KeyCommand {
             _ => held_by(&rest),
         };
         Self {
-            apply,
-            rest,
+            action: KeyAction::Listed(apply, rest),
             writes: command.writes,
             known,
+            bytes,
+            is_listed: false,
+        }
+    }
+
+    /// Returns a step that is not in the table, such as a script. `function` runs again if the write of its
+    /// result loses a race. `bytes` estimates its work.
+    pub fn custom(
+        writes: bool,
+        bytes: usize,
+        function: impl Fn(&mut KeyState, &mut Env) -> Reply + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            action: KeyAction::Custom(Arc::new(function)),
+            writes,
+            known: Shortcut::Nothing,
             bytes,
             is_listed: false,
         }
@@ -468,7 +510,11 @@ impl KeyCommand {
 
     /// Applies the command to the key's state, and returns its reply.
     pub fn run(&self, entry: &mut KeyState, env: &mut Env) -> Reply {
-        match (self.apply)(entry, &self.rest, env) {
+        let replied = match &self.action {
+            KeyAction::Listed(apply, rest) => apply(entry, rest, env),
+            KeyAction::Custom(function) => Ok(function(entry, env)),
+        };
+        match replied {
             Ok(reply) if self.is_listed => Reply::Array(vec![reply]),
             Ok(reply) | Err(reply) => reply,
         }
@@ -506,8 +552,8 @@ mod tests {
             "ERR wrong number of arguments for 'mset' command"
         );
         assert_eq!(
-            error("eval x 0"),
-            "ERR unknown command 'eval', with args beginning with: 'x' '0' "
+            error("xadd x 0"),
+            "ERR unknown command 'xadd', with args beginning with: 'x' '0' "
         );
     }
 

@@ -5,6 +5,7 @@
     reason = "all commands have the same signature"
 )]
 
+mod collection;
 pub(crate) mod hashes;
 pub(crate) mod keys;
 pub(crate) mod lists;
@@ -17,11 +18,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use rust_decimal::Decimal;
 
-use crate::{
-    glob,
-    resp::Reply,
-    value::{KeyState, Value},
-};
+use crate::{glob, resp::Reply, value::KeyState};
 
 /// The arguments of a command after its key.
 pub(crate) type Rest<'a> = &'a [Bytes];
@@ -166,18 +163,6 @@ const DRAWS_MAX: usize = 100_000;
 pub(crate) fn wrong_type() -> Reply {
     let message = "WRONGTYPE Operation against a key holding the wrong kind of value";
     Reply::Error(message.to_owned())
-}
-
-/// Returns the key's value as type `T`, or an empty one if the key does not exist. Fails with
-/// `WRONGTYPE` if the key has another type.
-pub(crate) fn of_type<T: Default>(
-    entry: &KeyState,
-    read: impl Fn(&Value) -> Option<T>,
-) -> Result<T, Reply> {
-    match &entry.value {
-        None => Ok(T::default()),
-        Some(value) => read(value).ok_or_else(wrong_type),
-    }
 }
 
 /// Random elements, as `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER` choose them: distinct ones, or as

@@ -40,13 +40,30 @@ pub struct BucketKind {
     pub is_sorted: bool,
 }
 
+/// The steps of a command. They are made one by one, because a command may have a million.
+pub type Steps<'a> = Box<dyn ExactSizeIterator<Item = (Name, KeyCommand)> + Send + 'a>;
+
 /// How a command is carried out.
-#[derive(Debug)]
-pub enum Plan {
+#[expect(missing_debug_implementations, reason = "the steps do not exist yet")]
+pub enum Plan<'a> {
     /// By independent steps. Their replies are joined, unless the command always has one step.
-    Steps(Vec<(Name, KeyCommand)>, Option<Joined>),
+    Steps(Steps<'a>, Option<Joined>),
     /// By queries of a collection, which the server sends.
     Ranges,
+}
+
+/// Checks the length of a key.
+///
+/// # Errors
+///
+/// If the key is empty or too long.
+pub fn check_key(key: &[u8]) -> Result<(), Reply> {
+    if key.is_empty() || key.len() > KEY_BYTES_MAX {
+        return Err(Reply::error(&format!(
+            "a key has 1 to {KEY_BYTES_MAX} bytes"
+        )));
+    }
+    Ok(())
 }
 
 fn is_among(names: &str, name: &str) -> bool {
@@ -78,7 +95,7 @@ impl BucketKind {
     ///
     /// If the bucket does not take the command, or a key or member is too long. All are checked first, so
     /// that no other one has changed by then.
-    pub fn plan(self, command: &CommandSpec, words: &[Bytes]) -> Result<Plan, Reply> {
+    pub fn plan<'a>(self, command: &'a CommandSpec, words: &'a [Bytes]) -> Result<Plan<'a>, Reply> {
         let name = command.name;
         let (apply, stride, joined) = match command.scope {
             Scope::Key(apply) => (apply, words.len() - 1, None),
@@ -87,15 +104,10 @@ impl BucketKind {
                 return Err(Reply::error("this command has no single key"));
             }
         };
-        if words[1..]
+        words[1..]
             .iter()
             .step_by(stride)
-            .any(|key| key.is_empty() || key.len() > KEY_BYTES_MAX)
-        {
-            return Err(Reply::error(&format!(
-                "a key has 1 to {KEY_BYTES_MAX} bytes"
-            )));
-        }
+            .try_for_each(|key| check_key(key))?;
         if self.mode == Mode::Counter && command.writes && !is_among(ON_COUNTERS, name) {
             Self {
                 is_sorted: false,
@@ -114,20 +126,25 @@ impl BucketKind {
         if self.is_sorted && !is_among(ON_STRINGS, name) {
             return self.on_members(command, &words[1], &words[2..]);
         }
-        let step = |words: &[Bytes]| {
+        let step = move |words: &[Bytes]| {
             (
                 Name::plain(words[0].clone()),
                 KeyCommand::new(command, apply, words[1..].to_vec()),
             )
         };
         Ok(Plan::Steps(
-            words[1..].chunks(stride).map(step).collect(),
+            Box::new(words[1..].chunks(stride).map(step)),
             joined,
         ))
     }
 
     /// Plans a command on some fields of a hash, or members of a set.
-    fn on_members(self, command: &CommandSpec, key: &Bytes, rest: &[Bytes]) -> Result<Plan, Reply> {
+    fn on_members<'a>(
+        self,
+        command: &'a CommandSpec,
+        key: &'a Bytes,
+        rest: &'a [Bytes],
+    ) -> Result<Plan<'a>, Reply> {
         let name = command.name;
         // The command on a string that stands for it, the arguments for each member, and the reply.
         let (same, stride, joined) = match name {
@@ -154,13 +171,17 @@ impl BucketKind {
             return Err(Reply::wrong_number(name));
         }
         let letter = if name.starts_with('h') { FIELD } else { MEMBER };
-        let step = |words: &[Bytes]| {
-            if words[0].len() >= SORT_BYTES_MAX {
-                let most = SORT_BYTES_MAX - 1;
-                return Err(Reply::error(&format!(
-                    "a field or member has at most {most} bytes here"
-                )));
-            }
+        let most = SORT_BYTES_MAX - 1;
+        if rest
+            .iter()
+            .step_by(stride)
+            .any(|member| member.len() > most)
+        {
+            return Err(Reply::error(&format!(
+                "a field or member has at most {most} bytes here"
+            )));
+        }
+        let step = move |words: &[Bytes]| {
             let item = Name::new(key.clone(), [letter, &words[0]].concat());
             let rest = words[1..].to_vec();
             let step = match same {
@@ -168,10 +189,9 @@ impl BucketKind {
                 "exists" => Some(by_presence(command, keys::exists, rest)),
                 _ => KeyCommand::named(same, rest),
             };
-            Ok((item, step.expect("the table has these commands")))
+            (item, step.expect("the table has these commands"))
         };
-        let steps: Result<_, _> = rest.chunks(stride).map(step).collect();
-        Ok(Plan::Steps(steps?, joined))
+        Ok(Plan::Steps(Box::new(rest.chunks(stride).map(step)), joined))
     }
 }
 

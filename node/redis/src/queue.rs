@@ -35,6 +35,9 @@ const LOSING_MS_MAX: u64 = 5_000;
 /// The most work (commands times bytes of value) that `advance` may do on a thread that serves
 /// requests. That takes a few milliseconds at most; heavier calls need a separate thread.
 const LIGHT_MAX: usize = 256 << 10;
+/// The most bytes of the replies of one transaction. Commands that share a write stop at this size too; the
+/// others get the next write.
+pub const REPLIES_BYTES_MAX: usize = 16 << 20;
 /// The timeout of each read or write that a key's queue sends to the Quorate node, in milliseconds.
 pub const TIMEOUT_MS: u32 = 5_000;
 
@@ -276,7 +279,7 @@ impl<W> KeyQueue<W> {
     /// cache may be stale.
     fn apply(
         &mut self,
-        jobs: Vec<Submission<W>>,
+        mut jobs: Vec<Submission<W>>,
         base: Base,
         env: &mut Env,
         was_read: bool,
@@ -292,14 +295,20 @@ impl<W> KeyQueue<W> {
             entry = KeyState::default();
         }
         let mut answers = Vec::with_capacity(jobs.len());
+        let mut bytes = 0;
         for job in &jobs {
+            if bytes > REPLIES_BYTES_MAX {
+                break;
+            }
             let is_same = |watched| base.version == Some(watched) && !entry.changed;
             if job.watched.is_some_and(|watched| !is_same(watched)) {
                 answers.push(Ok(None));
                 continue;
             }
-            let steps = job.steps.iter().map(|step| step.run(&mut entry, env));
-            answers.push(Ok(Some(steps.collect())));
+            answers.push(run(&job.steps, &mut entry, env, &mut bytes));
+        }
+        for job in jobs.drain(answers.len()..).rev() {
+            self.waiting.push_front(job);
         }
         if !entry.changed {
             if !was_read {
@@ -421,6 +430,29 @@ impl<W> KeyQueue<W> {
         };
         (base, problem)
     }
+}
+
+/// Applies a command or transaction, and adds the size of its replies to `bytes`. A transaction whose replies
+/// are too large changes nothing.
+fn run(steps: &[KeyCommand], entry: &mut KeyState, env: &mut Env, bytes: &mut usize) -> Replies {
+    let may_undo = steps.len() > 1 && steps.iter().any(|step| step.writes);
+    let before = may_undo.then(|| entry.clone());
+    let (mut replies, limit) = (Vec::with_capacity(steps.len()), *bytes + REPLIES_BYTES_MAX);
+    for step in steps {
+        if *bytes > limit {
+            if let Some(before) = before {
+                *entry = before;
+            }
+            let most = REPLIES_BYTES_MAX >> 20;
+            return Err(Reply::error(&format!(
+                "the replies of the transaction take over {most} MiB; nothing was applied"
+            )));
+        }
+        let reply = step.run(entry, env);
+        *bytes += reply.bytes();
+        replies.push(reply);
+    }
+    Ok(Some(replies))
 }
 
 /// Returns true if the submission's first command works whatever the key's value is.

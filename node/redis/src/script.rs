@@ -31,6 +31,12 @@ const IGNORED_FLAGS: [&str; 4] = [
     "no-cluster",
 ];
 
+/// Returns the name of a script: the SHA-1 of its source, in lower-case hexadecimal.
+#[must_use]
+pub fn sha_of(source: &[u8]) -> String {
+    machine::sha1_hex(source)
+}
+
 /// A compiled script.
 #[derive(Debug)]
 pub struct Script {
@@ -63,7 +69,7 @@ impl Script {
         let (writes, body) = shebang(&source)?;
         let bytecode = machine::compile(body).map_err(|why| invalid(&why))?;
         Ok(Self {
-            sha: machine::sha1_hex(&source),
+            sha: sha_of(&source),
             bytecode: bytecode.into(),
             writes,
         })

@@ -106,6 +106,12 @@ impl MemoryBudget {
         self.share(64, 64 * MIB)
     }
 
+    /// The most bytes of Redis pipelines whose clients do not read their replies yet. They are part of the
+    /// reserve.
+    pub(crate) fn pipeline_bytes(self) -> usize {
+        self.share(8, 1_024 * MIB)
+    }
+
     /// The most bytes that a client may send ahead on its connection, while this many are open.
     pub(crate) fn client_window(self, connections: usize) -> usize {
         // A power of two seldom changes when clients come and go.

@@ -6,6 +6,7 @@
 //!
 //! This module does no IO: the caller reads the file.
 
+mod redis;
 mod units;
 
 use std::{
@@ -21,7 +22,10 @@ use quorate_ring::{Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, 
 use quorate_store::Durability;
 use serde::{Deserialize, Serialize};
 
-pub use self::units::{SizeSetting, TimeSetting};
+pub use self::{
+    redis::{RedisMulti, RedisPipeline},
+    units::{SizeSetting, TimeSetting},
+};
 
 /// The number of databases that Redis clients can select.
 pub(crate) const REDIS_DATABASES: u32 = 16;
@@ -54,6 +58,12 @@ pub struct NodeConfig {
     /// bucket `redis-N`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub redis_buckets: Vec<String>,
+    /// What `MULTI` does with several keys.
+    #[serde(default)]
+    pub redis_multi: RedisMulti,
+    /// Whether the writes of one Redis connection to different keys may overtake each other.
+    #[serde(default)]
+    pub redis_pipeline: RedisPipeline,
     /// The certificate shown to Redis clients, instead of the node's own. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_tls: Option<RedisTls>,

@@ -373,6 +373,8 @@ fn assemble(
                     tls,
                     buckets,
                     seed,
+                    multi: config.redis_multi,
+                    pipeline: config.redis_pipeline,
                     address,
                 },
             ))

@@ -5,42 +5,25 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::{
-    Env, Replied, Rest, add_decimals, draw, integer_of, is, of_type, parse_float, parse_integer,
-    scanned, syntax, wrong_type,
+    Env, Replied, Rest, add_decimals,
+    collection::{edit, view},
+    draw, integer_of, is, parse_float, parse_integer, scanned, syntax,
 };
-use crate::{
-    resp::Reply,
-    value::{KeyState, Value},
-};
+use crate::{resp::Reply, value::KeyState};
 
 type Fields = BTreeMap<Bytes, Bytes>;
-
-fn fields(entry: &KeyState) -> Result<Fields, Reply> {
-    of_type(entry, |value| match value {
-        Value::Hash(fields) => Some(fields.clone()),
-        Value::String(_) | Value::Set(_) | Value::Sorted(_) | Value::List(_) => None,
-    })
-}
 
 /// Sets pairs of fields and values, and counts the new fields.
 fn set(entry: &mut KeyState, pairs: Rest<'_>, name: &str) -> Result<usize, Reply> {
     if !pairs.len().is_multiple_of(2) {
         return Err(Reply::wrong_number(name));
     }
-    // Take the hash out of the entry and put it back later, to avoid copying all its fields.
-    let mut fields = match entry.value.take() {
-        None => Fields::new(),
-        Some(Value::Hash(fields)) => fields,
-        other @ Some(_) => {
-            entry.value = other;
-            return Err(wrong_type());
-        }
-    };
+    let mut fields = edit::<Fields>(entry)?;
     let mut new = 0;
     for pair in pairs.chunks_exact(2) {
         new += usize::from(fields.insert(pair[0].clone(), pair[1].clone()).is_none());
     }
-    entry.store(Value::Hash(fields));
+    fields.store();
     Ok(new)
 }
 
@@ -53,70 +36,70 @@ pub(crate) fn hmset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replie
 }
 
 pub(crate) fn hsetnx(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    if fields(entry)?.contains_key(&rest[0]) {
+    if view::<Fields>(entry)?.contains_key(&rest[0]) {
         return Ok(Reply::flag(false));
     }
     set(entry, rest, "hsetnx").map(Reply::count)
 }
 
 pub(crate) fn hget(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::maybe(fields(entry)?.get(&rest[0])))
+    Ok(Reply::maybe(view::<Fields>(entry)?.get(&rest[0])))
 }
 
 pub(crate) fn hmget(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let fields = fields(entry)?;
+    let fields = view::<Fields>(entry)?;
     let values = rest.iter().map(|field| Reply::maybe(fields.get(field)));
     Ok(Reply::Array(values.collect()))
 }
 
 pub(crate) fn hgetall(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    let pairs = fields(entry)?.into_iter();
+    let pairs = view::<Fields>(entry)?.into_owned().into_iter();
     let pairs = pairs.map(|(field, value)| (Reply::Bulk(field), Reply::Bulk(value)));
     Ok(Reply::Map(pairs.collect()))
 }
 
 pub(crate) fn hkeys(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::strings(fields(entry)?.keys()))
+    Ok(Reply::strings(view::<Fields>(entry)?.keys()))
 }
 
 pub(crate) fn hvals(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::strings(fields(entry)?.values()))
+    Ok(Reply::strings(view::<Fields>(entry)?.values()))
 }
 
 pub(crate) fn hlen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::count(fields(entry)?.len()))
+    Ok(Reply::count(view::<Fields>(entry)?.len()))
 }
 
 pub(crate) fn hstrlen(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     Ok(Reply::count(
-        fields(entry)?.get(&rest[0]).map_or(0, Bytes::len),
+        view::<Fields>(entry)?.get(&rest[0]).map_or(0, Bytes::len),
     ))
 }
 
 pub(crate) fn hexists(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::flag(fields(entry)?.contains_key(&rest[0])))
+    Ok(Reply::flag(view::<Fields>(entry)?.contains_key(&rest[0])))
 }
 
 pub(crate) fn hdel(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let mut fields = fields(entry)?;
+    let mut fields = edit::<Fields>(entry)?;
     let gone = rest.iter().filter(|field| fields.remove(*field).is_some());
     let gone = gone.count();
     if gone > 0 {
-        entry.store(Value::Hash(fields));
+        fields.store();
     }
     Ok(Reply::count(gone))
 }
 
 pub(crate) fn hincrby(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let by = integer_of(rest, 1)?;
-    let mut fields = fields(entry)?;
+    let mut fields = edit::<Fields>(entry)?;
     let held = fields.get(&rest[0]);
     let held = held.map_or(Some(0), |held| parse_integer(held));
     let held = held.ok_or_else(|| Reply::error("hash value is not an integer"))?;
     let sum = held.checked_add(by);
     let sum = sum.ok_or_else(|| Reply::error("increment or decrement would overflow"))?;
     fields.insert(rest[0].clone(), sum.to_string().into());
-    entry.store(Value::Hash(fields));
+    fields.store();
     Ok(Reply::Integer(sum))
 }
 
@@ -124,15 +107,15 @@ pub(crate) fn hincrbyfloat(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) ->
     if parse_float(&rest[1]).is_some_and(f64::is_infinite) {
         return Err(Reply::error("value is NaN or Infinity"));
     }
-    let mut fields = fields(entry)?;
+    let mut fields = edit::<Fields>(entry)?;
     let sum = add_decimals(fields.get(&rest[0]), &rest[1], "hash value is not a float")?;
     fields.insert(rest[0].clone(), sum.clone());
-    entry.store(Value::Hash(fields));
+    fields.store();
     Ok(Reply::Bulk(sum))
 }
 
 pub(crate) fn hrandfield(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    let all: Vec<(Bytes, Bytes)> = fields(entry)?.into_iter().collect();
+    let all: Vec<(Bytes, Bytes)> = view::<Fields>(entry)?.into_owned().into_iter().collect();
     let with_values = match rest {
         [] => {
             let one = draw(all, 1, env)?.pop();
@@ -152,7 +135,7 @@ pub(crate) fn hrandfield(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) ->
 }
 
 pub(crate) fn hscan(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let pairs = fields(entry)?.into_iter();
+    let pairs = view::<Fields>(entry)?.into_owned().into_iter();
     scanned(
         rest,
         pairs.map(|(field, value)| (field, Some(Reply::Bulk(value)))),

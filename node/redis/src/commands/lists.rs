@@ -4,7 +4,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::{Env, Replied, Rest, integer, integer_of, is, of_type, places, some_count, syntax};
+use super::{
+    Env, Replied, Rest,
+    collection::{edit, view},
+    integer, integer_of, is, places, some_count, syntax,
+};
 use crate::{
     resp::Reply,
     value::{KeyState, Value},
@@ -40,13 +44,6 @@ impl Side {
     }
 }
 
-fn elements(entry: &KeyState) -> Result<Elements, Reply> {
-    of_type(entry, |value| match value {
-        Value::List(elements) => Some(elements.clone()),
-        Value::String(_) | Value::Hash(_) | Value::Set(_) | Value::Sorted(_) => None,
-    })
-}
-
 /// Returns the position for a list index. Negative indices count from the end.
 fn place(index: i64, len: usize) -> Option<usize> {
     let length = i64::try_from(len).ok()?;
@@ -55,12 +52,12 @@ fn place(index: i64, len: usize) -> Option<usize> {
 }
 
 fn push(entry: &mut KeyState, items: Rest<'_>, side: Side) -> Replied {
-    let mut elements = elements(entry)?;
+    let mut elements = edit::<Elements>(entry)?;
     for item in items {
         side.put(&mut elements, item.clone());
     }
     let length = elements.len();
-    entry.store(Value::List(elements));
+    elements.store();
     Ok(Reply::count(length))
 }
 
@@ -93,14 +90,14 @@ fn pop(entry: &mut KeyState, rest: Rest<'_>, side: Side) -> Replied {
         return Err(Reply::wrong_number(name));
     }
     let count = some_count(rest)?;
-    let mut elements = elements(entry)?;
+    let mut elements = edit::<Elements>(entry)?;
     if elements.is_empty() {
         return Ok(count.map_or(Reply::Nil, |_| Reply::NilArray));
     }
     let take = |_| side.take(&mut elements);
     let taken: Vec<Bytes> = (0..count.unwrap_or(1)).map_while(take).collect();
     if !taken.is_empty() {
-        entry.store(Value::List(elements));
+        elements.store();
     }
     if count.is_none() {
         return Ok(Reply::maybe(taken.first()));
@@ -118,12 +115,12 @@ pub(crate) fn rpop(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
 
 /// Pops an element from one end of a list, and pushes it onto an end of the same list.
 fn turn(entry: &mut KeyState, from: Side, to: Side) -> Replied {
-    let mut elements = elements(entry)?;
+    let mut elements = edit::<Elements>(entry)?;
     let Some(element) = from.take(&mut elements) else {
         return Ok(Reply::Nil);
     };
     to.put(&mut elements, element.clone());
-    entry.store(Value::List(elements));
+    elements.store();
     Ok(Reply::Bulk(element))
 }
 
@@ -137,19 +134,19 @@ pub(crate) fn rpoplpush(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Repli
 }
 
 pub(crate) fn llen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::count(elements(entry)?.len()))
+    Ok(Reply::count(view::<Elements>(entry)?.len()))
 }
 
 pub(crate) fn lindex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let index = integer_of(rest, 0)?;
-    let elements = elements(entry)?;
+    let elements = view::<Elements>(entry)?;
     let place = place(index, elements.len());
     Ok(Reply::maybe(place.and_then(|place| elements.get(place))))
 }
 
 pub(crate) fn lrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
-    let elements = elements(entry)?;
+    let elements = view::<Elements>(entry)?;
     Ok(Reply::strings(elements.range(places(
         start,
         end,
@@ -159,7 +156,7 @@ pub(crate) fn lrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repli
 
 pub(crate) fn ltrim(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
-    let elements = elements(entry)?;
+    let elements = view::<Elements>(entry)?;
     let kept = places(start, end, elements.len());
     if kept.len() < elements.len() {
         entry.store(Value::List(elements.range(kept).cloned().collect()));
@@ -168,14 +165,14 @@ pub(crate) fn ltrim(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replie
 }
 
 pub(crate) fn lset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let mut elements = elements(entry)?;
+    let mut elements = edit::<Elements>(entry)?;
     if elements.is_empty() {
         return Err(Reply::error("no such key"));
     }
     let place = place(integer_of(rest, 0)?, elements.len());
     let place = place.ok_or_else(|| Reply::error("index out of range"))?;
     elements[place] = rest[1].clone();
-    entry.store(Value::List(elements));
+    elements.store();
     Ok(Reply::OK)
 }
 
@@ -184,7 +181,7 @@ pub(crate) fn linsert(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repl
     if !after && !is(&rest[0], "before") {
         return Err(syntax());
     }
-    let mut elements = elements(entry)?;
+    let mut elements = edit::<Elements>(entry)?;
     if elements.is_empty() {
         return Ok(Reply::count(0));
     }
@@ -193,13 +190,13 @@ pub(crate) fn linsert(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repl
     };
     elements.insert(pivot + usize::from(after), rest[2].clone());
     let length = elements.len();
-    entry.store(Value::List(elements));
+    elements.store();
     Ok(Reply::count(length))
 }
 
 pub(crate) fn lrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let count = integer_of(rest, 0)?;
-    let mut elements = elements(entry)?;
+    let mut elements = edit::<Elements>(entry)?;
     let most = match usize::try_from(count.unsigned_abs()) {
         Ok(0) | Err(_) => usize::MAX,
         Ok(most) => most,
@@ -211,14 +208,14 @@ pub(crate) fn lrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
         !goes
     };
     if count < 0 {
-        let mut kept: Elements = elements.into_iter().rev().filter(|e| keep(e)).collect();
+        let mut kept: Elements = elements.drain(..).rev().filter(|e| keep(e)).collect();
         kept.make_contiguous().reverse();
-        elements = kept;
+        *elements = kept;
     } else {
         elements.retain(|element| keep(element));
     }
     if gone > 0 {
-        entry.store(Value::List(elements));
+        elements.store();
     }
     Ok(Reply::count(gone))
 }
@@ -250,7 +247,7 @@ pub(crate) fn lpos(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
             return Err(syntax());
         }
     }
-    let elements = elements(entry)?;
+    let elements = view::<Elements>(entry)?;
     let skip = usize::try_from(rank.unsigned_abs() - 1).unwrap_or(usize::MAX);
     let limit = match count {
         None => 1,

@@ -5,8 +5,9 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range};
 use bytes::Bytes;
 
 use super::{
-    Env, Replied, Rest, draw, integer, integer_of, is, of_type, parse_float, places, scanned,
-    some_count, syntax,
+    Env, Replied, Rest,
+    collection::{edit, view},
+    draw, integer, integer_of, is, parse_float, places, scanned, some_count, syntax,
 };
 use crate::{
     resp::Reply,
@@ -15,13 +16,6 @@ use crate::{
 
 type Scores = BTreeMap<Bytes, f64>;
 type Ordered = Vec<(Bytes, f64)>;
-
-fn members(entry: &KeyState) -> Result<Scores, Reply> {
-    of_type(entry, |value| match value {
-        Value::Sorted(members) => Some(members.clone()),
-        Value::String(_) | Value::Hash(_) | Value::Set(_) | Value::List(_) => None,
-    })
-}
 
 fn compare(a: &(Bytes, f64), b: &(Bytes, f64)) -> Ordering {
     a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0))
@@ -109,7 +103,7 @@ pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
     }
     let scores = pairs.chunks_exact(2).map(|pair| score(&pair[0]));
     let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
-    let mut members = members(entry)?;
+    let mut members = edit::<Scores>(entry)?;
     let (mut new, mut changed, mut last) = (0, 0, None);
     for (pair, score) in pairs.chunks_exact(2).zip(scores) {
         let before = members.get(&pair[1]).copied();
@@ -130,7 +124,7 @@ pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
         members.insert(pair[1].clone(), after);
     }
     if new + changed > 0 {
-        entry.store(Value::Sorted(members));
+        members.store();
     }
     if increments {
         return Ok(last.map_or(Reply::Nil, Reply::Double));
@@ -152,28 +146,28 @@ pub(crate) fn zincrby(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Re
 }
 
 pub(crate) fn zrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let mut members = members(entry)?;
+    let mut members = edit::<Scores>(entry)?;
     let gone = rest
         .iter()
         .filter(|member| members.remove(*member).is_some());
     let gone = gone.count();
     if gone > 0 {
-        entry.store(Value::Sorted(members));
+        members.store();
     }
     Ok(Reply::count(gone))
 }
 
 pub(crate) fn zcard(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    Ok(Reply::count(members(entry)?.len()))
+    Ok(Reply::count(view::<Scores>(entry)?.len()))
 }
 
 pub(crate) fn zscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let score = members(entry)?.get(&rest[0]).copied();
+    let score = view::<Scores>(entry)?.get(&rest[0]).copied();
     Ok(score.map_or(Reply::Nil, Reply::Double))
 }
 
 pub(crate) fn zmscore(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let members = members(entry)?;
+    let members = view::<Scores>(entry)?;
     let score = |member| {
         members
             .get(member)
@@ -189,7 +183,7 @@ fn rank(entry: &KeyState, rest: Rest<'_>, reverse: bool) -> Replied {
         [_, option] if is(option, "withscore") => true,
         _ => return Err(syntax()),
     };
-    let all = ordered(members(entry)?);
+    let all = ordered(view::<Scores>(entry)?.into_owned());
     let Some(at) = all.iter().position(|(member, _)| *member == rest[0]) else {
         return Ok(if with_score {
             Reply::NilArray
@@ -293,7 +287,7 @@ fn show(entry: &KeyState, rest: Rest<'_>, mut by: By, mut reverse: bool, is_new:
         let message = "syntax error, WITHSCORES not supported in combination with BYLEX";
         return Err(Reply::error(message));
     }
-    let mut all = ordered(members(entry)?);
+    let mut all = ordered(view::<Scores>(entry)?.into_owned());
     let mut chosen = if by == By::Rank {
         if reverse {
             all.reverse();
@@ -349,7 +343,7 @@ pub(crate) fn zrevrangebylex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) 
 }
 
 fn count(entry: &KeyState, rest: Rest<'_>, by: By) -> Replied {
-    let all = ordered(members(entry)?);
+    let all = ordered(view::<Scores>(entry)?.into_owned());
     Ok(Reply::count(range(&all, by, &rest[0], &rest[1])?.len()))
 }
 
@@ -362,7 +356,7 @@ pub(crate) fn zlexcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Re
 }
 
 fn remove(entry: &mut KeyState, rest: Rest<'_>, by: By) -> Replied {
-    let mut all = ordered(members(entry)?);
+    let mut all = ordered(view::<Scores>(entry)?.into_owned());
     let places = range(&all, by, &rest[0], &rest[1])?;
     let gone = all.drain(places).count();
     if gone > 0 {
@@ -386,7 +380,7 @@ pub(crate) fn zremrangebylex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) 
 fn pop(entry: &mut KeyState, rest: Rest<'_>, greatest: bool) -> Replied {
     let count = some_count(rest)?;
     let wanted = count.unwrap_or(1);
-    let mut all = ordered(members(entry)?);
+    let mut all = ordered(view::<Scores>(entry)?.into_owned());
     if greatest {
         all.reverse();
     }
@@ -412,7 +406,7 @@ pub(crate) fn zpopmax(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repl
 }
 
 pub(crate) fn zrandmember(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
-    let all = ordered(members(entry)?);
+    let all = ordered(view::<Scores>(entry)?.into_owned());
     let with_scores = match rest {
         [] => {
             let one = draw(all, 1, env)?.pop();
@@ -426,7 +420,7 @@ pub(crate) fn zrandmember(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -
 }
 
 pub(crate) fn zscan(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let members = members(entry)?.into_iter();
+    let members = view::<Scores>(entry)?.into_owned().into_iter();
     let shown = |score: f64| Reply::text(crate::resp::double(score));
     scanned(
         rest,

@@ -83,6 +83,23 @@ impl Reply {
         value.map_or(Self::Nil, |value| Self::Bulk(value.clone()))
     }
 
+    /// Returns the bytes of memory that the reply keeps alive. Shared strings count each time.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let inner = match self {
+            Self::Simple(_) | Self::Integer(_) | Self::Double(_) | Self::Nil | Self::NilArray => 0,
+            Self::Status(text) | Self::Error(text) => text.len(),
+            Self::Bulk(bytes) => bytes.len(),
+            Self::Array(all) | Self::Set(all) | Self::Push(all) => {
+                all.iter().map(Self::bytes).sum()
+            }
+            Self::Map(all) | Self::Pairs(all) => {
+                all.iter().map(|(a, b)| a.bytes() + b.bytes()).sum()
+            }
+        };
+        size_of::<Self>() + inner
+    }
+
     /// An array of strings.
     #[must_use]
     pub fn strings<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Self {

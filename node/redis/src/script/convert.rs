@@ -108,7 +108,7 @@ impl Converter<'_> {
                 let nested = |(key, value)| Reply::Array(vec![key, value]);
                 self.sequence(pairs.into_iter().map(nested).collect())
             }
-            Reply::Array(items) | Reply::Set(items) => self.sequence(items),
+            Reply::Array(items) | Reply::Set(items) | Reply::Push(items) => self.sequence(items),
             Reply::Map(pairs) | Reply::Pairs(pairs) => {
                 self.sequence(pairs.into_iter().flat_map(<[_; 2]>::from).collect())
             }

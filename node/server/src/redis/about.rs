@@ -19,6 +19,22 @@ pub(super) struct Who {
     pub(super) database: u32,
 }
 
+impl Who {
+    pub(super) const fn new(id: u64) -> Self {
+        Self {
+            id,
+            name: Bytes::new(),
+            version: 2,
+            database: 0,
+        }
+    }
+}
+
+/// True for the commands that clients mix into pipelines, and whose replies do not depend on the data.
+pub(super) fn is_about(name: &str) -> bool {
+    matches!(name, "asking" | "client" | "echo" | "ping")
+}
+
 /// The settings that `CONFIG GET` reports.
 const SETTINGS: [(&str, &str); 8] = [
     ("appendfsync", "always"),
@@ -76,9 +92,9 @@ pub(super) fn answer(
         "wait" => topology::wait(front, who.database, rest),
         // Every node serves every key, for reading and for writing, so these modes change nothing.
         "asking" | "readonly" | "readwrite" => Ok(Reply::OK),
-        // No scripts or functions are stored, so flushing them succeeds.
+        // No functions are stored, so flushing them succeeds.
         "function" if rest[0].eq_ignore_ascii_case(b"flush") => Ok(Reply::OK),
-        "function" => Err(Reply::error("functions and scripts are not supported")),
+        "function" => Err(Reply::error("functions are not supported; use EVAL")),
         _ => return None,
     })
 }

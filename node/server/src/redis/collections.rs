@@ -35,6 +35,7 @@ impl Pages<'_> {
         if self.is_over {
             return Ok(None);
         }
+        self.session.in_time()?;
         let answer = self
             .session
             .front
@@ -84,14 +85,7 @@ impl RedisSession {
                 .range(database, command.name, &words[0], &words[1..])
                 .await;
         };
-        let mut replies = Vec::new();
-        for key in words {
-            replies.push(
-                self.range(database, command.name, key, &[])
-                    .await
-                    .unwrap_or_else(|error| error),
-            );
-        }
+        let replies = self.each(database, command.name, words).await;
         Ok(join(replies, joined, command.writes))
     }
 

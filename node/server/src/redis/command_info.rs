@@ -26,7 +26,11 @@ fn key_words(command: &CommandSpec) -> KeyWords {
         ("eval" | "eval_ro" | "evalsha" | "evalsha_ro", _) => KeyWords::Counted(2),
         ("sintercard" | "lmpop" | "zmpop", _) => KeyWords::Counted(1),
         ("blpop" | "brpop" | "bzpopmax" | "bzpopmin", _) => until(-2),
-        ("copy" | "lmove" | "rename" | "renamenx" | "rpoplpush" | "smove", _) => until(2),
+        (
+            "blmove" | "brpoplpush" | "copy" | "lmove" | "rename" | "renamenx" | "rpoplpush"
+            | "smove",
+            _,
+        ) => until(2),
         ("msetnx", _) => KeyWords::Range { last: -1, step: 2 },
         ("sdiff" | "sinter" | "sunion" | "watch", _) | (_, Scope::Several) => until(-1),
         ("quorate.get" | "quorate.put", _) | (_, Scope::Key(_)) => until(1),
@@ -131,6 +135,11 @@ fn keys_among(keys: KeyWords, words: &[Bytes]) -> Option<Vec<&Bytes>> {
             Some(rest.get(..count)?.iter().collect())
         }
     }
+}
+
+/// Returns the keys of a command. `None` if their number is not valid.
+pub(super) fn keys_of<'a>(command: &CommandSpec, words: &'a [Bytes]) -> Option<Vec<&'a Bytes>> {
+    keys_among(key_words(command), words)
 }
 
 /// Answers `COMMAND GETKEYS`. Clients recognize the errors by their words.

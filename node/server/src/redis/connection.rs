@@ -1,6 +1,6 @@
 //! Serves one Redis connection: reads commands, and writes their replies in the same order.
 //!
-//! Commands on different keys run concurrently. Their pending replies wait in a bounded channel, which
+//! Commands run concurrently where their order allows it. Their pending replies wait in a bounded channel, which
 //! limits how far a client may pipeline. To bound memory too, the size of a pending reply is estimated
 //! from earlier replies.
 
@@ -20,14 +20,16 @@ use tokio::{
     io::{
         AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, WriteHalf, copy, sink, split,
     },
-    sync::mpsc,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
     front::{Front, Stranger},
-    session::{PendingReply, QueuedBytes, RedisSession},
+    input::{Input, InputEnd},
+    outbox::{Outbox, Outgoing, Over, Stalls},
+    session::{COMMAND_BYTES, RedisSession},
+    transaction::QueuedBytes,
 };
 use crate::{
     buffers::{MEMORY_WAIT, reserve_in_time},
@@ -35,8 +37,6 @@ use crate::{
     pool::{ByteLease, BytePool, SMALL_BYTES},
 };
 
-/// The maximum number of commands of one connection that wait for their replies.
-const PIPELINE_MAX: usize = 256;
 /// Replies are collected into one write up to this size.
 const WRITE_BYTES: usize = 16 << 10;
 /// A client that accepts no data for this time is disconnected.
@@ -44,8 +44,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_mins(1);
 /// How long a closing connection still reads and discards input; `LINGER_BYTES` limits how much.
 const LINGER: Duration = Duration::from_millis(200);
 const LINGER_BYTES: u64 = 4 << 20;
-/// The memory of a command in progress, in addition to its words.
-const COMMAND_BYTES: usize = 1 << 10;
 /// The estimated size of a reply, until real replies have been seen.
 const ANSWER_BYTES: usize = 1 << 20;
 
@@ -54,89 +52,160 @@ pub(super) async fn converse<S>(front: &Arc<Front>, stream: S, stranger: Strange
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
-    let (mut reader, writer) = split(stream);
-    let (answering, queued) = mpsc::channel(PIPELINE_MAX);
-    let gone = CancellationToken::new();
-    let ends = gone.clone().drop_guard();
-    let answer_bytes = Arc::new(AtomicUsize::new(ANSWER_BYTES));
+    let (reader, writer) = split(stream);
+    let ((outbox, outgoing), stalls) = (Outbox::new(), Stalls::default());
     let writer = ReplyWriter {
         stream: writer,
         answers: front.host.buffers.answers.clone(),
-        answer_bytes: answer_bytes.clone(),
+        answer_bytes: Arc::new(AtomicUsize::new(ANSWER_BYTES)),
+        stalls: stalls.clone(),
     };
-    let mut session = RedisSession::new(front.clone(), answering);
-    let overflowed = session.subscriber.overflowed();
+    let session = RedisSession::new(front.clone(), outbox, stalls.clone());
+    let mut input = Input::new(
+        reader,
+        front.ahead.clone(),
+        stalls.watch(),
+        session.left.clone(),
+    );
+    let mut conversation = Conversation {
+        session,
+        parser: Parser::default(),
+        stranger: Some(stranger),
+        answer_bytes: writer.answer_bytes.clone(),
+        ahead: 0,
+        large: None,
+        since: None,
+    };
+    let gone = CancellationToken::new();
+    let (ends, overflowed) = (
+        gone.clone().drop_guard(),
+        conversation.session.subscriber.overflowed(),
+    );
+    let left = conversation.session.left.clone();
     let writing = front.tasks.spawn(async move {
-        overflowed.run_until_cancelled(write(writer, queued)).await;
+        overflowed
+            .run_until_cancelled(write(writer, outgoing))
+            .await;
         drop(ends);
+        // A blocking pop must not take an element that nobody can send.
+        left.cancel();
     });
-    let mut stranger = Some(stranger);
-    // The bytes of pipelined commands received since the client last had no unanswered ones.
-    let mut ahead = 0;
-    let mut parser = Parser::default();
-    // The memory of a large command or transaction, and when that began to arrive.
-    let (mut large, mut since) = (None, None);
-    let mut closing = std::pin::pin!(front.closing());
-    'connection: loop {
-        loop {
-            match parser.command() {
-                Ok(Some(mut words)) => {
-                    ahead += hold(front, &mut words) + COMMAND_BYTES;
-                    large = None;
-                    let answers = session.waiting() * answer_bytes.load(Ordering::Relaxed);
-                    if ahead.max(answers) > front.window() {
-                        if session.settle().await.is_err() {
-                            break 'connection;
-                        }
-                        ahead = 0;
-                    }
-                    if session.handle(words).await.is_err() {
-                        break 'connection;
-                    }
-                    since.take_if(|_| session.held().all == 0);
-                    parser.trusted = session.is_known();
-                    if parser.trusted {
-                        stranger = None;
-                    }
-                }
-                Ok(None) => break,
-                Err(error) => {
-                    let error = Reply::error(&format!("Protocol error: {error}"));
-                    let _ = session.answer(PendingReply::Ready(error)).await;
-                    break 'connection;
-                }
-            }
-        }
-        match make_room(front, &mut parser, session.held(), &mut large).await {
-            Ok(is_large) => since = is_large.then(|| since.unwrap_or_else(Instant::now)),
-            Err(error) => {
-                let _ = session.answer(PendingReply::Ready(error)).await;
-                break;
-            }
-        }
-        // Biased: stopping comes first. Reading is cancel-safe.
-        let read = tokio::select! {
-            biased;
-            () = &mut closing => break,
-            () = gone.cancelled() => break,
-            () = replaced(stranger.as_ref()) => break,
-            read = reader.read_buf(parser.buffer()) => read,
-            message = session.subscriber.message() => {
-                session.answer(PendingReply::Ready(message)).await.map_or(Ok(0), |()| Ok(1))
-            }
-            () = stalled(since) => break,
-        };
-        if !matches!(read, Ok(1..)) {
-            break;
-        }
+    let farewell = conversation.run(&mut input, &gone).await;
+    input.close();
+    if let Some(error) = farewell {
+        let _ = input.during(conversation.session.answer(error)).await;
     }
-    drop((session, parser, large));
+    let stranger = conversation.stranger.take();
+    drop(conversation);
     // Let the writer task send the replies to the last commands.
-    let _ = writing.await;
+    let _ = input.during(writing).await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
     if stranger.is_none() {
-        let _ = timeout(LINGER, copy(&mut reader.take(LINGER_BYTES), &mut sink())).await;
+        let _ = timeout(
+            LINGER,
+            copy(&mut input.stream.take(LINGER_BYTES), &mut sink()),
+        )
+        .await;
     }
+}
+
+/// The state of the task that reads a connection.
+struct Conversation {
+    session: RedisSession,
+    parser: Parser,
+    stranger: Option<Stranger>,
+    /// The estimated size of a reply.
+    answer_bytes: Arc<AtomicUsize>,
+    /// The bytes of pipelined commands received since the client last had no unanswered ones.
+    ahead: usize,
+    /// The memory of a large command or transaction.
+    large: Option<ByteLease>,
+    /// When that began to arrive.
+    since: Option<Instant>,
+}
+
+impl Conversation {
+    /// Runs commands until the connection has to close. Returns the error that says why, if there is one.
+    async fn run<R: AsyncRead + Unpin>(
+        &mut self,
+        input: &mut Input<R>,
+        gone: &CancellationToken,
+    ) -> Option<Reply> {
+        let front = self.session.front.clone();
+        let mut closing = std::pin::pin!(front.closing());
+        loop {
+            loop {
+                match self.parser.command() {
+                    // Nobody can fill the memory for pipelines without a token.
+                    Ok(Some(words)) if self.stranger.is_some() => {
+                        let replaced = self.stranger.as_ref()?.replaced.clone();
+                        replaced
+                            .run_until_cancelled(self.command(words))
+                            .await?
+                            .ok()?;
+                    }
+                    Ok(Some(words)) => input.during(self.command(words)).await.ok()?,
+                    Ok(None) => break,
+                    Err(error) => return Some(Reply::error(&format!("Protocol error: {error}"))),
+                }
+            }
+            match make_room(
+                &front,
+                &mut self.parser,
+                self.session.held(),
+                &mut self.large,
+            )
+            .await
+            {
+                Ok(is_large) => {
+                    self.since = is_large.then(|| self.since.unwrap_or_else(Instant::now));
+                }
+                Err(error) => return Some(error),
+            }
+            // Biased: stopping comes first. Reading is cancel-safe.
+            tokio::select! {
+                biased;
+                () = &mut closing => return None,
+                () = gone.cancelled() => return None,
+                () = replaced(self.stranger.as_ref()) => return None,
+                read = input.read(self.parser.buffer()) => match read {
+                    Ok(()) => {}
+                    Err(InputEnd::Closed) => return None,
+                    Err(InputEnd::Overflowed) => return Some(overflow(&front)),
+                },
+                message = self.session.subscriber.message() => self.session.answer(message).await.ok()?,
+                () = stalled(self.since) => return None,
+            }
+        }
+    }
+
+    async fn command(&mut self, mut words: Words) -> Result<(), Over> {
+        let session = &mut self.session;
+        self.ahead += hold(&session.front, &mut words) + COMMAND_BYTES;
+        self.large = None;
+        let answers = session.outbox.waiting() * self.answer_bytes.load(Ordering::Relaxed);
+        if self.ahead.max(answers) > session.front.window() {
+            session.settle().await?;
+            self.ahead = 0;
+        }
+        session.handle(words).await?;
+        self.since.take_if(|_| session.held().all == 0);
+        self.parser.trusted = session.is_known();
+        if self.parser.trusted {
+            self.stranger = None;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the error that takes the place of the first command which a full node has discarded.
+fn overflow(front: &Front) -> Reply {
+    front.host.metrics.refused(Limit::RedisPipeline);
+    Reply::error(&format!(
+        "limit {} is reached: this command and all later ones were not run, and the connection closes. \
+         Read the replies while you send, or send shorter pipelines",
+        Limit::RedisPipeline
+    ))
 }
 
 /// Counts a large command as memory until it has run. Returns its size.
@@ -217,7 +286,10 @@ async fn replaced(stranger: Option<&Stranger>) {
 /// write.
 async fn write<S: AsyncWrite>(
     mut writer: ReplyWriter<S>,
-    mut waiting: mpsc::Receiver<(u8, PendingReply)>,
+    Outgoing {
+        replies: mut waiting,
+        completed,
+    }: Outgoing,
 ) {
     let answer_bytes = writer.answer_bytes.clone();
     let mut buffer = BytesMut::new();
@@ -238,23 +310,22 @@ async fn write<S: AsyncWrite>(
                     reply.await
                 }
             };
-            if let Some(reply) = reply {
-                let mut encoder = Encoder::new(reply, version);
-                let (mut bytes, mut is_complete) = (0, false);
-                while !is_complete {
-                    let before = buffer.len();
-                    is_complete = encoder.fill(&mut buffer, WRITE_BYTES);
-                    bytes += buffer.len() - before;
-                    answer_bytes.fetch_max(bytes, Ordering::Relaxed);
-                    if buffer.len() >= WRITE_BYTES && !writer.send(&mut buffer).await {
-                        return;
-                    }
+            completed.send_modify(|count| *count += 1);
+            let mut encoder = Encoder::new(reply, version);
+            let (mut bytes, mut is_complete) = (0, false);
+            while !is_complete {
+                let before = buffer.len();
+                is_complete = encoder.fill(&mut buffer, WRITE_BYTES);
+                bytes += buffer.len() - before;
+                answer_bytes.fetch_max(bytes, Ordering::Relaxed);
+                if buffer.len() >= WRITE_BYTES && !writer.send(&mut buffer).await {
+                    return;
                 }
-                // Lower the estimated reply size only slowly: a client that got one large reply may
-                // ask for more.
-                let estimate = answer_bytes.load(Ordering::Relaxed) / 4 * 3;
-                answer_bytes.store(estimate.max(bytes), Ordering::Relaxed);
             }
+            // Lower the estimated reply size only slowly: a client that got one large reply may
+            // ask for more.
+            let estimate = answer_bytes.load(Ordering::Relaxed) / 4 * 3;
+            answer_bytes.store(estimate.max(bytes), Ordering::Relaxed);
             next = waiting.try_recv().ok();
         }
         if !writer.send(&mut buffer).await {
@@ -274,6 +345,7 @@ struct ReplyWriter<S> {
     answers: Arc<BytePool>,
     /// The estimated size of a reply.
     answer_bytes: Arc<AtomicUsize>,
+    stalls: Stalls,
 }
 
 impl<S: AsyncWrite> ReplyWriter<S> {
@@ -287,7 +359,7 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         // for answers. One that does not read its large replies must go before others are refused. That
         // loses the replies to its writes, so a pool that is merely full is no reason.
         let given_up = async {
-            let since = Instant::now();
+            let (since, _stall) = (Instant::now(), self.stalls.begin());
             while since.elapsed() < WRITE_TIMEOUT {
                 sleep(MEMORY_WAIT / 8).await;
                 let is_large = SMALL_BYTES < self.answer_bytes.load(Ordering::Relaxed);

@@ -5,12 +5,14 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_client::Context;
 use quorate_redis::{
-    command, glob,
+    command::{self, Joined, join},
+    glob,
     queue::{TIMEOUT_MS, conflicting, reply_of},
-    resp::Reply,
+    resp::{Reply, held_by},
 };
 use quorate_wire::{
     Condition, ErrorCode, GetReply, GetRequest, KeysRequest, Name, Request, Response, WriteRequest,
+    name,
 };
 
 use super::{
@@ -24,11 +26,17 @@ const PAGE: u32 = 1_000;
 /// The smallest page size for listing keys. Each page costs a request to every node, however small it is.
 const PAGE_MIN: u32 = 100;
 
+/// The low bits of a ring token that the cursor of `SCAN` leaves out. Many clients keep it in a float, which
+/// is exact up to 2^53.
+const CURSOR_SHIFT: u32 = 11;
+
 /// One page of keys in the order of their ring tokens, and the token at which the next page begins
 /// (zero after the last page).
 struct ScanPage {
     keys: Vec<Bytes>,
     next: u64,
+    /// The key after which the page has ended, if it has not ended between two tokens.
+    last: Option<Bytes>,
 }
 
 /// Returns the cursor of a `KeysRequest` that starts at this ring token.
@@ -62,7 +70,7 @@ impl RedisSession {
     pub(super) async fn whole(&self, name: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
         let database = self.database().await?;
         match name {
-            "dbsize" => Ok(Reply::count(self.all(&database, b"*").await?.len())),
+            "dbsize" => self.size(&database).await,
             "keys" => Ok(Reply::strings(&self.all(&database, &rest[0]).await?)),
             "scan" => self.scan(&database, rest).await,
             "randomkey" => self.random_key(&database).await,
@@ -89,6 +97,7 @@ impl RedisSession {
     }
 
     async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<ScanPage, Reply> {
+        self.in_time()?;
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
             cursor: cursor(from),
@@ -119,10 +128,24 @@ impl RedisSession {
         Ok(ScanPage {
             next: reply.cursor.as_ref().and_then(next).unwrap_or(0),
             keys,
+            last: reply
+                .cursor
+                .filter(|cursor| cursor.len() > 8)
+                .map(|cursor| {
+                    let stored = cursor.slice(8..);
+                    if database.kind.is_sorted {
+                        name::split(&stored).0
+                    } else {
+                        stored
+                    }
+                }),
         })
     }
 
     async fn matching(&self, mut keys: Vec<Bytes>, pattern: &[u8]) -> Vec<Bytes> {
+        if pattern == b"*" {
+            return keys;
+        }
         let pattern = pattern.to_vec();
         let matching = move || {
             keys.retain(|key| glob::matches(&pattern, key));
@@ -134,9 +157,14 @@ impl RedisSession {
     /// Returns all keys of the database that match a glob pattern.
     async fn all(&self, database: &Database, pattern: &[u8]) -> Result<Vec<Bytes>, Reply> {
         let (mut found, mut from) = (Vec::new(), 0);
+        let mut held = self.front.host.buffers.answers.charge(0);
         loop {
             let page = self.page(database, from, PAGE).await?;
-            found.extend(self.matching(page.keys, pattern).await);
+            let keys = self.matching(page.keys, pattern).await;
+            held.grow(held_by(&keys) + keys.len() * size_of::<Reply>());
+            self.front.check_reply(held.bytes())?;
+            // A slice would keep its whole page alive.
+            found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
             if page.next == 0 {
                 return Ok(found);
             }
@@ -144,8 +172,46 @@ impl RedisSession {
         }
     }
 
+    async fn size(&self, database: &Database) -> Result<Reply, Reply> {
+        let (mut count, mut from) = (0, 0);
+        loop {
+            let page = self.page(database, from, PAGE).await?;
+            (count, from) = (count + page.keys.len(), page.next);
+            if from == 0 {
+                return Ok(Reply::count(count));
+            }
+        }
+    }
+
+    /// Returns the keys from a cursor of `SCAN` on, and the next cursor.
+    ///
+    /// A cursor stands for a small range of tokens, and the next call begins at the start of the range in
+    /// which this one has ended. So the last key is left to that call.
+    async fn after(
+        &self,
+        database: &Database,
+        cursor: u64,
+        limit: u32,
+    ) -> Result<(Vec<Bytes>, u64), Reply> {
+        let (mut keys, mut from) = (Vec::new(), cursor << CURSOR_SHIFT);
+        loop {
+            let page = self.page(database, from, limit).await?;
+            keys.extend(page.keys);
+            if page.next == 0 {
+                return Ok((keys, 0));
+            }
+            let next = (page.next - u64::from(page.last.is_some())) >> CURSOR_SHIFT;
+            if cursor < next {
+                keys.retain(|key| Some(key) != page.last.as_ref());
+                return Ok((keys, next));
+            }
+            from = page.next;
+        }
+    }
+
     async fn scan(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let from = number(&rest[0]).ok_or_else(|| Reply::error("invalid cursor"))?;
+        let from = number(&rest[0]).filter(|cursor| cursor.leading_zeros() >= CURSOR_SHIFT);
+        let from = from.ok_or_else(|| Reply::error("invalid cursor"))?;
         let (mut limit, mut pattern, mut kind) = (10, None, None);
         for option in rest[1..].chunks(2) {
             let [name, value] = option else {
@@ -163,23 +229,26 @@ impl RedisSession {
                 return Err(syntax());
             }
         }
-        let page = self.page(database, from, limit).await?;
+        let (keys, next) = self.after(database, from, limit).await?;
         let mut keys = self
-            .matching(page.keys, pattern.map_or(b"*", |pattern| pattern))
+            .matching(keys, pattern.map_or(b"*", |pattern| pattern))
             .await;
         if let Some(kind) = kind {
             let kinds = self.each(database, "type", &keys).await;
+            if let Some(error) = kinds.iter().find(|kind| matches!(kind, Reply::Error(_))) {
+                return Err(error.clone());
+            }
             let is_it =
                 |reply: &Reply| matches!(reply, Reply::Simple(found) if found.as_bytes() == kind);
             let mut kinds = kinds.iter().map(is_it);
             keys.retain(|_| kinds.next() == Some(true));
         }
-        let next = Reply::text(page.next.to_string());
+        let next = Reply::text(next.to_string());
         Ok(Reply::Array(vec![next, Reply::strings(&keys)]))
     }
 
-    /// Runs the Redis command `name` on each key, with the key as its only argument.
-    async fn each(&self, database: &Database, name: &str, keys: &[Bytes]) -> Vec<Reply> {
+    /// Runs the Redis command `name` on each key, with the key as its only argument. Stops at an error.
+    pub(super) async fn each(&self, database: &Database, name: &str, keys: &[Bytes]) -> Vec<Reply> {
         if !database.kind.is_sorted {
             return self
                 .run_on(
@@ -191,11 +260,13 @@ impl RedisSession {
         }
         let mut replies = Vec::with_capacity(keys.len());
         for key in keys {
-            replies.push(
-                self.range(database, name, key, &[])
-                    .await
-                    .unwrap_or_else(|error| error),
-            );
+            match self.range(database, name, key, &[]).await {
+                Ok(reply) => replies.push(reply),
+                Err(error) => {
+                    replies.push(error);
+                    break;
+                }
+            }
         }
         replies
     }
@@ -219,15 +290,28 @@ impl RedisSession {
     }
 
     async fn flush(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
-        let keys = self.all(database, b"*").await?;
-        let replies = self.each(database, "del", &keys).await;
-        let error = replies
-            .into_iter()
-            .find(|reply| matches!(reply, Reply::Error(_)));
-        error.map_or(Ok(Reply::OK), Err)
+        // An error says that some keys may be gone, if an earlier page has a reply among its own.
+        let (mut replies, mut from) = (Vec::new(), 0);
+        loop {
+            match self.page(database, from, PAGE).await {
+                Ok(page) => {
+                    replies.extend(self.each(database, "del", &page.keys).await);
+                    from = page.next;
+                }
+                Err(error) => replies.push(error),
+            }
+            let joined = join(replies, Joined::Ok, true);
+            if joined != Reply::OK {
+                return Err(joined);
+            }
+            if from == 0 {
+                return Ok(joined);
+            }
+            replies = vec![joined];
+        }
     }
 
-    async fn read(&self, database: &Database, key: Bytes) -> Result<GetReply, Reply> {
+    pub(super) async fn read(&self, database: &Database, key: Bytes) -> Result<GetReply, Reply> {
         let get = Request::Get(GetRequest {
             bucket: database.bucket.clone(),
             key,
@@ -348,6 +432,7 @@ impl RedisSession {
         // Fold the sets in one at a time, so that only the result so far and one more set are in memory.
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
+            self.in_time()?;
             sets.extend(self.each(database, "smembers", key).await);
             let most = if count == keys.len() {
                 most
@@ -360,6 +445,7 @@ impl RedisSession {
                 .keys
                 .compute(move || command::unite(&name, sets, most));
             sets = vec![united.await?];
+            self.front.check_reply(sets[0].bytes())?;
         }
         sets.pop().ok_or_else(unexpected)
     }

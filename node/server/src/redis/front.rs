@@ -8,6 +8,8 @@ use std::sync::{
 };
 
 use quorate_core::message::Principal;
+use quorate_redis::resp::Reply;
+use quorate_wire::Limit;
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{
@@ -19,10 +21,17 @@ use super::{
     channels::Channels,
     cursors::ScanCursors,
     keys::KeyQueues,
+    scripts::Scripts,
     standing::{OwnAddress, Standing},
     stats::Stats,
+    waiting::Lines,
 };
-use crate::{host::Host, token::Tokens};
+use crate::{
+    config::{RedisMulti, RedisPipeline},
+    host::Host,
+    pool::BytePool,
+    token::Tokens,
+};
 
 /// The settings of the Redis interface.
 pub(crate) struct RedisSettings {
@@ -31,6 +40,8 @@ pub(crate) struct RedisSettings {
     /// The name of the bucket behind each Redis database.
     pub(crate) buckets: Vec<String>,
     pub(crate) seed: u64,
+    pub(crate) multi: RedisMulti,
+    pub(crate) pipeline: RedisPipeline,
     pub(crate) address: OwnAddress,
 }
 
@@ -48,6 +59,12 @@ pub(crate) struct Front {
     pub(super) cursors: ScanCursors,
     pub(super) standing: Arc<Standing>,
     pub(super) stats: Stats,
+    pub(super) scripts: Scripts,
+    pub(super) lines: Lines,
+    /// The memory for the input of stalled connections.
+    pub(super) ahead: Arc<BytePool>,
+    pub(super) multi: RedisMulti,
+    pub(super) pipeline: RedisPipeline,
     sessions: AtomicU64,
 }
 
@@ -59,6 +76,8 @@ impl Front {
             tls,
             buckets,
             seed,
+            multi,
+            pipeline,
             address,
         }: RedisSettings,
         tasks: TaskTracker,
@@ -72,6 +91,11 @@ impl Front {
             channels: Arc::new(Channels::new(host.buffers.budget, refused)),
             standing: Arc::new(standing),
             stats: Stats::new(seed),
+            scripts: Scripts::new(),
+            lines: Lines::default(),
+            ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
+            multi,
+            pipeline,
             keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
             host,
             tokens,
@@ -96,6 +120,23 @@ impl Front {
     pub(super) fn window(&self) -> usize {
         let budget = self.host.buffers.budget;
         budget.client_window(budget.redis_connections() - self.connections.available_permits())
+    }
+
+    /// The most bytes of the reply to a command on many keys.
+    pub(super) fn reply_bytes_max(&self) -> usize {
+        self.host.buffers.answers.max() / 2
+    }
+
+    /// Fails if a reply that is put together from many requests has become too large.
+    pub(super) fn check_reply(&self, bytes: usize) -> Result<(), Reply> {
+        if bytes <= self.reply_bytes_max() {
+            return Ok(());
+        }
+        self.host.metrics.refused(Limit::AnswerBytes);
+        let most = self.reply_bytes_max() >> 20;
+        Err(Reply::error(&format!(
+            "the reply would take over {most} MiB; ask for less at a time, or use SCAN"
+        )))
     }
 
     /// Completes when the connections that are open now have to close: the node stops, is drained, or

@@ -17,18 +17,18 @@ use quorate_redis::{
     resp::Reply,
 };
 use quorate_wire::{
-    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Mode, Name,
-    Request, Response, frame::VALUE_BYTES_MAX,
+    BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Limit, Mode,
+    Name, Request, Response, frame::VALUE_BYTES_MAX,
 };
 use tokio::{
     sync::{Semaphore, oneshot},
     task::spawn_blocking,
-    time::Instant,
+    time::{Instant, timeout},
 };
 use tokio_util::task::TaskTracker;
 
 use super::turns::{Attempt, Turns};
-use crate::host::Host;
+use crate::{buffers::no_memory, host::Host};
 
 /// How long a bucket's settings are cached.
 const FRESH: Duration = Duration::from_secs(5);
@@ -42,6 +42,17 @@ pub(super) struct Database {
     pub(super) kind: BucketKind,
     /// True if the bucket has a default time to live.
     pub(super) has_ttl: bool,
+}
+
+impl Database {
+    /// Refuses a command that cannot keep its promise because of the bucket's time to live.
+    pub(super) fn check_expiry(&self, name: &str) -> Result<(), Reply> {
+        if self.has_ttl && name == "persist" {
+            let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
+            return Err(Reply::error(&message));
+        }
+        Ok(())
+    }
 }
 
 type BucketAndKey = (Arc<str>, Name);
@@ -59,6 +70,9 @@ pub(super) struct KeyQueues {
     /// The name of the bucket behind each Redis database.
     names: Vec<String>,
     threads: Semaphore,
+    /// A permit for each request in progress. Redis clients wait for one, because they do not retry a
+    /// refusal. They get half of the node's requests, so other clients are not refused because of them.
+    requests: Semaphore,
     pub(super) turns: Turns,
     inner: Mutex<QueueTable>,
     /// The user as which the key queues send requests to the node. One request may combine the
@@ -77,6 +91,7 @@ impl KeyQueues {
     pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, names: Vec<String>, seed: u64) -> Self {
         let relay = host.clone();
         Self {
+            requests: Semaphore::new(host.buffers.budget.limits().requests_max / 2),
             turns: Turns::new(move |note| relay.tell_peers(note.encode())),
             host,
             tasks,
@@ -100,7 +115,27 @@ impl KeyQueues {
 
     /// Sends a request to the node under the identity that all queues share. The caller checks the role.
     pub(super) async fn ask(&self, request: Request) -> Result<Response, ErrorBody> {
+        let permit = timeout(
+            Duration::from_millis(TIMEOUT_MS.into()),
+            self.requests.acquire(),
+        );
+        let refused = |_| no_memory(Limit::RequestsInFlight, &self.host.metrics);
+        let _permit = permit.await.map_err(refused)?;
         self.ask_as(&self.principal, request).await
+    }
+
+    /// Like [`ask`](Self::ask), for a request that waits for a change. The node limits those by itself.
+    pub(super) async fn wait(&self, request: Request) -> Result<Response, ErrorBody> {
+        self.ask_as(&self.principal, request).await
+    }
+
+    /// True if the database is known to keep each key in one record.
+    pub(super) fn is_plain(&self, number: u32) -> bool {
+        let inner = self.inner();
+        inner
+            .databases
+            .get(&number)
+            .is_some_and(|(_, database)| !database.kind.is_sorted)
     }
 
     async fn ask_as(&self, user: &Principal, request: Request) -> Result<Response, ErrorBody> {

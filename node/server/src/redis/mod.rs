@@ -10,6 +10,11 @@
 //! |---|---|
 //! | `connection` | reads commands, and writes their replies in order |
 //! | `session` | checks and dispatches commands; holds a connection's user, database and transaction |
+//! | `input`, `outbox` | the bytes before they are parsed, and the replies before they are written |
+//! | `order` | which pipelined commands may run at the same time |
+//! | `transaction`, `exec` | what `MULTI` may queue, and how `EXEC` runs it |
+//! | `scripts` | the compiled scripts, and their time limit |
+//! | `pops`, `waiting` | blocking pops, and the lines of their clients |
 //! | `keys` | runs one queue for each key in use, and sends its requests to the node |
 //! | `front` | the limits and tokens that all connections share |
 //! | `database` | commands about several keys, or all |
@@ -33,17 +38,25 @@ mod command_info;
 mod connection;
 mod cursors;
 mod database;
+mod exec;
 mod front;
 mod inbox;
 mod info;
+mod input;
 mod keys;
 mod notes;
+mod order;
+mod outbox;
+mod pops;
 mod pubsub;
+mod scripts;
 mod session;
 mod standing;
 mod stats;
 mod topology;
+mod transaction;
 mod turns;
+mod waiting;
 
 use std::{sync::Arc, time::Duration};
 

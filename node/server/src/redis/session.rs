@@ -6,128 +6,59 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_core::message::{Principal, Role};
 use quorate_redis::{
+    Env,
+    blocking::BlockingPop,
     command::{CommandSpec, Joined, KeyCommand, Scope, find, join},
-    plan::Plan,
-    queue::{Replies, TIMEOUT_MS, reply_of},
-    resp::{Reply, Words, held_by},
+    plan::{Plan, Steps, check_key},
+    resp::{Reply, Words},
+    value::KeyState,
 };
-use quorate_wire::{GetRequest, Name, Request, Response};
-use tokio::{
-    sync::{mpsc, oneshot},
-    time::Instant,
-};
+use quorate_wire::Name;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::{
     about::{self, Who},
+    command_info::keys_of,
     front::Front,
-    keys::{Database, unexpected},
+    keys::Database,
+    order::Footprint,
+    outbox::{Outbox, Over, PendingReply, Stalls, one},
     pubsub::Subscriber,
+    scripts::{Scripts, SlowTime},
+    transaction::{QueuedBytes, Transaction, Watch, several_keys},
 };
-use crate::{config::REDIS_DATABASES, pool::SMALL_BYTES};
+use crate::config::{REDIS_DATABASES, RedisPipeline};
 
 /// The interval at which a session checks that its bearer token is still valid.
 const CHECKED_FOR: Duration = Duration::from_secs(10);
-
 /// The most steps of one command that are in progress at a time.
 const STEPS_MAX: usize = 256;
-
-/// The error that tells the caller to close the connection.
-pub(super) struct Over;
-
-/// The reply to a command, or the channels on which it will arrive.
-pub(super) enum PendingReply {
-    Ready(Reply),
-    /// The reply of a command on one key.
-    One(oneshot::Receiver<Replies>),
-    /// The replies for the first steps of a command and the channels of the others, how to combine them, and
-    /// whether the command writes.
-    Many(Vec<Reply>, Vec<oneshot::Receiver<Replies>>, Joined, bool),
-    /// The replies of an `EXEC`.
-    All(oneshot::Receiver<Replies>),
-    /// Not a reply, but a barrier: the sender is notified once all earlier replies are complete.
-    Settled(oneshot::Sender<()>),
-}
-
-/// The channel to the connection's writer: pending replies, each with its RESP version.
-pub(super) type Answering = mpsc::Sender<(u8, PendingReply)>;
-
-async fn answers(receiver: oneshot::Receiver<Replies>) -> Replies {
-    let gone = || Reply::Error("UNKNOWN the node stops".to_owned());
-    receiver.await.unwrap_or_else(|_| Err(gone()))
-}
-
-/// Waits for the reply to a single Redis command that was queued for its key.
-pub(super) async fn one(receiver: oneshot::Receiver<Replies>) -> Reply {
-    match answers(receiver).await {
-        Ok(replies) => replies
-            .and_then(|mut replies| replies.pop())
-            .unwrap_or(Reply::Nil),
-        Err(error) => error,
-    }
-}
-
-impl PendingReply {
-    /// Waits for the reply. Returns `None` for a barrier.
-    pub(super) async fn reply(self) -> Option<Reply> {
-        Some(match self {
-            Self::Ready(reply) => reply,
-            Self::One(receiver) => one(receiver).await,
-            Self::All(receiver) => match answers(receiver).await {
-                Ok(replies) => replies.map_or(Reply::NilArray, Reply::Array),
-                Err(error) => error,
-            },
-            Self::Many(mut replies, receivers, joined, writes) => {
-                for receiver in receivers {
-                    replies.push(one(receiver).await);
-                }
-                join(replies, joined, writes)
-            }
-            Self::Settled(waiting) => {
-                // Ignore a send error: the task that reads this connection has ended.
-                let _ = waiting.send(());
-                return None;
-            }
-        })
-    }
-}
-
-/// The memory that the commands queued since `MULTI` occupy.
-#[derive(Clone, Copy, Default)]
-pub(super) struct QueuedBytes {
-    pub(super) all: usize,
-    /// The part of the small commands. A large command is counted by a lease of its own.
-    pub(super) small: usize,
-}
-
-/// The commands queued since `MULTI`.
-#[derive(Default)]
-struct Transaction {
-    key: Option<Bytes>,
-    steps: Vec<KeyCommand>,
-    bytes: QueuedBytes,
-    /// True if a command was refused while queuing, so that `EXEC` must fail.
-    is_broken: bool,
-}
-
-/// The key of a `WATCH`. If its version changes, the next `EXEC` applies nothing.
-struct WatchedKey {
-    database: u32,
-    key: Bytes,
-    version: u64,
-}
+/// The memory of a command or step in progress, in addition to its words.
+pub(super) const COMMAND_BYTES: usize = 1 << 10;
+/// After this time, a command that needs many requests starts no further one.
+const COMMAND_TIME: Duration = Duration::from_mins(1);
 
 /// The state of one Redis connection.
 pub(super) struct RedisSession {
     pub(super) front: Arc<Front>,
-    answering: Answering,
-    who: Who,
+    pub(super) outbox: Outbox,
+    pub(super) stalls: Stalls,
+    /// Cancelled when the connection has to close, or its client has left during a stall.
+    pub(super) left: CancellationToken,
+    pub(super) who: Who,
     pub(super) subscriber: Subscriber,
+    pub(super) transaction: Option<Transaction>,
+    pub(super) watch: Watch,
     user: Option<Principal>,
     token: Bytes,
     /// When the session last checked its bearer token.
     checked: Instant,
-    transaction: Option<Transaction>,
-    watched: Option<WatchedKey>,
+    /// When the current command began.
+    began: Instant,
+    /// What the commands in progress touch, and the number of replies up to the last of them.
+    running: Option<(Footprint, u64)>,
+    slow: SlowTime,
 }
 
 fn error(message: &str) -> Reply {
@@ -138,27 +69,23 @@ fn unknown_user() -> Reply {
     error("NOAUTH Authentication required.")
 }
 
-fn crossing() -> Reply {
-    error("CROSSSLOT Keys in request don't hash to the same slot: only one key changes at a time")
-}
-
 impl RedisSession {
-    pub(super) fn new(front: Arc<Front>, answering: Answering) -> Self {
+    pub(super) fn new(front: Arc<Front>, outbox: Outbox, stalls: Stalls) -> Self {
         Self {
-            who: Who {
-                id: front.next_session(),
-                name: Bytes::new(),
-                version: 2,
-                database: 0,
-            },
+            who: Who::new(front.next_session()),
             subscriber: Subscriber::new(front.channels.clone()),
+            left: front.standing.closing().child_token(),
             front,
-            answering,
+            outbox,
+            stalls,
             user: None,
             token: Bytes::new(),
             checked: Instant::now(),
+            began: Instant::now(),
             transaction: None,
-            watched: None,
+            watch: Watch::Nothing,
+            running: None,
+            slow: SlowTime::default(),
         }
     }
 
@@ -170,27 +97,16 @@ impl RedisSession {
             .unwrap_or_default()
     }
 
-    /// Returns the number of commands whose replies have not been written yet.
-    pub(super) fn waiting(&self) -> usize {
-        self.answering.max_capacity() - self.answering.capacity()
-    }
-
     /// Returns true if the client has authenticated.
     pub(super) const fn is_known(&self) -> bool {
         self.user.is_some()
     }
 
     /// Queues a reply behind those of all earlier commands.
-    pub(super) async fn answer(&self, awaited: PendingReply) -> Result<(), Over> {
-        let answer = (self.who.version, awaited);
-        self.answering.send(answer).await.map_err(|_| Over)
-    }
-
-    /// Waits until all earlier Redis commands of this connection are done.
-    pub(super) async fn settle(&self) -> Result<(), Over> {
-        let (sender, settled) = oneshot::channel();
-        self.answer(PendingReply::Settled(sender)).await?;
-        settled.await.map_err(|_| Over)
+    pub(super) async fn answer(&mut self, reply: Reply) -> Result<(), Over> {
+        self.outbox
+            .send(self.who.version, PendingReply::Ready(reply))
+            .await
     }
 
     /// Checks and runs one Redis command, and queues its reply.
@@ -204,43 +120,47 @@ impl RedisSession {
         let command = match find(&words).and_then(|command| self.permitted(command)) {
             Ok(command) => command,
             Err(refusal) => {
-                self.break_transaction();
-                return self.answer(PendingReply::Ready(refusal)).await;
+                if let Some(transaction) = &mut self.transaction {
+                    transaction.is_broken = true;
+                }
+                return self.answer(refusal).await;
             }
         };
-        let awaited = if self.transaction.is_some() && !is_immediate(command.name) {
-            let queued = self.collect(command, words);
-            if queued.is_err() {
-                self.break_transaction();
+        if let Some(open) = self
+            .transaction
+            .as_mut()
+            .filter(|_| !is_immediate(command.name))
+        {
+            let queued = open.push(command, words, &self.watch, self.front.multi);
+            open.is_broken |= queued.is_err();
+            return self
+                .answer(queued.err().unwrap_or(Reply::Simple("QUEUED")))
+                .await;
+        }
+        if Subscriber::runs(command.name) {
+            let replies = self.subscriber.run(command.name, &words[1..]);
+            for reply in replies.unwrap_or_else(|refusal| vec![refusal]) {
+                self.answer(reply).await?;
             }
-            PendingReply::Ready(queued.unwrap_or_else(|refusal| refusal))
-        } else {
-            match self.begin(command, words).await? {
-                Ok(awaited) => awaited,
-                Err(refusal) => PendingReply::Ready(refusal),
-            }
+            return Ok(());
+        }
+        self.await_turn(command, &words).await?;
+        self.began = Instant::now();
+        // Boxed, so that an idle connection does not hold the state of every command.
+        let begun = match command.name {
+            "exec" => Box::pin(self.execute()).await,
+            _ => self.begin(command, &words).await,
         };
-        self.answer(awaited).await?;
+        let reply = begun.unwrap_or_else(PendingReply::Ready);
+        self.outbox.send(self.who.version, reply).await?;
         if command.name == "quit" {
             return Err(Over);
         }
         Ok(())
     }
 
-    fn break_transaction(&mut self) {
-        if let Some(transaction) = &mut self.transaction {
-            transaction.is_broken = true;
-        }
-    }
-
     fn permitted(&self, command: &'static CommandSpec) -> Result<&'static CommandSpec, Reply> {
         let needs_nothing = matches!(command.name, "auth" | "hello" | "quit" | "reset");
-        let host = &self.front.host;
-        if !needs_nothing && !host.is_ready() && !host.is_draining() {
-            return Err(error(
-                "LOADING the node has just started and is not ready yet",
-            ));
-        }
         if self.who.version == 2
             && let Some(refusal) = self.subscriber.refusal(command.name)
         {
@@ -257,77 +177,191 @@ impl RedisSession {
         }
     }
 
-    /// Starts a Redis command outside of a `MULTI` transaction.
-    async fn begin(
+    /// Waits until the command may start: until it can no longer overtake an earlier one in a way that shows.
+    async fn await_turn(&mut self, command: &CommandSpec, words: &[Bytes]) -> Result<(), Over> {
+        let (name, database) = (command.name, self.who.database);
+        let (key, writes) = match (command.scope, &self.transaction) {
+            (Scope::Each(_, stride, _), _) if words.len() > 1 + stride => (None, command.writes),
+            (Scope::Key(_) | Scope::Each(..), _) => (Some(&words[1]), command.writes),
+            _ if about::is_about(name)
+                || matches!(name, "discard" | "multi" | "select" | "unwatch") =>
+            {
+                return Ok(());
+            }
+            // A connection with slow scripts gets one thread at a time, like everybody else.
+            _ if !self.slow.is_zero() => return self.settle().await,
+            _ if Scripts::runs(name) => (
+                keys_of(command, words).and_then(|keys| keys.first().copied()),
+                command.writes,
+            ),
+            (_, Some(open)) if name == "exec" && !open.is_batch && open.key.is_some() => {
+                (open.key.as_ref(), true)
+            }
+            _ => return self.settle().await,
+        };
+        // The members of a key in a sorted bucket have a queue each.
+        let key = key.filter(|_| self.front.keys.is_plain(database));
+        let mut footprint = Footprint {
+            key: key.map(|key| (database, key.clone())),
+            writes,
+        };
+        if let Some((running, until)) = &self.running
+            && !self.outbox.has_completed(*until)
+            && self.front.pipeline == RedisPipeline::InOrder
+        {
+            match running.and(&footprint) {
+                Some(both) => footprint = both,
+                None => self.settle().await?,
+            }
+        }
+        self.running = Some((footprint, self.outbox.sent() + 1));
+        Ok(())
+    }
+
+    /// Waits until all earlier commands of this connection are done.
+    pub(super) async fn settle(&mut self) -> Result<(), Over> {
+        self.outbox.settle().await?;
+        self.running = None;
+        if !self.slow.is_zero() {
+            self.slow = SlowTime::default();
+        }
+        Ok(())
+    }
+
+    /// Starts a command. One that needs several requests has finished when this returns.
+    pub(super) async fn begin(
         &mut self,
         command: &CommandSpec,
-        words: Words,
-    ) -> Result<Result<PendingReply, Reply>, Over> {
+        words: &[Bytes],
+    ) -> Result<PendingReply, Reply> {
+        let name = command.name;
         match command.scope {
             Scope::Key(_) | Scope::Each(..) => {}
-            Scope::Several => return Ok(Err(crossing())),
-            Scope::Server => return self.serve(command.name, words).await,
-        }
-        let database = match self.database().await {
-            Ok(database) => database,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
-        if database.has_ttl && command.name == "persist" {
-            let message = format!("bucket {} has a ttl, so every key expires", database.bucket);
-            return Ok(Err(Reply::error(&message)));
-        }
-        Ok(match database.kind.plan(command, &words) {
-            Ok(Plan::Steps(steps, joined)) => {
-                let (replies, mut receivers) = self.submit(&database, steps).await;
-                Ok(match joined {
-                    Some(joined) => PendingReply::Many(replies, receivers, joined, command.writes),
-                    None => PendingReply::One(receivers.remove(0)),
-                })
+            Scope::Several => return Err(several_keys(&format!("and '{name}' changes several"))),
+            Scope::Server if Scripts::runs(name) => {
+                return Box::pin(self.eval(name, &words[1..])).await;
             }
-            Ok(Plan::Ranges) => {
-                self.settle().await?;
-                self.ranges(&database, command, &words[1..])
+            Scope::Server => {
+                return Box::pin(self.serve(name, &words[1..]))
                     .await
-                    .map(PendingReply::Ready)
+                    .map(PendingReply::Ready);
             }
-            Err(refusal) => Err(refusal),
-        })
-    }
-
-    /// Queues independent steps. If they are many, waits for the first ones, so that a single command does
-    /// not overload the node. Returns their replies, and the channels of the others.
-    pub(super) async fn submit(
-        &self,
-        database: &Database,
-        steps: Vec<(Name, KeyCommand)>,
-    ) -> (Vec<Reply>, Vec<oneshot::Receiver<Replies>>) {
-        let (mut replies, mut receivers) = (Vec::new(), VecDeque::new());
-        for (name, step) in steps {
-            if receivers.len() == STEPS_MAX
-                && let Some(oldest) = receivers.pop_front()
-            {
-                replies.push(one(oldest).await);
-            }
-            receivers.push_back(self.front.keys.submit(database, name, vec![step], None));
         }
-        (replies, receivers.into())
+        let database = self.database().await?;
+        database.check_expiry(name)?;
+        let reply = match database.kind.plan(command, words)? {
+            Plan::Steps(mut steps, joined) if steps.len() == 1 => {
+                let (name, step) = steps.next().expect("there is one step");
+                let receiver = self.front.keys.submit(&database, name, vec![step], None);
+                return Ok(PendingReply::One(receiver, joined));
+            }
+            Plan::Steps(steps, joined) => {
+                let replies = self.run(&database, steps).await;
+                join(replies, joined.unwrap_or(Joined::Array), command.writes)
+            }
+            Plan::Ranges => {
+                self.settle()
+                    .await
+                    .map_err(|Over| error("ERR the connection closes"))?;
+                Box::pin(self.ranges(&database, command, &words[1..])).await?
+            }
+        };
+        Ok(PendingReply::Ready(reply))
     }
 
-    /// Runs the command `name` without arguments on each of these records, and returns the replies.
+    /// Returns the first key of a script, and the step that runs it.
+    pub(super) async fn script(
+        &self,
+        name: &str,
+        rest: &[Bytes],
+    ) -> Result<(Option<Bytes>, KeyCommand), Reply> {
+        let call = self
+            .front
+            .scripts
+            .call(&self.front.keys, name, rest)
+            .await?;
+        Ok((call.keys.first().cloned(), self.slow.step(call)))
+    }
+
+    async fn eval(&self, name: &str, rest: &[Bytes]) -> Result<PendingReply, Reply> {
+        let (keys, (key, step)) = (&self.front.keys, self.script(name, rest).await?);
+        let Some(key) = key else {
+            let mut env = Env::new(keys.random());
+            env.time_ms = self.front.host.time_ms();
+            let run = move || step.run(&mut KeyState::default(), &mut env);
+            return Ok(PendingReply::Ready(keys.compute(run).await));
+        };
+        check_key(&key)?;
+        let database = self.database().await?;
+        database.kind.check_plain(name)?;
+        let receiver = keys.submit(&database, Name::plain(key), vec![step], None);
+        Ok(PendingReply::One(receiver, None))
+    }
+
+    /// Fails if the current command has used up its time, or the node stops.
+    pub(super) fn in_time(&self) -> Result<(), Reply> {
+        if self.front.stop.is_cancelled() {
+            return Err(error("TRYAGAIN the node stops"));
+        }
+        if self.began.elapsed() > COMMAND_TIME {
+            let seconds = COMMAND_TIME.as_secs();
+            return Err(Reply::error(&format!(
+                "the command was stopped after {seconds} s; do the work in parts, for example with SCAN"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Runs independent steps, a limited number at a time, and returns their replies. It starts no further
+    /// step after an error, or when time or memory is used up. The replies then contain an error.
+    pub(super) async fn run(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
+        let (mut replies, mut receivers) = (Vec::new(), VecDeque::new());
+        let (mut bytes, mut has_failed) = (0, false);
+        loop {
+            let width = (self.front.window() / COMMAND_BYTES).min(STEPS_MAX);
+            while !has_failed
+                && receivers.len() < width
+                && let Some((name, step)) = steps.next()
+            {
+                receivers.push_back(self.front.keys.submit(database, name, vec![step], None));
+            }
+            let Some(oldest) = receivers.pop_front() else {
+                return replies;
+            };
+            let reply = one(oldest).await;
+            // The reply's own size is bounded by that of the command, which is counted already.
+            bytes += reply.bytes() - size_of::<Reply>();
+            has_failed |= matches!(reply, Reply::Error(_));
+            let go_on = self.front.check_reply(bytes);
+            let go_on = go_on.and_then(|()| {
+                if steps.len() == 0 {
+                    Ok(())
+                } else {
+                    self.in_time()
+                }
+            });
+            // A reply that nobody will see must not hold memory.
+            let is_needed = !has_failed || !matches!(reply, Reply::Bulk(_));
+            replies.extend(is_needed.then_some(reply));
+            if !has_failed && let Err(error) = go_on {
+                has_failed = true;
+                replies.push(error);
+            }
+        }
+    }
+
+    /// Runs the command `name` without arguments on each of these records, like [`run`](Self::run).
     pub(super) async fn run_on(
         &self,
         database: &Database,
         name: &str,
         records: Vec<Name>,
     ) -> Vec<Reply> {
+        let step = KeyCommand::named(name, Vec::new()).expect("the table has this command");
         let steps = records
             .into_iter()
-            .zip(KeyCommand::named(name, Vec::new()).into_iter().cycle());
-        let (mut replies, receivers) = self.submit(database, steps.collect()).await;
-        for receiver in receivers {
-            replies.push(one(receiver).await);
-        }
-        replies
+            .map(move |record| (record, step.clone()));
+        self.run(database, Box::new(steps)).await
     }
 
     /// Returns the bucket of the selected database.
@@ -337,56 +371,32 @@ impl RedisSession {
 
     /// Returns the bucket of the database with this number.
     pub(super) async fn numbered(&self, number: u32) -> Result<Arc<Database>, Reply> {
+        self.check_ready()?;
         let user = self.user.as_ref().ok_or_else(unknown_user)?;
         self.front.keys.database(user, number).await
     }
 
-    /// Queues a Redis command in the open `MULTI` transaction.
-    fn collect(&mut self, command: &CommandSpec, mut words: Words) -> Result<Reply, Reply> {
-        let apply = match command.scope {
-            Scope::Key(apply) => apply,
-            Scope::Each(apply, step, _) if words.len() == 1 + step => apply,
-            Scope::Each(..) | Scope::Several => return Err(crossing()),
-            Scope::Server => {
-                let message = format!("'{}' is not possible in a transaction", command.name);
-                return Err(Reply::error(&message));
-            }
-        };
-        let bytes = held_by(&words);
-        let rest = words.split_off(2);
-        let key = words.remove(1);
-        let watched = self.watched.as_ref();
-        let is_other = watched.is_some_and(|w| w.key != key || w.database != self.who.database);
-        let Some(transaction) = &mut self.transaction else {
-            return Err(Reply::error("EXEC without MULTI"));
-        };
-        if is_other || transaction.key.as_ref().is_some_and(|known| *known != key) {
-            return Err(crossing());
+    /// Refuses a command that needs the cluster while the node starts. Commands that only change the state
+    /// of the connection are never refused for this: a client that missed the error of `SELECT` or `MULTI`
+    /// would go on in the wrong state.
+    fn check_ready(&self) -> Result<(), Reply> {
+        let host = &self.front.host;
+        if host.is_ready() || host.is_draining() {
+            return Ok(());
         }
-        transaction.key = Some(key);
-        transaction.bytes.all += bytes;
-        if bytes <= SMALL_BYTES {
-            transaction.bytes.small += bytes;
-        }
-        transaction
-            .steps
-            .push(KeyCommand::whole(command, apply, rest));
-        Ok(Reply::Simple("QUEUED"))
+        Err(error(
+            "LOADING the node has just started and is not ready yet",
+        ))
     }
 
-    /// Runs a Redis command that is not about a single key.
-    async fn serve(
-        &mut self,
-        name: &str,
-        words: Words,
-    ) -> Result<Result<PendingReply, Reply>, Over> {
-        let rest = &words[1..];
-        let reply = match name {
-            "exec" => return Ok(self.execute().await),
-            "watch" => {
-                self.settle().await?;
-                self.watch(rest).await
-            }
+    /// Runs a Redis command that is not a step on a key.
+    async fn serve(&mut self, name: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let front = &self.front;
+        if let Some(pop) = BlockingPop::named(name) {
+            return self.pop(pop, name, rest, true).await;
+        }
+        match name {
+            "watch" => self.watch(rest).await,
             "multi" if self.transaction.is_some() => {
                 Err(Reply::error("MULTI calls can not be nested"))
             }
@@ -394,34 +404,19 @@ impl RedisSession {
                 self.transaction = Some(Transaction::default());
                 Ok(Reply::OK)
             }
-            "discard" => {
-                self.watched = None;
-                let transaction = self.transaction.take();
-                transaction.map_or(Err(Reply::error("DISCARD without MULTI")), |_| {
-                    Ok(Reply::OK)
-                })
+            "discard" if self.transaction.take().is_none() => {
+                Err(Reply::error("DISCARD without MULTI"))
             }
-            "unwatch" => {
-                self.watched = None;
+            "discard" | "unwatch" => {
+                self.watch = Watch::Nothing;
                 Ok(Reply::OK)
             }
-            _ if Subscriber::runs(name) => match self.subscriber.run(name, rest) {
-                Ok(mut replies) => {
-                    let last = replies.pop().unwrap_or(Reply::Nil);
-                    for reply in replies {
-                        self.answer(PendingReply::Ready(reply)).await?;
-                    }
-                    Ok(last)
-                }
-                Err(refusal) => Err(refusal),
-            },
             "publish" | "spublish" => {
-                // A subscriber must find what the publisher has written before.
-                self.settle().await?;
-                let front = &self.front;
+                self.check_ready()?;
                 front.channels.publish(&front.host, name, rest).await
             }
-            "pubsub" => self.front.channels.describe(rest).await,
+            "pubsub" => front.channels.describe(rest).await,
+            "script" => front.scripts.answer(&front.keys, rest).await,
             "ping" if self.who.version == 2 && self.subscriber.is_subscribed() => {
                 Subscriber::pong(rest)
             }
@@ -430,80 +425,16 @@ impl RedisSession {
             "select" => self.select(&rest[0]),
             "quit" => Ok(Reply::OK),
             "reset" => {
-                let (front, answering) = (self.front.clone(), self.answering.clone());
-                let old = std::mem::replace(self, Self::new(front, answering));
-                self.subscriber = old.subscriber;
+                (self.who, self.user, self.token) = (Who::new(self.who.id), None, Bytes::new());
+                (self.transaction, self.watch) = (None, Watch::Nothing);
                 self.subscriber.reset();
                 Ok(Reply::Simple("RESET"))
             }
-            _ => match about::answer(&mut self.who, &self.front, name, rest) {
+            _ => match about::answer(&mut self.who, front, name, rest) {
                 Some(reply) => reply,
-                None => {
-                    self.settle().await?;
-                    self.whole(name, rest).await
-                }
+                None => self.whole(name, rest).await,
             },
-        };
-        Ok(reply.map(PendingReply::Ready))
-    }
-
-    async fn execute(&mut self) -> Result<PendingReply, Reply> {
-        let watched = self.watched.take();
-        let transaction = self.transaction.take();
-        let transaction = transaction.ok_or_else(|| Reply::error("EXEC without MULTI"))?;
-        if transaction.is_broken {
-            let message = "EXECABORT Transaction discarded because of previous errors.";
-            return Err(error(message));
         }
-        let key = transaction
-            .key
-            .or_else(|| Some(watched.as_ref()?.key.clone()));
-        let Some(key) = key else {
-            return Ok(PendingReply::Ready(Reply::Array(Vec::new())));
-        };
-        let database = self.database().await?;
-        database.kind.check_plain("multi")?;
-        let version = watched.map(|watched| watched.version);
-        let keys = &self.front.keys;
-        Ok(PendingReply::All(keys.submit(
-            &database,
-            Name::plain(key),
-            transaction.steps,
-            version,
-        )))
-    }
-
-    async fn watch(&mut self, keys: &[Bytes]) -> Result<Reply, Reply> {
-        if self.transaction.is_some() {
-            return Err(Reply::error("WATCH inside MULTI is not allowed"));
-        }
-        let key = keys[0].clone();
-        let is_other = |w: &WatchedKey| w.key != key || w.database != self.who.database;
-        if keys.iter().any(|other| *other != key) || self.watched.as_ref().is_some_and(is_other) {
-            return Err(crossing());
-        }
-        if self.watched.is_some() {
-            return Ok(Reply::OK);
-        }
-        let database = self.database().await?;
-        database.kind.check_plain("watch")?;
-        let get = Request::Get(GetRequest {
-            bucket: database.bucket.clone(),
-            key: key.clone(),
-            timeout_ms: TIMEOUT_MS,
-            ..GetRequest::default()
-        });
-        let answer = self.front.keys.ask(get).await;
-        let Response::Got(found) = answer.map_err(|error| reply_of(&error))? else {
-            return Err(unexpected());
-        };
-        let needs = || Reply::error("WATCH needs a bucket in strong mode");
-        self.watched = Some(WatchedKey {
-            database: self.who.database,
-            version: found.version.ok_or_else(needs)?,
-            key,
-        });
-        Ok(Reply::OK)
     }
 
     /// Authenticates the client with a bearer token: `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.

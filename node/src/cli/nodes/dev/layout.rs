@@ -51,6 +51,13 @@ impl DevShape {
                 )));
             }
         }
+        let is = &first.redis_multi;
+        if self.redis_multi.as_ref().is_some_and(|given| given != is) {
+            return Err(Failure::usage(format!(
+                "this directory's cluster has redis_multi = \"{is}\": change that in each node.toml, use \
+                 another --dir, or begin anew with --fresh"
+            )));
+        }
         Ok(())
     }
 
@@ -67,6 +74,10 @@ impl DevShape {
             base_http: Some(self.base_http.unwrap_or(http)),
             base_redis: Some(self.base_redis.unwrap_or(redis)),
             zones: self.zones.or_else(|| zones.ok()),
+            redis_multi: self
+                .redis_multi
+                .clone()
+                .or_else(|| Some(first.redis_multi.clone())),
         }
     }
 
@@ -208,7 +219,10 @@ impl DevDirectory {
                 number,
                 shape.ports(number)?,
                 &shape.zone(number),
-                "",
+                &format!(
+                    "redis_multi = \"{}\"\n",
+                    shape.redis_multi.as_deref().unwrap_or("refuse")
+                ),
                 &cluster,
             )?;
         }
@@ -273,7 +287,11 @@ impl DevDirectory {
             .iter()
             .map(|node| format!("\"{}\"", node.quic))
             .collect();
-        let join = format!("join = [{}]\n", addresses.join(", "));
+        let join = format!(
+            "join = [{}]\nredis_multi = \"{}\"\n",
+            addresses.join(", "),
+            first.redis_multi
+        );
         self.create_node(count + 1, ports, &zone, &join, "")?;
         let node = DevNode::find(&self.dir, count + 1)?;
         addresses.push(format!("\"{}\"", node.quic));

@@ -51,6 +51,8 @@ pub(super) struct DevNode {
     pub(super) http: SocketAddr,
     pub(super) redis: SocketAddr,
     pub(super) zone: String,
+    /// The value of the setting `redis_multi`.
+    pub(super) redis_multi: String,
     /// Whether the node's configuration sets `dev_cut_file`, without which it ignores simulated
     /// network partitions.
     pub(super) can_be_cut: bool,
@@ -103,6 +105,11 @@ impl DevNode {
             http: address("http")?,
             redis: address("redis")?,
             zone: field("zone")?.to_owned(),
+            redis_multi: table
+                .get("redis_multi")
+                .and_then(toml::Value::as_str)
+                .unwrap_or("refuse")
+                .to_owned(),
             can_be_cut: table.contains_key("dev_cut_file"),
             dir: home.canonicalize()?,
         })

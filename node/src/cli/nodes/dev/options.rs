@@ -73,4 +73,7 @@ pub(crate) struct DevShape {
     /// How many zones the nodes are spread over: 1 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(super) zones: Option<u16>,
+    /// What `MULTI` does with several keys: refuse it, or run it in order but not atomically.
+    #[arg(long, value_parser = ["refuse", "in-order"])]
+    pub(super) redis_multi: Option<String>,
 }

@@ -1,0 +1,99 @@
+//! The arguments and the single attempts of `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`. The server waits
+//! between the attempts.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::{
+    command::KeyCommand,
+    commands::{Apply, lists, parse_float, sorted},
+    resp::Reply,
+};
+
+/// A command that takes one element from the first of its keys that has one.
+#[derive(Clone, Copy, Debug)]
+pub struct BlockingPop(Apply);
+
+impl BlockingPop {
+    /// Returns the blocking pop of this name, in lower case.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        Some(Self(match name {
+            "blpop" => lists::lpop,
+            "brpop" => lists::rpop,
+            "bzpopmax" => sorted::zpopmax,
+            "bzpopmin" => sorted::zpopmin,
+            _ => return None,
+        }))
+    }
+
+    /// Splits the arguments into the keys and the longest wait. `None` is a wait without end.
+    ///
+    /// # Errors
+    ///
+    /// If the last argument is no number of seconds.
+    pub fn arguments(rest: &[Bytes]) -> Result<(&[Bytes], Option<Duration>), Reply> {
+        let no_number = || Reply::error("timeout is not a float or out of range");
+        let (seconds, keys) = rest.split_last().ok_or_else(no_number)?;
+        let seconds = parse_float(seconds).ok_or_else(no_number)?;
+        if seconds < 0.0 {
+            return Err(Reply::error("timeout is negative"));
+        }
+        let wait = Duration::try_from_secs_f64(seconds).ok();
+        let wait = wait.filter(|wait| i64::try_from(wait.as_millis()).is_ok());
+        let wait = wait.ok_or_else(|| Reply::error("timeout is out of range"))?;
+        Ok((keys, (seconds > 0.0).then_some(wait)))
+    }
+
+    /// Returns one attempt on `key`. It replies with the key and the element, or with `NilArray`.
+    #[must_use]
+    pub fn attempt(self, key: Bytes) -> KeyCommand {
+        KeyCommand::custom(true, key.len(), move |entry, env| {
+            if entry.value.is_none() {
+                return Reply::NilArray;
+            }
+            let mut reply = vec![Reply::Bulk(key.clone())];
+            match self.0(entry, &[], env) {
+                Ok(Reply::Array(member_and_score)) => reply.extend(member_and_score),
+                Ok(element) => reply.push(element),
+                Err(error) => return error,
+            }
+            Reply::Array(reply)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Env,
+        value::{KeyState, Value},
+    };
+
+    #[test]
+    fn an_attempt_names_its_key_and_changes_only_a_key_of_its_type() {
+        let mut entry = KeyState::default();
+        entry.store(Value::List(["a".into()].into()));
+        let mut run = |name| {
+            let attempt = BlockingPop::named(name).unwrap().attempt("k".into());
+            attempt.run(&mut entry, &mut Env::new(0))
+        };
+        assert!(matches!(run("bzpopmin"), Reply::Error(error) if error.starts_with("WRONGTYPE")));
+        assert_eq!(run("blpop"), Reply::strings(&["k".into(), "a".into()]));
+        assert_eq!(run("blpop"), Reply::NilArray);
+    }
+
+    #[test]
+    fn only_zero_waits_for_ever() {
+        let wait =
+            |text: &'static str| BlockingPop::arguments(&[text.into()]).map(|(_, wait)| wait);
+        assert_eq!(wait("0"), Ok(None));
+        assert_eq!(wait("0.5"), Ok(Some(Duration::from_millis(500))));
+        assert_eq!(wait("1e-30"), Ok(Some(Duration::ZERO)));
+        for bad in ["-1", "inf", "1e18", "soon"] {
+            assert!(wait(bad).is_err(), "{bad}");
+        }
+    }
+}

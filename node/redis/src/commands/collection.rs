@@ -1,0 +1,108 @@
+//! Lets a command read or change a hash, set, sorted set or list without copying it.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    mem::take,
+    ops::{Deref, DerefMut},
+};
+
+use bytes::Bytes;
+
+use super::wrong_type;
+use crate::{
+    resp::Reply,
+    value::{KeyState, Value},
+};
+
+/// The contents of one type of value.
+pub(super) trait Collection: Clone + Default {
+    fn of(value: &Value) -> Option<&Self>;
+    fn of_mut(value: &mut Value) -> Option<&mut Self>;
+    fn into_value(self) -> Value;
+}
+
+macro_rules! collection {
+    ($variant:ident, $contents:ty) => {
+        impl Collection for $contents {
+            fn of(value: &Value) -> Option<&Self> {
+                let Value::$variant(contents) = value else {
+                    return None;
+                };
+                Some(contents)
+            }
+
+            fn of_mut(value: &mut Value) -> Option<&mut Self> {
+                let Value::$variant(contents) = value else {
+                    return None;
+                };
+                Some(contents)
+            }
+
+            fn into_value(self) -> Value {
+                Value::$variant(self)
+            }
+        }
+    };
+}
+
+collection!(Hash, BTreeMap<Bytes, Bytes>);
+collection!(Set, BTreeSet<Bytes>);
+collection!(Sorted, BTreeMap<Bytes, f64>);
+collection!(List, VecDeque<Bytes>);
+
+/// Returns the key's collection, or an empty one if the key does not exist. Fails with `WRONGTYPE` if the
+/// key has another type.
+pub(super) fn view<T: Collection>(entry: &KeyState) -> Result<Cow<'_, T>, Reply> {
+    match &entry.value {
+        None => Ok(Cow::default()),
+        Some(value) => T::of(value).map(Cow::Borrowed).ok_or_else(wrong_type),
+    }
+}
+
+/// A collection that is taken out of its key. A command that changes it must call [`store`](Self::store).
+/// Otherwise it goes back when it is dropped, and the key counts as unchanged.
+pub(super) struct Edit<'a, T: Collection> {
+    entry: Option<&'a mut KeyState>,
+    contents: T,
+}
+
+/// Like [`view`], for a command that may change the collection.
+pub(super) fn edit<T: Collection>(entry: &mut KeyState) -> Result<Edit<'_, T>, Reply> {
+    let contents = match &mut entry.value {
+        None => T::default(),
+        Some(value) => take(T::of_mut(value).ok_or_else(wrong_type)?),
+    };
+    let entry = Some(entry);
+    Ok(Edit { entry, contents })
+}
+
+impl<T: Collection> Edit<'_, T> {
+    pub(super) fn store(mut self) {
+        if let Some(entry) = self.entry.take() {
+            entry.store(take(&mut self.contents).into_value());
+        }
+    }
+}
+
+impl<T: Collection> Drop for Edit<'_, T> {
+    fn drop(&mut self) {
+        if let Some(value) = self.entry.take().and_then(|entry| entry.value.as_mut()) {
+            *value = take(&mut self.contents).into_value();
+        }
+    }
+}
+
+impl<T: Collection> Deref for Edit<'_, T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.contents
+    }
+}
+
+impl<T: Collection> DerefMut for Edit<'_, T> {
+    fn deref_mut(&mut self) -> &mut T {
+        &mut self.contents
+    }
+}

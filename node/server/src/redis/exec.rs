@@ -1,0 +1,194 @@
+//! `WATCH` and `EXEC`.
+
+use std::mem::take;
+
+use bytes::Bytes;
+use quorate_redis::{
+    blocking::BlockingPop,
+    command::{KeyCommand, Scope},
+    plan::check_key,
+    resp::Reply,
+};
+use quorate_wire::Name;
+
+use super::{
+    keys::Database,
+    outbox::{PendingReply, replies},
+    session::RedisSession,
+    transaction::{Queued, Transaction, Watch, several_keys},
+};
+
+/// True for an error of the cluster, after which the rest of a batch must not run. Redis goes on after the
+/// error of a single command, such as `WRONGTYPE`.
+fn is_failure(reply: &Reply) -> bool {
+    let kinds = ["UNKNOWN", "CLUSTERDOWN", "TRYAGAIN", "LOADING"];
+    matches!(reply, Reply::Error(error) if kinds.iter().any(|kind| error.starts_with(kind)))
+}
+
+impl RedisSession {
+    pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Result<Reply, Reply> {
+        if self.transaction.is_some() {
+            return Err(Reply::error("WATCH inside MULTI is not allowed"));
+        }
+        let before = std::mem::replace(&mut self.watch, Watch::Failed);
+        let (database, key) = (self.who.database, keys[0].clone());
+        let is_other = matches!(&before, Watch::Key { database: d, key: k, .. } if (*d, k) != (database, &key));
+        if is_other || keys.iter().any(|other| *other != key) {
+            return Err(several_keys("so WATCH takes one key"));
+        }
+        self.watch = match before {
+            Watch::Key { .. } | Watch::Failed => before,
+            Watch::Nothing => {
+                let bucket = self.database().await?;
+                bucket.kind.check_plain("watch")?;
+                let version = self.read(&bucket, key.clone()).await?.version;
+                let version =
+                    version.ok_or_else(|| Reply::error("WATCH needs a bucket in strong mode"))?;
+                Watch::Key {
+                    database,
+                    key,
+                    version,
+                }
+            }
+        };
+        Ok(Reply::OK)
+    }
+
+    pub(super) async fn execute(&mut self) -> Result<PendingReply, Reply> {
+        let transaction = self.transaction.take();
+        let transaction = transaction.ok_or_else(|| Reply::error("EXEC without MULTI"))?;
+        let aborted =
+            |why: &str| Reply::Error(format!("EXECABORT Transaction discarded because {why}."));
+        let (watched, version) = match take(&mut self.watch) {
+            _ if transaction.is_broken => return Err(aborted("of previous errors")),
+            Watch::Failed => return Err(aborted("its WATCH failed")),
+            Watch::Key { database, .. } if database != self.who.database => {
+                return Err(several_keys("and WATCH was in another database"));
+            }
+            Watch::Key { key, version, .. } => (Some(key), Some(version)),
+            Watch::Nothing => (None, None),
+        };
+        let Transaction {
+            queued,
+            key,
+            is_batch,
+            ..
+        } = transaction;
+        let Some(key) = key.or(watched).filter(|_| !is_batch) else {
+            return self.batch(queued).await.map(PendingReply::Ready);
+        };
+        let database = self.database().await?;
+        database.kind.check_plain("multi")?;
+        check_key(&key)?;
+        let steps = self.steps(&database, &queued).await;
+        let receiver = self
+            .front
+            .keys
+            .submit(&database, Name::plain(key), steps, version);
+        if queued.iter().all(|one| one.key.is_some()) {
+            return Ok(PendingReply::All(receiver));
+        }
+        let Some(stepped) = replies(receiver).await? else {
+            return Ok(PendingReply::Ready(Reply::NilArray));
+        };
+        // The commands without a key follow the step, so a subscriber finds what it has written.
+        let (mut stepped, mut all) = (stepped.into_iter(), Vec::new());
+        let mut room = self.front.reply_bytes_max();
+        for one in queued {
+            all.push(match one.key {
+                Some(_) => stepped.next().unwrap_or(Reply::Nil),
+                None => self.alone(one, &mut room).await,
+            });
+        }
+        Ok(PendingReply::Ready(Reply::Array(all)))
+    }
+
+    /// Runs the commands one after the other. Neighbours with the same key are still one atomic step.
+    async fn batch(&mut self, queued: Vec<Queued>) -> Result<Reply, Reply> {
+        if queued.iter().any(|one| one.key.is_some()) {
+            self.database().await?.kind.check_plain("multi")?;
+        }
+        let (count, mut left) = (queued.len(), queued.into_iter().peekable());
+        let (mut all, mut room) = (Vec::new(), self.front.reply_bytes_max());
+        while let Some(first) = left.next() {
+            let before = all.len();
+            if let Some(key) = first.key.clone() {
+                let mut group = vec![first];
+                while let Some(next) = left.next_if(|next| next.key.as_ref() == Some(&key)) {
+                    group.push(next);
+                }
+                let done = self.group(key, &group, room).await;
+                all.extend(done.unwrap_or_else(|error| vec![error; group.len()]));
+                room = room.saturating_sub(all[before..].iter().map(Reply::bytes).sum());
+            } else {
+                all.push(self.alone(first, &mut room).await);
+            }
+            if all[before..].iter().any(is_failure) {
+                break;
+            }
+        }
+        all.resize(
+            count,
+            Reply::error("not run, because an earlier command of the batch failed"),
+        );
+        Ok(Reply::Array(all))
+    }
+
+    async fn group(&self, key: Bytes, group: &[Queued], room: usize) -> Result<Vec<Reply>, Reply> {
+        self.may_go_on(room)?;
+        check_key(&key)?;
+        let database = self.database().await?;
+        let steps = self.steps(&database, group).await;
+        let receiver = self
+            .front
+            .keys
+            .submit(&database, Name::plain(key), steps, None);
+        Ok(replies(receiver).await?.unwrap_or_default())
+    }
+
+    /// Runs a command that is no step on one key, and takes the size of its reply from `room`.
+    async fn alone(&mut self, Queued { command, words, .. }: Queued, room: &mut usize) -> Reply {
+        let begun = match (self.may_go_on(*room), BlockingPop::named(command.name)) {
+            (Err(error), _) => Err(error),
+            (Ok(()), Some(pop)) => self
+                .pop(pop, command.name, &words[1..], false)
+                .await
+                .map(PendingReply::Ready),
+            (Ok(()), None) => self.begin(command, &words).await,
+        };
+        let reply = begun.unwrap_or_else(PendingReply::Ready).reply().await;
+        *room = room.saturating_sub(reply.bytes());
+        reply
+    }
+
+    fn may_go_on(&self, room: usize) -> Result<(), Reply> {
+        if room == 0 {
+            return Err(Reply::error(
+                "not run, because the earlier replies of the transaction are too large",
+            ));
+        }
+        self.in_time()
+    }
+
+    /// Returns the steps of the commands that have a key. A command with a bad argument replies its error.
+    async fn steps(&self, database: &Database, queued: &[Queued]) -> Vec<KeyCommand> {
+        let mut steps = Vec::with_capacity(queued.len());
+        for Queued { command, words, .. } in queued.iter().filter(|one| one.key.is_some()) {
+            let step = match (command.scope, BlockingPop::named(command.name)) {
+                (Scope::Key(apply) | Scope::Each(apply, ..), _) => database
+                    .check_expiry(command.name)
+                    .map(|()| KeyCommand::whole(command, apply, words[2..].to_vec())),
+                (_, Some(pop)) => {
+                    BlockingPop::arguments(&words[1..]).map(|_| pop.attempt(words[1].clone()))
+                }
+                (_, None) => self
+                    .script(command.name, &words[1..])
+                    .await
+                    .map(|(_, step)| step),
+            };
+            let failing = |error: Reply| KeyCommand::custom(false, 0, move |_, _| error.clone());
+            steps.push(step.unwrap_or_else(failing));
+        }
+        steps
+    }
+}

@@ -1,0 +1,183 @@
+//! The receiving side of a connection.
+//!
+//! Many clients write a whole pipeline before they read a reply. If the node stopped reading while its
+//! replies find no room, both would wait for ever. So a stalled connection reads ahead. That also tells it
+//! when a client leaves during a blocking pop.
+
+use std::{collections::VecDeque, future::pending, sync::Arc, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, copy, sink},
+    sync::watch,
+    time::timeout,
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::pool::{ByteLease, BytePool, SMALL_BYTES};
+
+/// The most bytes that are read ahead at once.
+const PIECE_BYTES: usize = 64 << 10;
+/// How long a client may neither read nor be read, before the rest of its pipeline is given up.
+const PATIENCE: Duration = Duration::from_secs(3);
+
+/// Why no more commands will come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum InputEnd {
+    Closed,
+    /// The node had no room for more of the pipeline, and discards the rest.
+    Overflowed,
+}
+
+/// The bytes that a client has sent.
+pub(super) struct Input<R> {
+    pub(super) stream: R,
+    pool: Arc<BytePool>,
+    stalls: watch::Receiver<usize>,
+    /// Cancelled when reading ahead finds the end.
+    left: CancellationToken,
+    ahead: VecDeque<(Bytes, ByteLease)>,
+    ahead_bytes: usize,
+    end: Option<InputEnd>,
+}
+
+impl<R: AsyncRead + Unpin> Input<R> {
+    pub(super) fn new(
+        stream: R,
+        pool: Arc<BytePool>,
+        stalls: watch::Receiver<usize>,
+        left: CancellationToken,
+    ) -> Self {
+        Self {
+            stream,
+            pool,
+            stalls,
+            left,
+            ahead: VecDeque::new(),
+            ahead_bytes: 0,
+            end: None,
+        }
+    }
+
+    /// Appends the next bytes to `buffer`. Cancel-safe.
+    pub(super) async fn read(&mut self, buffer: &mut BytesMut) -> Result<(), InputEnd> {
+        if let Some((piece, _lease)) = self.ahead.pop_front() {
+            self.ahead_bytes -= weight(&piece);
+            buffer.extend_from_slice(&piece);
+            return Ok(());
+        }
+        self.end.map_or(Ok(()), Err)?;
+        match self.stream.read_buf(buffer).await {
+            Ok(1..) => Ok(()),
+            Ok(0) | Err(_) => Err(InputEnd::Closed),
+        }
+    }
+
+    /// Runs `work`, and reads ahead whenever the connection is stalled meanwhile.
+    pub(super) async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        tokio::select! {
+            biased;
+            done = work => done,
+            never = self.read_ahead() => never,
+        }
+    }
+
+    /// Drops what was read ahead. From now on, input is discarded.
+    pub(super) fn close(&mut self) {
+        self.ahead.clear();
+        self.end = Some(InputEnd::Closed);
+    }
+
+    /// Never returns. Cancel-safe.
+    async fn read_ahead<T>(&mut self) -> T {
+        while self.stalls.wait_for(|count| *count > 0).await.is_ok() {
+            if self.end.is_some() {
+                self.left.cancel();
+                let _ = copy(&mut self.stream, &mut sink()).await;
+                break;
+            }
+            if SMALL_BYTES < self.ahead_bytes && self.pool.is_full() {
+                // A client that only reads slowly ends the stall, and needs no more room.
+                let relief = async {
+                    tokio::select! {
+                        _ = self.stalls.changed() => {}
+                        _ = self.pool.reserve(0) => {}
+                    }
+                };
+                if timeout(PATIENCE, relief).await.is_err() {
+                    self.end = Some(InputEnd::Overflowed);
+                }
+                continue;
+            }
+            // Thousands of blocked clients wait here, so the buffer is small until there is input.
+            let mut buffer = BytesMut::with_capacity(self.ahead_bytes.clamp(256, PIECE_BYTES));
+            if let Ok(1..) = self.stream.read_buf(&mut buffer).await {
+                let piece = Bytes::copy_from_slice(&buffer);
+                let lease = self.pool.charge(weight(&piece));
+                self.ahead_bytes += weight(&piece);
+                self.ahead.push_back((piece, lease));
+            } else {
+                self.end = Some(InputEnd::Closed);
+                self.left.cancel();
+            }
+        }
+        pending().await
+    }
+}
+
+const fn weight(piece: &Bytes) -> usize {
+    piece.len() + size_of::<(Bytes, ByteLease)>()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncWriteExt as _, DuplexStream, duplex};
+
+    use super::{super::outbox::Stalls, *};
+
+    fn input(room: usize) -> (DuplexStream, Input<DuplexStream>, Stalls) {
+        let ((client, server), stalls) = (duplex(1 << 10), Stalls::default());
+        let input = Input::new(
+            server,
+            BytePool::new(room),
+            stalls.watch(),
+            CancellationToken::new(),
+        );
+        (client, input, stalls)
+    }
+
+    async fn rest(input: &mut Input<DuplexStream>) -> (BytesMut, InputEnd) {
+        let mut all = BytesMut::new();
+        loop {
+            if let Err(end) = input.read(&mut all).await {
+                return (all, end);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stalled_connection_keeps_what_its_client_sends_and_notices_its_end() {
+        let (mut client, mut input, stalls) = input(1 << 20);
+        let sent: Vec<u8> = (0..=250).cycle().take(100_000).collect();
+        let (_stall, left) = (stalls.begin(), input.left.clone());
+        let leave = async {
+            client.write_all(&sent).await.unwrap();
+            drop(client);
+            left.cancelled().await;
+        };
+        input.during(leave).await;
+        assert_eq!(rest(&mut input).await, (sent[..].into(), InputEnd::Closed));
+        assert_eq!(input.pool.used(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_pipeline_without_room_is_cut_off_and_its_client_can_finish_writing() {
+        let (mut client, mut input, stalls) = input(50_000);
+        let sent: Vec<u8> = (0..=250).cycle().take(200_000).collect();
+        let _stall = stalls.begin();
+        input.during(client.write_all(&sent)).await.unwrap();
+        let (kept, end) = rest(&mut input).await;
+        assert_eq!(end, InputEnd::Overflowed);
+        assert!(sent.starts_with(&kept) && (40_000..60_000).contains(&kept.len()));
+    }
+}

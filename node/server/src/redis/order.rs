@@ -1,0 +1,42 @@
+//! Decides whether a pipelined command may start before the earlier ones of its connection have finished.
+//!
+//! The queue of a key keeps its commands in order. Across keys, only waiting does.
+
+use bytes::Bytes;
+
+/// What some commands of one connection touch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Footprint {
+    /// The database and key, if all of them are steps in the queue of that key.
+    pub(super) key: Option<(u32, Bytes)>,
+    pub(super) writes: bool,
+}
+
+impl Footprint {
+    /// Returns the footprint of both, or `None` if `next` must wait: one of the two writes, and they are not
+    /// in the same queue.
+    pub(super) fn and(&self, next: &Self) -> Option<Self> {
+        let key = self.key.clone().filter(|_| self.key == next.key);
+        let writes = self.writes || next.writes;
+        (key.is_some() || !writes).then_some(Self { key, writes })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_reads_and_commands_on_one_key_run_together() {
+        let on = |key: &'static str, writes| Footprint {
+            key: Some((0, key.into())),
+            writes,
+        };
+        assert_eq!(on("a", true).and(&on("a", false)), Some(on("a", true)));
+        assert_eq!(on("a", true).and(&on("b", false)), None);
+        assert_eq!(on("a", false).and(&on("b", true)), None);
+        let reads = on("a", false).and(&on("b", false)).unwrap();
+        assert!(reads.and(&on("c", false)).is_some());
+        assert_eq!(reads.and(&on("b", true)), None);
+    }
+}

@@ -1,0 +1,143 @@
+//! The replies of one connection on their way from its session to its writer, in the order of the commands.
+
+use std::sync::Arc;
+
+use quorate_redis::{
+    command::{Joined, join},
+    queue::Replies,
+    resp::Reply,
+};
+use tokio::sync::{mpsc, oneshot, watch};
+
+/// The maximum number of commands of one connection that wait for their replies.
+const PIPELINE_MAX: usize = 256;
+
+/// The error that tells the caller to close the connection.
+pub(super) struct Over;
+
+/// The reply to a command, or the channel on which it will arrive.
+pub(super) enum PendingReply {
+    Ready(Reply),
+    /// The reply of a command with one step, and its form if the command could have had several.
+    One(oneshot::Receiver<Replies>, Option<Joined>),
+    /// The replies of an `EXEC`.
+    All(oneshot::Receiver<Replies>),
+}
+
+/// Waits for the replies to the commands of one submission.
+pub(super) async fn replies(receiver: oneshot::Receiver<Replies>) -> Replies {
+    let gone = || Reply::Error("UNKNOWN the node stops".to_owned());
+    receiver.await.unwrap_or_else(|_| Err(gone()))
+}
+
+/// Waits for the reply to a single Redis command that was queued for its key.
+pub(super) async fn one(receiver: oneshot::Receiver<Replies>) -> Reply {
+    match replies(receiver).await {
+        Ok(replies) => replies
+            .and_then(|mut replies| replies.pop())
+            .unwrap_or(Reply::Nil),
+        Err(error) => error,
+    }
+}
+
+impl PendingReply {
+    pub(super) async fn reply(self) -> Reply {
+        match self {
+            Self::Ready(reply) => reply,
+            Self::One(receiver, None) => one(receiver).await,
+            Self::One(receiver, Some(joined)) => join(vec![one(receiver).await], joined, false),
+            Self::All(receiver) => match replies(receiver).await {
+                Ok(replies) => replies.map_or(Reply::NilArray, Reply::Array),
+                Err(error) => error,
+            },
+        }
+    }
+}
+
+/// The session's end.
+pub(super) struct Outbox {
+    sender: mpsc::Sender<(u8, PendingReply)>,
+    sent: u64,
+    completed: watch::Receiver<u64>,
+}
+
+/// The writer's end.
+pub(super) struct Outgoing {
+    /// Pending replies, each with its RESP version.
+    pub(super) replies: mpsc::Receiver<(u8, PendingReply)>,
+    /// How many of them are complete.
+    pub(super) completed: watch::Sender<u64>,
+}
+
+impl Outbox {
+    pub(super) fn new() -> (Self, Outgoing) {
+        let (sender, replies) = mpsc::channel(PIPELINE_MAX);
+        let (counter, completed) = watch::channel(0);
+        let outgoing = Outgoing {
+            replies,
+            completed: counter,
+        };
+        (
+            Self {
+                sender,
+                sent: 0,
+                completed,
+            },
+            outgoing,
+        )
+    }
+
+    /// Queues a reply behind those of all earlier commands.
+    pub(super) async fn send(&mut self, version: u8, reply: PendingReply) -> Result<(), Over> {
+        self.sender.send((version, reply)).await.map_err(|_| Over)?;
+        self.sent += 1;
+        Ok(())
+    }
+
+    /// Returns how many replies were ever queued.
+    pub(super) const fn sent(&self) -> u64 {
+        self.sent
+    }
+
+    /// True if the first `count` replies are complete.
+    pub(super) fn has_completed(&self, count: u64) -> bool {
+        count <= *self.completed.borrow()
+    }
+
+    /// Returns the number of replies that the writer has not taken yet.
+    pub(super) fn waiting(&self) -> usize {
+        self.sender.max_capacity() - self.sender.capacity()
+    }
+
+    /// Waits until all earlier commands of this connection are done.
+    pub(super) async fn settle(&mut self) -> Result<(), Over> {
+        let sent = self.sent;
+        let settled = self.completed.wait_for(|completed| sent <= *completed);
+        settled.await.map(drop).map_err(|_| Over)
+    }
+}
+
+/// Counts the reasons for which a connection waits for its client, or for other clients. While there is one,
+/// the connection reads ahead.
+#[derive(Clone, Default)]
+pub(super) struct Stalls(Arc<watch::Sender<usize>>);
+
+/// One reason. It ends when it is dropped.
+pub(super) struct Stall(Stalls);
+
+impl Stalls {
+    pub(super) fn begin(&self) -> Stall {
+        self.0.send_modify(|count| *count += 1);
+        Stall(self.clone())
+    }
+
+    pub(super) fn watch(&self) -> watch::Receiver<usize> {
+        self.0.subscribe()
+    }
+}
+
+impl Drop for Stall {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|count| *count -= 1);
+    }
+}

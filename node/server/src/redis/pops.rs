@@ -1,0 +1,97 @@
+//! `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`: pop; if all keys are empty, wait for a value, and try again.
+
+use std::{future::pending, pin::pin, sync::atomic::Ordering, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use quorate_redis::{blocking::BlockingPop, plan::check_key, queue::reply_of, resp::Reply};
+use quorate_wire::{Limit, Name};
+use tokio::time::sleep;
+
+use super::{keys::Database, outbox::one, session::RedisSession};
+use crate::buffers::no_memory;
+
+/// The most keys of one blocking pop.
+const KEYS_MAX: usize = 256;
+
+impl RedisSession {
+    /// Runs a blocking pop. It waits only if it `may_wait`: in a transaction it does not.
+    pub(super) async fn pop(
+        &self,
+        pop: BlockingPop,
+        name: &str,
+        rest: &[Bytes],
+        may_wait: bool,
+    ) -> Result<Reply, Reply> {
+        let (keys, wait) = BlockingPop::arguments(rest)?;
+        if keys.len() > KEYS_MAX {
+            let message = format!("'{name}' takes at most {KEYS_MAX} keys; nothing was applied");
+            return Err(Reply::error(&message));
+        }
+        keys.iter().try_for_each(|key| check_key(key))?;
+        let database = self.database().await?;
+        database.kind.check_plain(name)?;
+        for key in keys {
+            self.in_time()?;
+            if let Some(reply) = self.attempt(&database, pop, key).await {
+                return Ok(reply);
+            }
+        }
+        if !may_wait {
+            return Ok(Reply::NilArray);
+        }
+        let (_stall, blocked) = (self.stalls.begin(), &self.front.stats.blocked);
+        blocked.fetch_add(1, Ordering::Relaxed);
+        let reply = self.wait_and_pop(&database, pop, keys, wait).await;
+        blocked.fetch_sub(1, Ordering::Relaxed);
+        reply
+    }
+
+    /// Returns the element or an error, or `None` if the key is empty.
+    async fn attempt(&self, database: &Database, pop: BlockingPop, key: &Bytes) -> Option<Reply> {
+        let (name, step) = (Name::plain(key.clone()), pop.attempt(key.clone()));
+        let reply = one(self.front.keys.submit(database, name, vec![step], None)).await;
+        (reply != Reply::NilArray).then_some(reply)
+    }
+
+    async fn wait_and_pop(
+        &self,
+        database: &Database,
+        pop: BlockingPop,
+        keys: &[Bytes],
+        wait: Option<Duration>,
+    ) -> Result<Reply, Reply> {
+        let front = &*self.front;
+        let mut places = FuturesUnordered::new();
+        for key in keys {
+            let too_many = || reply_of(&no_memory(Limit::Waiters, &front.host.metrics));
+            let place = front
+                .lines
+                .join(&database.bucket, key)
+                .ok_or_else(too_many)?;
+            places.push(place.ready(&front.keys));
+        }
+        let mut over = pin!(async {
+            match wait {
+                Some(wait) => sleep(wait).await,
+                None => pending().await,
+            }
+        });
+        loop {
+            // Only the waiting is ever cancelled. A cancelled pop would lose its element.
+            let place = tokio::select! {
+                biased;
+                () = self.left.cancelled() => {
+                    let message = "UNBLOCKED the connection closes; nothing was taken";
+                    return Err(Reply::Error(message.to_owned()));
+                }
+                () = &mut over => return Ok(Reply::NilArray),
+                Some(place) = places.next() => place?,
+            };
+            if let Some(reply) = self.attempt(database, pop, place.key()).await {
+                return Ok(reply);
+            }
+            places.push(place.ready(&front.keys));
+        }
+    }
+}

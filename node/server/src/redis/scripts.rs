@@ -1,0 +1,175 @@
+//! Keeps the compiled scripts of a node, and turns `EVAL` into a step for a key's queue.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use lru::LruCache;
+use quorate_redis::{
+    command::KeyCommand,
+    resp::{ARGUMENT_BYTES_MAX, Reply},
+    script::{Call, Script, sha_of},
+};
+
+use super::keys::KeyQueues;
+
+/// The most bytes of compiled scripts. Those that were used longest ago give way.
+const CACHE_BYTES: usize = 8 << 20;
+/// The longest time for a script, and for all slow scripts of one pipeline together. The engine's own limits
+/// stop nearly every script earlier; this one is for work that they cannot count.
+const TIME_MAX: Duration = Duration::from_secs(2);
+/// A script that takes longer is slow.
+const SLOW: Duration = Duration::from_millis(20);
+
+/// The time that the slow scripts of one connection have taken since it last had none in progress.
+#[derive(Clone, Default)]
+pub(super) struct SlowTime(Arc<AtomicU64>);
+
+impl SlowTime {
+    pub(super) fn is_zero(&self) -> bool {
+        self.0.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns the step that runs `call`.
+    pub(super) fn step(&self, call: Call) -> KeyCommand {
+        let spent_ms = self.0.clone();
+        // Any script may be expensive, so none runs on a thread that serves requests.
+        KeyCommand::custom(call.writes(), ARGUMENT_BYTES_MAX, move |entry, env| {
+            let left =
+                TIME_MAX.saturating_sub(Duration::from_millis(spent_ms.load(Ordering::Relaxed)));
+            if left.is_zero() {
+                let message = "TRYAGAIN earlier scripts of this connection took too long; nothing was applied";
+                return Reply::Error(message.to_owned());
+            }
+            let began = Instant::now();
+            let reply = call.run_until(entry, env, move || began.elapsed() > left);
+            let took = began.elapsed();
+            if took > SLOW {
+                spent_ms.fetch_add(
+                    u64::try_from(took.as_millis()).unwrap_or(0),
+                    Ordering::Relaxed,
+                );
+            }
+            reply
+        })
+    }
+}
+
+/// The scripts that this node knows, by their SHA-1. They are not stored, and other nodes do not hear of
+/// them: clients send a script again after `NOSCRIPT`.
+pub(super) struct Scripts(Mutex<ScriptCache>);
+
+struct ScriptCache {
+    by_sha: LruCache<String, Arc<Script>>,
+    bytes: usize,
+}
+
+impl Default for ScriptCache {
+    fn default() -> Self {
+        Self {
+            by_sha: LruCache::unbounded(),
+            bytes: 0,
+        }
+    }
+}
+
+impl Scripts {
+    pub(super) fn new() -> Self {
+        Self(Mutex::default())
+    }
+
+    /// True for `EVAL` and its other forms.
+    pub(super) fn runs(name: &str) -> bool {
+        name.starts_with("eval")
+    }
+
+    fn cache(&self) -> MutexGuard<'_, ScriptCache> {
+        self.0.lock().expect("a panic ends the process")
+    }
+
+    fn find(&self, sha: &[u8]) -> Option<Arc<Script>> {
+        let sha = std::str::from_utf8(sha.get(..40).filter(|_| sha.len() == 40)?).ok()?;
+        self.cache().by_sha.get(&sha.to_ascii_lowercase()).cloned()
+    }
+
+    async fn load(&self, keys: &KeyQueues, source: &Bytes) -> Result<Arc<Script>, Reply> {
+        let is_short = source.len() <= quorate_redis::script::SOURCE_BYTES_MAX;
+        if is_short && let Some(script) = self.find(sha_of(source).as_bytes()) {
+            return Ok(script);
+        }
+        let source = source.clone();
+        let script = Arc::new(keys.compute(|| Script::compile(source)).await?);
+        let mut cache = self.cache();
+        if cache
+            .by_sha
+            .put(script.sha().to_owned(), script.clone())
+            .is_none()
+        {
+            cache.bytes += script.size();
+        }
+        while cache.bytes > CACHE_BYTES
+            && let Some((_, oldest)) = cache.by_sha.pop_lru()
+        {
+            cache.bytes -= oldest.size();
+        }
+        Ok(script)
+    }
+
+    /// Reads `EVAL SCRIPT COUNT KEY... ARGUMENT...`, or one of its other forms.
+    pub(super) async fn call(
+        &self,
+        keys: &KeyQueues,
+        name: &str,
+        rest: &[Bytes],
+    ) -> Result<Call, Reply> {
+        let count = std::str::from_utf8(&rest[1])
+            .ok()
+            .and_then(|text| text.parse::<i64>().ok());
+        let count = count.ok_or_else(|| Reply::error("value is not an integer or out of range"))?;
+        let count =
+            usize::try_from(count).map_err(|_| Reply::error("Number of keys can't be negative"))?;
+        let too_many = || Reply::error("Number of keys can't be greater than number of args");
+        let (names, args) = rest[2..].split_at_checked(count).ok_or_else(too_many)?;
+        let script = if name.starts_with("evalsha") {
+            let unknown =
+                || Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned());
+            self.find(&rest[0]).ok_or_else(unknown)?
+        } else {
+            self.load(keys, &rest[0]).await?
+        };
+        Ok(Call {
+            script,
+            keys: names.to_vec(),
+            args: args.to_vec(),
+            read_only: name.ends_with("_ro"),
+        })
+    }
+
+    /// Answers `SCRIPT`.
+    pub(super) async fn answer(&self, keys: &KeyQueues, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let is_pace = |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
+        match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+            (b"load", [source]) => Ok(Reply::text(self.load(keys, source).await?.sha())),
+            (b"exists", shas @ [_, ..]) => {
+                let known = shas.iter().map(|sha| Reply::flag(self.find(sha).is_some()));
+                Ok(Reply::Array(known.collect()))
+            }
+            (b"flush", pace @ ([] | [_])) if pace.iter().all(is_pace) => {
+                *self.cache() = ScriptCache::default();
+                Ok(Reply::OK)
+            }
+            // Every script ends by itself, and holds up only its own key.
+            (b"kill", []) => Err(Reply::Error(
+                "NOTBUSY No scripts in execution right now.".to_owned(),
+            )),
+            _ => Err(Reply::error(
+                "SCRIPT takes LOAD SOURCE, EXISTS SHA1..., FLUSH [SYNC|ASYNC] or KILL",
+            )),
+        }
+    }
+}

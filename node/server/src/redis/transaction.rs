@@ -1,0 +1,184 @@
+//! The commands between `MULTI` and `EXEC`, and the rules for which of them may be together.
+//!
+//! Commands on one key are one atomic step. Commands without a key, such as `PUBLISH`, may be among them.
+//! Anything else makes the transaction a batch, which is not atomic and needs `redis_multi = "in-order"`.
+
+use bytes::Bytes;
+use quorate_redis::{
+    blocking::BlockingPop,
+    command::{CommandSpec, Scope},
+    resp::{Reply, Words, held_by},
+};
+
+use super::{command_info::keys_of, pubsub::Subscriber, scripts::Scripts};
+use crate::{config::RedisMulti, pool::SMALL_BYTES};
+
+/// The memory of a queued command and its step, in addition to its words.
+const QUEUED_BYTES: usize = 256;
+/// The commands without a key that do not depend on the data, and so may follow an atomic step.
+const KEYLESS: &str = "client cluster command config echo eval eval_ro evalsha evalsha_ro info ping publish \
+                       pubsub role script spublish time unwatch wait";
+
+/// The memory that the commands queued since `MULTI` occupy.
+#[derive(Clone, Copy, Default)]
+pub(super) struct QueuedBytes {
+    pub(super) all: usize,
+    /// The part of the small commands. A large command is counted by a lease of its own.
+    pub(super) small: usize,
+}
+
+/// What `WATCH` has asked of the next `EXEC`.
+#[derive(Default)]
+pub(super) enum Watch {
+    #[default]
+    Nothing,
+    /// If the version of the key changes, `EXEC` applies nothing.
+    Key {
+        database: u32,
+        key: Bytes,
+        version: u64,
+    },
+    /// `WATCH` failed. Many clients do not look at its reply, so `EXEC` must fail too.
+    Failed,
+}
+
+/// A command of a transaction.
+pub(super) struct Queued {
+    pub(super) command: &'static CommandSpec,
+    pub(super) words: Words,
+    /// The key, if the command is one step in the queue of a key.
+    pub(super) key: Option<Bytes>,
+}
+
+/// The commands queued since `MULTI`.
+#[derive(Default)]
+pub(super) struct Transaction {
+    pub(super) queued: Vec<Queued>,
+    /// The first key.
+    pub(super) key: Option<Bytes>,
+    pub(super) is_batch: bool,
+    pub(super) bytes: QueuedBytes,
+    /// True if a command was refused while queuing, so that `EXEC` must fail.
+    pub(super) is_broken: bool,
+}
+
+/// Returns the error for something that would need atomicity across keys. It is no `CROSSSLOT`, which would
+/// send people to hash tags.
+pub(super) fn several_keys(why: &str) -> Reply {
+    Reply::error(&format!(
+        "only one key changes at a time, {why}; nothing was applied"
+    ))
+}
+
+/// Returns the key of a command that is one step in that key's queue.
+fn only_key(command: &CommandSpec, words: &[Bytes]) -> Option<Bytes> {
+    let is_step = match command.scope {
+        Scope::Key(_) => true,
+        Scope::Each(_, stride, _) => words.len() == 1 + stride,
+        Scope::Server if BlockingPop::named(command.name).is_some() => words.len() == 3,
+        Scope::Server | Scope::Several => Scripts::runs(command.name),
+    };
+    is_step.then(|| keys_of(command, words)?.first().copied().cloned())?
+}
+
+impl Transaction {
+    /// Queues a command, or says why it cannot be in this transaction.
+    pub(super) fn push(
+        &mut self,
+        command: &'static CommandSpec,
+        words: Words,
+        watch: &Watch,
+        setting: RedisMulti,
+    ) -> Result<(), Reply> {
+        let name = command.name;
+        if Subscriber::runs(name) || matches!(name, "auth" | "hello" | "select") {
+            return Err(Reply::error(&format!(
+                "'{name}' is not possible in a transaction"
+            )));
+        }
+        if matches!(command.scope, Scope::Several) {
+            return Err(several_keys(&format!("and '{name}' changes several")));
+        }
+        let key = only_key(command, &words);
+        if let Watch::Key { key: watched, .. } = watch {
+            self.key.get_or_insert_with(|| watched.clone());
+        }
+        self.is_batch |= match &key {
+            Some(key) => self.key.get_or_insert_with(|| key.clone()) != key,
+            None => !KEYLESS.split(' ').any(|keyless| keyless == name),
+        };
+        match (self.is_batch, watch, setting) {
+            (false, ..) | (true, Watch::Nothing, RedisMulti::InOrder) => {}
+            (true, Watch::Nothing, RedisMulti::Refuse) => {
+                return Err(several_keys(
+                    "and this transaction has several. If it need not be atomic, set \
+                     redis_multi = \"in-order\" in node.toml to run it as an ordered batch",
+                ));
+            }
+            (true, ..) => {
+                return Err(several_keys(
+                    "so a transaction after WATCH has only the watched key",
+                ));
+            }
+        }
+        let bytes = held_by(&words);
+        self.bytes.all += bytes + QUEUED_BYTES;
+        self.bytes.small += QUEUED_BYTES + if bytes <= SMALL_BYTES { bytes } else { 0 };
+        self.queued.push(Queued {
+            command,
+            words,
+            key,
+        });
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_redis::command::find;
+
+    use super::*;
+
+    /// Returns whether the commands are a batch, or the first refusal.
+    fn queue(commands: &str, watch: &Watch, setting: RedisMulti) -> Result<bool, String> {
+        let mut transaction = Transaction::default();
+        for command in commands.split(", ") {
+            let words: Words = command
+                .split(' ')
+                .map(|word| word.to_owned().into())
+                .collect();
+            let pushed = transaction.push(find(&words).unwrap(), words, watch, setting);
+            pushed.map_err(|refusal| format!("{refusal:?}"))?;
+        }
+        Ok(transaction.is_batch)
+    }
+
+    #[test]
+    fn several_keys_need_the_setting_and_no_watch() {
+        let watch = Watch::Key {
+            database: 0,
+            key: "a".into(),
+            version: 1,
+        };
+        let atomic = "set a 1, publish c m, eval x 1 a, blpop a 0, mget a, eval x 0";
+        assert_eq!(queue(atomic, &watch, RedisMulti::Refuse), Ok(false));
+        for batch in [
+            "set a 1, set b 1",
+            "mset a 1 b 1",
+            "blpop a b 0",
+            "get a, dbsize",
+            "sunion a",
+        ] {
+            let refusal = queue(batch, &Watch::Nothing, RedisMulti::Refuse).unwrap_err();
+            assert!(refusal.contains("redis_multi") && !refusal.contains("CROSSSLOT"));
+            assert_eq!(queue(batch, &Watch::Nothing, RedisMulti::InOrder), Ok(true));
+            assert!(
+                queue(batch, &watch, RedisMulti::InOrder)
+                    .unwrap_err()
+                    .contains("WATCH")
+            );
+        }
+        assert!(queue("set b 1", &watch, RedisMulti::InOrder).is_err());
+        assert!(queue("rename a b", &Watch::Nothing, RedisMulti::InOrder).is_err());
+    }
+}

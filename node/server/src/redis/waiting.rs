@@ -1,0 +1,156 @@
+//! Lets the clients of blocking pops wait for their keys.
+//!
+//! The clients of one key form a line. Only the first asks the cluster to wait for a value, so a node has one
+//! waiter for a key, and serves its clients in order. There is no order between nodes.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_redis::{
+    queue::{TIMEOUT_MS, reply_of},
+    resp::Reply,
+};
+use quorate_wire::{ErrorCode, GetRequest, Request, Response, WaitRequest, Watched};
+use tokio::{sync::OwnedMutexGuard, time::sleep};
+
+use super::keys::{KeyQueues, unexpected};
+
+/// The most keys for which clients wait. The other half of the node's waiters is left to other interfaces.
+const LINES_MAX: usize = 8_192;
+/// The most places in all lines together.
+const PLACES_MAX: usize = 65_536;
+/// How long one request waits for a value, in milliseconds.
+const WAIT_MS: u32 = 30_000;
+/// The pause after a wait that failed for a passing reason, such as the death of a replica.
+const RETRY_AFTER: Duration = Duration::from_millis(200);
+
+type BucketAndKey = (String, Bytes);
+/// The first client of a line holds this lock. It is fair.
+type Head = Arc<tokio::sync::Mutex<()>>;
+
+/// The lines of a node.
+#[derive(Default)]
+pub(super) struct Lines(Mutex<LineTable>);
+
+#[derive(Default)]
+struct LineTable {
+    /// The head of each line, and its length.
+    lines: HashMap<BucketAndKey, (Head, usize)>,
+    places: usize,
+}
+
+/// A client's place in the line of one key. It leaves the line when it is dropped.
+pub(super) struct Place<'a> {
+    all: &'a Lines,
+    name: BucketAndKey,
+    head: Head,
+    held: Option<OwnedMutexGuard<()>>,
+}
+
+impl Lines {
+    fn table(&self) -> MutexGuard<'_, LineTable> {
+        self.0.lock().expect("a panic ends the process")
+    }
+
+    /// Returns a place at the end of a key's line. `None` if too many clients wait.
+    pub(super) fn join(&self, bucket: &str, key: &[u8]) -> Option<Place<'_>> {
+        // A slice would keep the connection's whole buffer alive.
+        let name = (bucket.to_owned(), Bytes::copy_from_slice(key));
+        let mut table = self.table();
+        let is_new = !table.lines.contains_key(&name);
+        if table.places == PLACES_MAX || (is_new && table.lines.len() == LINES_MAX) {
+            return None;
+        }
+        table.places += 1;
+        let (head, length) = table.lines.entry(name.clone()).or_default();
+        *length += 1;
+        Some(Place {
+            all: self,
+            name,
+            head: head.clone(),
+            held: None,
+        })
+    }
+}
+
+impl Place<'_> {
+    pub(super) const fn key(&self) -> &Bytes {
+        &self.name.1
+    }
+
+    /// Waits until this place is the first of its line, and the key has a value. It stays the first until it
+    /// is dropped, also if a client of another node takes the value.
+    pub(super) async fn ready(mut self, keys: &KeyQueues) -> Result<Self, Reply> {
+        if self.held.is_none() {
+            self.held = Some(self.head.clone().lock_owned().await);
+        }
+        let mut unless = None;
+        loop {
+            let (bucket, key) = self.name.clone();
+            let get = GetRequest {
+                bucket,
+                key,
+                ..GetRequest::default()
+            };
+            let wait = Request::Wait(Box::new(WaitRequest {
+                watched: Watched::Key {
+                    get,
+                    unless: unless.clone(),
+                },
+                wait_ms: WAIT_MS,
+                timeout_ms: WAIT_MS + TIMEOUT_MS,
+            }));
+            match keys.wait(wait).await {
+                Ok(Response::Got(got)) if got.siblings.iter().any(|one| one.value.is_some()) => {
+                    return Ok(self);
+                }
+                Ok(Response::Got(got)) => unless = got.context,
+                Ok(_) => return Err(unexpected()),
+                Err(error) if is_passing(error.code) => sleep(RETRY_AFTER).await,
+                Err(error) => return Err(reply_of(&error)),
+            }
+        }
+    }
+}
+
+const fn is_passing(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::Unavailable | ErrorCode::Stale | ErrorCode::UnknownOutcome
+    )
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        let mut table = self.all.table();
+        table.places -= 1;
+        if let Some((_, length)) = table.lines.get_mut(&self.name) {
+            *length -= 1;
+            if *length == 0 {
+                table.lines.remove(&self.name);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_table_refuses_new_keys_until_a_line_ends() {
+        let lines = Lines::default();
+        let join = |number: usize| lines.join("b", &number.to_le_bytes());
+        let mut places: Vec<_> = (0..LINES_MAX).map(|number| join(number).unwrap()).collect();
+        assert!(join(LINES_MAX).is_none() && join(0).is_some());
+        places.pop();
+        assert!(join(LINES_MAX).is_some());
+        drop(places);
+        let table = lines.table();
+        assert!(table.lines.is_empty() && table.places == 0);
+    }
+}
