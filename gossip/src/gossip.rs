@@ -14,7 +14,7 @@ mod probing;
 mod spreading;
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     time::Duration,
 };
 
@@ -121,6 +121,8 @@ pub struct Gossip {
     config: Config,
     me: Update,
     rows: BTreeMap<NodeId, Row>,
+    /// The members of other sites.
+    distant: BTreeSet<NodeId>,
     order: VecDeque<NodeId>,
     probe: Option<Probe>,
     relays: BTreeMap<u64, Relay>,
@@ -175,6 +177,7 @@ impl Gossip {
                 state: State::Up,
             },
             rows: peers.map(|node| (node, Row::new(now, node))).collect(),
+            distant: BTreeSet::new(),
             order: VecDeque::new(),
             probe: None,
             relays: BTreeMap::new(),
@@ -192,6 +195,11 @@ impl Gossip {
         if node != self.me.node {
             self.rows.entry(node).or_insert_with(|| Row::new(now, node));
         }
+    }
+
+    /// Names the members of other sites. They help with a probe only if no other member can.
+    pub fn set_distant(&mut self, nodes: impl IntoIterator<Item = NodeId>) {
+        self.distant = nodes.into_iter().collect();
     }
 
     /// Returns what identifies this process: the id of the node's data directory, and its boot counter.

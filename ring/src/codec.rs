@@ -3,17 +3,19 @@
 //! Magic, format, then fixed-width little-endian numbers and length-prefixed text. The decoder
 //! checks every count against its limit and against the remaining bytes; it never panics.
 
-use std::io::Cursor;
+use std::{collections::BTreeMap, io::Cursor};
 
 use crate::{
     ids::RingEpoch,
     member::{Member, MemberError},
     partition::Partitions,
+    placement::{Placement, PlacementRule, SiteCounts},
     ring::{MEMBERS_MAX, Ring},
+    table::{self, SiteTable, by_site},
 };
 
 const MAGIC: &[u8; 4] = b"QRNG";
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
 
 /// Why bytes cannot be decoded as a ring by this release.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -47,13 +49,16 @@ impl Ring {
         let count = u16::try_from(self.members.len()).expect("at most a thousand members");
         out.extend(count.to_le_bytes());
         for member in &self.members {
-            for text in [&member.name, &member.address, &member.zone] {
-                out.push(u8::try_from(text.len()).expect("checked when the member was made"));
-                out.extend(text.as_bytes());
-            }
-            out.extend(member.weight.to_le_bytes());
+            put_member(&mut out, member);
         }
-        for node in &self.lists {
+        put_text(&mut out, &self.home);
+        out.push(u8::try_from(self.rules.len()).expect("each has an id of one byte"));
+        for (placement, rule) in &self.rules {
+            out.push(placement.id());
+            put_text(&mut out, &rule.name);
+            put_counts(&mut out, &rule.counts);
+        }
+        for node in self.tables.iter().flat_map(|table| &table.lists) {
             let at = self.members.binary_search_by_key(node, |member| member.id);
             let at = at.expect("lists name members");
             out.extend(
@@ -97,14 +102,37 @@ impl Ring {
         let [replicas_max] = take(&mut rest)?;
         let previous = u128::from_le_bytes(take(&mut rest)?);
         let members = take_members(&mut rest)?;
-        let length = members.len().min(usize::from(replicas_max));
-        if length == 0 || rest.len() != partitions.count() as usize * length * 2 {
-            return Err(BadRing::Damaged);
+        let home = take_text(&mut rest)?.to_owned();
+        let mut rules = BTreeMap::new();
+        for _ in 0..u8::from_le_bytes(take(&mut rest)?) {
+            let placement = Placement::from_id(u8::from_le_bytes(take(&mut rest)?));
+            let (name, counts) = (take_text(&mut rest)?.to_owned(), take_counts(&mut rest)?);
+            if !Placement::for_rules().any(|known| known == placement) {
+                return Err(BadRing::Damaged);
+            }
+            rules.insert(placement, PlacementRule { name, counts });
         }
-        let mut lists = Vec::with_capacity(rest.len() / 2);
-        while !rest.is_empty() {
-            let at = usize::from(u16::from_le_bytes(take(&mut rest)?));
-            lists.push(members.get(at).ok_or(BadRing::Damaged)?.id);
+        let mut tables = Vec::new();
+        for (site, here) in by_site(&members) {
+            let length = table::length(here.len(), replicas_max);
+            let mut lists = Vec::new();
+            for _ in 0..partitions.count() as usize * length {
+                let member = members.get(usize::from(u16::from_le_bytes(take(&mut rest)?)));
+                lists.push(
+                    member
+                        .filter(|member| member.site == site)
+                        .ok_or(BadRing::Damaged)?
+                        .id,
+                );
+            }
+            tables.push(SiteTable {
+                site: site.to_owned(),
+                lists,
+                length,
+            });
+        }
+        if replicas_max == 0 || !rest.is_empty() || !tables.iter().any(|table| table.site == home) {
+            return Err(BadRing::Damaged);
         }
         Ok(Self {
             epoch,
@@ -113,10 +141,51 @@ impl Ring {
             replicas_max,
             previous,
             members,
-            lists,
-            length,
+            tables,
+            home,
+            rules,
         })
     }
+}
+
+pub(crate) fn put_text(out: &mut Vec<u8>, text: &str) {
+    out.push(u8::try_from(text.len()).expect("names and addresses are checked"));
+    out.extend(text.as_bytes());
+}
+
+pub(crate) fn put_member(out: &mut Vec<u8>, member: &Member) {
+    for text in [&member.name, &member.address, &member.site, &member.zone] {
+        put_text(out, text);
+    }
+    out.extend(member.weight.to_le_bytes());
+}
+
+pub(crate) fn take_member(rest: &mut &[u8]) -> Result<Member, BadRing> {
+    let (name, address) = (take_text(rest)?, take_text(rest)?);
+    let (site, zone) = (take_text(rest)?, take_text(rest)?);
+    let weight = u32::from_le_bytes(take(rest)?);
+    Ok(Member::new(name, address, zone, weight)?.in_site(site)?)
+}
+
+pub(crate) fn put_counts(out: &mut Vec<u8>, counts: &SiteCounts) {
+    let text = counts.to_string();
+    out.extend(
+        u16::try_from(text.len())
+            .expect("a placement has few sites")
+            .to_le_bytes(),
+    );
+    out.extend(text.as_bytes());
+}
+
+pub(crate) fn take_counts(rest: &mut &[u8]) -> Result<SiteCounts, BadRing> {
+    let length = u16::from_le_bytes(take(rest)?);
+    let text = rest
+        .split_off(..usize::from(length))
+        .ok_or(BadRing::Damaged)?;
+    let counts = std::str::from_utf8(text)
+        .ok()
+        .and_then(|text| text.parse().ok());
+    counts.ok_or(BadRing::Damaged)
 }
 
 pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], BadRing> {
@@ -141,8 +210,7 @@ fn take_members(rest: &mut &[u8]) -> Result<Vec<Member>, BadRing> {
     }
     let mut members: Vec<Member> = Vec::with_capacity(count);
     for _ in 0..count {
-        let (name, address, zone) = (take_text(rest)?, take_text(rest)?, take_text(rest)?);
-        let member = Member::new(name, address, zone, u32::from_le_bytes(take(rest)?))?;
+        let member = take_member(rest)?;
         if members.last().is_some_and(|last| member.id <= last.id) {
             return Err(BadRing::Damaged);
         }

@@ -7,19 +7,18 @@
 //!
 //! Not decided here: how a configuration is chosen, and when the next one may follow.
 
-use std::io::Cursor;
+use std::{collections::BTreeMap, io::Cursor};
 
 use crate::{
-    codec::{BadRing, take},
+    codec::{BadRing, put_text, take, take_text},
     ids::{NodeId, NodeUuid, RingEpoch},
     member::Member,
-    placement::Placement,
     ring::{MEMBERS_MAX, Ring},
     token::Token,
 };
 
 const MAGIC: &[u8; 4] = b"QDCR";
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
 /// Maximum length of a configuration's `note` in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
 /// Maximum length of a configuration's encoded bucket catalogue in bytes.
@@ -79,6 +78,15 @@ pub struct Voter {
     pub uuid: NodeUuid,
 }
 
+/// What one site has lost since the cluster began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SiteHistory {
+    /// How many data directories have stopped serving reads: they were lost, have left, or were given up.
+    pub retired: u64,
+    /// The last epoch in which a placement stopped naming the site; zero if none has.
+    pub vacated: RingEpoch,
+}
+
 /// The configuration of a cluster during one epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClusterConfig {
@@ -103,9 +111,9 @@ pub struct ClusterConfig {
     pub joining_or_leaving: Vec<Voter>,
     /// Members that the operator has declared permanently dead. A ring change does not wait for them.
     pub dead: Vec<NodeId>,
-    /// How many data directories have ever stopped serving reads: they were lost, have left, or were given
-    /// up. The consumers of feeds need the count, because a directory may come and go while they are away.
-    pub retired: u64,
+    /// What each site has lost so far. The consumers of feeds need that, because it may happen while they
+    /// are away.
+    pub history: BTreeMap<String, SiteHistory>,
     /// A description for people: what was agreed, and who forced it, if anybody did.
     pub note: String,
     /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
@@ -126,7 +134,7 @@ impl ClusterConfig {
             ring,
             old: None,
             dead: Vec::new(),
-            retired: 0,
+            history: BTreeMap::new(),
             note: "founded".to_owned(),
             buckets: Vec::new(),
         }
@@ -263,14 +271,33 @@ impl ClusterConfig {
         self.strong_directory(node).unwrap_or_else(|| uuid(node))
     }
 
-    /// Returns `next`, with the directories counted as retired that vote now and not there.
+    /// Returns `next`, with the directories counted as retired that vote now and not there, and with
+    /// the sites noted that a placement leaves.
     fn succeeded_by(&self, mut next: Self) -> Self {
         let is_retired = |voter: &&Voter| match (voter.uuid, next.directory(voter.node)) {
             (NodeUuid::NONE, _) => false,
             (_, None | Some(NodeUuid::NONE)) => true,
             (before, Some(after)) => before != after && before != NodeUuid::ANY,
         };
-        next.retired += self.voters.iter().filter(is_retired).count() as u64;
+        let retired: Vec<_> = self
+            .voters
+            .iter()
+            .filter(is_retired)
+            .filter_map(|voter| self.member(voter.node))
+            .collect();
+        for member in retired {
+            next.history.entry(member.site.clone()).or_default().retired += 1;
+        }
+        if let (Phase::Moving, Phase::Switched, Some(old)) = (self.phase, next.phase, &self.old) {
+            for (id, after) in self.ring.rules() {
+                for (site, _) in old
+                    .counts(*id)
+                    .filter(|(site, _)| after.counts.in_site(site) == 0)
+                {
+                    next.history.entry(site.to_owned()).or_default().vacated = next.epoch;
+                }
+            }
+        }
         next
     }
 
@@ -289,6 +316,16 @@ impl ClusterConfig {
             next.joining_or_leaving.clear();
         }
         next
+    }
+
+    /// Returns how many data directories of a site, or of all sites, have ever stopped serving reads.
+    #[must_use]
+    pub fn retired(&self, site: Option<&str>) -> u64 {
+        let sites = self
+            .history
+            .iter()
+            .filter(|(name, _)| site.is_none_or(|site| site == *name));
+        sites.map(|(_, history)| history.retired).sum()
     }
 
     /// Returns the ring that serves reads, with the epoch of this configuration.
@@ -311,11 +348,12 @@ impl ClusterConfig {
         }
     }
 
-    /// True if the last ring change gives the token different owners.
+    /// True if the last ring change may give the token different owners.
     #[must_use]
     pub fn moved(&self, token: Token) -> bool {
-        let Some(old) = &self.old else { return false };
-        old.owners(token, Placement::ALL) != self.ring.owners(token, Placement::ALL)
+        self.old
+            .as_ref()
+            .is_some_and(|old| !old.is_same_for(&self.ring, token))
     }
 
     /// True if a request that was routed with the ring of `epoch` may still be executed for this
@@ -405,7 +443,12 @@ impl ClusterConfig {
             out.extend(node.get().to_le_bytes());
         }
         put_voters(&mut out, &self.joining_or_leaving);
-        out.extend(self.retired.to_le_bytes());
+        out.extend(count(self.history.len()).to_le_bytes());
+        for (site, history) in &self.history {
+            put_text(&mut out, site);
+            out.extend(history.retired.to_le_bytes());
+            out.extend(history.vacated.get().to_le_bytes());
+        }
         out
     }
 
@@ -444,7 +487,12 @@ impl ClusterConfig {
             dead.push(NodeId::new(u64::from_le_bytes(take(&mut rest)?)));
         }
         let joining_or_leaving = take_voters(&mut rest, 2 * MEMBERS_MAX)?;
-        let retired = u64::from_le_bytes(take(&mut rest)?);
+        let mut history = BTreeMap::new();
+        for _ in 0..take_count(&mut rest, usize::MAX)? {
+            let (site, retired) = (take_text(&mut rest)?, u64::from_le_bytes(take(&mut rest)?));
+            let vacated = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
+            history.insert(site.to_owned(), SiteHistory { retired, vacated });
+        }
         let lacks = phase != Phase::Stable && old.is_none();
         let foreign = old.as_ref().is_some_and(|old| old.seed() != ring.seed());
         let long = text.len() > NOTE_BYTES_MAX || buckets.len() > BUCKETS_BYTES_MAX;
@@ -461,7 +509,7 @@ impl ClusterConfig {
             voters,
             joining_or_leaving,
             dead,
-            retired,
+            history,
             note: text.to_owned(),
             buckets: buckets.to_vec(),
         })

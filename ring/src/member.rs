@@ -2,7 +2,9 @@
 
 use crate::ids::NodeId;
 
-/// Longest name of a node or zone in bytes.
+/// The site of a member for which none is set.
+pub const MAIN_SITE: &str = "main";
+/// Longest name of a node, zone, site or placement in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Maximum length of a member's address in bytes.
 pub(crate) const ADDRESS_BYTES_MAX: usize = 255;
@@ -18,6 +20,8 @@ pub struct Member {
     pub name: String,
     /// The address that the member listens on, as host:port.
     pub address: String,
+    /// The member's data centre. Quorums count within a site. A member never changes it.
+    pub site: String,
     /// The member's failure domain: nodes of one zone may fail together.
     pub zone: String,
     /// The member's share of the data relative to the others, 1 to 1,000.
@@ -27,7 +31,7 @@ pub struct Member {
 /// Why the description of a member is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberError {
-    /// An invalid name or zone.
+    /// An invalid name, zone or site.
     #[error("{0:?} is not a name: 1 to {NAME_BYTES_MAX} letters, digits, '.', '_' or '-'")]
     Name(String),
     /// An invalid address.
@@ -39,20 +43,14 @@ pub enum MemberError {
 }
 
 impl Member {
-    /// Validates a member's name, address, zone and weight, and derives its id.
+    /// Validates a member's name, address, zone and weight, and derives its id. Its site is `main`.
     ///
     /// # Errors
     ///
     /// If an argument is malformed or out of range.
     pub fn new(name: &str, address: &str, zone: &str, weight: u32) -> Result<Self, MemberError> {
-        for text in [name, zone] {
-            let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
-            if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.bytes().all(good) {
-                return Err(MemberError::Name(
-                    text.chars().take(NAME_BYTES_MAX).collect(),
-                ));
-            }
-        }
+        check_name(name)?;
+        check_name(zone)?;
         let port = address
             .rsplit_once(':')
             .map(|(_, port)| port.parse::<u16>());
@@ -66,8 +64,30 @@ impl Member {
             id: NodeId::of_name(name),
             name: name.to_owned(),
             address: address.to_owned(),
+            site: MAIN_SITE.to_owned(),
             zone: zone.to_owned(),
             weight,
         })
     }
+
+    /// Returns this member in another site.
+    ///
+    /// # Errors
+    ///
+    /// If `site` is no name.
+    pub fn in_site(mut self, site: &str) -> Result<Self, MemberError> {
+        check_name(site)?;
+        site.clone_into(&mut self.site);
+        Ok(self)
+    }
+}
+
+pub(crate) fn check_name(text: &str) -> Result<(), MemberError> {
+    let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
+    if text.is_empty() || text.len() > NAME_BYTES_MAX || !text.bytes().all(good) {
+        return Err(MemberError::Name(
+            text.chars().take(NAME_BYTES_MAX).collect(),
+        ));
+    }
+    Ok(())
 }

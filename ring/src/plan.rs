@@ -5,46 +5,21 @@
 //!
 //! Not decided here: whether the change is made, and how data moves.
 
-use std::{collections::BTreeMap, io::Cursor};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Cursor,
+};
 
 use crate::{
     config::ClusterConfig,
-    ids::NodeId,
-    member::Member,
-    partition::{Partition, Partitions},
+    ids::{NodeId, NodeUuid},
+    outcome::{BucketPlacements, Outcome, PlanError},
+    partition::Partition,
     placement::Placement,
-    ring::{Ring, RingError},
-    staged::{Change, Staged},
+    ring::Ring,
+    staged::Staged,
+    token::Token,
 };
-
-/// Why the staged changes cannot be turned into a plan.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PlanError {
-    /// Nothing is staged.
-    #[error("nothing is staged; see quorate ring stage --help")]
-    Nothing,
-    /// The node to change is not a member.
-    #[error("{0:?} is not a member of the ring")]
-    NoMember(String),
-    /// The node to join is already a member.
-    #[error("{0:?} is a member of the ring already")]
-    Member(String),
-    /// One staged change declares the node dead, and another one makes it a member.
-    #[error(
-        "{0:?} cannot be removed as dead and join in one change; withdraw the staged changes with \
-         quorate ring unstage, and stage one of the two"
-    )]
-    DeadMember(String),
-    /// An invalid number of partitions.
-    #[error("{0} partitions are not possible: a power of two from 8 to 65,536, twice or half")]
-    Partitions(u32),
-    /// The changes do not lead to a valid ring.
-    #[error(transparent)]
-    Ring(#[from] RingError),
-    /// An invalid weight or zone.
-    #[error("{0}")]
-    Setting(String),
-}
 
 /// A replica that gets a new owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,15 +37,18 @@ pub struct Move {
 pub struct Plan {
     /// The new ring.
     pub ring: Ring,
+    /// The ring in force. It also has a rule for each bucket that gets another placement id.
+    pub old: Ring,
+    /// The placement of each bucket, from the start of the change on.
+    pub buckets: BucketPlacements,
     /// Members that the operator has declared dead.
     pub dead: Vec<NodeId>,
-    /// The replicas that get new owners, counted for the largest replication factor in use.
+    /// The replicas that get new owners, counted for the largest count in use in each site.
     pub moves: Vec<Move>,
-    /// The number of replicas on each node before and after the change, for the largest replication
-    /// factor in use.
+    /// The number of replicas on each node before and after the change, counted like the moves.
     pub held: BTreeMap<NodeId, (u64, u64)>,
     /// The imbalance before and after the change: the fullest node's replicas per unit of weight,
-    /// divided by the mean.
+    /// divided by the mean of its site.
     pub balance: (f64, f64),
     /// The fraction of all partition replicas that move to another node.
     pub moved_share: f64,
@@ -89,7 +67,21 @@ impl Plan {
         is_majority(&self.dead, old)
     }
 
-    /// Plans the staged changes to a configuration's ring, for the largest replication factor in use.
+    /// Returns the configuration that begins this plan, after the stable one from which it was made.
+    #[must_use]
+    pub fn begin(
+        self,
+        stable: &ClusterConfig,
+        note: String,
+        uuid: impl Fn(NodeId) -> NodeUuid,
+    ) -> ClusterConfig {
+        ClusterConfig {
+            old: Some(self.old),
+            ..stable.moving(self.ring, self.dead, note, uuid)
+        }
+    }
+
+    /// Plans the staged changes to a configuration's ring, for these buckets.
     ///
     /// # Errors
     ///
@@ -101,13 +93,17 @@ impl Plan {
     pub fn new(
         config: &ClusterConfig,
         staged: &Staged,
-        placement: Placement,
+        buckets: impl Into<BucketPlacements>,
     ) -> Result<Self, PlanError> {
-        let old = &config.ring;
         if staged.base() != config.epoch || staged.changes().next().is_none() {
             return Err(PlanError::Nothing);
         }
-        let (ring, dead) = outcome(config, staged)?;
+        let Outcome {
+            old,
+            ring,
+            dead,
+            buckets,
+        } = Outcome::new(config, staged, buckets.into())?;
         let mut bytes = ring.to_bytes();
         bytes.extend(old.hash().to_le_bytes());
         for node in &dead {
@@ -115,19 +111,39 @@ impl Plan {
         }
         let hash = murmur3::murmur3_x64_128(&mut Cursor::new(bytes), 0)
             .expect("reading from memory cannot fail");
-        let moves = moves(old, &ring, placement);
-        let held = held(old, &ring, placement);
-        let places = places(&ring, placement);
+        let used = buckets.used();
+        let names: BTreeSet<&str> = old.sites().chain(ring.sites()).collect();
+        let sites: Vec<_> = names
+            .into_iter()
+            .map(|site| SiteChange {
+                before: SiteShare::new(&old, site, &used),
+                after: SiteShare::new(&ring, site, &used),
+            })
+            .collect();
+        let moves: Vec<Move> = sites.iter().flat_map(|site| site.moves(&used)).collect();
+        let places = sites.iter().map(|site| site.after.places()).sum();
+        let worst =
+            |balance: fn(&SiteChange<'_>) -> f64| sites.iter().map(balance).fold(0.0, f64::max);
+        let mut warnings: Vec<_> = sites
+            .iter()
+            .flat_map(|site| site.after.warnings())
+            .collect();
+        warnings.extend(losses(config, &dead));
         Ok(Self {
-            balance: (balance(old, placement), balance(&ring, placement)),
+            balance: (
+                worst(|site| site.before.balance()),
+                worst(|site| site.after.balance()),
+            ),
             moved_share: ratio(moves.len() as u64, places),
-            minimum_share: minimum(old, &ring, placement),
-            warnings: warnings(config, &ring, &dead, placement),
+            minimum_share: ratio(sites.iter().map(SiteChange::minimum).sum(), places),
+            held: sites.iter().flat_map(SiteChange::held).collect(),
+            warnings,
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
             ring,
+            old,
+            buckets,
             dead,
             moves,
-            held,
         })
     }
 }
@@ -140,217 +156,209 @@ fn ratio(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
-fn places(ring: &Ring, placement: Placement) -> u64 {
-    u64::from(ring.partitions().count()) * owner_count(ring, placement) as u64
+/// The replicas that one site holds in one ring.
+#[derive(Clone, Copy)]
+struct SiteShare<'a> {
+    ring: &'a Ring,
+    site: &'a str,
+    /// The largest number of replicas that a bucket has here.
+    replicas: u8,
 }
 
-fn owner_count(ring: &Ring, placement: Placement) -> usize {
-    ring.partition_owners(Partition(0), placement).len()
-}
-
-fn outcome(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError> {
-    let old = &config.ring;
-    // An operator may declare a node dead even after it has left the ring: the other members are
-    // still waiting for it to hand over its records.
-    let has_left = |id: NodeId| old.member(id).is_none() && config.concerned().contains(&id);
-    let mut members = old.members().to_vec();
-    let mut fallbacks = BTreeMap::new();
-    let mut dead = Vec::new();
-    let mut base = old.clone();
-    let find = |members: &[Member], name: &str| {
-        let at = members.iter().position(|member| member.name == name);
-        at.ok_or_else(|| PlanError::NoMember(name.to_owned()))
-    };
-    let fresh = |members: &[Member], member: &Member| {
-        if members.iter().any(|known| known.name == member.name) {
-            return Err(PlanError::Member(member.name.clone()));
-        }
-        Ok(member.clone())
-    };
-    for change in staged.changes() {
-        match change {
-            Change::Join(member) => members.push(fresh(&members, member)?),
-            Change::Leave(name) => {
-                members.remove(find(&members, name)?);
-            }
-            Change::Remove(name) if has_left(NodeId::of_name(name)) => {
-                dead.push(NodeId::of_name(name));
-            }
-            Change::Remove(name) => dead.push(members.remove(find(&members, name)?).id),
-            Change::Replace(name, member) => {
-                let member = fresh(&members, member)?;
-                let at = find(&members, name)?;
-                fallbacks.insert(members[at].id, member.id);
-                members[at] = member;
-            }
-            Change::Weight(name, weight) => {
-                let at = find(&members, name)?;
-                let Member {
-                    name,
-                    address,
-                    zone,
-                    ..
-                } = &members[at];
-                let changed = Member::new(name, address, zone, *weight);
-                members[at] = changed.map_err(|error| PlanError::Setting(error.to_string()))?;
-            }
-            Change::Zone(name, zone) => {
-                let at = find(&members, name)?;
-                let Member {
-                    name,
-                    address,
-                    weight,
-                    ..
-                } = &members[at];
-                let changed = Member::new(name, address, zone, *weight);
-                members[at] = changed.map_err(|error| PlanError::Setting(error.to_string()))?;
-            }
-            Change::Resize(count) => {
-                base = Partitions::new(*count)
-                    .and_then(|partitions| base.resized(partitions))
-                    .ok_or(PlanError::Partitions(*count))?;
-            }
+impl<'a> SiteShare<'a> {
+    fn new(ring: &'a Ring, site: &'a str, used: &BTreeSet<Placement>) -> Self {
+        let counts = used.iter().flat_map(|placement| ring.counts(*placement));
+        let here = counts
+            .filter(|(named, _)| *named == site)
+            .map(|(_, count)| count);
+        Self {
+            ring,
+            site,
+            replicas: here.max().unwrap_or(0),
         }
     }
-    // Refuse a member that is also declared dead. The ring change would not wait for its transfers,
-    // so it would serve reads without any data.
-    if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
-        return Err(PlanError::DeadMember(member.name.clone()));
+
+    fn owners(self, token: Token) -> &'a [NodeId] {
+        self.ring
+            .first_in(self.site, self.ring.partitions().of(token), self.replicas)
     }
-    Ok((base.successor_with(members, &fallbacks)?, dead))
-}
 
-/// Returns the nodes that owned this partition of the new `ring` in the `old` ring.
-fn before<'a>(
-    old: &'a Ring,
-    ring: &Ring,
-    partition: Partition,
-    placement: Placement,
-) -> &'a [NodeId] {
-    let token = crate::token::Token::new(*ring.partitions().tokens(partition).start());
-    old.owners(token, placement)
-}
+    /// Returns each partition, with its first token.
+    fn partitions(self) -> impl Iterator<Item = (Partition, Token)> {
+        let all = self.ring.partitions();
+        (0..all.count())
+            .map(Partition)
+            .map(move |one| (one, Token::new(*all.tokens(one).start())))
+    }
 
-fn moves(old: &Ring, ring: &Ring, placement: Placement) -> Vec<Move> {
-    let mut moves = Vec::new();
-    for partition in (0..ring.partitions().count()).map(Partition) {
-        let after = ring.partition_owners(partition, placement);
-        let before = before(old, ring, partition, placement);
-        let mut gone = before.iter().filter(|node| !after.contains(node));
-        for to in after.iter().filter(|node| !before.contains(node)) {
-            let from = *gone.next().unwrap_or(&before[0]);
-            let to = *to;
-            moves.push(Move {
-                partition,
-                from,
-                to,
-            });
+    fn owner_count(self) -> usize {
+        self.owners(Token::new(0)).len()
+    }
+
+    fn places(self) -> u64 {
+        u64::from(self.ring.partitions().count()) * self.owner_count() as u64
+    }
+
+    /// Returns the weight of each zone.
+    fn zones(self) -> BTreeMap<&'a str, u64> {
+        let mut zones: BTreeMap<&str, u64> = BTreeMap::new();
+        for member in self.ring.members_in(self.site) {
+            *zones.entry(&member.zone).or_default() += u64::from(member.weight);
         }
+        zones
     }
-    moves
-}
 
-fn held(old: &Ring, ring: &Ring, placement: Placement) -> BTreeMap<NodeId, (u64, u64)> {
-    let mut held: BTreeMap<NodeId, (u64, u64)> = BTreeMap::new();
-    for member in old.members().iter().chain(ring.members()) {
-        held.entry(member.id).or_default();
-    }
-    for partition in (0..ring.partitions().count()).map(Partition) {
-        for node in before(old, ring, partition, placement) {
-            held.entry(*node).or_default().0 += 1;
-        }
-        for node in ring.partition_owners(partition, placement) {
-            held.entry(*node).or_default().1 += 1;
-        }
-    }
-    held
-}
-
-fn balance(ring: &Ring, placement: Placement) -> f64 {
-    let mut load: BTreeMap<NodeId, u64> = BTreeMap::new();
-    for partition in (0..ring.partitions().count()).map(Partition) {
-        for node in ring.partition_owners(partition, placement) {
+    /// Returns the load of the fullest node against the mean. Zero for a site without replicas.
+    fn balance(self) -> f64 {
+        let mut load: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for node in self.partitions().flat_map(|(_, token)| self.owners(token)) {
             *load.entry(*node).or_default() += 1;
         }
+        let mean = ratio(self.places(), self.zones().values().sum());
+        let members = self.ring.members_in(self.site);
+        let full = members
+            .filter_map(|member| Some(ratio(*load.get(&member.id)?, member.weight.into()) / mean));
+        full.fold(0.0, f64::max)
     }
-    let weights: u64 = ring.members().iter().map(|m| u64::from(m.weight)).sum();
-    let mean = ratio(places(ring, placement), weights);
-    let full = ring.members().iter().map(|member| {
-        let held = load.get(&member.id).copied().unwrap_or(0);
-        ratio(held, u64::from(member.weight)) / mean
-    });
-    full.fold(0.0, f64::max)
-}
 
-/// A lower bound of the replicas that must move, as a fraction of all: the nodes whose fair share
-/// grows must receive the difference.
-fn minimum(old: &Ring, ring: &Ring, placement: Placement) -> f64 {
-    let held = held(old, ring, placement);
-    let all = places(ring, placement);
-    let most = u64::from(ring.partitions().count());
-    let shares = zone_shares(ring, placement);
-    let lacks = ring.members().iter().map(|member| {
-        let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
-        let fair = (share * u64::from(member.weight) / weights).min(most);
-        let (before, after) = held.get(&member.id).copied().unwrap_or_default();
-        // A node's weight may call for more replicas than it can get, since it holds each partition
-        // at most once. So cap its fair number at the number that it really gets.
-        fair.min(after).saturating_sub(before)
-    });
-    let lacks: u64 = lacks.sum();
-    ratio(lacks.max(crowded(old, ring, placement)), all)
-}
-
-/// The number of replicas that each zone should hold by its weight, and that weight. If there are
-/// at least as many zones as replicas, a zone holds at most one replica of each partition, and the
-/// other zones share the rest.
-fn zone_shares(ring: &Ring, placement: Placement) -> BTreeMap<&str, (u64, u64)> {
-    let mut open: BTreeMap<&str, u64> = BTreeMap::new();
-    for member in ring.members() {
-        *open.entry(&member.zone).or_default() += u64::from(member.weight);
+    /// The number of replicas that each zone should hold by its weight, and that weight. If there are
+    /// at least as many zones as replicas, a zone holds at most one replica of each partition, and the
+    /// other zones share the rest.
+    fn zone_shares(self) -> BTreeMap<&'a str, (u64, u64)> {
+        let mut open = self.zones();
+        let most = u64::from(self.ring.partitions().count());
+        let capped = self.owner_count() <= open.len();
+        let (mut shares, mut left) = (BTreeMap::new(), self.places());
+        loop {
+            let weights: u64 = open.values().sum();
+            let full = |(_, weight): &(&&str, &u64)| capped && most * weights < left * **weight;
+            let Some((zone, weight)) = open.iter().find(full).map(|(zone, w)| (*zone, *w)) else {
+                let rest = open.into_iter();
+                shares.extend(rest.map(|(zone, weight)| (zone, (left * weight / weights, weight))));
+                return shares;
+            };
+            open.remove(zone);
+            shares.insert(zone, (most, weight));
+            left -= most;
+        }
     }
-    let most = u64::from(ring.partitions().count());
-    let capped = owner_count(ring, placement) <= open.len();
-    let (mut shares, mut left) = (BTreeMap::new(), places(ring, placement));
-    loop {
-        let weights: u64 = open.values().sum();
-        let full = |(_, weight): &(&&str, &u64)| capped && most * weights < left * **weight;
-        let Some((zone, weight)) = open.iter().find(full).map(|(zone, w)| (*zone, *w)) else {
-            let rest = open.into_iter();
-            shares.extend(rest.map(|(zone, weight)| (zone, (left * weight / weights, weight))));
-            return shares;
+
+    fn warnings(self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let (count, n) = (
+            self.ring.members_in(self.site).count(),
+            usize::from(self.replicas),
+        );
+        let (place, there) = if self.ring.has_several_sites() {
+            (
+                format!("site {}", self.site),
+                format!(" in site {}", self.site),
+            )
+        } else {
+            ("the ring".to_owned(), String::new())
         };
-        open.remove(zone);
-        shares.insert(zone, (most, weight));
-        left -= most;
+        if count < n {
+            warnings.push(format!(
+                "{place} has fewer nodes ({count}) than a bucket has replicas ({n}): buckets are \
+                 under-replicated, and quorums count the nodes that there are"
+            ));
+        }
+        let zones = self.zones().len();
+        if zones > 1 && zones < n.min(count) {
+            warnings.push(format!(
+                "{zones} zones are fewer than {n} replicas{there}: some zone holds two of a key"
+            ));
+        }
+        warnings
     }
 }
 
-/// Counts the replicas that must move because they share a zone in the new ring, although other
-/// zones hold no replica of their partition.
-fn crowded(old: &Ring, ring: &Ring, placement: Placement) -> u64 {
-    let zones = zones(ring).len().min(owner_count(ring, placement));
-    let partitions = (0..ring.partitions().count()).map(Partition);
-    let lacks = partitions.map(|partition| {
-        let before = before(old, ring, partition, placement).iter();
-        let mut here: Vec<&str> = before
-            .filter_map(|node| ring.member(*node))
-            .map(|member| member.zone.as_str())
-            .collect();
-        let kept = here.len();
-        here.sort_unstable();
-        here.dedup();
-        // Replicas of leaving nodes move in any case, so they are not counted here.
-        (kept - here.len()).min(zones.saturating_sub(here.len())) as u64
-    });
-    lacks.sum()
+/// One site before and after the change. Partitions are those of the new ring.
+struct SiteChange<'a> {
+    before: SiteShare<'a>,
+    after: SiteShare<'a>,
 }
 
-fn zones(ring: &Ring) -> Vec<&str> {
-    let mut zones: Vec<&str> = ring.members().iter().map(|m| m.zone.as_str()).collect();
-    zones.sort_unstable();
-    zones.dedup();
-    zones
+impl SiteChange<'_> {
+    fn moves(&self, used: &BTreeSet<Placement>) -> Vec<Move> {
+        let mut moves = Vec::new();
+        for (partition, token) in self.after.partitions() {
+            let (before, after) = (self.before.owners(token), self.after.owners(token));
+            let mut gone = before.iter().filter(|node| !after.contains(node));
+            // A new site is filled from another one.
+            let abroad = || {
+                used.iter()
+                    .find_map(|id| self.before.ring.owners(token, *id).first().copied())
+            };
+            for &to in after.iter().filter(|node| !before.contains(node)) {
+                let from = gone
+                    .next()
+                    .or_else(|| before.first())
+                    .copied()
+                    .or_else(abroad);
+                moves.extend(from.map(|from| Move {
+                    partition,
+                    from,
+                    to,
+                }));
+            }
+        }
+        moves
+    }
+
+    fn held(&self) -> BTreeMap<NodeId, (u64, u64)> {
+        let members = [self.before, self.after].map(|share| share.ring.members_in(share.site));
+        let mut held: BTreeMap<_, _> = members
+            .into_iter()
+            .flatten()
+            .map(|member| (member.id, (0, 0)))
+            .collect();
+        for (_, token) in self.after.partitions() {
+            for node in self.before.owners(token) {
+                held.entry(*node).or_default().0 += 1;
+            }
+            for node in self.after.owners(token) {
+                held.entry(*node).or_default().1 += 1;
+            }
+        }
+        held
+    }
+
+    /// A lower bound of the replicas that must move: the nodes whose fair share grows must receive the
+    /// difference.
+    fn minimum(&self) -> u64 {
+        let (held, shares, ring) = (self.held(), self.after.zone_shares(), self.after.ring);
+        let most = u64::from(ring.partitions().count());
+        let lacks = ring.members_in(self.after.site).map(|member| {
+            let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));
+            let fair = (share * u64::from(member.weight) / weights).min(most);
+            let (before, after) = held.get(&member.id).copied().unwrap_or_default();
+            // A node's weight may call for more replicas than it can get, since it holds each partition
+            // at most once. So cap its fair number at the number that it really gets.
+            fair.min(after).saturating_sub(before)
+        });
+        lacks.sum::<u64>().max(self.crowded())
+    }
+
+    /// Counts the replicas that must move because they share a zone in the new ring, although other
+    /// zones hold no replica of their partition.
+    fn crowded(&self) -> u64 {
+        let zones = self.after.zones().len().min(self.after.owner_count());
+        let lacks = self.after.partitions().map(|(_, token)| {
+            let kept = self
+                .before
+                .owners(token)
+                .iter()
+                .filter_map(|node| self.after.ring.member(*node));
+            let mut here: Vec<&str> = kept.map(|member| member.zone.as_str()).collect();
+            let kept = here.len();
+            here.sort_unstable();
+            here.dedup();
+            // Replicas of leaving nodes move in any case, so they are not counted here.
+            (kept - here.len()).min(zones.saturating_sub(here.len())) as u64
+        });
+        lacks.sum()
+    }
 }
 
 fn is_majority(dead: &[NodeId], old: &Ring) -> bool {
@@ -358,27 +366,8 @@ fn is_majority(dead: &[NodeId], old: &Ring) -> bool {
     2 * members.count() >= old.members().len()
 }
 
-fn warnings(
-    config: &ClusterConfig,
-    ring: &Ring,
-    dead: &[NodeId],
-    placement: Placement,
-) -> Vec<String> {
+fn losses(config: &ClusterConfig, dead: &[NodeId]) -> Vec<String> {
     let mut warnings = Vec::new();
-    let (count, n) = (ring.members().len(), usize::from(placement.replicas()));
-    if count < n {
-        warnings.push(format!(
-            "the ring has fewer nodes ({count}) than a bucket has replicas ({n}): buckets are \
-             under-replicated, and quorums count the nodes that there are"
-        ));
-    }
-    let zones = zones(ring);
-    if zones.len() > 1 && zones.len() < n.min(count) {
-        warnings.push(format!(
-            "{} zones are fewer than {n} replicas: some zone holds two of a key",
-            zones.len()
-        ));
-    }
     let name = |node: &NodeId| {
         config
             .member(*node)

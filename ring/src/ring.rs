@@ -1,4 +1,4 @@
-//! The ring: members, and an ordered preference list for every partition.
+//! The ring: members, placements, and in each site an ordered preference list for every partition.
 //!
 //! A ring is immutable. Its successor has the next epoch and contains its hash. Nodes that compute
 //! a ring from the same arguments get the same bytes.
@@ -7,17 +7,36 @@
 
 use std::collections::BTreeMap;
 
+use smallvec::SmallVec;
+
 use crate::{
-    assign::{self, Lists, WeightedNode},
     ids::{NodeId, RingEpoch},
     member::Member,
     partition::{Partition, Partitions},
-    placement::Placement,
+    placement::{DEFAULT_PLACEMENT, Placement, PlacementRule, SiteCounts},
+    table::{SiteTable, by_site},
     token::Token,
 };
 
 /// Most members of a ring.
 pub const MEMBERS_MAX: usize = 1_000;
+
+/// The replicas in each site of the placement `default`.
+const DEFAULT_REPLICAS: u8 = 3;
+
+/// The nodes that own a key.
+pub type Owners = SmallVec<[NodeId; 6]>;
+
+/// The nodes that own a key in one site.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SiteOwners<'a> {
+    /// The name of the site.
+    pub site: &'a str,
+    /// The number of replicas that the placement asks for. A small site has fewer owners.
+    pub replicas: u8,
+    /// The owners, in order of preference.
+    pub nodes: &'a [NodeId],
+}
 
 /// Why a ring cannot be made.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -44,14 +63,16 @@ pub struct Ring {
     pub(crate) previous: u128,
     /// The members, ordered by id.
     pub(crate) members: Vec<Member>,
-    /// The preference lists of all partitions, concatenated; each has `length` nodes.
-    pub(crate) lists: Vec<NodeId>,
-    pub(crate) length: usize,
+    /// The preference lists of each site, ordered by its name.
+    pub(crate) tables: Vec<SiteTable>,
+    /// The site of the buckets that have only an n.
+    pub(crate) home: String,
+    pub(crate) rules: BTreeMap<Placement, PlacementRule>,
 }
 
 impl Ring {
     /// The first ring of a cluster. Preference lists have `replicas_max` nodes, or all if there are
-    /// fewer.
+    /// fewer. A ring of several sites has the placement `default`, with up to three replicas in each.
     ///
     /// # Errors
     ///
@@ -63,18 +84,31 @@ impl Ring {
         replicas_max: u8,
     ) -> Result<Self, RingError> {
         let members = sorted(members)?;
-        let length = members.len().min(usize::from(replicas_max.max(1)));
-        let nodes = candidates(&members);
-        let lists = assign::found(&nodes, partitions.count() as usize, length);
+        let found = |members: Vec<_>| SiteTable::founding(&members, partitions, replicas_max);
+        let tables: Vec<_> = by_site(&members).into_values().map(found).collect();
+        let count = |table: &SiteTable| {
+            u8::try_from(table.length)
+                .unwrap_or(u8::MAX)
+                .min(DEFAULT_REPLICAS)
+        };
+        let everywhere = (tables.len() > 1).then(|| PlacementRule {
+            name: DEFAULT_PLACEMENT.to_owned(),
+            counts: SiteCounts::of_each(
+                tables
+                    .iter()
+                    .map(|table| (table.site.as_str(), count(table))),
+            ),
+        });
         Ok(Self {
             epoch: RingEpoch::FIRST,
             seed,
             partitions,
             replicas_max,
             previous: 0,
-            lists: flatten(&members, &lists),
             members,
-            length,
+            home: tables[0].site.clone(),
+            rules: Placement::for_rules().zip(everywhere).collect(),
+            tables,
         })
     }
 
@@ -88,71 +122,39 @@ impl Ring {
     }
 
     /// Returns the next ring like [`successor`](Self::successor), but some new members take over
-    /// the list positions of old members. `fallbacks` maps each replaced member to its replacement.
+    /// the list positions of old members. `replacements` maps each replaced member to its replacement.
     pub(crate) fn successor_with(
         &self,
         members: Vec<Member>,
-        fallbacks: &BTreeMap<NodeId, NodeId>,
+        replacements: &BTreeMap<NodeId, NodeId>,
     ) -> Result<Self, RingError> {
         let members = sorted(members)?;
-        let length = members.len().min(usize::from(self.replicas_max.max(1)));
-        let index: BTreeMap<NodeId, usize> = members
-            .iter()
-            .enumerate()
-            .map(|(at, member)| (member.id, at))
-            .collect();
-        let place = |id: &NodeId| index.get(fallbacks.get(id).unwrap_or(id)).copied();
-        let old = self.lists.chunks(self.length);
-        let old: Vec<Vec<Option<usize>>> =
-            old.map(|list| list.iter().map(place).collect()).collect();
-        let nodes = candidates(&members);
-        let lists = if self.places_stay(&members, fallbacks) {
-            // Zones and weights are unchanged, so skip rebalancing: only the replicas of replaced
-            // members move.
-            let list = |list: Vec<Option<usize>>| list.into_iter().flatten().collect();
-            Vec::into_iter(old).map(list).collect()
-        } else {
-            assign::adapt(&nodes, old, length)
+        let before = by_site(&self.members);
+        let adapt = |(site, members): (&str, Vec<_>)| match self.table(site) {
+            Some(table) => {
+                table.successor(&before[site], &members, replacements, self.replicas_max)
+            }
+            None => SiteTable::founding(&members, self.partitions, self.replicas_max),
         };
+        let tables: Vec<_> = by_site(&members).into_iter().map(adapt).collect();
+        let home = tables.iter().find(|table| table.site == self.home);
         Ok(Self {
             epoch: RingEpoch::new(self.epoch.get() + 1),
-            seed: self.seed,
-            partitions: self.partitions,
-            replicas_max: self.replicas_max,
             previous: self.hash(),
-            lists: flatten(&members, &lists),
+            home: home.unwrap_or(&tables[0]).site.clone(),
+            rules: self.rules.clone(),
             members,
-            length,
+            tables,
+            ..*self
         })
     }
 
-    /// True if every member, or its replacement, keeps the same zone and weight.
-    fn places_stay(&self, members: &[Member], fallbacks: &BTreeMap<NodeId, NodeId>) -> bool {
-        let same = |old: &Member| {
-            let id = fallbacks.get(&old.id).unwrap_or(&old.id);
-            let found = members.iter().find(|member| member.id == *id);
-            found.is_some_and(|new| new.zone == old.zone && new.weight == old.weight)
-        };
-        members.len() == self.members.len() && self.members.iter().all(same)
-    }
-
-    /// Returns this ring with twice or half as many partitions, or None for other numbers. Two
-    /// partitions that are merged get the owners of the first.
+    /// Returns this ring with twice or half as many partitions, or None for other numbers.
     pub(crate) fn resized(&self, partitions: Partitions) -> Option<Self> {
-        let (before, after) = (self.partitions.count(), partitions.count());
-        let lists = self.lists.chunks(self.length);
-        let lists: Vec<NodeId> = if after == 2 * before {
-            lists.flat_map(|list| [list, list].concat()).collect()
-        } else if before == 2 * after {
-            lists.step_by(2).flatten().copied().collect()
-        } else if before == after {
-            self.lists.clone()
-        } else {
-            return None;
-        };
+        let tables = self.tables.iter().map(|table| table.resized(partitions));
         Some(Self {
             partitions,
-            lists,
+            tables: tables.collect::<Option<_>>()?,
             ..self.clone()
         })
     }
@@ -197,13 +199,14 @@ impl Ring {
         self.partitions
     }
 
-    /// Returns the maximum number of replicas of a key with the present members.
+    /// Returns the maximum number of replicas of a key in one site, with the present members.
     #[must_use]
     pub fn replicas_max(&self) -> u8 {
-        u8::try_from(self.length).unwrap_or(u8::MAX)
+        let longest = self.tables.iter().map(|table| table.length).max();
+        u8::try_from(longest.unwrap_or(0)).unwrap_or(u8::MAX)
     }
 
-    /// Returns the maximum number of replicas of a key, however many members join.
+    /// Returns the maximum number of replicas of a key in one site, however many members join.
     #[must_use]
     pub const fn replicas_limit(&self) -> u8 {
         self.replicas_max
@@ -225,37 +228,162 @@ impl Ring {
         Some(&self.members[at])
     }
 
-    /// Returns the nodes that own a token, in order of preference.
+    /// Returns the names of all sites, in order.
+    pub fn sites(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.tables.iter().map(|table| table.site.as_str())
+    }
+
+    /// True if the members are in more than one site.
     #[must_use]
-    pub fn owners(&self, token: Token, placement: Placement) -> &[NodeId] {
+    pub const fn has_several_sites(&self) -> bool {
+        self.tables.len() > 1
+    }
+
+    /// Returns the site of the buckets that have only an n: the site in which the cluster began.
+    #[must_use]
+    pub fn home(&self) -> &str {
+        &self.home
+    }
+
+    /// Returns the members of a site, ordered by id.
+    pub fn members_in<'a>(&'a self, site: &'a str) -> impl Iterator<Item = &'a Member> + Clone {
+        self.members
+            .iter()
+            .filter(move |member| member.site == site)
+    }
+
+    /// Returns the placements that operators have defined, by their ids.
+    #[must_use]
+    pub const fn rules(&self) -> &BTreeMap<Placement, PlacementRule> {
+        &self.rules
+    }
+
+    /// Returns the placement of this name.
+    #[must_use]
+    pub fn placement(&self, name: &str) -> Option<Placement> {
+        let mut rules = self.rules.iter().filter(|_| !name.is_empty());
+        rules.find(|(_, rule)| rule.name == name).map(|(id, _)| *id)
+    }
+
+    /// Returns each site of a placement with its number of replicas. Nothing if the ring lacks the placement.
+    pub fn counts(&self, placement: Placement) -> impl Iterator<Item = (&str, u8)> {
+        let plain = placement.plain().map(|count| (self.home.as_str(), count));
+        let rule = plain
+            .is_none()
+            .then(|| self.rules.get(&placement))
+            .flatten();
+        let all = self.sites().filter(move |_| placement == Placement::ALL);
+        let named = rule.into_iter().flat_map(|rule| rule.counts.iter());
+        plain
+            .into_iter()
+            .chain(named)
+            .chain(all.map(|site| (site, u8::MAX)))
+    }
+
+    /// Describes a placement for people: `n=3`, or `world (eu=3,us=3)`.
+    #[must_use]
+    pub fn describe(&self, placement: Placement) -> String {
+        match self.rules.get(&placement) {
+            None => placement.to_string(),
+            Some(rule) if rule.name.is_empty() => format!("n={}", rule.counts.total()),
+            Some(rule) => format!("{} ({})", rule.name, rule.counts),
+        }
+    }
+
+    pub(crate) fn table(&self, site: &str) -> Option<&SiteTable> {
+        self.tables.iter().find(|table| table.site == site)
+    }
+
+    /// Returns the nodes that own a token: site by site, and in each in order of preference.
+    #[must_use]
+    pub fn owners(&self, token: Token, placement: Placement) -> Owners {
         self.partition_owners(self.partitions.of(token), placement)
     }
 
-    /// Returns the nodes that own a partition, in order of preference. A ring with fewer members
-    /// than the placement has replicas returns all its members.
+    /// Returns the nodes that own a partition, like [`owners`](Self::owners). In a site with fewer members
+    /// than the placement has replicas, all are owners.
     ///
     /// # Panics
     ///
     /// If the partition does not exist.
     #[must_use]
-    pub fn partition_owners(&self, partition: Partition, placement: Placement) -> &[NodeId] {
-        let start = partition.0 as usize * self.length;
-        &self.lists[start..start + self.length.min(placement.replicas().into())]
+    pub fn partition_owners(&self, partition: Partition, placement: Placement) -> Owners {
+        let mut owners = Owners::new();
+        for site in self.site_owners(partition, placement) {
+            owners.extend_from_slice(site.nodes);
+        }
+        owners
     }
 
-    /// Returns the members that may stand in for the owners of a partition, in order of preference:
-    /// the rest of its preference list, then the other members as they follow along the ring.
+    /// Returns the owners of a partition in each site, in the placement's order of sites.
+    pub fn site_owners(
+        &self,
+        partition: Partition,
+        placement: Placement,
+    ) -> impl Iterator<Item = SiteOwners<'_>> {
+        self.counts(placement).filter_map(move |(site, replicas)| {
+            let nodes = self.table(site)?.first(partition, replicas);
+            Some(SiteOwners {
+                site,
+                replicas,
+                nodes,
+            })
+        })
+    }
+
+    /// Returns the owners that serve the clients of a site: those of that site, or else of the placement's
+    /// first. The choice never depends on who is up, so that a client's reads do not go back.
+    #[must_use]
+    pub fn serving(
+        &self,
+        partition: Partition,
+        placement: Placement,
+        site: &str,
+    ) -> Option<SiteOwners<'_>> {
+        self.site_owners(partition, placement)
+            .min_by_key(|owners| owners.site != site)
+    }
+
+    /// Returns the first `count` nodes of a partition's preference list in a site. Empty for an unknown site.
+    #[must_use]
+    pub fn first_in(&self, site: &str, partition: Partition, count: u8) -> &[NodeId] {
+        self.table(site)
+            .map_or(&[], |table| table.first(partition, count))
+    }
+
+    /// True if a token has the same preference lists and placements in both rings.
+    pub(crate) fn is_same_for(&self, other: &Self, token: Token) -> bool {
+        let (ours, theirs) = (self.partitions.of(token), other.partitions.of(token));
+        let mut tables = self.tables.iter().zip(&other.tables);
+        self.tables.len() == other.tables.len()
+            && tables.all(|(a, b)| a.first(ours, u8::MAX) == b.first(theirs, u8::MAX))
+            && self.rules == other.rules
+    }
+
+    /// Returns the members that may stand in for the owners of a partition, site by site.
     pub fn fallbacks(
         &self,
         partition: Partition,
         placement: Placement,
     ) -> impl Iterator<Item = NodeId> + '_ {
-        let mut seen = self.partition_owners(partition, placement).to_vec();
+        let sites = self.site_owners(partition, placement);
+        sites.flat_map(move |owners| self.fallbacks_for(partition, owners))
+    }
+
+    /// Returns the members that may stand in for the owners of a partition in one site, in order of
+    /// preference: the rest of its preference list, then the site's other members as they follow along the
+    /// ring.
+    pub fn fallbacks_for<'a>(
+        &'a self,
+        partition: Partition,
+        owners: SiteOwners<'a>,
+    ) -> impl Iterator<Item = NodeId> + 'a {
+        let mut seen = owners.nodes.to_vec();
+        let members = self.members_in(owners.site).map(|member| member.id);
         // Stop after the last member, or the iterator would scan all remaining preference lists in vain.
-        let count = self.members.len() - seen.len();
-        let (before, after) = self.lists.split_at(partition.0 as usize * self.length);
-        let along = after.iter().chain(before).copied();
-        let idle = self.members.iter().map(|member| member.id);
+        let count = members.clone().count() - seen.len();
+        let table = self.table(owners.site).into_iter();
+        let along = table.flat_map(move |table| table.along(partition));
         let is_new = move |node: &NodeId| {
             let is_new = !seen.contains(node);
             if is_new {
@@ -263,7 +391,7 @@ impl Ring {
             }
             is_new
         };
-        along.chain(idle).filter(is_new).take(count)
+        along.chain(members).filter(is_new).take(count)
     }
 }
 
@@ -279,24 +407,4 @@ fn sorted(mut members: Vec<Member>) -> Result<Vec<Member>, RingError> {
         return Err(RingError::SameId(a.name.clone(), b.name.clone()));
     }
     Ok(members)
-}
-
-fn candidates(members: &[Member]) -> Vec<WeightedNode> {
-    let mut zones: Vec<&str> = members.iter().map(|member| member.zone.as_str()).collect();
-    zones.sort_unstable();
-    zones.dedup();
-    let zone = |name: &str| {
-        zones
-            .binary_search(&name)
-            .expect("collected from the same members")
-    };
-    let candidate = |member: &Member| WeightedNode {
-        zone: zone(&member.zone),
-        weight: u64::from(member.weight),
-    };
-    members.iter().map(candidate).collect()
-}
-
-fn flatten(members: &[Member], lists: &Lists) -> Vec<NodeId> {
-    lists.iter().flatten().map(|at| members[*at].id).collect()
 }

@@ -1,7 +1,8 @@
 //! Staged changes: what operators want to change in the next ring. Every node keeps a copy.
 //!
-//! There is one entry for each node to change, a second entry for its zone, and one entry for the number of
-//! partitions. Each entry has a Lamport timestamp. A merge keeps the entry with the higher timestamp, so
+//! There is one entry for each node to change, a second entry for its zone, one for each placement and bucket,
+//! and one for the number of partitions.
+//! Each entry has a Lamport timestamp. A merge keeps the entry with the higher timestamp, so
 //! copies converge in any order. Staged changes belong to one epoch; newer epochs discard them.
 //!
 //! Not decided here: which ring follows from them.
@@ -9,14 +10,15 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    codec::{BadRing, take, take_text},
+    codec::{BadRing, put_counts, put_member, put_text, take, take_counts, take_member, take_text},
     ids::{NodeId, RingEpoch},
-    member::Member,
+    member::{MAIN_SITE, Member},
+    placement::SiteCounts,
     ring::MEMBERS_MAX,
 };
 
 const MAGIC: &[u8; 4] = b"QSTG";
-const FORMAT: u16 = 1;
+const FORMAT: u16 = 2;
 /// The entry key under which a change of the number of partitions is staged; no node can have this name.
 const RESIZE: &str = "*";
 
@@ -37,6 +39,20 @@ pub enum Change {
     Zone(String, String),
     /// The ring gets another number of partitions.
     Resize(u32),
+    /// The placement of this name is defined, or gets other counts.
+    Placement(String, SiteCounts),
+    /// The bucket of this name gets other owners.
+    Bucket(String, Target),
+}
+
+/// Where the keys of a bucket are to be.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Target {
+    /// On this many nodes of the only site.
+    Replicas(u8),
+    /// As the placement of this name says.
+    Placement(String),
 }
 
 impl Change {
@@ -45,6 +61,8 @@ impl Change {
     fn subject(&self) -> String {
         let name = match self {
             Self::Zone(name, _) => return format!("{name} zone"),
+            Self::Placement(name, _) => return format!("{name} placement"),
+            Self::Bucket(name, _) => return format!("{name} bucket"),
             Self::Join(member) => &member.name,
             Self::Leave(name)
             | Self::Remove(name)
@@ -59,7 +77,16 @@ impl Change {
     #[must_use]
     pub fn describe(&self) -> String {
         match self {
-            Self::Join(m) => format!("join {} zone {} weight {}", m.name, m.zone, m.weight),
+            Self::Join(m) if m.site == MAIN_SITE => {
+                format!("join {} zone {} weight {}", m.name, m.zone, m.weight)
+            }
+            Self::Join(m) => format!(
+                "join {} site {} zone {} weight {}",
+                m.name, m.site, m.zone, m.weight
+            ),
+            Self::Placement(name, counts) => format!("placement {name} {counts}"),
+            Self::Bucket(name, Target::Replicas(n)) => format!("bucket {name} --n {n}"),
+            Self::Bucket(name, Target::Placement(to)) => format!("bucket {name} --placement {to}"),
             Self::Leave(name) => format!("leave {name}"),
             Self::Remove(name) => format!("remove {name} --dead"),
             Self::Replace(old, new) => format!("replace {old} {}", new.name),
@@ -219,18 +246,6 @@ impl Staged {
     }
 }
 
-fn put_text(out: &mut Vec<u8>, text: &str) {
-    out.push(u8::try_from(text.len()).expect("checked when the change was made"));
-    out.extend(text.as_bytes());
-}
-
-fn put_member(out: &mut Vec<u8>, member: &Member) {
-    for text in [&member.name, &member.address, &member.zone] {
-        put_text(out, text);
-    }
-    out.extend(member.weight.to_le_bytes());
-}
-
 fn put_change(out: &mut Vec<u8>, change: Option<&Change>) {
     match change {
         None => out.push(0),
@@ -265,13 +280,22 @@ fn put_change(out: &mut Vec<u8>, change: Option<&Change>) {
             put_text(out, name);
             put_text(out, zone);
         }
+        Some(Change::Placement(name, counts)) => {
+            out.push(8);
+            put_text(out, name);
+            put_counts(out, counts);
+        }
+        Some(Change::Bucket(name, Target::Replicas(n))) => {
+            out.push(9);
+            put_text(out, name);
+            out.push(*n);
+        }
+        Some(Change::Bucket(name, Target::Placement(to))) => {
+            out.push(10);
+            put_text(out, name);
+            put_text(out, to);
+        }
     }
-}
-
-fn take_member(rest: &mut &[u8]) -> Result<Member, BadRing> {
-    let (name, address, zone) = (take_text(rest)?, take_text(rest)?, take_text(rest)?);
-    let weight = u32::from_le_bytes(take(rest)?);
-    Ok(Member::new(name, address, zone, weight)?)
 }
 
 fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, BadRing> {
@@ -293,6 +317,24 @@ fn take_change(rest: &mut &[u8]) -> Result<Option<Change>, BadRing> {
         7 => {
             let name = take_text(rest)?.to_owned();
             Some(Change::Zone(name, take_text(rest)?.to_owned()))
+        }
+        8 => Some(Change::Placement(
+            take_text(rest)?.to_owned(),
+            take_counts(rest)?,
+        )),
+        9 => {
+            let name = take_text(rest)?.to_owned();
+            Some(Change::Bucket(
+                name,
+                Target::Replicas(u8::from_le_bytes(take(rest)?)),
+            ))
+        }
+        10 => {
+            let name = take_text(rest)?.to_owned();
+            Some(Change::Bucket(
+                name,
+                Target::Placement(take_text(rest)?.to_owned()),
+            ))
         }
         _ => return Err(BadRing::Damaged),
     })

@@ -19,7 +19,7 @@ use quorate_ring::{
 
 const ME: NodeId = NodeId::new(1);
 const PLACEMENT: Placement = Placement::new(3);
-const N: usize = PLACEMENT.replicas() as usize;
+const N: usize = PLACEMENT.id() as usize;
 
 /// The shape of a cluster under test: its zones and node weights.
 #[derive(Clone, Copy)]

@@ -1,5 +1,6 @@
 //! Buckets: their settings, and the requests that show or change them.
 
+use quorate_ring::{Placement, PlacementRule};
 use serde::{Deserialize, Serialize};
 
 use crate::query::is_zero;
@@ -109,8 +110,11 @@ impl BucketChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct BucketOptions {
-    /// The number of replicas of each key; fixed when the bucket is created.
+    /// The number of replicas of each key, while the ring has one site. Only a ring change alters it.
     pub n: Option<u8>,
+    /// The name of the placement that says how many replicas each site has. Only a ring change alters it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement: Option<String>,
     /// The number of replicas that a read waits for.
     pub r: Option<u8>,
     /// The number of replicas that must have a write on disk before it is acknowledged.
@@ -143,13 +147,25 @@ pub struct BucketOptions {
     pub version_floor: Option<u64>,
 }
 
+/// The placement of a bucket, in the ring that serves reads.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketPlacement {
+    /// The id by which the ring knows it.
+    pub id: Placement,
+    /// Its name and counts. The name is empty if the bucket has only an n.
+    pub rule: PlacementRule,
+}
+
 /// The settings of a bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketInfo {
     /// Name of the bucket.
     pub name: String,
-    /// The number of replicas of each key.
+    /// The number of replicas among which quorums count: those of the largest site, or all of a strong key.
     pub n: u8,
+    /// Where the replicas are. Absent if the bucket has had only an n since its creation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub placed: Option<BucketPlacement>,
     /// The number of replicas that a read waits for.
     pub r: u8,
     /// The number of replicas that must have a write on disk before it is acknowledged.
@@ -193,9 +209,28 @@ pub struct BucketInfo {
 }
 
 impl BucketInfo {
-    /// Returns the rule for which nodes own the bucket's keys: the first n of each preference list.
+    /// Returns the id by which a ring finds the owners of the bucket's keys.
     #[must_use]
-    pub const fn placement(&self) -> quorate_ring::Placement {
-        quorate_ring::Placement::new(self.n)
+    pub fn placement(&self) -> Placement {
+        self.placed
+            .as_ref()
+            .map_or_else(|| Placement::new(self.n), |placed| placed.id)
+    }
+
+    /// Returns the bucket's placement, if it has one with a name.
+    #[must_use]
+    pub fn named_placement(&self) -> Option<&PlacementRule> {
+        self.placed
+            .as_ref()
+            .map(|placed| &placed.rule)
+            .filter(|rule| !rule.name.is_empty())
+    }
+
+    /// Returns in how many sites the bucket has replicas.
+    #[must_use]
+    pub fn site_count(&self) -> usize {
+        self.placed
+            .as_ref()
+            .map_or(1, |placed| placed.rule.counts.iter().len())
     }
 }

@@ -38,6 +38,9 @@ pub struct HelloReply {
     pub cluster: Bytes,
     /// Name of the accepting node.
     pub node: String,
+    /// The site of the accepting node.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub site: String,
     /// The ring epoch that the accepting node knows.
     pub ring_epoch: u64,
 }
@@ -96,6 +99,7 @@ impl HelloReply {
             proto,
             cluster: Bytes::copy_from_slice(&cluster.to_be_bytes()),
             node: node.into(),
+            site: String::new(),
             ring_epoch,
         }
     }

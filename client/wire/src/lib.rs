@@ -18,11 +18,13 @@ pub mod request;
 pub mod response;
 pub mod ring;
 pub mod session;
+mod sites;
 pub mod version;
 mod words;
 
 pub use bucket::{
-    BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, Mode, TermKind,
+    BucketChange, BucketInfo, BucketOptions, BucketPlacement, BucketRequest, IndexInfo, Mode,
+    TermKind,
 };
 pub use codec::{DecodeError, decode_body};
 pub use error::{ErrorBody, ErrorCode};
@@ -40,9 +42,10 @@ pub use request::{
 pub use response::{
     AgreementReport, ClusterStatus, CopyState, Explanation, GetReply, HintReport, IndexBuild,
     KeyItem, KeysReply, NodeState, NodeStatus, ReplicaReport, Response, RingReply, RoundReport,
-    UnderReplicated, WriteReply,
+    SiteLag, UnderReplicated, WriteReply,
 };
 pub use ring::{PlanMove, PlanNode, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 pub use session::{SeenKey, SessionToken};
+pub use sites::{BadSites, Sites};
 pub use version::Version;
 pub use words::UnknownWord;

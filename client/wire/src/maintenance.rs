@@ -88,7 +88,7 @@ pub struct PairStatus {
     pub node: String,
     /// Name of the other node.
     pub peer: String,
-    /// The replication factor of the buckets that this comparison covers.
+    /// The number of all replicas of the buckets that this comparison covers.
     pub n: u8,
     /// True if the Merkle trees of the two replicas are equal now.
     pub equal: bool,

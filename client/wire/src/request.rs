@@ -62,6 +62,9 @@ pub struct GetRequest {
     /// How many of the `r` replicas must be primaries; the bucket's `pr` if absent.
     #[serde(default)]
     pub pr: Option<u8>,
+    /// In how many sites the quorum must be met; one if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<crate::Sites>,
     /// The causal contexts that the reader has already seen for this key. The answer is at least as
     /// new as each of them, or else a `stale` error.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -142,6 +145,9 @@ pub struct WriteRequest {
     /// How many of the `w` nodes must be primaries; the bucket's `pw` if absent.
     #[serde(default)]
     pub pw: Option<u8>,
+    /// In how many sites the quorum must be met; one if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sites: Option<crate::Sites>,
     /// Whether fallbacks may replace primaries; the bucket's setting if absent.
     #[serde(default)]
     pub sloppy: Option<bool>,

@@ -281,6 +281,12 @@ pub struct NodeStatus {
     pub address: String,
     /// Whether the node is alive, and has a place in the ring.
     pub state: NodeState,
+    /// The node's site. Empty while there is only one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub site: String,
+    /// How far the node and its partners in each other site may differ.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub site_lags: Vec<SiteLag>,
     /// The node's failure zone.
     pub zone: String,
     /// The node's share of the data, relative to the other members.
@@ -342,6 +348,18 @@ pub struct NodeStatus {
     /// The indexes that the node has not built yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub building: Vec<IndexBuild>,
+}
+
+/// How far a node and its partners in another site may differ.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SiteLag {
+    /// The other site.
+    pub site: String,
+    /// The age of the oldest comparison that agreed, in seconds: all earlier writes are on both sides. `None`
+    /// if one has not agreed since the node started.
+    pub agreed_seconds_ago: Option<u64>,
+    /// The number of keys that are known to differ.
+    pub behind_keys: u64,
 }
 
 impl KeyItem {

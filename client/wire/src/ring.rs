@@ -85,6 +85,20 @@ pub enum StagedChange {
         /// The new number of partitions.
         partitions: u32,
     },
+    /// Defines a placement, or gives it other counts.
+    Placement {
+        /// The name of the placement.
+        name: String,
+        /// The replicas in each site.
+        counts: quorate_ring::SiteCounts,
+    },
+    /// Gives a bucket another n, or another placement.
+    Bucket {
+        /// The name of the bucket.
+        name: String,
+        /// Where its keys are to be.
+        target: quorate_ring::Target,
+    },
 }
 
 /// One replica of a partition that a planned ring change moves to another node.
@@ -105,6 +119,9 @@ pub struct PlanMove {
 pub struct PlanNode {
     /// Name of the node.
     pub name: String,
+    /// The node's site. Empty while there is only one.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub site: String,
     /// The node's failure zone.
     pub zone: String,
     /// The number of partition replicas that the node holds now.
@@ -144,6 +161,9 @@ pub struct RingPlan {
     pub moved_share_ppm: u64,
     /// The smallest fraction of partition replicas that any plan would have to move, in millionths.
     pub minimum_share_ppm: u64,
+    /// For each site of the new ring, what its loss would take away. Empty if there is only one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub site_losses: Vec<String>,
     /// What the operator should know before committing.
     pub warnings: Vec<String>,
 }

@@ -108,9 +108,13 @@ impl Gossip {
         };
         let (number, target) = (probe.number, probe.target);
         let helpers = self.helpers(target);
+        let near = helpers
+            .iter()
+            .filter(|node| !self.distant.contains(node))
+            .count();
         if let Some(probe) = &mut self.probe {
             probe.indirect = true;
-            probe.missing = u32::try_from(helpers.len()).unwrap_or(u32::MAX);
+            probe.missing = u32::try_from(near).unwrap_or(u32::MAX);
         }
         // Ping once more directly, since the first ping may have been lost.
         self.send(target, Kind::Ping(number));
@@ -234,6 +238,10 @@ impl Gossip {
             .map(|(node, _)| *node)
             .filter(|node| *node != target)
             .collect();
+        // The nack of a distant helper would come too late, and this process would blame itself.
+        if up.iter().any(|node| !self.distant.contains(node)) {
+            up.retain(|node| !self.distant.contains(node));
+        }
         up.shuffle(&mut self.rng);
         up.truncate(self.config.indirect);
         up

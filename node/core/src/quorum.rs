@@ -3,6 +3,9 @@
 //! A [`Quorum`] holds the owners and a [`Threshold`]. An operation remembers which nodes have
 //! answered, and asks its quorum whether they are enough. No operation counts votes itself.
 //!
+//! A quorum may span several sites. It must then reach the threshold in each of them. The quorum of a
+//! strong key is one group of all its owners, wherever they are.
+//!
 //! During a ring change, a write has a *joint* quorum: it must reach the threshold among the old
 //! owners, and again among the new ones.
 //!
@@ -14,7 +17,7 @@
 //! old replicas. In a ring that shrinks, the remaining replicas may be exactly those that missed a
 //! write, so they pull from all old replicas too (`rebalance::transfers`).
 
-use quorate_ring::{NodeId, Partition, Placement, Ring};
+use quorate_ring::{NodeId, Partition, Placement, Ring, SiteOwners};
 use quorate_wire::{BucketInfo, Mode};
 use smallvec::SmallVec;
 
@@ -30,6 +33,15 @@ pub enum Threshold {
         total: u8,
         /// PR or PW. Only the owners themselves count.
         primaries: u8,
+        /// The bucket's n, if `total` is its setting; see [`rescale`]. Zero for a request's own number.
+        of: u8,
+    },
+    /// The fewest that overlap every majority, and every quorum of W.
+    Overlapping {
+        /// W.
+        w: u8,
+        /// As in `Count`.
+        of: u8,
     },
     /// More than half of the owners.
     Majority,
@@ -39,23 +51,51 @@ pub enum Threshold {
     All,
 }
 
+/// Translates a quorum among `from` replicas to `to` replicas. A majority stays a majority, and all stay all.
+#[must_use]
+pub fn rescale(quorum: u8, from: u8, to: u8) -> u8 {
+    match quorum {
+        _ if from == 0 || from == to => quorum,
+        _ if quorum == from / 2 + 1 => to / 2 + 1,
+        _ if quorum == from => to,
+        _ => quorum.min(to),
+    }
+}
+
 impl Threshold {
     /// Returns the threshold for R and PR, or for W and PW.
     #[must_use]
     pub const fn count(total: u8, primaries: u8) -> Self {
-        Self::Count { total, primaries }
+        Self::Count {
+            total,
+            primaries,
+            of: 0,
+        }
+    }
+
+    /// Returns the threshold of a request that has `asked` for a number, or takes its bucket's `setting`.
+    #[must_use]
+    pub const fn asked(asked: Option<u8>, setting: u8, primaries: u8, bucket: &BucketInfo) -> Self {
+        match asked {
+            Some(total) => Self::count(total, primaries),
+            None => Self::Count {
+                total: setting,
+                primaries,
+                of: bucket.n,
+            },
+        }
     }
 
     /// Returns the threshold of a read that uses the bucket's settings.
     #[must_use]
     pub fn of_reads(bucket: &BucketInfo) -> Self {
-        Self::of_bucket(bucket, Self::count(bucket.r, bucket.pr))
+        Self::of_bucket(bucket, Self::asked(None, bucket.r, bucket.pr, bucket))
     }
 
     /// Returns the threshold of a write that uses the bucket's settings.
     #[must_use]
     pub fn of_writes(bucket: &BucketInfo) -> Self {
-        Self::of_bucket(bucket, Self::count(bucket.w, bucket.pw))
+        Self::of_bucket(bucket, Self::asked(None, bucket.w, bucket.pw, bucket))
     }
 
     fn of_bucket(bucket: &BucketInfo, configured: Self) -> Self {
@@ -66,18 +106,42 @@ impl Threshold {
         }
     }
 
-    /// Returns a read threshold whose quorums overlap every majority, and every write quorum of `w` owners.
+    /// Returns this threshold without PR or PW.
     #[must_use]
-    pub fn overlapping(w: u8, placement: Placement) -> Self {
-        let n = placement.replicas();
-        Self::count((n - w + 1).max(n / 2 + 1), 0)
+    pub const fn without_primaries(self) -> Self {
+        match self {
+            Self::Count { total, of, .. } => Self::Count {
+                total,
+                primaries: 0,
+                of,
+            },
+            Self::Overlapping { .. } | Self::Majority | Self::Half | Self::All => self,
+        }
     }
 
-    /// True if any two sets of owners that reach this threshold overlap, given that the key has all
-    /// n owners.
+    /// Returns a read threshold whose quorums overlap every majority, and every quorum of this write.
     #[must_use]
-    pub fn overlaps_itself(self, placement: Placement) -> bool {
-        self.is_majority_of(placement.replicas().into())
+    pub const fn overlapping(self) -> Self {
+        match self {
+            Self::Count { total, of, .. } => Self::Overlapping { w: total, of },
+            Self::Overlapping { .. } | Self::Majority | Self::Half | Self::All => Self::All,
+        }
+    }
+
+    /// Returns the plain numbers for a group of so many `replicas`.
+    fn among(self, replicas: u8) -> Self {
+        match self {
+            Self::Count {
+                total,
+                primaries,
+                of,
+            } => Self::count(rescale(total, of, replicas), primaries),
+            Self::Overlapping { w, of } => {
+                let unwritten = replicas.saturating_sub(rescale(w, of, replicas));
+                Self::count(unwritten.max(replicas / 2) + 1, 0)
+            }
+            Self::Majority | Self::Half | Self::All => self,
+        }
     }
 
     fn is_majority_of(self, owners: usize) -> bool {
@@ -88,8 +152,10 @@ impl Threshold {
     /// no quorum.
     fn total(self, owners: usize) -> usize {
         let wanted = match self {
-            Self::Count { total, primaries } => total.max(primaries).into(),
-            Self::Majority => owners / 2 + 1,
+            Self::Count {
+                total, primaries, ..
+            } => total.max(primaries).into(),
+            Self::Majority | Self::Overlapping { .. } => owners / 2 + 1,
             Self::Half => owners.div_ceil(2),
             Self::All => owners,
         };
@@ -100,6 +166,7 @@ impl Threshold {
     fn primaries(self, owners: usize) -> usize {
         match self {
             Self::Count { primaries, .. } => owners.min(primaries.into()),
+            Self::Overlapping { .. } => 0,
             Self::Majority | Self::Half | Self::All => self.total(owners),
         }
     }
@@ -131,6 +198,17 @@ pub struct Shortfall<'a> {
     pub of_primaries: bool,
 }
 
+/// Some owners that must reach the threshold by themselves: those of one site, in one ring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    /// True if the nodes are among `Quorum::second`, and not among `Quorum::owners`.
+    is_second: bool,
+    /// Where the nodes begin there, and where they end.
+    nodes: (u16, u16),
+    /// The number of replicas that the placement asks for.
+    replicas: u8,
+}
+
 /// The owners of a key, and how many of them must agree.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Quorum {
@@ -140,10 +218,12 @@ pub struct Quorum {
     /// During a ring change, the key's owners in the ring that does not serve reads. Empty unless
     /// the quorum must be met in both rings.
     second: Nodes,
+    /// Never empty. The first is among `owners`.
+    groups: SmallVec<[Group; 2]>,
 }
 
 impl Quorum {
-    /// Returns the quorum among the owners of a partition.
+    /// Returns the quorum among all owners of a partition, whatever their sites.
     #[must_use]
     pub fn new(
         threshold: Threshold,
@@ -151,27 +231,86 @@ impl Quorum {
         partition: Partition,
         placement: Placement,
     ) -> Self {
-        Self {
+        let replicas = ring
+            .counts(placement)
+            .fold(0, |sum: u8, (_, count)| sum.saturating_add(count));
+        Self::of_groups(
             threshold,
-            owners: Nodes::from_slice(ring.partition_owners(partition, placement)),
-            second: Nodes::new(),
+            [(&ring.partition_owners(partition, placement)[..], replicas)],
+        )
+    }
+
+    /// Returns the quorum that must be met in each of these sites.
+    #[must_use]
+    pub fn in_sites<'a>(
+        threshold: Threshold,
+        sites: impl IntoIterator<Item = SiteOwners<'a>>,
+    ) -> Self {
+        Self::of_groups(
+            threshold,
+            sites.into_iter().map(|site| (site.nodes, site.replicas)),
+        )
+    }
+
+    /// Returns the quorum of a bucket's keys for the clients of a site, if they ask for no further site.
+    #[must_use]
+    pub fn for_site(
+        threshold: Threshold,
+        ring: &Ring,
+        partition: Partition,
+        bucket: &BucketInfo,
+        site: &str,
+    ) -> Self {
+        if bucket.mode == Mode::Strong {
+            return Self::new(threshold, ring, partition, bucket.placement());
         }
+        Self::in_sites(threshold, ring.serving(partition, bucket.placement(), site))
     }
 
     /// Returns the quorum that needs every one of these nodes.
     #[must_use]
     pub fn all_of(nodes: impl IntoIterator<Item = NodeId>) -> Self {
+        Self::of_groups(Threshold::All, [(&Nodes::from_iter(nodes)[..], 0)])
+    }
+
+    fn of_groups<'a>(
+        threshold: Threshold,
+        all: impl IntoIterator<Item = (&'a [NodeId], u8)>,
+    ) -> Self {
+        let (mut owners, mut groups) = (Nodes::new(), SmallVec::new());
+        let length = |owners: &Nodes| u16::try_from(owners.len()).expect("a ring has few members");
+        for (nodes, replicas) in all {
+            let start = length(&owners);
+            owners.extend_from_slice(nodes);
+            groups.push(Group {
+                is_second: false,
+                nodes: (start, length(&owners)),
+                replicas,
+            });
+        }
+        if groups.is_empty() {
+            return Self::all_of([]);
+        }
         Self {
-            threshold: Threshold::All,
-            owners: nodes.into_iter().collect(),
+            threshold,
+            owners,
             second: Nodes::new(),
+            groups,
         }
     }
 
     /// Returns a joint quorum for a ring change: it must be met among this quorum's owners, and
     /// also among the owners of `second`.
     #[must_use]
-    pub fn joint(self, second: Self) -> Self {
+    pub fn joint(mut self, second: Self) -> Self {
+        let groups = second
+            .groups
+            .into_iter()
+            .filter(|_| !second.owners.is_empty());
+        self.groups.extend(groups.map(|group| Group {
+            is_second: true,
+            ..group
+        }));
         Self {
             second: second.owners,
             ..self
@@ -181,10 +320,10 @@ impl Quorum {
     /// Returns this quorum for the ring that serves reads only, without the other ring of a ring change.
     #[must_use]
     pub fn first_ring(&self) -> Self {
-        Self {
-            second: Nodes::new(),
-            ..self.clone()
-        }
+        let mut first = self.clone();
+        first.second.clear();
+        first.groups.retain(|group| !group.is_second);
+        first
     }
 
     /// Returns the quorum among the same owners with another threshold.
@@ -221,17 +360,29 @@ impl Quorum {
         !self.second.is_empty()
     }
 
-    /// Returns the number of votes needed; during a ring change, only those in the ring that serves reads.
+    /// Returns the number of votes needed in all its sites; during a ring change, only those in the ring that
+    /// serves reads.
     #[must_use]
     pub fn needed(&self) -> usize {
-        self.threshold.total(self.owners.len())
+        self.in_ring(false, |threshold, owners| threshold.total(owners.len()))
     }
 
-    /// True if the quorum needs a majority of the key's owners (in both rings, during a ring change).
+    /// True if the quorum needs a majority of the owners in each of its sites and rings.
     #[must_use]
     pub fn is_majority(&self) -> bool {
         self.groups()
-            .all(|group| self.threshold.is_majority_of(group.len()))
+            .all(|(threshold, owners)| threshold.is_majority_of(owners.len()))
+    }
+
+    /// True if any two sets of owners that meet this quorum in its first site overlap, given that the key has
+    /// all its replicas.
+    #[must_use]
+    pub fn overlaps_itself(&self) -> bool {
+        let replicas = self.groups[0].replicas;
+        self.threshold
+            .without_primaries()
+            .among(replicas)
+            .is_majority_of(replicas.into())
     }
 
     /// True if enough owners have agreed, without any fallback.
@@ -259,9 +410,18 @@ impl Quorum {
         agreed: impl Fn(NodeId) -> bool,
         stand_ins: StandIns<'_>,
     ) -> Option<Shortfall<'_>> {
-        self.groups().find_map(|owners| {
+        self.shortfall_by(agreed, |_| stand_ins)
+    }
+
+    /// Like [`shortfall`](Self::shortfall), with other fallbacks for the owners of each site.
+    pub fn shortfall_by<'s>(
+        &self,
+        agreed: impl Fn(NodeId) -> bool,
+        stand_ins: impl Fn(&[NodeId]) -> StandIns<'s>,
+    ) -> Option<Shortfall<'_>> {
+        self.groups().find_map(|(threshold, owners)| {
             let primaries = count(owners, &agreed);
-            let replaced = match stand_ins {
+            let replaced = match stand_ins(owners) {
                 StandIns::For(covered) => {
                     count(owners, |node| !agreed(node) && covered.contains(&node))
                 }
@@ -275,8 +435,8 @@ impl Quorum {
                 })
             };
             let total = primaries + replaced;
-            short_of(self.threshold.primaries(owners.len()), primaries, true)
-                .or_else(|| short_of(self.threshold.total(owners.len()), total, false))
+            short_of(threshold.primaries(owners.len()), primaries, true)
+                .or_else(|| short_of(threshold.total(owners.len()), total, false))
         })
     }
 
@@ -289,33 +449,33 @@ impl Quorum {
     /// the numbers for the old and the new ring.
     #[must_use]
     pub fn lacking(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
-        let lacks = |group: &[NodeId]| {
-            let needed = self.threshold.total(group.len());
+        let lacks = |threshold: Threshold, group: &[NodeId]| {
+            let needed = threshold.total(group.len());
             needed.saturating_sub(count(group, &agreed))
         };
-        self.groups().map(lacks).max().unwrap_or(0)
+        self.in_ring(false, lacks).max(self.in_ring(true, lacks))
     }
 
     /// Returns how many votes fallbacks must supply if only the `usable` owners vote. A fallback
     /// never supplies the vote of a required primary.
     #[must_use]
     pub fn room_for_stand_ins(&self, usable: impl Fn(NodeId) -> bool) -> usize {
-        let room = |group: &[NodeId]| {
-            let of_owners = count(group, &usable).max(self.threshold.primaries(group.len()));
-            self.threshold.total(group.len()).saturating_sub(of_owners)
+        let room = |threshold: Threshold, group: &[NodeId]| {
+            let of_owners = count(group, &usable).max(threshold.primaries(group.len()));
+            threshold.total(group.len()).saturating_sub(of_owners)
         };
-        self.groups().map(room).max().unwrap_or(0)
+        self.in_ring(false, room).max(self.in_ring(true, room))
     }
 
-    /// Returns how many of the key's owners have agreed, not counting fallbacks. During a ring change,
-    /// returns the lower of the counts in the two rings, but ignores a ring whose owners have all agreed.
+    /// Returns how many of the key's owners have agreed, not counting fallbacks. That is the lowest count
+    /// among the sites and rings, but ignores those whose owners have all agreed.
     #[must_use]
     pub fn primaries(&self, agreed: impl Fn(NodeId) -> bool) -> usize {
-        let incomplete = self
-            .groups()
-            .filter_map(|group| Some(count(group, &agreed)).filter(|agreed| *agreed < group.len()));
-        let largest = self.owners.len().max(self.second.len());
-        incomplete.min().unwrap_or(largest)
+        let incomplete = self.groups().filter_map(|(_, group)| {
+            Some(count(group, &agreed)).filter(|agreed| *agreed < group.len())
+        });
+        let largest = self.groups().map(|(_, group)| group.len()).max();
+        incomplete.min().or(largest).unwrap_or(0)
     }
 
     /// Returns the shortest prefix of `candidates` that meets the quorum, or all if none does.
@@ -328,10 +488,28 @@ impl Quorum {
         candidates
     }
 
-    /// Returns the key's owners in each ring. Each group must reach the threshold by itself.
-    fn groups(&self) -> impl Iterator<Item = &[NodeId]> {
-        let second = self.is_joint().then_some(&self.second[..]);
-        [&self.owners[..]].into_iter().chain(second)
+    /// Returns the owners in each site and ring, with the threshold that they must reach by themselves.
+    fn groups(&self) -> impl Iterator<Item = (Threshold, &[NodeId])> {
+        self.groups.iter().map(|group| {
+            let nodes = if group.is_second {
+                &self.second
+            } else {
+                &self.owners
+            };
+            (
+                self.threshold.among(group.replicas),
+                &nodes[group.nodes.0.into()..group.nodes.1.into()],
+            )
+        })
+    }
+
+    /// Adds up a number over the sites of one ring.
+    fn in_ring(&self, is_second: bool, number: impl Fn(Threshold, &[NodeId]) -> usize) -> usize {
+        let groups = self.groups.iter().zip(self.groups());
+        let of_ring = groups.filter(|(group, _)| group.is_second == is_second);
+        of_ring
+            .map(|(_, (threshold, owners))| number(threshold, owners))
+            .sum()
     }
 }
 

@@ -18,14 +18,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_ring::{ClusterConfig, NodeId, Placement};
+use quorate_ring::{BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT, NodeId, Placement, Ring};
 use quorate_wire::{
-    BucketInfo, BucketOptions, ErrorBody, ErrorCode, IndexInfo, Limit, Mode, UnderReplicated,
-    decode_body,
+    BucketInfo, BucketOptions, BucketPlacement, ErrorBody, ErrorCode, IndexInfo, Limit, Mode,
+    UnderReplicated, decode_body,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::message::BucketId;
+use crate::{message::BucketId, quorum::rescale};
 
 /// Maximum number of buckets in a cluster.
 pub const BUCKETS_MAX: usize = 1_024;
@@ -143,6 +143,7 @@ fn default_info(name: &str) -> BucketInfo {
         id: None,
         name: name.to_owned(),
         n: REPLICAS,
+        placed: None,
         r: 2,
         w: 2,
         pr: 0,
@@ -168,6 +169,28 @@ fn fit(info: &mut BucketInfo, n: u8) {
     info.w = info.n / 2 + 1;
 }
 
+/// Gives a bucket the rule that `placement` has in `ring`, and fits its n and its quorums to that.
+fn place(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
+    let Some(rule) = ring.rules().get(&placement) else {
+        return;
+    };
+    let n = if info.mode == Mode::Strong {
+        rule.counts.total()
+    } else {
+        rule.counts.largest()
+    };
+    for quorum in [&mut info.r, &mut info.w, &mut info.pr, &mut info.pw] {
+        *quorum = rescale(*quorum, info.n, n);
+    }
+    (info.n, info.placed) = (
+        n,
+        Some(BucketPlacement {
+            id: placement,
+            rule: rule.clone(),
+        }),
+    );
+}
+
 fn invalid(message: impl Into<String>) -> ErrorBody {
     ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
@@ -188,15 +211,54 @@ impl Catalogue {
     }
 
     /// Decodes the catalogue of a cluster configuration. If no bucket was ever changed, returns the
-    /// catalogue of a new cluster for `replicas_limit`.
+    /// catalogue of a new cluster for `replicas_limit`. Each bucket has the counts of the ring that serves
+    /// reads.
     pub(crate) fn of_config(
         config: &ClusterConfig,
         replicas_limit: u8,
     ) -> Result<Self, BadCatalogue> {
-        if config.buckets.is_empty() {
-            return Ok(Self::founding(replicas_limit));
+        let ring = config.reading();
+        if !config.buckets.is_empty() {
+            let mut catalogue = Self::from_bytes(&config.buckets)?;
+            catalogue.regroup(&ring, &catalogue.by_name());
+            return Ok(catalogue);
         }
-        Self::from_bytes(&config.buckets)
+        // A commit that brings the first rule also stores the catalogue. So this rule is the founding ring's.
+        let mut catalogue = Self::founding(replicas_limit);
+        let everywhere = ring
+            .placement(DEFAULT_PLACEMENT)
+            .map(|id| (DEFAULT_BUCKET.to_owned(), id));
+        catalogue.regroup(&ring, &BucketPlacements(everywhere.into_iter().collect()));
+        Ok(catalogue)
+    }
+
+    /// Returns the placement of each bucket.
+    #[must_use]
+    pub fn by_name(&self) -> BucketPlacements {
+        let placements = self
+            .entries
+            .iter()
+            .map(|(name, entry)| (name.clone(), entry.info.placement()));
+        BucketPlacements(placements.collect())
+    }
+
+    /// Gives buckets these placements, with the rules that they have in `ring`.
+    pub(crate) fn regroup(&mut self, ring: &Ring, placements: &BucketPlacements) {
+        for (name, placement) in placements
+            .0
+            .iter()
+            .filter(|(_, placement)| placement.plain().is_none())
+        {
+            if let Some(entry) = self.entries.get_mut(name) {
+                place(Arc::make_mut(&mut entry.info), ring, *placement);
+            }
+        }
+        self.index();
+    }
+
+    /// Returns a bucket's settings. None if it is unknown or was dropped.
+    pub(crate) fn info(&self, id: BucketId) -> Option<&BucketInfo> {
+        self.by_id.get(&id).map(|info| &**info)
     }
 
     fn of(entries: Vec<CatalogueEntry>, made: BTreeMap<u64, u64>) -> Self {
@@ -295,13 +357,25 @@ impl Catalogue {
         placements.into_iter().collect()
     }
 
-    /// Returns the buckets whose replication factor exceeds `nodes`. None if there is no such bucket.
+    /// Returns the buckets that have more replicas in a site than it has nodes. None if there is no such bucket.
     #[must_use]
-    pub fn under_replicated(&self, nodes: usize) -> Option<UnderReplicated> {
-        let nodes = u8::try_from(nodes).ok()?;
-        let short = self.entries.values().filter(|entry| entry.info.n > nodes);
-        let buckets: Vec<String> = short.map(|entry| entry.info.name.clone()).collect();
-        (!buckets.is_empty()).then_some(UnderReplicated { nodes, buckets })
+    pub fn under_replicated(&self, ring: &Ring) -> Option<UnderReplicated> {
+        let nodes_in = |info: &BucketInfo| {
+            let sites = ring.site_owners(quorate_ring::Partition(0), info.placement());
+            let short = sites.filter(|site| site.nodes.len() < site.replicas.into());
+            short
+                .filter_map(|site| u8::try_from(site.nodes.len()).ok())
+                .min()
+        };
+        let short = self
+            .entries
+            .iter()
+            .filter_map(|(name, entry)| Some((nodes_in(&entry.info)?, name.clone())));
+        let (nodes, buckets): (Vec<_>, _) = short.unzip();
+        Some(UnderReplicated {
+            nodes: nodes.into_iter().min()?,
+            buckets,
+        })
     }
 
     /// All buckets, in order of name.
@@ -311,7 +385,8 @@ impl Catalogue {
         entries.map(|entry| (*entry.info).clone()).collect()
     }
 
-    /// Creates a bucket. Its keys have at most `replicas_limit` replicas, however many nodes join.
+    /// Creates a bucket. Without an n or a placement, it lies where the default bucket does, if that has a
+    /// placement.
     ///
     /// # Errors
     ///
@@ -321,8 +396,9 @@ impl Catalogue {
         author: NodeId,
         name: &str,
         options: &BucketOptions,
-        replicas_limit: u8,
+        ring: &Ring,
     ) -> Result<BucketInfo, ErrorBody> {
+        let replicas_limit = ring.replicas_limit();
         check_name(name)?;
         if self.entries.contains_key(name) {
             return Err(ErrorBody::new(
@@ -338,6 +414,9 @@ impl Catalogue {
         let n = options.n.unwrap_or_else(|| info.n.min(replicas_limit));
         fit(&mut info, n);
         info.mode = options.mode.unwrap_or(info.mode);
+        if let Some(placement) = self.first_placement(options, ring)? {
+            place(&mut info, ring, placement);
+        }
         info.sorted = options.sorted.unwrap_or(false);
         check_options(&info, options)?;
         info.sloppy = info.mode != Mode::Strong;
@@ -351,6 +430,37 @@ impl Catalogue {
         self.entries.insert(name.to_owned(), entry);
         self.index();
         Ok(info)
+    }
+
+    /// Returns the placement of a new bucket. `None` if it has only an n.
+    fn first_placement(
+        &self,
+        options: &BucketOptions,
+        ring: &Ring,
+    ) -> Result<Option<Placement>, ErrorBody> {
+        let default = self.find(DEFAULT_BUCKET)?.info;
+        let name = match (&options.placement, options.n) {
+            (Some(_), Some(_)) => {
+                return Err(invalid("a bucket has an n or a placement, not both"));
+            }
+            (None, Some(_)) if ring.has_several_sites() => {
+                return Err(invalid(
+                    "the ring has several sites, so a bucket needs --placement instead of --n",
+                ));
+            }
+            (Some(name), None) => Some(name),
+            (None, None) => default.named_placement().map(|rule| &rule.name),
+            (None, Some(_)) => None,
+        };
+        let find = |name: &String| {
+            ring.placement(name).ok_or_else(|| {
+                invalid(format!(
+                    "there is no placement {:?}; define it with `quorate ring stage placement`, then plan and commit",
+                    shorten(name)
+                ))
+            })
+        };
+        name.map(find).transpose()
     }
 
     /// Returns an id that no bucket and no index has had.
@@ -434,9 +544,15 @@ impl Catalogue {
         replicas_limit: u8,
     ) -> Result<BucketInfo, ErrorBody> {
         let mut info = Arc::unwrap_or_clone(self.find(name)?.info);
-        if options.n.is_some_and(|n| n != info.n) {
+        let is_elsewhere = |placement: &String| {
+            info.named_placement()
+                .is_none_or(|rule| rule.name != *placement)
+        };
+        if options.n.is_some_and(|n| n != info.n)
+            || options.placement.as_ref().is_some_and(is_elsewhere)
+        {
             return Err(invalid(format!(
-                "n of a bucket is fixed at creation; {name:?} has n={}",
+                "the replicas of a bucket move only in a ring change, which must be staged; {name:?} has n={}",
                 info.n
             )));
         }
@@ -587,7 +703,7 @@ fn apply(info: &mut BucketInfo, options: &BucketOptions) {
 
 fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
     let n = info.n;
-    if n == 0 || replicas_limit < n {
+    if n == 0 || (replicas_limit < n && info.placed.is_none()) {
         return Err(invalid(format!(
             "n is 1 to {replicas_limit} in this cluster, not {n}"
         )));

@@ -110,6 +110,10 @@ pub(crate) struct HybridClock {
     offsets: Vec<i64>,
     /// The other members of the ring.
     members: Vec<NodeId>,
+    /// The other members of this node's site, if it can work alone.
+    site: Vec<NodeId>,
+    /// The values of `heard` for these, in ascending order.
+    site_offsets: Vec<i64>,
     /// How many of `members` have not reported their clock.
     unheard: usize,
     /// The last time that a majority of clocks agreed on, minus this node's monotonic clock, in milliseconds.
@@ -133,12 +137,24 @@ fn wall_ms(offset: i64, now: Moment) -> u64 {
     u64::try_from(offset.saturating_add(mono_ms(now))).unwrap_or(0)
 }
 
+/// Sorts this node's wall clock into the ascending `offsets` of others, and returns the one at index `place`.
+fn nth(offsets: &[i64], place: usize, now: Moment) -> i64 {
+    let own = offset(now.wall_ms, now);
+    match place.cmp(&offsets.partition_point(|offset| *offset < own)) {
+        Ordering::Less => offsets[place],
+        Ordering::Equal => own,
+        Ordering::Greater => offsets[place - 1],
+    }
+}
+
 impl HybridClock {
     pub(crate) fn new() -> Self {
         Self {
             heard: BTreeMap::new(),
             offsets: Vec::new(),
             members: Vec::new(),
+            site: Vec::new(),
+            site_offsets: Vec::new(),
             unheard: 0,
             confirmed: None,
             last: Stamp::at_ms(0),
@@ -163,6 +179,10 @@ impl HybridClock {
         self.offsets.clear();
         self.offsets.extend(self.heard.values());
         self.offsets.sort_unstable();
+        self.site_offsets.clear();
+        self.site_offsets
+            .extend(self.site.iter().filter_map(|peer| self.heard.get(peer)));
+        self.site_offsets.sort_unstable();
         let is_unheard = |member: &&NodeId| !self.heard.contains_key(member);
         self.unheard = self.members.iter().filter(is_unheard).count();
     }
@@ -174,40 +194,47 @@ impl HybridClock {
         self.sort();
     }
 
+    /// Sets the other members of this node's site. A majority of their clocks is enough while no majority of
+    /// all agrees.
+    pub(crate) fn expect_in_site(&mut self, members: Vec<NodeId>) {
+        self.site = members;
+        self.sort();
+    }
+
     /// Forgets the clocks of nodes that are no longer peers.
     pub(crate) fn retain(&mut self, is_peer: impl Fn(NodeId) -> bool) {
         self.heard.retain(|peer, _| is_peer(*peer));
         self.sort();
     }
 
-    /// Sorts the known wall clocks, this node's included, and returns the one at index `place`, as
-    /// an offset from the monotonic clock in milliseconds.
-    fn nth(&self, place: usize, now: Moment) -> i64 {
-        let own = offset(now.wall_ms, now);
-        match place.cmp(&self.offsets.partition_point(|offset| *offset < own)) {
-            Ordering::Less => self.offsets[place],
-            Ordering::Equal => own,
-            Ordering::Greater => self.offsets[place - 1],
-        }
-    }
-
     fn median(&self, now: Moment) -> i64 {
-        self.nth(self.offsets.len() / 2, now)
+        nth(&self.offsets, self.offsets.len() / 2, now)
     }
 
     /// True if the clocks of a majority are known, our own included.
     pub(crate) const fn has_majority(&self) -> bool {
         self.offsets.len() >= self.unheard
+            || (!self.site.is_empty() && 2 * self.site_offsets.len() >= self.site.len())
     }
 
     /// Returns the median wall clock as an offset from the monotonic clock, if a majority of the
     /// clocks confirms it now.
     fn agreed(&self, now: Moment) -> Option<i64> {
-        let known = self.offsets.len() + 1;
-        let majority = usize::midpoint(known, self.unheard) + 1;
-        let earliest = self.nth(known.checked_sub(majority)?, now);
-        let latest = self.nth(majority - 1, now);
-        (latest.abs_diff(earliest) <= UNCERTAINTY_MAX_MS).then(|| self.median(now))
+        let among = |offsets: &[i64], unheard| {
+            let known = offsets.len() + 1;
+            let majority = usize::midpoint(known, unheard) + 1;
+            let earliest = nth(offsets, known.checked_sub(majority)?, now);
+            let latest = nth(offsets, majority - 1, now);
+            (latest.abs_diff(earliest) <= UNCERTAINTY_MAX_MS)
+                .then(|| nth(offsets, offsets.len() / 2, now))
+        };
+        let in_site = || {
+            among(
+                &self.site_offsets,
+                self.site.len() - self.site_offsets.len(),
+            )
+        };
+        among(&self.offsets, self.unheard).or_else(|| (!self.site.is_empty()).then(in_site)?)
     }
 
     /// Returns the cluster's time in unix milliseconds. None if no majority has confirmed it since

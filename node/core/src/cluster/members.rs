@@ -130,6 +130,14 @@ impl Cluster {
         known: &Member,
         asks: &Member,
     ) -> Result<(), ErrorBody> {
+        if known.site != asks.site {
+            let message = format!(
+                "{} is in site {}, not {}: correct its setting. To change its site, a node leaves the ring, and \
+                 joins under another name",
+                known.name, known.site, asks.site
+            );
+            return Err(ErrorBody::new(ErrorCode::Conflict, message));
+        }
         let at = self.located(known).address;
         if at == asks.address {
             return Ok(());

@@ -11,7 +11,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
-use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Placement, Ring, Token};
+use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Ring, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
 
 use crate::{
@@ -24,7 +24,6 @@ use crate::{
     identity::{Identity, state::Lifecycle},
     message::{Message, RpcId},
     node::options::Options,
-    quorum::{Quorum, Threshold},
     runtime::{
         api::{Moment, Surroundings},
         event::Event,
@@ -41,11 +40,12 @@ pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;
 pub(crate) mod members;
+pub(crate) mod owners;
 pub(crate) mod peers;
 pub mod pending;
 
-/// The maximum number of nodes along the ring that are considered as fallbacks for a key.
-const FALLBACKS_MAX: usize = 16;
+/// A smaller site does not vouch for its own processes and clocks: one node would outvote no other.
+const SITE_MEMBERS_MIN: usize = 3;
 
 /// The facts that all parts of a node read. Only `node.rs` changes them.
 #[derive(Debug)]
@@ -102,7 +102,7 @@ impl Cluster {
         let (ring, other) = rings(&config);
         let life = (options.identity.uuid, options.identity.boot);
         let gossip = options.gossip.clone();
-        Ok(Self {
+        let mut cluster = Self {
             me: options.me,
             now,
             limits: options.limits.clone(),
@@ -125,18 +125,67 @@ impl Cluster {
             stopping: None,
             surroundings: Surroundings::default(),
             gaps: Vec::new(),
-        })
+        };
+        cluster.note_sites();
+        Ok(cluster)
+    }
+
+    /// Tells gossip which members are in other sites.
+    fn note_sites(&mut self) {
+        let mut distant = self.config.concerned();
+        distant.retain(|node| self.is_abroad(*node));
+        self.gossip.set_distant(distant);
+    }
+
+    /// Returns the site of a node. An unknown node counts as one of the ring's home site.
+    pub(crate) fn site_of(&self, node: NodeId) -> &str {
+        let pending = || Some(&self.pending_members.get(&node)?.member);
+        let member = self
+            .ring
+            .member(node)
+            .or_else(|| self.config.ring.member(node));
+        let member = member.or_else(pending).or_else(|| self.config.member(node));
+        member.map_or(self.ring.home(), |member| &member.site)
+    }
+
+    /// Returns the site of this node.
+    pub(crate) fn site(&self) -> &str {
+        self.site_of(self.me)
+    }
+
+    /// True if the old or the new ring has more than one site, or their sites differ.
+    pub(crate) fn has_several_sites(&self) -> bool {
+        let differs =
+            |other: &Arc<Ring>| other.has_several_sites() || other.home() != self.ring.home();
+        self.ring.has_several_sites() || self.other.as_ref().is_some_and(differs)
+    }
+
+    /// True if `node` is in another site than this node.
+    pub(crate) fn is_abroad(&self, node: NodeId) -> bool {
+        self.has_several_sites() && self.site_of(node) != self.site()
+    }
+
+    /// True if the members for which `is_one` holds are a majority of this node's site, and that site can
+    /// work alone: the ring has others, and it has three members or more.
+    pub(crate) fn is_majority_of_site(&self, is_one: impl Fn(NodeId) -> bool) -> bool {
+        let members = self.ring.members_in(self.site()).map(|member| member.id);
+        self.ring.has_several_sites() && {
+            let all = members.clone().count();
+            SITE_MEMBERS_MIN <= all && all < 2 * members.filter(|node| is_one(*node)).count()
+        }
     }
 
     /// Puts a configuration into force, and returns the previous one.
     pub(crate) fn adopt(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
         (self.ring, self.other) = rings(config);
-        if config.buckets != self.config.buckets
+        if (config.buckets != self.config.buckets || !self.ring.rules().is_empty())
             && let Ok(agreed) = Catalogue::of_config(config, self.founding.replicas_limit())
         {
             self.catalogue = agreed;
         }
-        std::mem::replace(&mut self.config, Arc::clone(config))
+        let before = std::mem::replace(&mut self.config, Arc::clone(config));
+        self.note_sites();
+        before
     }
 
     /// Handles gossip of another node.
@@ -182,7 +231,7 @@ impl Cluster {
     /// data directory. Records merged before that agreement are set aside (quarantined).
     pub(crate) fn trusts_copies(&self, lifecycle: Lifecycle) -> bool {
         match lifecycle {
-            Lifecycle::Serving | Lifecycle::Isolated => true,
+            Lifecycle::Serving | Lifecycle::ServingSite | Lifecycle::Isolated => true,
             Lifecycle::Unregistered | Lifecycle::Quarantining => false,
             Lifecycle::Rebuilding => {
                 let named = self.config.directory(self.me);
@@ -236,9 +285,11 @@ impl Cluster {
         members.filter(|node| !self.reaches(*node))
     }
 
-    /// True if this node reaches more than half of the ring's members. It reaches itself.
+    /// True if this node reaches more than half of the ring's members, or of a site that can work alone. It
+    /// reaches itself.
     pub(crate) fn reaches_majority(&self) -> bool {
         2 * self.out_of_reach().count() < self.ring.members().len()
+            || self.is_majority_of_site(|node| self.reaches(node))
     }
 
     /// Returns the advice for the user that is appended to an error message about unreachable nodes.
@@ -292,90 +343,6 @@ impl Cluster {
         self.ring.relocated(|node| self.addresses.address(node))
     }
 
-    /// Returns the key's owners in the ring that serves reads. Empty if its bucket is unknown.
-    pub(crate) fn owners(&self, address: &RecordKey) -> Vec<NodeId> {
-        self.owners_in(&self.ring, address).to_vec()
-    }
-
-    /// During a ring change, returns the key's owners in the ring that does not serve reads; a
-    /// write needs their quorum as well. Empty if no ring change moves the key.
-    pub(crate) fn others(&self, address: &RecordKey) -> Vec<NodeId> {
-        let ring = self.second_ring(address);
-        ring.map_or_else(Vec::new, |ring| self.owners_in(ring, address).to_vec())
-    }
-
-    /// Returns the quorum among the key's owners in the ring that serves reads.
-    pub(crate) fn quorum(&self, address: &RecordKey, threshold: Threshold) -> Quorum {
-        self.quorum_in(&self.ring, address, threshold)
-    }
-
-    /// Returns the quorum that a write needs. While a ring change moves the key, the quorum spans
-    /// the old and the new ring.
-    pub(crate) fn joint_quorum(&self, address: &RecordKey, threshold: Threshold) -> Quorum {
-        let first = self.quorum(address, threshold);
-        match self.second_ring(address) {
-            Some(ring) => first.joint(self.quorum_in(ring, address, threshold)),
-            None => first,
-        }
-    }
-
-    fn quorum_in(&self, ring: &Ring, address: &RecordKey, threshold: Threshold) -> Quorum {
-        let partition = ring.partitions().of(Token::new(address.token));
-        match self.catalogue.placement(address.bucket) {
-            Some(placement) => Quorum::new(threshold, ring, partition, placement),
-            // The bucket is unknown or dropped. A quorum without owners is never met.
-            None => Quorum::all_of([]),
-        }
-    }
-
-    fn second_ring(&self, address: &RecordKey) -> Option<&Ring> {
-        let ring = self.other.as_deref();
-        ring.filter(|_| self.config.moved(Token::new(address.token)))
-    }
-
-    fn owners_in<'a>(&self, ring: &'a Ring, address: &RecordKey) -> &'a [NodeId] {
-        let placement = self.catalogue.placement(address.bucket);
-        placement.map_or(&[], |placement| {
-            ring.owners(Token::new(address.token), placement)
-        })
-    }
-
-    /// Returns the nodes that may keep hints for the key's owners, in order of preference. Owners in
-    /// either ring are excluded.
-    pub(crate) fn fallbacks(&self, address: &RecordKey) -> Vec<NodeId> {
-        let Some(placement) = self.catalogue.placement(address.bucket) else {
-            return Vec::new();
-        };
-        let mut found = Vec::new();
-        for ring in [&*self.ring].into_iter().chain(self.second_ring(address)) {
-            let partition = ring.partitions().of(Token::new(address.token));
-            for node in ring.fallbacks(partition, placement).take(FALLBACKS_MAX) {
-                if !self.belongs_to(node, address) && !found.contains(&node) {
-                    found.push(node);
-                }
-            }
-        }
-        found
-    }
-
-    /// Returns the key's fallbacks that this node reaches.
-    pub(crate) fn fallbacks_in_reach(&self, address: &RecordKey) -> Vec<NodeId> {
-        let mut all = self.fallbacks(address);
-        all.retain(|node| self.reaches(*node));
-        all
-    }
-
-    /// True if this node owns the key, in the old or the new ring during a ring change.
-    pub(crate) fn belongs_here(&self, address: &RecordKey) -> bool {
-        self.belongs_to(self.me, address)
-    }
-
-    /// True if `node` owns the key, in the old or the new ring during a ring change.
-    pub(crate) fn belongs_to(&self, node: NodeId, address: &RecordKey) -> bool {
-        let owns = |ring| self.owners_in(ring, address).contains(&node);
-        owns(&self.ring) || self.second_ring(address).is_some_and(owns)
-    }
-
     pub(crate) fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
         let mut names: Vec<_> = nodes.into_iter().map(|node| self.name(node)).collect();
         names.sort_unstable();
@@ -405,13 +372,6 @@ impl Cluster {
             record: record.clone(),
             generation,
         }
-    }
-
-    /// Returns the placement (replication factor) with the most replicas among all buckets. A key's
-    /// owners under it include the key's owners under every other placement.
-    pub(crate) fn widest_placement(&self) -> Placement {
-        let placements = self.catalogue.placements();
-        placements.last().copied().unwrap_or(Placement::new(1))
     }
 
     /// Returns the error for a request that reaches too few owners. `what` is the name of the

@@ -8,7 +8,7 @@
 //! Not decided here: who may join (the certificate decides), and how messages are sent.
 
 use bytes::Bytes;
-use quorate_ring::{Member, MemberError};
+use quorate_ring::{MAIN_SITE, Member, MemberError};
 use quorate_wire::decode_body;
 use serde::{Deserialize, Serialize};
 
@@ -33,12 +33,20 @@ impl PendingMember {
         let rank = |pending: &Self| {
             let Member {
                 address,
+                site,
                 zone,
                 weight,
                 ..
             } = &pending.member;
             let Self { version, left, .. } = pending;
-            (*version, *left, address.clone(), zone.clone(), *weight)
+            (
+                *version,
+                *left,
+                address.clone(),
+                site.clone(),
+                zone.clone(),
+                *weight,
+            )
         };
         rank(other) < rank(self)
     }
@@ -52,6 +60,9 @@ pub struct MemberRecord {
     pub name: String,
     /// The address at which other nodes reach the node, as host:port.
     pub address: String,
+    /// The node's site. Empty for `main`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub site: String,
     /// The node's failure zone.
     pub zone: String,
     /// The node's share of data relative to other nodes.
@@ -82,7 +93,12 @@ impl MemberRecord {
     ///
     /// If the name, address, zone or weight is invalid.
     pub fn member(&self) -> Result<Member, MemberError> {
-        Member::new(&self.name, &self.address, &self.zone, self.weight)
+        let site = if self.site.is_empty() {
+            MAIN_SITE
+        } else {
+            &self.site
+        };
+        Member::new(&self.name, &self.address, &self.zone, self.weight)?.in_site(site)
     }
 }
 
@@ -91,6 +107,10 @@ impl From<&Member> for MemberRecord {
         Self {
             name: member.name.clone(),
             address: member.address.clone(),
+            site: Some(&member.site)
+                .filter(|site| *site != MAIN_SITE)
+                .cloned()
+                .unwrap_or_default(),
             zone: member.zone.clone(),
             weight: member.weight,
             version: 0,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid, Phase, RingEpoch};
+use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid, Partition, Phase, RingEpoch, Voter};
 use quorate_wire::{ErrorBody, ErrorCode, FeedPart, FeedRequest, decode_body};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -11,6 +11,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 use crate::{
     cluster::{Cluster, buckets::Bucket},
     message::feed::Interest,
+    quorum::Threshold,
     request::validate::invalid,
     storage::{KEY_BYTES_MAX, RecordKey, feed::LogPosition},
 };
@@ -54,6 +55,8 @@ pub(super) struct FeedCursor {
     starts: u32,
     /// True if joining nodes may have received records before the feed was on. Their logs lack those.
     has_unlogged_copies: bool,
+    /// The site whose logs the cursor follows. `None` for a strong bucket, which follows all.
+    site: Option<String>,
     epoch: RingEpoch,
     /// The count of retired directories at which a write, or all entries of a tombstone, may be gone.
     retired_max: u64,
@@ -152,6 +155,7 @@ impl FeedCursor {
             starts: bucket.info.feed_starts,
             has_unlogged_copies: bucket.info.feed_starts > 0
                 && cluster.config.phase == Phase::Moving,
+            site: cluster.serving_site(&bucket.info).map(str::to_owned),
             epoch: cluster.config.epoch,
             retired_max: retired_max(cluster, bucket),
             stage: if from_now {
@@ -194,7 +198,21 @@ impl FeedCursor {
         if bucket.info.feed_starts != self.starts {
             return Err(resync("the feed was turned off and on again"));
         }
-        if config.retired >= self.retired_max {
+        let site = self.site.as_deref();
+        if let Some(site) = site.filter(|_| site != cluster.serving_site(&bucket.info)) {
+            return Err(resync(&format!(
+                "the cursor follows site {site}, which does not serve the bucket here"
+            )));
+        }
+        if site
+            .and_then(|site| config.history.get(site))
+            .is_some_and(|history| self.epoch < history.vacated)
+        {
+            return Err(resync("a placement has left the site since"));
+        }
+        // The bucket may have fewer replicas now.
+        self.retired_max = self.retired_max.min(retired_max(cluster, bucket));
+        if config.retired(site) >= self.retired_max {
             return Err(resync(
                 "too many nodes have left or lost their disks since the cursor was current",
             ));
@@ -204,16 +222,25 @@ impl FeedCursor {
         Ok(())
     }
 
+    /// Returns the members whose logs the cursor follows.
+    pub(super) fn voters(&self, cluster: &Cluster) -> impl Iterator<Item = Voter> {
+        let is_followed = |voter: &Voter| {
+            self.site
+                .as_ref()
+                .is_none_or(|site| site == cluster.site_of(voter.node))
+        };
+        cluster.config.voters.iter().copied().filter(is_followed)
+    }
+
     /// Follows the directory of each member that reads ask. A new one is read from its beginning.
     fn follow_members(&mut self, cluster: &Cluster) {
         let before = std::mem::take(&mut self.logs);
         let epoch = cluster.config.epoch;
         let is_same_epoch = std::mem::replace(&mut self.epoch, epoch) == epoch;
         let is_covered = !self.has_unlogged_copies || self.stage != FeedStage::Snapshot;
-        for voter in cluster
-            .config
-            .voters
-            .iter()
+        let voters: Vec<_> = self.voters(cluster).collect();
+        for voter in voters
+            .into_iter()
             .filter(|voter| voter.uuid != NodeUuid::NONE)
         {
             let named = (voter.uuid != NodeUuid::ANY).then(|| directory_hash(voter.uuid));
@@ -234,7 +261,8 @@ impl FeedCursor {
     /// Forgives the retired directories, if all that they held is in the logs that are passed.
     pub(super) fn forgive(&mut self, cluster: &Cluster, bucket: &Bucket) {
         let config = &cluster.config;
-        let is_calm = config.phase == Phase::Stable && self.logs.len() == config.voters.len();
+        let is_calm =
+            config.phase == Phase::Stable && self.logs.len() == self.voters(cluster).count();
         if is_calm && self.logs.iter().all(|log| log.is_drained) {
             self.retired_max = retired_max(cluster, bucket);
         }
@@ -253,6 +281,6 @@ impl FeedCursor {
 
 /// A majority read leaves its result on half of the owners. So that many directories must not go unseen.
 fn retired_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
-    let owners = cluster.ring.members().len().min(bucket.info.n.into());
-    cluster.config.retired + owners.div_ceil(2) as u64
+    let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
+    cluster.config.retired(cluster.serving_site(&bucket.info)) + half.needed() as u64
 }

@@ -76,12 +76,19 @@ pub(crate) struct Logs {
     next: Instant,
 }
 
+/// Returns the feeds that this node logs. A site that a bucket has left deletes its log, which names keys.
+fn feeds_here(cluster: &Cluster) -> BTreeMap<BucketId, u64> {
+    let mut feeds = cluster.catalogue.feeds();
+    feeds.retain(|bucket, _| cluster.is_in_this_site(*bucket));
+    feeds
+}
+
 impl Logs {
     /// `floors` are those on disk, if this node has ever trimmed a log.
     pub(crate) fn new(cluster: &Cluster, boot: u64, floors: Option<&Bytes>) -> Self {
         let floors = floors.map_or_else(|| Some(Floors::new()), |value| feed::parse_floors(value));
         let mut logs = Self {
-            kept_ms: cluster.catalogue.feeds(),
+            kept_ms: feeds_here(cluster),
             head: LogPosition(boot, 0),
             begun: Ticket(0),
             unlogged: Ticket(0),
@@ -101,7 +108,7 @@ impl Logs {
 
     /// Notes that the buckets have changed.
     pub(crate) fn adopted(&mut self, cluster: &Cluster) {
-        let kept_ms = cluster.catalogue.feeds();
+        let kept_ms = feeds_here(cluster);
         if kept_ms
             .keys()
             .any(|bucket| !self.kept_ms.contains_key(bucket))

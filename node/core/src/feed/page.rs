@@ -165,12 +165,8 @@ impl FeedOp {
         let [first, last] =
             [interest.first, interest.last].map(|token| ring.partitions().of(Token::new(token)).0);
         let majority = |at| {
-            Quorum::new(
-                Threshold::Majority,
-                ring,
-                Partition(at),
-                self.bucket.info.placement(),
-            )
+            cx.cluster
+                .partition_quorum(&self.bucket.info, Partition(at), Threshold::Majority)
         };
         self.quorums = (first..=last).map(majority).collect();
         self.begin_round(cx);
@@ -443,7 +439,7 @@ impl FeedOp {
     }
 
     fn silent(&self, cx: &Cx<'_>) -> Vec<String> {
-        let members = cx.cluster.config.voters.iter().map(|voter| voter.node);
+        let members = self.cursor.voters(cx.cluster).map(|voter| voter.node);
         cx.cluster
             .names(members.filter(|node| !self.answers.contains_key(node)))
     }

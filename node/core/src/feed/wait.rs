@@ -117,7 +117,7 @@ impl WaitOp {
             first: token,
             last: token,
         };
-        let owners = cx.by_speed(&cx.cluster.owners(&self.address));
+        let owners = cx.by_speed(&cx.cluster.near_owners(&self.address));
         let patience = owners
             .iter()
             .map(|node| cx.patience(*node))

@@ -8,6 +8,7 @@
 /// | `Quarantining` | no | no | no | no |
 /// | `Isolated` | yes | yes | in its own reads with R = 1 | no |
 /// | `Rebuilding` | yes | once its old directory is suspended | no | no |
+/// | `ServingSite` | yes | yes | yes | on strong keys that live only in its site |
 /// | `Serving` | yes | yes | yes | on strong keys and tombstone GC |
 /// | see | `Cx::submit_for` | `Cx::may_acknowledge` | `Replica::counts` | `Cx::may_vote`, `gc::voter` |
 ///
@@ -23,5 +24,7 @@ pub(crate) enum Lifecycle {
     Isolated,
     /// The local copies may lack writes that this node has acknowledged.
     Rebuilding,
+    /// A majority of the node's site has accepted the process, but not yet one of all members.
+    ServingSite,
     Serving,
 }

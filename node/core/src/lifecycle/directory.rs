@@ -98,6 +98,8 @@ pub(crate) struct Registration {
     pub(crate) counting: BTreeSet<NodeId>,
     /// True once enough members have confirmed that this node's data directory is no copy or rollback.
     pub(crate) accepted: bool,
+    /// True once a majority of this node's site has confirmed that. It lets a site work alone.
+    pub(crate) accepted_in_site: bool,
     /// True once enough members have accepted the data directory for this process to create dots
     /// under the directory's uuid. Until then it uses a temporary uuid.
     pub(crate) mints: bool,
@@ -129,6 +131,7 @@ impl Registration {
             heard: BTreeSet::new(),
             counting: BTreeSet::new(),
             accepted: false,
+            accepted_in_site: false,
             mints: false,
             renaming: false,
             unstored: None,
@@ -148,6 +151,11 @@ impl Registration {
 
     pub(crate) const fn is_accepted(&self) -> bool {
         self.accepted && !self.renaming
+    }
+
+    /// True if the answers of this process may count: the members, or those of its site, have accepted it.
+    pub(crate) const fn may_serve(&self) -> bool {
+        (self.accepted || self.accepted_in_site) && !self.renaming
     }
 
     /// Returns the size of a majority of the `others` other members. Any two such majorities overlap, so one

@@ -21,7 +21,7 @@ impl Directory {
         let wait = cx.limits.ready_wait;
         let waited = |wait| self.registration.began + wait <= cx.now.mono;
         let founding = cx.cluster.config.directory(cx.cluster.me) == Some(NodeUuid::ANY);
-        let known = self.registration.is_accepted() && (!founding || cx.must_rebuild());
+        let known = self.registration.may_serve() && (!founding || cx.must_rebuild());
         let registration = &self.registration;
         let counts = |node: &NodeId| registration.counting.contains(node);
         let has_quorum =
@@ -33,15 +33,19 @@ impl Directory {
         (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * PATIENCE)
     }
 
-    /// True if the members that satisfy `is_one` are a majority of the ring. `one` says whether to
-    /// count this node.
+    /// True if the members that satisfy `is_one` are a majority of the ring, or of a site that can work
+    /// alone. `one` says whether to count this node.
     fn is_majority(cx: &Cx<'_>, is_one: impl Fn(&NodeId) -> bool, one: bool) -> bool {
         let members = cx.cluster.config.ring.members();
-        let counted = members.iter().filter(|member| match member.id {
-            id if id == cx.cluster.me => one,
-            id => is_one(&id),
-        });
-        members.len() < 2 * counted.count()
+        let counts = |node| {
+            if node == cx.cluster.me {
+                one
+            } else {
+                is_one(&node)
+            }
+        };
+        let counted = members.iter().filter(|member| counts(member.id));
+        members.len() < 2 * counted.count() || cx.cluster.is_majority_of_site(counts)
     }
 
     /// Returns true if this node should ask `node` again: this node is not ready, and `node` last

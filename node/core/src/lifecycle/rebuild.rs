@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Partition, Placement, Token};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Placement};
 
 use crate::{replica::OpKey, sync::pull::Range};
 
@@ -15,9 +15,9 @@ pub(crate) const PARTS_MIN: u32 = 16;
 /// The transfers of a rebuild, for one ring.
 #[derive(Debug, Default)]
 pub(crate) struct Rebuild {
-    /// Hash of the ring, and the number of replicas, for which the transfers were planned. None
+    /// Hash of the ring, and the placements, for which the transfers were planned. None
     /// while nothing is rebuilt.
-    pub(crate) of: Option<(u128, Placement)>,
+    pub(crate) of: Option<(u128, Vec<Placement>)>,
     pub(crate) tasks: Vec<Range>,
     pub(crate) done: BTreeSet<usize>,
     pub(crate) running: BTreeMap<OpKey, usize>,
@@ -41,18 +41,23 @@ impl Rebuild {
 }
 
 /// The token ranges that `me` pulls from each other member in a rebuild: all partitions that both own.
-pub(crate) fn tasks(config: &ClusterConfig, me: NodeId, placement: Placement) -> Vec<Range> {
+pub(crate) fn tasks(config: &ClusterConfig, me: NodeId, placements: &[Placement]) -> Vec<Range> {
     let ring = &config.ring;
     let count = ring.partitions().count();
     let most = count.div_ceil(PARTS_MIN);
     let mut tasks: Vec<Range> = Vec::new();
-    let sources = ring.members().iter().map(|member| member.id);
+    let mut sources: Vec<_> = ring.members().iter().collect();
+    // Other sites then send only what this one lacks.
+    sources.sort_by_key(|source| ring.member(me).is_some_and(|me| me.site != source.site));
+    let sources = sources.into_iter().map(|member| member.id);
     for source in sources.filter(|source| *source != me) {
         let mut joined = 0;
         for partition in (0..count).map(Partition) {
             let tokens = ring.partitions().tokens(partition);
-            let owners = ring.owners(Token::new(*tokens.start()), placement);
-            if !owners.contains(&me) || !owners.contains(&source) {
+            let mut owners = placements
+                .iter()
+                .map(|placement| ring.partition_owners(partition, *placement));
+            if !owners.any(|owners| owners.contains(&me) && owners.contains(&source)) {
                 continue;
             }
             let last = tasks.last_mut().filter(|task| {

@@ -6,6 +6,10 @@
 //! count towards read quorums, it does not vote, and it creates dots under a temporary uuid that is
 //! never stored. An isolated process answers reads of one copy after `ready_wait`.
 //!
+//! In a site of three or more members, a majority of the site is enough for the answers of the process to
+//! count, and for strong keys that live only there. So a site works alone, also after restarts. Votes on the
+//! ring and on collection, and dots under the directory's uuid, still wait for a majority of all.
+//!
 //! If even one member refuses, the data directory was restored, rolled back or copied. The directory
 //! then gets a new uuid, which the cluster configuration does not name, and the node is rebuilt.
 //!
@@ -99,7 +103,7 @@ impl Directory {
         let now = cx.now.mono;
         let written = cx.replica.written();
         let registration = &mut self.registration;
-        if now < registration.incarnation_due || !registration.accepted || registration.renaming {
+        if now < registration.incarnation_due || !registration.may_serve() {
             return;
         }
         registration.incarnation_due = now + INCARNATION;
@@ -314,10 +318,18 @@ impl Directory {
         let all = up.clone().all(|node| registration.heard.contains(node));
         let current = registration.newest <= cx.cluster.config.epoch;
         let accepts = majority && current && (all || waited);
+        // A directory that the configuration does not name may be an empty replacement.
+        let is_named =
+            cx.cluster.config.directory(cx.cluster.me) == Some(cx.replica.identity().uuid);
+        let in_site = cx
+            .cluster
+            .is_majority_of_site(|node| node == cx.cluster.me || known(&&node));
+        let accepts_in_site = in_site && is_named && current && (all || waited);
         let mints = others.is_empty() || Registration::most_of(others.len()) <= heard;
         let registration = &mut self.registration;
         if !registration.renaming {
             registration.accepted |= accepts;
+            registration.accepted_in_site |= accepts_in_site;
             if registration.accepted && mints && !registration.mints {
                 registration.mints = true;
                 cx.replica.mint_as_directory();
@@ -346,13 +358,15 @@ impl Directory {
             Lifecycle::Rebuilding
         } else if accepted {
             Lifecycle::Serving
+        } else if self.registration.may_serve() {
+            Lifecycle::ServingSite
         } else if waited && is_named {
             Lifecycle::Isolated
         } else {
             Lifecycle::Unregistered
         };
         cx.replica.set_lifecycle(lifecycle);
-        let counts = accepted && !rebuilding;
+        let counts = self.registration.may_serve() && !rebuilding;
         let begins = counts && !cx.replica.counts();
         cx.replica.set_counts(counts);
         if cx.may_acknowledge() {
@@ -378,7 +392,7 @@ impl Directory {
         cx.replica.mint_apart(NodeUuid::new(apart));
         let registration = &mut self.registration;
         registration.renaming = true;
-        registration.accepted = false;
+        (registration.accepted, registration.accepted_in_site) = (false, false);
         registration.mints = false;
         registration.heard.clear();
         registration.left = Some(before.uuid);

@@ -23,7 +23,7 @@ pub mod wire;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_ring::{NodeUuid, RingEpoch};
+use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 use quorate_wire::{NodeStatus, Response, WriteRequest};
 use serde::{Deserialize, Serialize};
 
@@ -37,6 +37,47 @@ use crate::{
     identity::table::{Announcement, KnownIncarnation, Opinion},
     storage::RecordKey,
 };
+
+/// A [`Message::Replicate`] that one owner passes on to the others of its site. Each answers the coordinator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relay {
+    /// The node that coordinates the write.
+    pub coordinator: NodeId,
+    /// The owners to which the receiver passes the message on.
+    pub onward: Vec<NodeId>,
+    /// As in `Replicate`.
+    pub id: RpcId,
+    /// The epoch of the coordinator's cluster configuration.
+    pub epoch: RingEpoch,
+    /// The record's key.
+    pub key: RecordKey,
+    /// The record, or the delta of the write.
+    pub record: Bytes,
+    /// The coordinator's write generation.
+    pub generation: u64,
+}
+
+impl Relay {
+    /// Returns the message that the coordinator would have sent directly.
+    #[must_use]
+    pub fn into_replicate(self) -> Message {
+        let Self {
+            id,
+            epoch,
+            key,
+            record,
+            generation,
+            ..
+        } = self;
+        Message::Replicate {
+            id,
+            epoch,
+            key,
+            record,
+            generation,
+        }
+    }
+}
 
 /// A message between nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +105,8 @@ pub enum Message {
         /// created the record.
         generation: u64,
     },
+    /// A `Replicate` for the owners of another site.
+    Relay(Box<Relay>),
     /// The answer to a `Replicate`.
     Replicated {
         /// The id of the [`Message::Replicate`] request that this answers.

@@ -126,6 +126,13 @@ pub enum TreeMessage {
         /// matched. The receiver recomputes these hashes from its store.
         doubtful: Vec<u32>,
     },
+    /// Tells a peer in another site that a comparison with it has agreed.
+    Agreed {
+        /// The placement of the compared buckets.
+        placement: Placement,
+        /// How many milliseconds ago the comparison began.
+        ms_ago: u64,
+    },
     /// The answer to `Ask`: the prefixes that differ.
     Sums {
         /// Whether the receiver could compare.
@@ -234,6 +241,7 @@ impl TreeMessage {
             Self::AskChunks { leaves, ends, .. } => {
                 40 + leaves.len() * 5 + ends.iter().flatten().map(place).sum::<usize>()
             }
+            Self::Agreed { .. } => 10,
             Self::Chunks { sums } => 8 + sums.len() * 9,
             Self::Pull { places } => places.iter().map(place).sum(),
             Self::Pulled { records } => {

@@ -132,6 +132,14 @@ impl Parts {
     /// records that are being set aside as outdated (quarantined). Refuses or postpones it if it
     /// was sent under another cluster configuration.
     pub(crate) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
+        if let Message::Relay(mut relay) = message {
+            for node in std::mem::take(&mut relay.onward) {
+                shared
+                    .out
+                    .send(node, Class::Data, Message::Relay(relay.clone()));
+            }
+            return self.receive(shared, relay.coordinator, relay.into_replicate());
+        }
         let reads = !shared.replica.is_quarantining() || !reads_the_store(&message);
         if reads && self.rebalance.admits(&mut shared.cx(), from, &message) {
             self.route(shared, from, message);
@@ -209,8 +217,8 @@ impl Parts {
                 error: None,
             } => operations.answer(id, |op| op.on_scanned(cx, from, items, end)),
             // A replica that cannot scan counts as silent: the listing asks again after its timeout.
-            // A Redis note is for the server, which takes it out before.
-            Message::Scanned { .. } | Message::Redis { .. } => {}
+            // A Redis note is for the server, which takes it out before. `receive` has opened a relay.
+            Message::Scanned { .. } | Message::Relay(_) | Message::Redis { .. } => {}
             Message::Tree { id, body } => self.compare(cx, from, id, body),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.maintain(shared, from, id, body),

@@ -166,17 +166,15 @@ impl<'a> View<'a> {
 
     /// Returns the placement (replication factor) with the most replicas among all buckets.
     #[must_use]
-    pub fn widest_placement(self) -> Placement {
-        self.shared.cluster.widest_placement()
+    pub fn placements(self) -> Vec<Placement> {
+        self.shared.cluster.catalogue.placements()
     }
 
     /// The buckets that have more replicas than the ring has nodes, if any.
     #[must_use]
     pub fn under_replicated(self) -> Option<UnderReplicated> {
         let cluster = &self.shared.cluster;
-        cluster
-            .catalogue
-            .under_replicated(cluster.ring.members().len())
+        cluster.catalogue.under_replicated(&cluster.ring)
     }
 
     /// A node's name, or its id in hex if the node is unknown.
@@ -474,6 +472,7 @@ impl<'a> View<'a> {
                 .must_rebuild(self.shared.replica.identity())
                 || self.is_rebuilding(),
             behind_keys,
+            site_lags: self.sync.site_lags(&self.shared.cluster),
             building: self.indexes.building(&self.shared.cluster),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);

@@ -5,6 +5,7 @@ use quorate_wire::{ErrorBody, GetRequest};
 
 use crate::{
     cluster::buckets::{Bucket, check_quorum},
+    cluster::owners::SiteScope,
     quorum::{Nodes, Threshold},
     replica::OpKey,
     request::{
@@ -22,6 +23,7 @@ use crate::{
 
 /// Returns the rules of a read with these options.
 pub(crate) fn rules(
+    cx: &Cx<'_>,
     bucket: &Bucket,
     r: Option<u8>,
     pr: Option<u8>,
@@ -33,13 +35,14 @@ pub(crate) fn rules(
         }
         Threshold::Majority
     } else {
-        let (r, pr) = (r.unwrap_or(info.r), pr.unwrap_or(info.pr));
-        check_quorum("r", r, 1, info.n)?;
+        let pr = pr.unwrap_or(info.pr);
+        check_quorum("r", r.unwrap_or(info.r), 1, info.n)?;
         check_quorum("pr", pr, 0, info.n)?;
-        Threshold::count(r, pr)
+        Threshold::asked(r, info.r, pr, info)
     };
     Ok(ReadRules {
         threshold,
+        scope: SiteScope::local(cx.cluster.me),
         sloppy: info.sloppy,
         trusts_absence: true,
     })
@@ -53,7 +56,13 @@ pub(crate) fn begin(
     deadline: Instant,
 ) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
     let (bucket, address) = locate(cx, &get.bucket, &get.key, &get.sort)?;
-    let rules = rules(&bucket, get.r, get.pr)?;
+    let mut rules = rules(cx, &bucket, get.r, get.pr)?;
+    if bucket.is_strong() && get.sites.is_some() {
+        return Err(no_quorum_options(&bucket));
+    }
+    rules.scope.count = SiteScope::count(&bucket.info, get.sites)?;
+    // Who asks several sites wants what their owners hold, and not what is within reach.
+    rules.sloppy &= rules.scope.count == 1 || bucket.info.site_count() == 1;
     let seen = if bucket.is_strong() {
         Clock::new()
     } else {
@@ -72,6 +81,7 @@ pub(crate) fn for_feed(
 ) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
     let rules = ReadRules {
         threshold: Threshold::Majority,
+        scope: SiteScope::local(cx.cluster.me),
         sloppy: false,
         trusts_absence: true,
     };

@@ -153,9 +153,11 @@ impl QueryOp {
             }
             RowSource::Items(key) => [cx.cluster.quorum(key, threshold)].into(),
             RowSource::Index(_) => {
-                let placement = self.plan.bucket.info.placement();
-                let quorum =
-                    |partition| Quorum::new(threshold, ring, Partition(partition), placement);
+                let bucket = &self.plan.bucket.info;
+                let quorum = |partition| {
+                    cx.cluster
+                        .partition_quorum(bucket, Partition(partition), threshold)
+                };
                 (0..ring.partitions().count()).map(quorum).collect()
             }
         }

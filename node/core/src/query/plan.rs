@@ -109,7 +109,7 @@ impl Plan {
                 (RowSource::Index(index.id), Some(index), wanted)
             }
         };
-        let (prefix, mut rules) = (source.prefix(), get::rules(&bucket, request.r, None)?);
+        let (prefix, mut rules) = (source.prefix(), get::rules(cx, &bucket, request.r, None)?);
         // Fallbacks have only recent writes, so their answers say nothing about a range.
         rules.sloppy = false;
         let left = store_keys(&source, &wanted);

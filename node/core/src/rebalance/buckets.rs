@@ -69,7 +69,7 @@ impl RingChange {
         let limit = ring.replicas_limit();
         let mut next = cx.cluster.catalogue.clone();
         let info = match change {
-            BucketChange::Create(options) => next.create(me, name, options, limit)?,
+            BucketChange::Create(options) => next.create(me, name, options, ring)?,
             BucketChange::Set(options) => next.set(name, options, limit)?,
             BucketChange::Drop => next.drop_bucket(name)?,
             BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,

@@ -152,6 +152,7 @@ impl RingChange {
             | Message::Hint { .. }
             | Message::Maintenance { .. }
             | Message::Redis { .. }
+            | Message::Relay(_)
             | Message::Gossip(_) => return true,
         };
         let config = &cx.cluster.config;

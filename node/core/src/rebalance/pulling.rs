@@ -186,7 +186,9 @@ fn send_page(
                 if !held.is_empty() && held.contains(&hasher.stored(&store_key, &record)) {
                     continue;
                 }
-                items.extend(readable(cx, &store_key, record, &generations));
+                // The range has all buckets, also those that must not leave this site.
+                let item = readable(cx, &store_key, record, &generations);
+                items.extend(item.filter(|item| cx.cluster.belongs_to(to, &item.key)));
             }
         }
     }

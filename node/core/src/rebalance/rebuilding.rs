@@ -128,10 +128,10 @@ impl RingChange {
         directory: &mut Directory,
         config: &ClusterConfig,
     ) {
-        let placement = cx.cluster.widest_placement();
-        let of = Some((config.ring.hash(), placement));
+        let placements = cx.cluster.catalogue.placements();
+        let of = Some((config.ring.hash(), placements.clone()));
         if directory.rebuild.of != of {
-            let tasks = tasks(config, cx.cluster.me, placement);
+            let tasks = tasks(config, cx.cluster.me, &placements);
             cx.out.event(Event::Rebuilding {
                 transfers: tasks.len(),
             });

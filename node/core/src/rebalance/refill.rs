@@ -105,7 +105,7 @@ impl Refill {
 fn tasks(cx: &Cx<'_>) -> Vec<Range> {
     let cluster = &cx.cluster;
     let mut tasks = Vec::new();
-    for task in rebuild::tasks(&cluster.config, cluster.me, cluster.widest_placement()) {
+    for task in rebuild::tasks(&cluster.config, cluster.me, &cluster.catalogue.placements()) {
         let gaps = cluster.gaps.iter();
         let gaps = gaps.filter(|gap| gap.overlaps(task.first, task.last));
         tasks.extend(gaps.map(|gap| Range {

@@ -7,7 +7,7 @@
 //! change. The commit then ends the running change first: it aborts the change if data is still
 //! moving, and completes it otherwise.
 
-use super::warnings::replica_bytes;
+use super::warnings::{replica_bytes, site_losses};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -16,8 +16,8 @@ use quorate_ring::{
     Change, ClusterConfig, Member, Move, NodeId, NodeUuid, Phase, Plan, PlanError, Staged,
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, Limit, PlanMove, PlanNode, Response, RingPlan, RingRequest, RingStatus,
-    StagedChange, Timed, TransferRow,
+    BucketInfo, ErrorBody, ErrorCode, Limit, PlanMove, PlanNode, Response, RingPlan, RingRequest,
+    RingStatus, StagedChange, Timed, TransferRow,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -57,7 +57,14 @@ fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
     }
     let stable = cx.cluster.config.ended(|_| NodeUuid::ANY);
     let staged = staged.clone().rebased(stable.epoch);
-    Plan::new(&stable, &staged, cx.cluster.widest_placement())
+    Plan::new(&stable, &staged, cx.cluster.catalogue.by_name())
+}
+
+/// Returns the buckets as they are after a plan.
+fn planned_buckets(cx: &Cx<'_>, plan: &Plan) -> Vec<BucketInfo> {
+    let mut catalogue = cx.cluster.catalogue.clone();
+    catalogue.regroup(&plan.ring, &plan.buckets);
+    catalogue.list()
 }
 
 /// An operator's request to commit a plan.
@@ -217,7 +224,12 @@ impl RingChange {
         }
         let uuid = |node| self.uuid_of(cx, directory, node);
         let stable = cx.cluster.config.ended(uuid);
-        let config = stable.moving(plan.ring, plan.dead, note, uuid);
+        let mut catalogue = cx.cluster.catalogue.clone();
+        catalogue.regroup(&plan.old, &plan.buckets);
+        let mut config = plan.begin(&stable, note, uuid);
+        if !config.ring.rules().is_empty() {
+            config.buckets = catalogue.to_bytes().into();
+        }
         let voters = self.voters_up(cx, directory, &stable);
         if let Some(cluster) = request.force {
             may_force(cx, cluster, voters)?;
@@ -368,9 +380,9 @@ impl RingChange {
         let members = plan.held.keys().copied();
         let down = members.filter(|node| !cx.cluster.is_up(*node) && !plan.dead.contains(node));
         let plan_warnings = PlanWarnings {
-            old: &cx.cluster.ring,
+            old: &plan.old,
             plan,
-            buckets: &cx.cluster.catalogue.list(),
+            buckets: &planned_buckets(cx, plan),
             down: down.collect(),
             reports: &reports,
             name: &|node| cx.cluster.name(node),
@@ -408,8 +420,16 @@ impl RingChange {
             let hits = plan.moves.iter().filter(|step| hit(step)).count();
             u32::try_from(hits).unwrap_or(u32::MAX)
         };
+        let has_sites = plan
+            .old
+            .sites()
+            .chain(plan.ring.sites())
+            .any(|site| site != plan.old.home());
         let nodes = plan.held.iter().map(|(node, (before, after))| PlanNode {
             name: name(*node),
+            site: Some(cx.cluster.site_of(*node).to_owned())
+                .filter(|_| has_sites)
+                .unwrap_or_default(),
             zone: plan
                 .ring
                 .member(*node)
@@ -438,6 +458,7 @@ impl RingChange {
             balance_after_ppm: ppm(plan.balance.1),
             moved_share_ppm: ppm(plan.moved_share),
             minimum_share_ppm: ppm(plan.minimum_share),
+            site_losses: site_losses(&plan.ring, &planned_buckets(cx, plan)),
             warnings: self.plan_warnings(cx, plan),
         }
     }
@@ -480,6 +501,7 @@ fn resolve(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody>
         let zone = zone.unwrap_or(&known.zone);
         let weight = weight.unwrap_or(known.weight);
         Member::new(&known.name, &known.address, zone, weight)
+            .and_then(|member| member.in_site(&known.site))
             .map_err(|error| invalid(error.to_string()))
     };
     Ok(vec![match change.clone() {
@@ -500,6 +522,11 @@ fn resolve(cx: &Cx<'_>, change: &StagedChange) -> Result<Vec<Change>, ErrorBody>
         StagedChange::Weight { node, weight } => Change::Weight(node, weight),
         StagedChange::Zone { node, zone } => Change::Zone(node, zone),
         StagedChange::Resize { partitions } => Change::Resize(partitions),
+        StagedChange::Placement { name, counts } => Change::Placement(name, counts),
+        StagedChange::Bucket { name, target } => {
+            cx.cluster.catalogue.find(&name)?;
+            Change::Bucket(name, target)
+        }
     }])
 }
 

@@ -11,14 +11,14 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Partition, Phase, Placement, Ring, Token};
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Partition, Phase, Placement, Token};
 
 use crate::{
     identity::Identity,
     message::RpcId,
     replica::OpKey,
     storage::{Ticket, generations::Generations},
-    sync::pull::Range,
+    sync::pull::{Range, must_pull},
 };
 
 /// How long this node keeps sending its progress to all members after it has finished a ring
@@ -174,15 +174,13 @@ pub(crate) fn read_pulled(bytes: &Bytes, epoch: u64, uuid: NodeUuid) -> BTreeSet
         .collect()
 }
 
-/// Returns the token ranges that `me` has to fetch in a ring change. These are the ranges where it
-/// becomes an owner, moves up in the preference list, or stays in a list that gets shorter. Each is
-/// fetched from every old owner that was not declared dead.
+/// Returns the token ranges that `me` has to fetch in a ring change. These are the ranges where it becomes an
+/// owner, or stays one while the others change in a way that could hide a write (see `must_pull`). Each is
+/// fetched from every old owner that was not declared dead, those of its own site first.
 pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
     let mut tasks = Vec::new();
-    let Some(old) = config
-        .old
-        .as_ref()
-        .filter(|_| config.phase == Phase::Moving)
+    let (Some(old), Phase::Moving, Some(member)) =
+        (&config.old, config.phase, config.ring.member(me))
     else {
         return tasks;
     };
@@ -191,31 +189,38 @@ pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
     } else {
         old
     };
-    let place = |ring: &Ring, token| {
-        let list = ring.owners(token, Placement::ALL);
-        list.iter().position(|node| *node == me)
-    };
+    // The buckets are not known here, so every placement counts.
+    let plain = (1..=old.replicas_max().max(config.ring.replicas_max())).map(Placement::new);
+    let placements: Vec<_> = plain.chain(old.rules().keys().copied()).collect();
     for partition in (0..finer.partitions().count()).map(Partition) {
         let tokens = finer.partitions().tokens(partition);
         let token = Token::new(*tokens.start());
-        let Some(after) = place(&config.ring, token) else {
-            continue;
-        };
-        let length = |ring: &Ring| ring.owners(token, Placement::ALL).len();
-        let shrinks = length(&config.ring) < length(old);
-        if !shrinks && place(old, token).is_some_and(|before| before <= after) {
-            continue;
-        }
-        for source in old.owners(token, Placement::ALL) {
-            if *source != me && !config.dead.contains(source) {
-                tasks.push(Range {
-                    first: *tokens.start(),
-                    last: *tokens.end(),
-                    source: *source,
-                    again: false,
-                });
+        let mut sources = Vec::new();
+        for placement in placements
+            .iter()
+            .filter(|placement| must_pull(config, me, token, **placement))
+        {
+            // A node further down the list may still hold what it has not handed over.
+            let whole = placement
+                .plain()
+                .map_or(*placement, |_| Placement::new(Placement::REPLICAS_MAX));
+            for source in old.owners(token, whole) {
+                if source != me && !config.dead.contains(&source) && !sources.contains(&source) {
+                    sources.push(source);
+                }
             }
         }
+        sources.sort_by_key(|source| {
+            old.member(*source)
+                .is_none_or(|source| source.site != member.site)
+        });
+        let (first, last) = tokens.into_inner();
+        tasks.extend(sources.into_iter().map(|source| Range {
+            first,
+            last,
+            source,
+            again: false,
+        }));
     }
     tasks
 }

@@ -45,9 +45,54 @@ fn needs_w(bucket: &BucketInfo) -> &'static str {
     }
 }
 
+/// Says for each site of a ring with several what its loss would take away.
+pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
+    let loss = |site: &str| {
+        let (mut gone, mut stopped, mut newest) = (Vec::new(), Vec::new(), Vec::new());
+        for bucket in buckets {
+            let owners = ring.partition_owners(Partition(0), bucket.placement());
+            let is_there = |node: &&NodeId| {
+                ring.member(**node)
+                    .is_some_and(|member| member.site == site)
+            };
+            let there = owners.iter().filter(is_there).count();
+            match bucket.mode {
+                _ if there == 0 => {}
+                _ if there == owners.len() => gone.push(bucket.name.as_str()),
+                Mode::Strong if 2 * there >= owners.len() => stopped.push(bucket.name.as_str()),
+                Mode::Strong => {}
+                Mode::Siblings | Mode::Lww | Mode::Counter => newest.push(bucket.name.as_str()),
+            }
+        }
+        let kinds = [
+            ("all keys of", gone),
+            ("the majority of the strong keys of", stopped),
+            ("its newest writes to", newest),
+        ];
+        let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
+        let mut lost: Vec<_> = kinds
+            .map(|(what, names)| format!("{what} {}", names.join(", ")))
+            .collect();
+        if 2 * ring.members_in(site).count() >= ring.members().len() {
+            lost.push("the majority that changes the ring and the buckets".to_owned());
+        }
+        let lost = if lost.is_empty() {
+            "nothing".to_owned()
+        } else {
+            lost.join("; ")
+        };
+        format!("losing {site} takes {lost}")
+    };
+    ring.sites()
+        .filter(|_| ring.has_several_sites())
+        .map(loss)
+        .collect()
+}
+
 impl PlanWarnings<'_> {
     pub(super) fn warnings(&self) -> Vec<String> {
         let mut warnings = self.lost();
+        warnings.extend(self.lost_sites());
         warnings.extend(self.capacity());
         warnings.extend(self.few_replicas());
         warnings.extend(self.waits());
@@ -59,8 +104,8 @@ impl PlanWarnings<'_> {
     fn lost(&self) -> Vec<String> {
         let all = self.old.partitions().count();
         let is_lost = |at: &u32, placement: Placement| {
-            let mut owners = self.old.partition_owners(Partition(*at), placement).iter();
-            owners.all(|owner| self.plan.dead.contains(owner))
+            let owners = self.old.partition_owners(Partition(*at), placement);
+            owners.iter().all(|owner| self.plan.dead.contains(owner))
         };
         let mut names: BTreeMap<Placement, Vec<&str>> = BTreeMap::new();
         for bucket in self.buckets {
@@ -75,11 +120,28 @@ impl PlanWarnings<'_> {
         });
         let lost = counted.filter(|(count, ..)| *count != 0);
         lost.map(|(count, placement, names)| {
+            let placement = self.old.describe(placement);
             format!(
                 "all keys in {count} of {all} partitions are lost in these buckets with {placement}: {names}"
             )
         })
         .collect()
+    }
+
+    /// Warns about sites whose members are all declared dead.
+    fn lost_sites(&self) -> Vec<String> {
+        let is_dead = |site: &&str| {
+            self.old
+                .members_in(site)
+                .all(|member| self.plan.dead.contains(&member.id))
+        };
+        let lost = |site| {
+            format!(
+                "site {site} is given up: the writes that it acknowledged with sites = 1 are lost, unless they \
+                 have reached another site"
+            )
+        };
+        self.old.sites().filter(is_dead).map(lost).collect()
     }
 
     /// Warns about nodes that get more data than they have room for.
@@ -120,10 +182,10 @@ impl PlanWarnings<'_> {
         let small = self.buckets.iter().filter(is_small);
         let named = small.map(|bucket| format!("{} (n={})", bucket.name, bucket.n));
         let named: Vec<String> = named.collect();
-        (old < new && !named.is_empty()).then(|| {
+        (old < new && !named.is_empty() && !self.plan.ring.has_several_sites()).then(|| {
             format!(
                 "these buckets keep their number of replicas, however many nodes there are: {}. For \
-                 more, create others after the change, and copy the data (quorate export, import)",
+                 more: quorate bucket set BUCKET --n N",
                 named.join(", ")
             )
         })
@@ -136,13 +198,12 @@ impl PlanWarnings<'_> {
         let lacks = |ring: &Ring, partition: Partition, bucket: &BucketInfo| {
             let token = Token::new(*new.partitions().tokens(partition).start());
             let partition = ring.partitions().of(token);
-            let quorum = Quorum::new(
-                Threshold::of_writes(bucket),
-                ring,
-                partition,
-                bucket.placement(),
-            );
-            !quorum.can_be_met(|node| self.down.contains(&node) || self.plan.dead.contains(&node))
+            let quorum = |site| {
+                Quorum::for_site(Threshold::of_writes(bucket), ring, partition, bucket, site)
+            };
+            // Nobody writes in a site that is given up.
+            let is_away = |node| self.down.contains(&node) || self.plan.dead.contains(&node);
+            new.sites().any(|site| !quorum(site).can_be_met(is_away))
         };
         let mut warnings = Vec::new();
         for bucket in self.buckets {

@@ -312,9 +312,11 @@ fn coordinator_role(
     arrival: Arrival,
 ) -> Option<CoordinatorRole> {
     let (cluster, me) = (cx.cluster, cx.cluster.me);
-    let owners = cluster.owners(&write.address);
+    let owners = cluster.near_owners(&write.address);
     let fallbacks = || {
-        let fallbacks = write.sloppy.then(|| cluster.fallbacks(&write.address));
+        let fallbacks = write
+            .sloppy
+            .then(|| cluster.fallbacks_for(&write.address, me));
         fallbacks.unwrap_or_default()
     };
     match arrival {
@@ -328,7 +330,11 @@ fn coordinator_role(
             (owners.contains(&me) && !hands_on).then_some(CoordinatorRole::Owner)
         }
         Arrival::Forwarded { .. } if owners.contains(&me) => Some(CoordinatorRole::Owner),
-        Arrival::Forwarded { is_fallback } if is_fallback && fallbacks().contains(&me) => {
+        Arrival::Forwarded { is_fallback }
+            if is_fallback
+                && fallbacks().contains(&me)
+                && !owners.iter().any(|node| cluster.is_abroad(*node)) =>
+        {
             // Stand in for an owner that is out of reach. If there is none, stand in for the first
             // owner, which has not answered the forwarding node.
             let down = owners.iter().find(|node| !cluster.reaches(**node));
@@ -347,8 +353,7 @@ fn begin_keys(
     keys: KeysRequest,
 ) -> Result<(), ErrorBody> {
     let bucket = cx.cluster.catalogue.find(&keys.bucket)?;
-    let r = keys.r.unwrap_or(bucket.info.r);
-    check_quorum("r", r, 1, bucket.info.n)?;
+    check_quorum("r", keys.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
     if keys.limit == 0 || keys.limit > KEYS_PAGE_MAX {
         return Err(invalid(format!(
             "limit is 1 to {KEYS_PAGE_MAX}, not {}",
@@ -364,7 +369,7 @@ fn begin_keys(
     let deadline = cx.cluster.deadline(keys.timeout_ms);
     let listing = ScanArguments {
         bucket,
-        r,
+        r: keys.r,
         prefix: keys.prefix,
         limit: keys.limit as usize,
         after,

@@ -63,7 +63,7 @@ impl Coordinators {
     /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
     pub(crate) fn eventual(cx: &Cx<'_>, address: RecordKey, sloppy: bool) -> Self {
         Self {
-            owners: cx.cluster.owners(&address),
+            owners: cx.cluster.near_owners(&address),
             address,
             sloppy,
             is_strong: false,
@@ -209,7 +209,10 @@ impl ForwardOp {
             && order.iter().all(|node| self.times(*node) > 0)
             && replicas.iter().any(is_away)
         {
-            order.extend(cx.cluster.fallbacks_in_reach(&self.coordinators.address));
+            order.extend(
+                cx.cluster
+                    .fallbacks_in_reach(&self.coordinators.address, replicas),
+            );
             order.retain(|node| may(node));
         }
         order.into_iter().min_by_key(|node| self.times(*node))
@@ -217,8 +220,8 @@ impl ForwardOp {
 
     /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
     /// other lose Paxos rounds. So the last known proposer comes first, then this node, and then
-    /// the preference list.
-    fn rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, Option<usize>) {
+    /// the preference list of its site.
+    fn rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
         let last = cx.replica.last_proposer(&self.coordinators.address);
         let named = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
         let place = self
@@ -226,7 +229,12 @@ impl ForwardOp {
             .owners
             .iter()
             .position(|owner| *owner == node);
-        (!named, node != cx.cluster.me, place)
+        (
+            !named,
+            node != cx.cluster.me,
+            cx.cluster.is_abroad(node),
+            place,
+        )
     }
 
     /// Returns how many attempts at a node may have applied the write.
@@ -405,7 +413,7 @@ impl Operation for ForwardOp {
             let address = cx
                 .cluster
                 .record_key(&bucket, &self.write.key, &self.write.sort);
-            self.coordinators.owners = cx.cluster.owners(&address);
+            self.coordinators.owners = cx.cluster.near_owners(&address);
         }
         if self.tried.is_empty() {
             self.again = cx.now.mono;

@@ -28,6 +28,7 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 use super::version;
 use crate::{
     cluster::hybrid_clock::no_time,
+    cluster::owners::SiteScope,
     identity::state::Lifecycle,
     message::{Class, Message, RpcId, hint::HintMessage},
     quorum::{Nodes, Quorum, StandIns, Threshold},
@@ -65,6 +66,7 @@ pub(crate) enum ReadFor {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRules {
     pub(crate) threshold: Threshold,
+    pub(crate) scope: SiteScope,
     /// True for a sloppy quorum: fallback nodes may stand in for replicas that do not answer.
     pub(crate) sloppy: bool,
     /// True if the caller relies on a "not found" result. At least one owner of the key must then
@@ -187,6 +189,10 @@ impl ReadOp {
         }
         let rules = ReadRules {
             threshold: Threshold::All,
+            scope: SiteScope {
+                via: cx.cluster.me,
+                count: u8::MAX,
+            },
             sloppy: false,
             trusts_absence: true,
         };
@@ -206,7 +212,9 @@ impl ReadOp {
         let mut op = Self {
             key,
             reader,
-            quorum: cx.cluster.quorum(&address, rules.threshold),
+            quorum: cx
+                .cluster
+                .quorum_for(&address, rules.threshold, rules.scope),
             spread: Quorum::all_of([]),
             address,
             rules,
@@ -243,7 +251,7 @@ impl ReadOp {
         let lacking = self.quorum.lacking(reaches);
         self.fallbacks.clear();
         if lacking > 0 {
-            let mut fallbacks = cx.cluster.fallbacks_in_reach(&self.address);
+            let mut fallbacks = self.fallbacks_in_reach(cx);
             fallbacks.truncate(lacking);
             if !self.rules.sloppy
                 || !self
@@ -287,7 +295,7 @@ impl ReadOp {
     /// Asks the fallbacks for their hints. If this node and a fallback were the only nodes to
     /// acknowledge a write, no other replica has it, so recovery needs the hints as well.
     fn ask_for_hints(&mut self, cx: &mut Cx<'_>) {
-        self.fallbacks = cx.cluster.fallbacks_in_reach(&self.address);
+        self.fallbacks = self.fallbacks_in_reach(cx);
         self.fallbacks.retain(|node| *node != cx.cluster.me);
         for node in self.fallbacks.clone() {
             self.ask(cx, node, true);
@@ -304,7 +312,9 @@ impl ReadOp {
     /// Returns the replicas that must hold the result. A sloppy read does without a ring that is out of
     /// reach.
     fn spread_now(&self, cx: &Cx<'_>) -> Quorum {
-        let joint = cx.cluster.joint_quorum(&self.address, Threshold::Half);
+        let joint = cx
+            .cluster
+            .joint_quorum(&self.address, Threshold::Half, self.rules.scope);
         let is_wanted = matches!(self.reader, ReadFor::Client { .. })
             && (!self.rules.sloppy
                 || !joint.is_joint()
@@ -469,7 +479,7 @@ impl ReadOp {
     }
 
     /// Checks that the quorum's answers include every version that the session has seen. If they do
-    /// not, asks all other replicas, and fails with `stale` if those lack it too. Returns None if
+    /// not, asks all other replicas, in all sites, and fails with `stale` if those lack it too. Returns None if
     /// the read can go on.
     ///
     /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
@@ -488,6 +498,12 @@ impl ReadOp {
             return None;
         }
         while self.ask_another(cx) {}
+        let owners = cx.cluster.owners(&self.address);
+        for node in cx.by_speed(&owners) {
+            if !self.asked.contains_key(&node) {
+                self.ask(cx, node, !self.has_full());
+            }
+        }
         if self.is_waiting() {
             return Some(self.wait());
         }
@@ -495,10 +511,7 @@ impl ReadOp {
             let is_gone = is_folded && found.get(actor) == 0 || actor.uuid == NodeUuid::ANY;
             n <= found.get(actor) || actor.epoch < found.highest(actor.uuid).0 || is_gone
         };
-        let all = self
-            .quorum
-            .with(Threshold::All)
-            .is_met(|node| self.counts_as_replica(node));
+        let all = Quorum::all_of(owners).is_met(|node| self.counts_as_replica(node));
         if all && (found.is_empty() || seen.iter().all(later)) {
             return None;
         }
@@ -506,12 +519,13 @@ impl ReadOp {
     }
 
     fn stale(&self, cx: &mut Cx<'_>) -> Flow {
-        let silent = self.quorum.missing(|node| self.has_answered(node));
+        let owners = Quorum::all_of(cx.cluster.owners(&self.address));
+        let silent = owners.missing(|node| self.has_answered(node));
         let message = format!(
             "{} of {} replicas of key {} answered, and none has all that this session has seen \
              (no answer from: {}). Try again when they are back",
             self.counted(),
-            self.quorum.owners().len(),
+            owners.owners().len(),
             &self.address,
             cx.cluster.names(silent).join(", "),
         );
@@ -725,7 +739,9 @@ impl Operation for ReadOp {
 
     /// Restarts the read after a ring change, if the owners differ or a repair is under way.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let quorum = cx.cluster.quorum(&self.address, self.rules.threshold);
+        let quorum = cx
+            .cluster
+            .quorum_for(&self.address, self.rules.threshold, self.rules.scope);
         if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
             self.spread = self.spread_now(cx);
             return self.wait();

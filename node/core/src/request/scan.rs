@@ -50,7 +50,7 @@ pub(crate) struct ScanOp {
     key: OpKey,
     origin: Origin,
     bucket: Bucket,
-    r: u8,
+    r: Option<u8>,
     prefix: Bytes,
     limit: usize,
     after: Option<RecordKey>,
@@ -71,8 +71,8 @@ pub(crate) struct ScanOp {
 #[derive(Debug)]
 pub(crate) struct ScanArguments {
     pub(crate) bucket: Bucket,
-    /// The read quorum.
-    pub(crate) r: u8,
+    /// The read quorum; the bucket's if absent.
+    pub(crate) r: Option<u8>,
     pub(crate) prefix: Bytes,
     pub(crate) limit: usize,
     pub(crate) after: Option<RecordKey>,
@@ -131,13 +131,9 @@ impl ScanOp {
 
     /// Returns the read quorum of a partition.
     fn quorum(&self, cx: &Cx<'_>, partition: Partition) -> Quorum {
-        let threshold = Threshold::count(self.r, 0);
-        Quorum::new(
-            threshold,
-            &cx.cluster.ring,
-            partition,
-            self.bucket.info.placement(),
-        )
+        let info = &self.bucket.info;
+        cx.cluster
+            .partition_quorum(info, partition, Threshold::asked(self.r, info.r, 0, info))
     }
 
     /// Asks for the keys of the next partitions: as many consecutive ones, from `first`, as have at
@@ -323,7 +319,8 @@ impl Operation for ScanOp {
             let message = format!(
                 "too few replicas of bucket {:?} answered in time, r={} needed \
                  (no usable answer from {silent})",
-                self.bucket.info.name, self.r,
+                self.bucket.info.name,
+                self.r.unwrap_or(self.bucket.info.r),
             );
             let error = ErrorBody::new(ErrorCode::Unavailable, message);
             cx.reply(self.origin, Response::Error(error));

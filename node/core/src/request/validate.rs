@@ -15,6 +15,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use super::{KEY_BYTES_MAX, timing::Timing};
 use crate::{
     cluster::buckets::{Bucket, check_quorum},
+    cluster::owners::SiteScope,
     message::Principal,
     quorum::Threshold,
     replica::{Counting, Effect, Precondition},
@@ -56,16 +57,12 @@ pub(crate) struct EventualWrite {
     pub(crate) is_resent: bool,
     pub(crate) precondition: Precondition,
     pub(crate) timing: Timing,
-    pub(crate) w: u8,
-    pub(crate) pw: u8,
+    /// W and PW.
+    pub(crate) threshold: Threshold,
+    /// In how many sites they must be met.
+    pub(crate) sites: u8,
     /// True if fallbacks may stand in for owners that are down or silent.
     pub(crate) sloppy: bool,
-}
-
-impl EventualWrite {
-    pub(crate) const fn threshold(&self) -> Threshold {
-        Threshold::count(self.w, self.pw)
-    }
 }
 
 /// An operation on a strong key.
@@ -179,8 +176,8 @@ fn eventual(
             Condition::IfAbsent => Precondition::Absent,
         },
         timing,
-        w,
-        pw,
+        threshold: Threshold::asked(request.w, info.w, pw, info),
+        sites: SiteScope::count(info, request.sites)?,
         sloppy: request.sloppy.unwrap_or(info.sloppy),
         bucket: parts.bucket,
         address: parts.address,
@@ -229,7 +226,11 @@ fn strong(
     request: &mut WriteRequest,
     arrival: Arrival,
 ) -> Result<StrongWrite, ErrorBody> {
-    if request.w.is_some() || request.pw.is_some() || request.sloppy.is_some() {
+    if request.w.is_some()
+        || request.pw.is_some()
+        || request.sloppy.is_some()
+        || request.sites.is_some()
+    {
         return Err(no_quorum_options(&parts.bucket));
     }
     let is_from_client = !matches!(arrival, Arrival::Forwarded { .. });

@@ -18,6 +18,7 @@
 
 mod errors;
 mod fallback;
+mod spread;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,8 +38,9 @@ use super::{
     version,
 };
 use crate::{
-    message::{Class, RpcId, Verdict},
-    quorum::{Nodes, Quorum, Threshold},
+    cluster::owners::SiteScope,
+    message::{RpcId, Verdict},
+    quorum::{Nodes, Quorum},
     replica::{Done, Effect, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
@@ -114,6 +116,7 @@ pub(crate) struct WriteOp {
     origin: Origin,
     write: EventualWrite,
     role: CoordinatorRole,
+    scope: SiteScope,
     quorum: Quorum,
     deadline: Instant,
     phase: WritePhase,
@@ -142,7 +145,18 @@ impl WriteOp {
         role: CoordinatorRole,
         deadline: Instant,
     ) -> Result<Self, ErrorBody> {
-        let quorum = cx.cluster.joint_quorum(&write.address, write.threshold());
+        let via = if let Origin::Peer { node, .. } = origin {
+            node
+        } else {
+            cx.cluster.me
+        };
+        let scope = SiteScope {
+            via,
+            count: write.sites,
+        };
+        let quorum = cx
+            .cluster
+            .joint_quorum(&write.address, write.threshold, scope);
         fallback::check_reach(cx, &write, &quorum)?;
         let fallbacks = match role {
             CoordinatorRole::Owner => BTreeMap::new(),
@@ -153,6 +167,7 @@ impl WriteOp {
             origin,
             write,
             role,
+            scope,
             quorum,
             deadline,
             phase: WritePhase::Minting(deadline),
@@ -204,7 +219,8 @@ impl WriteOp {
             left
         };
         let rules = ReadRules {
-            threshold: Threshold::overlapping(self.write.w, self.write.bucket.info.placement()),
+            threshold: self.write.threshold.overlapping(),
+            scope: SiteScope::local(self.scope.via),
             sloppy: self.write.sloppy,
             trusts_absence: !self.may_go_on(),
         };
@@ -225,9 +241,7 @@ impl WriteOp {
         let write = &self.write;
         // A last-write-wins write with a strict majority quorum must first read the highest timestamp
         // of a majority. That makes the later write win even if the nodes' clocks differ.
-        let learns_stamp = write.bucket.is_lww()
-            && !write.sloppy
-            && Threshold::count(write.w, 0).overlaps_itself(write.bucket.info.placement());
+        let learns_stamp = write.bucket.is_lww() && !write.sloppy && self.quorum.overlaps_itself();
         write.precondition == Precondition::None && !learns_stamp
     }
 
@@ -376,60 +390,6 @@ impl WriteOp {
                 count,
             });
         }
-    }
-
-    /// Sends the record, or else its `delta`, to every owner that has not stored it yet.
-    fn replicate(&mut self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
-        for node in self.quorum.voters().collect::<Nodes>() {
-            if node == cx.cluster.me || self.stored.contains(&node) {
-                continue;
-            }
-            // Send the record even to an owner that seems out of reach, because it may be back. Its
-            // fallback is asked at once, so the write loses no time.
-            self.expect(cx, node);
-            self.send_as(cx, node, delta);
-            if self.write.sloppy && !cx.cluster.reaches(node) {
-                self.is_away(cx, node);
-            }
-        }
-    }
-
-    /// Starts to wait for one node's copy, with timers for resending and for a fallback.
-    fn expect(&mut self, cx: &Cx<'_>, node: NodeId) {
-        let wait = cx.patience(node);
-        let sent = cx.now.mono;
-        // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
-        let share = self.deadline.since(sent) / 4;
-        let mut resend = Resend::new(wait * 2);
-        resend.start(sent);
-        let copy = PendingCopy {
-            sent,
-            resend,
-            given_up: self.write.sloppy.then_some(sent + wait.min(share)),
-            after_refusal: Resend::new(AFTER_REFUSAL).at_most(AFTER_REFUSAL_MAX),
-            limit: None,
-        };
-        self.waiting.insert(node, copy);
-    }
-
-    fn send(&self, cx: &mut Cx<'_>, node: NodeId) {
-        self.send_as(cx, node, None);
-    }
-
-    /// Sends the record to a node, or to an owner its `delta`.
-    fn send_as(&self, cx: &mut Cx<'_>, node: NodeId, delta: Option<&Bytes>) {
-        let WritePhase::Replicating { sent, .. } = &self.phase else {
-            return;
-        };
-        let ((bytes, generation), address) = (sent, &self.write.address);
-        let id = self.key.rpc(self.round);
-        let message = match self.fallbacks.get(&node) {
-            None => cx
-                .cluster
-                .replicate(address, id, delta.unwrap_or(bytes), *generation),
-            Some(owner) => fallback::store_hint(cx, address, id, *owner, bytes, *generation),
-        };
-        cx.out.send(node, Class::Data, message);
     }
 
     /// Records an acknowledgement. A duplicate changes nothing.
@@ -751,9 +711,9 @@ impl Operation for WriteOp {
     /// Sends the record to the new owners after a ring change. Copies on nodes that remain owners
     /// still count.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.quorum = cx
-            .cluster
-            .joint_quorum(&self.write.address, self.write.threshold());
+        self.quorum =
+            cx.cluster
+                .joint_quorum(&self.write.address, self.write.threshold, self.scope);
         // A former owner may deliver and delete its copy at any time, so its copy does not count.
         let holders: Nodes = self.quorum.voters().collect();
         // A node that is being rebuilt may have lost records that it acknowledged.

@@ -300,7 +300,15 @@ impl Cx<'_> {
     /// configuration lists its current data directory, and that directory has lost no data.
     pub(crate) fn may_vote(&self, address: &RecordKey) -> bool {
         let named = self.cluster.config.strong_directory(self.cluster.me);
-        self.replica.lifecycle() == Lifecycle::Serving
+        let is_local = || {
+            !self
+                .cluster
+                .holders(address)
+                .into_iter()
+                .any(|node| self.cluster.is_abroad(node))
+        };
+        let lifecycle = self.replica.lifecycle();
+        (lifecycle == Lifecycle::Serving || (lifecycle == Lifecycle::ServingSite && is_local()))
             && named == Some(self.replica.identity().uuid)
             && self.cluster.belongs_here(address)
     }
@@ -361,13 +369,26 @@ impl Cx<'_> {
             let own = *node != self.cluster.me;
             let suspect = self.cluster.gossip.state(*node) == Some(State::Suspect);
             let draining = self.cluster.draining.contains(node);
-            (own, suspect, draining, self.peers.expected(*node))
+            (
+                own,
+                suspect,
+                draining,
+                self.cluster.is_abroad(*node),
+                self.peers.expected(*node),
+            )
         });
         order
     }
 
+    /// Returns how long to wait for a node before another one is tried.
     pub(crate) fn patience(&self, node: NodeId) -> Duration {
-        self.peers.limit(node, self.limits)
+        let limit = self.peers.limit(node, self.limits);
+        if !self.cluster.is_abroad(node) {
+            return limit;
+        }
+        // Few answers from another site are timed, but gossip knows how far away it is.
+        let travel = self.cluster.gossip.round_trip(node);
+        limit.max(travel + travel / 4 + self.limits.replica_limit_min)
     }
 
     /// A random duration below `bound`, to keep retries apart.

@@ -14,15 +14,15 @@ use quorate_ring::Placement;
 
 use super::{SEAL_KEY, Table, Write};
 
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const SUM_BYTES: usize = 9;
 
 /// A decoded entry of the `Trees` table, which stores the leaves of the Merkle trees.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TreeItem {
     /// Declares the stored Merkle leaves valid. Contains a hash that identifies the process which wrote
-    /// this entry, and the ids of the buckets whose records the leaves include.
-    Seal(u64, Vec<u64>),
+    /// this entry, and the id and placement of each bucket whose records the leaves include.
+    Seal(u64, Vec<(u64, Placement)>),
     /// A Merkle leaf's number, and its hash in each tree; there is one tree per replica count
     /// (placement). The list is empty if the hashes are unknown.
     Leaf(u32, Vec<(Placement, u64)>),
@@ -47,11 +47,14 @@ pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)
 
 /// Returns the write that stores the *seal*: the entry which declares that every stored Merkle leaf is
 /// either correct or marked as unknown.
-pub(crate) fn seal(check: u64, buckets: impl Iterator<Item = u64>) -> Write {
+pub(crate) fn seal(check: u64, buckets: impl Iterator<Item = (u64, Placement)>) -> Write {
     let mut value = BytesMut::new();
     value.put_u8(VERSION);
     value.put_u64_le(check);
-    buckets.for_each(|id| value.put_u64_le(id));
+    for (id, placement) in buckets {
+        value.put_u64_le(id);
+        value.put_u8(placement.id());
+    }
     Write::Put {
         table: Table::Trees,
         key: Bytes::from_static(SEAL_KEY),
@@ -71,11 +74,13 @@ pub(crate) fn unseal() -> Write {
 /// Decodes an entry of the `Trees` table. None if it is a seal of another format version, or malformed.
 pub(crate) fn parse(key: &[u8], mut value: &[u8]) -> Option<TreeItem> {
     if key == SEAL_KEY {
-        let is_ours = value.len() % 8 == 1 && value.get_u8() == VERSION;
+        let is_ours =
+            !value.is_empty() && value.len().is_multiple_of(9) && value.get_u8() == VERSION;
         return is_ours.then(|| {
-            let mut numbers = value.chunks_exact(8).map(|mut bytes| bytes.get_u64_le());
-            let check = numbers.next().unwrap_or(0);
-            TreeItem::Seal(check, numbers.collect())
+            let check = value.get_u64_le();
+            let bucket =
+                |mut bytes: &[u8]| (bytes.get_u64_le(), Placement::from_id(bytes.get_u8()));
+            TreeItem::Seal(check, value.chunks_exact(9).map(bucket).collect())
         });
     }
     let leaf = u32::from_be_bytes(key.try_into().ok()?);

@@ -38,6 +38,7 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply, Update, WriteRequest};
 
 use crate::{
     cluster::buckets::Bucket,
+    cluster::owners::SiteScope,
     message::{Principal, Role},
     quorum::{Quorum, StandIns, Threshold},
     request::{forward::ClientWrite, version},
@@ -51,7 +52,11 @@ use crate::{
 
 /// Returns the Paxos quorum of a key: a majority of its owners, during a ring change in both rings.
 pub(crate) fn majorities(cx: &Cx<'_>, address: &RecordKey) -> Quorum {
-    cx.cluster.joint_quorum(address, Threshold::Majority)
+    cx.cluster.joint_quorum(
+        address,
+        Threshold::Majority,
+        SiteScope::local(cx.cluster.me),
+    )
 }
 
 /// Fails if this node cannot reach a Paxos quorum of the key's owners.

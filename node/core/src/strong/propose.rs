@@ -358,8 +358,17 @@ impl ProposeOp {
     fn rest(&mut self, cx: &mut Cx<'_>) -> Flow {
         note(cx, AgreementStep::Lost);
         self.take_back();
+        // The winner needs a round trip to finish. A shorter pause would only make both lose.
+        let abroad = self
+            .quorum
+            .voters()
+            .filter(|node| cx.cluster.is_abroad(*node));
+        let travel = abroad
+            .map(|node| cx.cluster.gossip.round_trip(node))
+            .max()
+            .unwrap_or_default();
         self.resend
-            .set_due(cx.now.mono + cx.jitter(self.after_loss.double()));
+            .set_due(cx.now.mono + travel + cx.jitter(self.after_loss.double() + 2 * travel));
         self.wait()
     }
 

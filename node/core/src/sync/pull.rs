@@ -16,7 +16,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Placement, Token};
+use quorate_ring::{ClusterConfig, NodeId, Placement, Ring, Token};
 
 use crate::{
     message::{
@@ -409,16 +409,37 @@ pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end:
     ticket
 }
 
-/// True if this node must pull the token's records for buckets with this replica count (placement). It
-/// must if the ring change makes it an owner, or if it stays an owner while the number of owners
-/// shrinks. With `again` (the node lost its data), every owner must.
-fn gains(cx: &Cx<'_>, token: u64, placement: Placement, again: bool) -> bool {
-    let (token, me) = (Token::new(token), cx.cluster.me);
-    let config = &cx.cluster.config;
-    let owners = config.ring.owners(token, placement);
+/// True if a ring change makes `me` pull the token's records of the buckets with this placement. A new owner
+/// must. So must one that stays while the owners get fewer, or the placement gets other counts: those that stay
+/// may be exactly those that have missed a write.
+pub(crate) fn must_pull(
+    config: &ClusterConfig,
+    me: NodeId,
+    token: Token,
+    placement: Placement,
+) -> bool {
+    let ring = &config.ring;
     let keeps_its_place = config.old.as_ref().is_some_and(|old| {
-        let before = old.owners(token, placement);
-        before.contains(&me) && before.len() <= owners.len()
+        let sizes = |ring: &'_ Ring| -> Vec<usize> {
+            let sites = ring.site_owners(ring.partitions().of(token), placement);
+            sites.map(|site| site.nodes.len()).collect()
+        };
+        old.owners(token, placement).contains(&me)
+            && old.counts(placement).eq(ring.counts(placement))
+            && sizes(old)
+                .into_iter()
+                .zip(sizes(ring))
+                .all(|(before, after)| before <= after)
     });
-    owners.contains(&me) && (again || !keeps_its_place)
+    ring.owners(token, placement).contains(&me) && !keeps_its_place
+}
+
+/// True if this node takes a pulled record. With `again`, it has lost its data and takes all that it owns.
+fn gains(cx: &Cx<'_>, token: u64, placement: Placement, again: bool) -> bool {
+    let (config, token, me) = (&cx.cluster.config, Token::new(token), cx.cluster.me);
+    if again {
+        config.ring.owners(token, placement).contains(&me)
+    } else {
+        must_pull(config, me, token, placement)
+    }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_gossip::{Instant, State};
-use quorate_ring::{Member, NodeId, Placement, Ring};
+use quorate_ring::{Member, NodeId, Ring};
 use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
 
 use crate::{
@@ -44,7 +44,9 @@ impl Question for AllStatus {
 
     fn reply(self, cx: &mut Cx<'_>, _: &[NodeId], mut found: BTreeMap<NodeId, NodeStatus>) {
         let mut nodes: Vec<NodeStatus> = Vec::new();
-        for member in members(cx.cluster) {
+        let members = members(cx.cluster);
+        let has_sites = members.iter().any(|member| member.site != members[0].site);
+        for member in members {
             let mut row = found.remove(&member.id).unwrap_or_default();
             row.draining |= cx.cluster.draining.contains(&member.id);
             let state = cx.cluster.gossip.state(member.id).unwrap_or(State::Up);
@@ -52,6 +54,9 @@ impl Question for AllStatus {
             row.name.clone_from(&member.name);
             row.address.clone_from(&member.address);
             row.zone.clone_from(&member.zone);
+            if has_sites {
+                row.site.clone_from(&member.site);
+            }
             row.weight = member.weight;
             row.owned_millionths = owned(cx, member.id);
             if has_left(cx.cluster, member.id) && row.hints_held == 0 {
@@ -86,10 +91,7 @@ impl Question for AllStatus {
             epoch: cx.cluster.ring.epoch().get(),
             ring_state: cx.cluster.config.phase,
             nodes,
-            under_replicated: cx
-                .cluster
-                .catalogue
-                .under_replicated(cx.cluster.ring.members().len()),
+            under_replicated: cx.cluster.catalogue.under_replicated(&cx.cluster.ring),
         };
         cx.reply(self.origin, Response::Status(reply));
     }
@@ -130,17 +132,16 @@ fn state_of_live(cx: &Cx<'_>, node: NodeId) -> NodeState {
     }
 }
 
-/// Returns the node's share of all partition replicas, in millionths. Counts at most three replicas of
-/// each partition.
+/// Returns the node's share of its site's partition replicas, in millionths. Counts at most three replicas
+/// of each partition.
 fn owned(cx: &Cx<'_>, node: NodeId) -> u32 {
     let count = cx.cluster.ring.partitions().count();
-    let n = cx.cluster.ring.replicas_max().min(3);
-    let places = u64::from(count) * u64::from(n);
     let list = |p| {
         cx.cluster
             .ring
-            .partition_owners(quorate_ring::Partition(p), Placement::new(n))
+            .first_in(cx.cluster.site_of(node), quorate_ring::Partition(p), 3)
     };
+    let places = u64::from(count) * list(0).len().max(1) as u64;
     let held = (0..count).filter(|p| list(*p).contains(&node)).count() as u64;
     u32::try_from(held * 1_000_000 / places).unwrap_or(1_000_000)
 }

@@ -87,6 +87,12 @@ impl ReadOp {
         self.needs_a_value() && !known.filter_map(FetchedCopy::outline).any(has_value)
     }
 
+    /// Returns the fallbacks within reach, in the sites that this read asks.
+    pub(super) fn fallbacks_in_reach(&self, cx: &Cx<'_>) -> Vec<NodeId> {
+        cx.cluster
+            .fallbacks_in_reach(&self.address, self.quorum.owners())
+    }
+
     /// Returns the next fallback to ask, if its answer can help.
     pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let wanted = match self.stand_ins(cx) {
@@ -98,7 +104,7 @@ impl ReadOp {
         if self.fallbacks_answered() >= wanted {
             return None;
         }
-        let mut fallbacks = cx.cluster.fallbacks_in_reach(&self.address).into_iter();
+        let mut fallbacks = self.fallbacks_in_reach(cx).into_iter();
         fallbacks.find(|node| !self.asked.contains_key(node))
     }
 

@@ -14,7 +14,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{FetchState, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
-    quorum::Threshold,
+    quorum::Quorum,
     replica::{Caller, Job, Merge},
     request::read_repair::RepairRecord,
     runtime::{
@@ -48,8 +48,7 @@ impl ReadOp {
                 }
             }
         }
-        let recovery =
-            self.own_suspect && self.damage.is_some() && self.others_answered(cx.cluster.me);
+        let recovery = self.own_suspect && self.damage.is_some() && self.others_answered(cx);
         if recovery && !stale.contains(&cx.cluster.me) {
             holders.remove(&cx.cluster.me);
             stale.push(cx.cluster.me);
@@ -151,10 +150,10 @@ impl ReadOp {
             .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.reaches(*node))
     }
 
-    /// True if every replica except `me` has sent an answer that counts.
-    fn others_answered(&self, me: NodeId) -> bool {
-        let all = self.quorum.with(Threshold::All);
-        all.is_met(|node| node == me || self.counts_as_replica(node))
+    /// True if every other replica, in every site, has sent an answer that counts.
+    fn others_answered(&self, cx: &Cx<'_>) -> bool {
+        let all = Quorum::all_of(cx.cluster.owners(&self.address));
+        all.is_met(|node| node == cx.cluster.me || self.counts_as_replica(node))
     }
 
     /// Handles the completion of a repair of the local record.

@@ -6,6 +6,8 @@
 //! time, and counts when it has the hint on disk. Towards W, each replica counts once, whether it
 //! has the write itself or a fallback holds a hint for it. Towards PW, only replicas count.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::ErrorBody;
@@ -14,7 +16,7 @@ use super::WriteOp;
 use crate::{
     cluster::takes_part,
     message::{Message, RpcId, hint::HintMessage},
-    quorum::{Nodes, Quorum, StandIns, Threshold},
+    quorum::{Nodes, Quorum, StandIns},
     request::validate::EventualWrite,
     runtime::{context::Cx, event::Event},
     storage::RecordKey,
@@ -28,12 +30,23 @@ pub(super) fn check_reach(
 ) -> Result<(), ErrorBody> {
     let reaches = |node| cx.cluster.reaches(node);
     // Finding the fallbacks walks along the ring, so do it only if the owners are too few.
-    let fallbacks = if write.sloppy && !quorum.is_met(reaches) {
-        cx.cluster.fallbacks_in_reach(&write.address)
-    } else {
-        Vec::new()
+    let voters: Nodes = quorum.voters().collect();
+    let mut fallbacks: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    if write.sloppy && !quorum.is_met(reaches) {
+        for node in cx.cluster.fallbacks_in_reach(&write.address, &voters) {
+            fallbacks
+                .entry(cx.cluster.site_of(node))
+                .or_default()
+                .push(node);
+        }
+    }
+    let stand_ins = |owners: &[NodeId]| {
+        let spare = owners
+            .first()
+            .and_then(|owner| fallbacks.get(cx.cluster.site_of(*owner)));
+        spare.map_or(StandIns::NONE, |spare| StandIns::Spare(spare))
     };
-    let Some(short) = quorum.shortfall(reaches, StandIns::Spare(&fallbacks)) else {
+    let Some(short) = quorum.shortfall_by(reaches, stand_ins) else {
         return Ok(());
     };
     let option = if short.of_primaries { "pw" } else { "w" };
@@ -69,7 +82,7 @@ impl WriteOp {
 
     /// Asks the next free fallback to store a hint for this replica.
     fn use_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
-        let fallbacks = cx.cluster.fallbacks_in_reach(&self.write.address);
+        let fallbacks = cx.cluster.fallbacks_in_reach(&self.write.address, &[owner]);
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         if let Some(holder) = fallbacks.into_iter().find(free) {
             self.ask_fallback(cx, holder, owner);
@@ -103,7 +116,7 @@ impl WriteOp {
             }
         }
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
-        if self.has_reached(&self.quorum.with(Threshold::count(self.write.w, 0))) {
+        if self.has_reached(&self.quorum.with(self.write.threshold.without_primaries())) {
             return;
         }
         for node in silent {
@@ -137,7 +150,8 @@ impl WriteOp {
             .collect();
         let lacking = self.waiting.iter().find(|(node, copy)| {
             let is_silent = self.quorum.has_voter(**node) && copy.limit.is_none();
-            is_silent && !awaited.contains(node) && !self.is_kept(**node)
+            let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
+            is_silent && is_near && !awaited.contains(node) && !self.is_kept(**node)
         });
         let Some((&owner, _)) = lacking else {
             return;

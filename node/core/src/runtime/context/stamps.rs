@@ -38,7 +38,10 @@ impl Cx<'_> {
     pub(crate) fn expect_clocks(&mut self) {
         let members = self.cluster.ring.members().iter().map(|member| member.id);
         let others = members.filter(|node| *node != self.cluster.me);
-        self.clock.expect(others.collect());
+        self.clock.expect(others.clone().collect());
+        let is_alone_enough = self.cluster.is_majority_of_site(|_| true);
+        let in_site = others.filter(|node| is_alone_enough && !self.cluster.is_abroad(*node));
+        self.clock.expect_in_site(in_site.collect());
     }
 
     /// True if this process has heard the clocks of a majority of the ring, its own included.

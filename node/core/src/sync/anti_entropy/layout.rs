@@ -53,14 +53,32 @@ impl Layout {
     }
 }
 
-/// Returns the spans of Merkle leaves that both nodes own, with adjacent spans joined.
+/// True if two nodes compare a partition. Within a site all owners do. Between sites the i-th owner compares
+/// with the i-th, modulo the smaller count, so that a difference crosses only once for each replica.
+fn are_partners(
+    ring: &Ring,
+    partition: Partition,
+    placement: Placement,
+    nodes: [NodeId; 2],
+) -> bool {
+    let place = |node| {
+        let mut sites = ring.site_owners(partition, placement);
+        sites.find_map(|site| Some((site, site.nodes.iter().position(|owner| *owner == node)?)))
+    };
+    let [Some((a, i)), Some((b, j))] = nodes.map(place) else {
+        return false;
+    };
+    let smaller = a.nodes.len().min(b.nodes.len());
+    a.site == b.site || i % smaller == j % smaller
+}
+
+/// Returns the spans of Merkle leaves that two nodes compare, with adjacent spans joined.
 pub(super) fn common(ring: &Ring, placement: Placement, a: NodeId, b: NodeId) -> Vec<Span> {
     let count = ring.partitions().count();
     let width = LEAF_BITS - count.trailing_zeros();
     let mut spans: Vec<Span> = Vec::new();
     for partition in 0..count {
-        let owners = ring.partition_owners(Partition(partition), placement);
-        if !owners.contains(&a) || !owners.contains(&b) {
+        if !are_partners(ring, Partition(partition), placement, [a, b]) {
             continue;
         }
         let (first, end) = (partition << width, (partition + 1) << width);

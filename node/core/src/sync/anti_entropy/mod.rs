@@ -11,6 +11,7 @@
 
 mod answer;
 mod layout;
+mod reports;
 mod session;
 mod trees;
 
@@ -42,9 +43,9 @@ use crate::{
     cluster::Cluster,
     gc::{self, queue::Queue},
     message::{
-        Class, Message, RpcId,
+        RpcId,
         maintenance::ScrubProgress,
-        sync::{ASK_LEAVES_MAX, KeyRange, PairReport, TreeMessage, TreeReadiness},
+        sync::{ASK_LEAVES_MAX, KeyRange, TreeMessage, TreeReadiness},
     },
     replica::{Caller, Done, Job, RecordChange, Refusal},
     runtime::{
@@ -57,11 +58,12 @@ use crate::{
     storage::{
         RecordKey, ScanResult, Ticket, Write,
         gap::Gap,
-        trie::{LEAVES, Prefix, first_token, leaf_of},
+        trie::{LEAVES, first_token, leaf_of},
     },
 };
 
-/// Maximum number of Merkle tree comparisons that this node leads at once.
+/// Maximum number of Merkle tree comparisons that this node leads at once, within its site. As many may run
+/// with other sites, so that those slow ones never hold up local repair.
 const SESSIONS_MAX: usize = 2;
 /// Maximum number of peers' requests that wait for the local store at once.
 const ANSWERS_MAX: usize = 32;
@@ -156,6 +158,8 @@ impl AntiEntropy {
         {
             return;
         }
+        // A bucket may have moved to another tree.
+        self.forest.learn(&cx.cluster.catalogue);
         let mut before = std::mem::take(&mut self.pairs);
         let keys: Vec<PairKey> = self.layout.pairs().collect();
         for key in keys {
@@ -214,8 +218,11 @@ impl AntiEntropy {
         let mut due: Vec<(Instant, PairKey)> = due.map(|(key, pair)| (pair.next, *key)).collect();
         due.sort_unstable();
         for (_, pair) in due {
-            if self.sessions.len() >= SESSIONS_MAX {
-                return;
+            let is_alike = |session: &&Session| {
+                cx.cluster.is_abroad(session.peer) == cx.cluster.is_abroad(pair.0)
+            };
+            if self.sessions.values().filter(is_alike).count() >= SESSIONS_MAX {
+                continue;
             }
             let id = self.task();
             // An operator's request compares all leaves.
@@ -336,6 +343,19 @@ impl AntiEntropy {
             pair.agreed = Some(session.begun);
             pair.generation = session.generation;
             pair.next = now + interval * 3 / 4 + jitter;
+            if cx.cluster.is_abroad(session.peer) {
+                let ms_ago =
+                    u64::try_from(now.since(session.begun).as_millis()).unwrap_or(u64::MAX);
+                answer::send(
+                    cx,
+                    session.peer,
+                    RpcId(0),
+                    TreeMessage::Agreed {
+                        placement: session.placement,
+                        ms_ago,
+                    },
+                );
+            }
         }
         if session.generation < self.generation {
             pair.next = now + RETRY_MIN / 4;
@@ -393,6 +413,7 @@ impl AntiEntropy {
             | TreeMessage::Chunks { .. }
             | TreeMessage::Pushed { .. }
             | TreeMessage::AskRoots { .. }
+            | TreeMessage::Agreed { .. }
             | TreeMessage::Roots { .. } => None,
         };
         if let Some(answer) = answer {
@@ -408,47 +429,6 @@ impl AntiEntropy {
             let (to, rpc) = (answer.from, answer.rpc);
             answer::send(cx, to, rpc, answer.into_message());
         }
-    }
-
-    fn roots(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, compare: bool) {
-        let now = cx.now.mono;
-        if compare {
-            self.generation += 1;
-            for pair in self.pairs.values_mut() {
-                pair.next = now;
-                pair.after_failure.reset();
-            }
-            self.next_tick = now;
-        }
-        let body = TreeMessage::Roots {
-            ready: self.is_ready() && cx.replica.hints().is_complete(),
-            hints: cx.replica.hints().count() as u64,
-            generation: self.generation,
-            pairs: self.pairs_of(cx.cluster.me, now),
-        };
-        cx.out
-            .send(from, Class::Control, Message::Tree { id, body });
-    }
-
-    fn pairs_of(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
-        let report = |((peer, placement), pair): (&PairKey, &Pair)| {
-            let domain = self.layout.domain((*peer, *placement));
-            let trie = self.forest.trie(*placement);
-            let ago = |agreed| u64::try_from(now.since(agreed).as_millis()).unwrap_or(u64::MAX);
-            PairReport {
-                peer: *peer,
-                placement: *placement,
-                root: trie.map_or(0, |trie| trie.sum_within(Prefix::ROOT, domain)),
-                leads: me < *peer,
-                generation: pair.generation,
-                agreed_ms_ago: pair.agreed.map(ago),
-                behind_keys: pair.behind,
-                moved_keys: pair.moved_keys,
-                moved_bytes: pair.moved_bytes,
-                trouble: pair.trouble.to_owned(),
-            }
-        };
-        self.pairs.iter().map(report).collect()
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: &TreeMessage) {
@@ -604,6 +584,7 @@ impl AntiEntropy {
             | TreeMessage::Push { .. } => {
                 self.make(cx, from, id, message);
             }
+            TreeMessage::Agreed { placement, ms_ago } => self.agreed(cx, (from, placement), ms_ago),
             TreeMessage::AskRoots { compare } => self.roots(cx, from, id, compare),
             TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
@@ -751,11 +732,6 @@ impl AntiEntropy {
         expiry.map_or(next, |expiry| next.min(expiry))
     }
 
-    /// The state of synchronisation with each peer.
-    pub(crate) fn pairs(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
-        self.pairs_of(me, now)
-    }
-
     /// Returns the progress of the scrub, the scan of all records for damage. With `begin`, first
     /// requests a new scan.
     pub(crate) fn scrub(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
@@ -772,7 +748,7 @@ impl AntiEntropy {
     /// Returns the name, current size and size limit of each of anti-entropy's in-memory collections.
     pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
-            ("tree_sessions", self.sessions.len(), SESSIONS_MAX),
+            ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
             ("tree_answers", self.answers.len(), ANSWERS_MAX),
             ("tree_doubts", self.forest.doubts(), LEAVES as usize),
         ]

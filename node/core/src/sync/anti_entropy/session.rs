@@ -590,6 +590,7 @@ impl Session {
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. }
             | TreeMessage::AskRoots { .. }
+            | TreeMessage::Agreed { .. }
             | TreeMessage::Roots { .. } => SessionStatus::Failed("an answer of the wrong kind"),
         }
     }

@@ -190,7 +190,7 @@ pub(crate) struct Forest {
     life: (NodeUuid, u64),
     hasher: Hasher,
     tries: BTreeMap<Placement, Trie>,
-    /// The placement (replica count) of each bucket, which never changes.
+    /// The placement (replica count) of each bucket whose records the tries include.
     placements: BTreeMap<BucketId, Placement>,
     /// The Merkle leaves with records of buckets that this node does not know yet, and the hash of the
     /// bucket catalogue when they were scanned. They are rescanned when the catalogue changes.
@@ -304,10 +304,12 @@ impl Forest {
         }
     }
 
-    /// Begins to rebuild the tries if they include records of a dropped bucket.
+    /// Begins to rebuild the tries if they include records of a bucket that was dropped, or has another
+    /// placement now.
     fn forget_dropped(&mut self, catalogue: &Catalogue) {
         let before = self.placements.len();
-        self.placements.retain(|id, _| !catalogue.is_dropped(*id));
+        self.placements
+            .retain(|id, placement| catalogue.placement(*id) == Some(*placement));
         if self.placements.len() < before {
             // Reset only the scan's progress. The leaf hashes stay until the scan replaces them,
             // because they must equal the hashes on disk.

@@ -137,14 +137,18 @@ fn compare(
     }
     let (name, peer) = (cx.cluster.name(node), cx.cluster.name(pair.peer));
     if !equal && theirs.is_some() {
-        let placement = pair.placement;
+        let placement = cx.cluster.ring.describe(pair.placement);
         let reason = format!("{name} and {peer} differ ({placement})");
         reply.reasons.push(reason);
     }
     reply.pairs.push(PairStatus {
         node: name,
         peer,
-        n: pair.placement.replicas(),
+        n: cx
+            .cluster
+            .ring
+            .counts(pair.placement)
+            .fold(0, |sum: u8, (_, count)| sum.saturating_add(count)),
         equal,
         done: pair.leads && generation <= pair.generation,
         agreed_ms_ago: pair.agreed_ms_ago,

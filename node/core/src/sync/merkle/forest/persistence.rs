@@ -72,11 +72,11 @@ impl Forest {
         for (key, value) in items.iter().flatten() {
             match trees::parse(key, value) {
                 Some(TreeItem::Seal(check, buckets)) if self.is_current(check) => {
-                    let replicas = buckets.into_iter().map(|id| {
+                    let replicas = buckets.into_iter().map(|(id, placement)| {
                         let id = BucketId(id);
-                        Some((id, catalogue.placement(id)?))
+                        (catalogue.placement(id)? == placement).then_some((id, placement))
                     });
-                    // A dropped bucket voids the seal (the marker that the stored hashes are valid),
+                    // A bucket that was dropped, or has another placement, voids the seal,
                     // because the hashes still include the bucket's records.
                     self.saved.sealed = replicas.collect();
                 }
@@ -206,8 +206,8 @@ impl Forest {
         // The seal, the marker that the stored hashes are valid, stays true unless a bucket is dropped. If
         // there is no such seal, a new one must wait until every leaf on disk is correct or marked unknown.
         let holds = sealed.is_some_and(|sealed| {
-            let mut buckets = sealed.keys();
-            buckets.all(|id| self.placements.contains_key(id))
+            let mut buckets = sealed.iter();
+            buckets.all(|(id, placement)| self.placements.get(id) == Some(placement))
         });
         let is_due = sealed != Some(&self.placements) || !self.saved.is_renewed;
         let mut seals = is_due && (holds || self.is_built() && !self.has_work());
@@ -233,7 +233,12 @@ impl Forest {
         }
         if seals {
             let check = self.hasher.life(self.life);
-            writes.push(trees::seal(check, self.placements.keys().map(|id| id.0)));
+            writes.push(trees::seal(
+                check,
+                self.placements
+                    .iter()
+                    .map(|(id, placement)| (id.0, *placement)),
+            ));
         }
         if writes.is_empty() {
             return None;

@@ -1,0 +1,239 @@
+//! Answers who owns a key, who may stand in for its owners, and which of them a request needs.
+
+use quorate_ring::{NodeId, Partition, Ring, SiteOwners, Token};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Sites};
+
+use super::Cluster;
+use crate::{
+    quorum::{Quorum, Threshold},
+    storage::{BucketId, RecordKey},
+};
+
+/// The maximum number of nodes of one site that are considered as fallbacks for a key.
+const FALLBACKS_MAX: usize = 16;
+
+/// The sites in which a request must meet its quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SiteScope {
+    /// The node that has taken the request from its client. The site that serves it comes first.
+    pub(crate) via: NodeId,
+    /// How many sites. A placement may have fewer.
+    pub(crate) count: u8,
+}
+
+impl SiteScope {
+    /// Returns the scope of the one site that serves the clients of `via`.
+    pub(crate) const fn local(via: NodeId) -> Self {
+        Self { via, count: 1 }
+    }
+
+    /// Checks a request's `sites`, and returns their number.
+    pub(crate) fn count(bucket: &BucketInfo, sites: Option<Sites>) -> Result<u8, ErrorBody> {
+        let all = bucket.site_count();
+        match sites {
+            None => Ok(1),
+            Some(Sites::All) => Ok(u8::MAX),
+            Some(Sites::Count(count)) if (1..=all).contains(&count.into()) => Ok(count),
+            Some(Sites::Count(count)) => {
+                let message = format!(
+                    "sites is 1 to {all} for bucket {:?}, not {count}",
+                    bucket.name
+                );
+                Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
+            }
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns the key's owners in all sites, in the ring that serves reads. Empty if its bucket is unknown.
+    pub(crate) fn owners(&self, address: &RecordKey) -> Vec<NodeId> {
+        self.owners_in(&self.ring, address)
+            .flat_map(|site| site.nodes)
+            .copied()
+            .collect()
+    }
+
+    /// Returns those of the key's owners that serve the clients of this node: all of a strong key, and those
+    /// of one site otherwise.
+    pub(crate) fn near_owners(&self, address: &RecordKey) -> Vec<NodeId> {
+        self.quorum(address, Threshold::All).owners().to_vec()
+    }
+
+    /// During a ring change, returns the key's owners in the ring that does not serve reads; a
+    /// write needs their quorum as well. Empty if no ring change moves the key.
+    pub(crate) fn others(&self, address: &RecordKey) -> Vec<NodeId> {
+        let sites = self
+            .second_ring(address)
+            .into_iter()
+            .flat_map(|ring| self.owners_in(ring, address));
+        sites.flat_map(|site| site.nodes).copied().collect()
+    }
+
+    /// Returns the key's owners in all sites and in both rings, each once.
+    pub(crate) fn holders(&self, address: &RecordKey) -> Vec<NodeId> {
+        let (mut owners, mut others) = (self.owners(address), self.others(address));
+        others.retain(|node| !owners.contains(node));
+        owners.append(&mut others);
+        owners
+    }
+
+    /// Returns the quorum for this node's clients, in the ring that serves reads.
+    pub(crate) fn quorum(&self, address: &RecordKey, threshold: Threshold) -> Quorum {
+        self.quorum_for(address, threshold, SiteScope::local(self.me))
+    }
+
+    /// Returns the quorum in the sites of `scope`, in the ring that serves reads.
+    pub(crate) fn quorum_for(
+        &self,
+        address: &RecordKey,
+        threshold: Threshold,
+        scope: SiteScope,
+    ) -> Quorum {
+        self.quorum_in(&self.ring, address, threshold, scope)
+    }
+
+    /// Returns the quorum of a partition for this node's clients, in the ring that serves reads.
+    pub(crate) fn partition_quorum(
+        &self,
+        bucket: &BucketInfo,
+        partition: Partition,
+        threshold: Threshold,
+    ) -> Quorum {
+        Quorum::for_site(threshold, &self.ring, partition, bucket, self.site())
+    }
+
+    /// Returns the quorum that a write needs. While a ring change moves the key, the quorum spans the old and
+    /// the new ring. Another site may serve the client in each, and its later reads find the write in both.
+    pub(crate) fn joint_quorum(
+        &self,
+        address: &RecordKey,
+        threshold: Threshold,
+        scope: SiteScope,
+    ) -> Quorum {
+        let first = self.quorum_for(address, threshold, scope);
+        match self.second_ring(address) {
+            Some(ring) => first.joint(self.quorum_in(ring, address, threshold, scope)),
+            None => first,
+        }
+    }
+
+    fn quorum_in(
+        &self,
+        ring: &Ring,
+        address: &RecordKey,
+        threshold: Threshold,
+        scope: SiteScope,
+    ) -> Quorum {
+        // The bucket is unknown or dropped. A quorum without owners is never met.
+        let Some(bucket) = self.catalogue.info(address.bucket) else {
+            return Quorum::all_of([]);
+        };
+        let (partition, site) = (
+            ring.partitions().of(Token::new(address.token)),
+            self.site_of(scope.via),
+        );
+        if scope.count == 1 || bucket.mode == Mode::Strong {
+            return Quorum::for_site(threshold, ring, partition, bucket, site);
+        }
+        let first = ring.serving(partition, bucket.placement(), site);
+        let mut sites: Vec<_> = self.owners_in(ring, address).collect();
+        let takes_all = sites.len() <= scope.count.into();
+        sites.sort_by_cached_key(|owners| {
+            let is_short =
+                !Quorum::in_sites(threshold, [*owners]).is_met(|node| self.reaches(node));
+            let distance = owners
+                .nodes
+                .iter()
+                .map(|node| self.gossip.round_trip(*node))
+                .max();
+            (
+                Some(*owners) != first,
+                (!takes_all).then_some((is_short, distance)),
+            )
+        });
+        Quorum::in_sites(threshold, sites.into_iter().take(scope.count.into()))
+    }
+
+    fn second_ring(&self, address: &RecordKey) -> Option<&Ring> {
+        let ring = self.other.as_deref();
+        ring.filter(|_| self.config.moved(Token::new(address.token)))
+    }
+
+    fn owners_in<'a>(
+        &self,
+        ring: &'a Ring,
+        address: &RecordKey,
+    ) -> impl Iterator<Item = SiteOwners<'a>> + use<'a> {
+        let partition = ring.partitions().of(Token::new(address.token));
+        let placement = self.catalogue.placement(address.bucket).into_iter();
+        placement.flat_map(move |placement| ring.site_owners(partition, placement))
+    }
+
+    /// Returns the nodes that may keep hints for the key's owners in the sites for which `is_wanted` holds,
+    /// in order of preference. Owners in either ring are excluded.
+    fn fallbacks_in(&self, address: &RecordKey, is_wanted: impl Fn(&str) -> bool) -> Vec<NodeId> {
+        let (mut found, holders) = (Vec::new(), self.holders(address));
+        for ring in [&*self.ring].into_iter().chain(self.second_ring(address)) {
+            let partition = ring.partitions().of(Token::new(address.token));
+            for owners in self
+                .owners_in(ring, address)
+                .filter(|owners| is_wanted(owners.site))
+            {
+                for node in ring.fallbacks_for(partition, owners).take(FALLBACKS_MAX) {
+                    if !holders.contains(&node) && !found.contains(&node) {
+                        found.push(node);
+                    }
+                }
+            }
+        }
+        found
+    }
+
+    /// Returns the key's fallbacks in the site of `owner`. A hint never leaves its owner's site.
+    pub(crate) fn fallbacks_for(&self, address: &RecordKey, owner: NodeId) -> Vec<NodeId> {
+        self.fallbacks_in(address, |site| site == self.site_of(owner))
+    }
+
+    /// Returns the key's fallbacks that this node reaches, in the sites of these owners.
+    pub(crate) fn fallbacks_in_reach(&self, address: &RecordKey, owners: &[NodeId]) -> Vec<NodeId> {
+        let mut all = self.fallbacks_in(address, |site| {
+            owners.iter().any(|owner| self.site_of(*owner) == site)
+        });
+        all.retain(|node| self.reaches(*node));
+        all
+    }
+
+    /// True if this node owns the key, in the old or the new ring during a ring change.
+    pub(crate) fn belongs_here(&self, address: &RecordKey) -> bool {
+        self.belongs_to(self.me, address)
+    }
+
+    /// True if `node` owns the key, in the old or the new ring during a ring change.
+    pub(crate) fn belongs_to(&self, node: NodeId, address: &RecordKey) -> bool {
+        let owns = |ring| {
+            self.owners_in(ring, address)
+                .any(|site| site.nodes.contains(&node))
+        };
+        owns(&self.ring) || self.second_ring(address).is_some_and(owns)
+    }
+
+    /// True if the bucket has replicas in this node's site, in the old or the new ring.
+    pub(crate) fn is_in_this_site(&self, bucket: BucketId) -> bool {
+        let mut rings = [&self.ring].into_iter().chain(&self.other);
+        let placement = self.catalogue.placement(bucket);
+        placement.is_some_and(|placement| {
+            rings.any(|ring| ring.counts(placement).any(|(site, _)| site == self.site()))
+        })
+    }
+
+    /// Returns the site whose replicas of a bucket serve this node's clients. `None` if those of all sites do.
+    pub(crate) fn serving_site(&self, bucket: &BucketInfo) -> Option<&str> {
+        let serving = self
+            .ring
+            .serving(Partition(0), bucket.placement(), self.site());
+        serving
+            .filter(|_| bucket.mode != Mode::Strong)
+            .map(|owners| owners.site)
+    }
+}

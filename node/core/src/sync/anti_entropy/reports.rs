@@ -1,0 +1,95 @@
+//! Tells operators how far this node and its peers differ, and lets them ask for a comparison.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::SiteLag;
+
+use super::{AntiEntropy, Pair, layout::PairKey};
+use crate::{
+    cluster::Cluster,
+    message::{
+        Class, Message, RpcId,
+        sync::{PairReport, TreeMessage},
+    },
+    runtime::context::Cx,
+    storage::trie::Prefix,
+};
+
+impl AntiEntropy {
+    pub(super) fn roots(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, compare: bool) {
+        let now = cx.now.mono;
+        if compare {
+            self.generation += 1;
+            for pair in self.pairs.values_mut() {
+                pair.next = now;
+                pair.after_failure.reset();
+            }
+            self.next_tick = now;
+        }
+        let body = TreeMessage::Roots {
+            ready: self.is_ready() && cx.replica.hints().is_complete(),
+            hints: cx.replica.hints().count() as u64,
+            generation: self.generation,
+            pairs: self.pairs(cx.cluster.me, now),
+        };
+        cx.out
+            .send(from, Class::Control, Message::Tree { id, body });
+    }
+
+    /// The state of synchronisation with each peer.
+    pub(crate) fn pairs(&self, me: NodeId, now: Instant) -> Vec<PairReport> {
+        let report = |((peer, placement), pair): (&PairKey, &Pair)| {
+            let domain = self.layout.domain((*peer, *placement));
+            let trie = self.forest.trie(*placement);
+            let ago = |agreed| u64::try_from(now.since(agreed).as_millis()).unwrap_or(u64::MAX);
+            PairReport {
+                peer: *peer,
+                placement: *placement,
+                root: trie.map_or(0, |trie| trie.sum_within(Prefix::ROOT, domain)),
+                leads: me < *peer,
+                generation: pair.generation,
+                agreed_ms_ago: pair.agreed.map(ago),
+                behind_keys: pair.behind,
+                moved_keys: pair.moved_keys,
+                moved_bytes: pair.moved_bytes,
+                trouble: pair.trouble.to_owned(),
+            }
+        };
+        self.pairs.iter().map(report).collect()
+    }
+
+    /// Notes that a comparison has agreed, which a peer in another site has led. During a cut, each side must
+    /// know this by itself.
+    pub(super) fn agreed(&mut self, cx: &Cx<'_>, pair: PairKey, ms_ago: u64) {
+        let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip(pair.0);
+        let uptime = cx.now.mono.since(cx.cluster.started);
+        if let (Some(pair), Some(after_start)) =
+            (self.pairs.get_mut(&pair), uptime.checked_sub(age))
+        {
+            pair.agreed = pair.agreed.max(Some(cx.cluster.started + after_start));
+        }
+    }
+
+    /// Returns how far this node and its partners in each other site may differ.
+    pub(crate) fn site_lags(&self, cluster: &Cluster) -> Vec<SiteLag> {
+        let mut sites: BTreeMap<&str, Vec<&Pair>> = BTreeMap::new();
+        for ((peer, _), pair) in self
+            .pairs
+            .iter()
+            .filter(|((peer, _), _)| cluster.is_abroad(*peer))
+        {
+            sites.entry(cluster.site_of(*peer)).or_default().push(pair);
+        }
+        let lag = |(site, pairs): (&str, Vec<&Pair>)| {
+            let oldest = pairs.iter().map(|pair| pair.agreed).min().flatten();
+            SiteLag {
+                site: site.to_owned(),
+                agreed_seconds_ago: oldest.map(|agreed| cluster.now.mono.since(agreed).as_secs()),
+                behind_keys: pairs.iter().map(|pair| pair.behind).sum(),
+            }
+        };
+        sites.into_iter().map(lag).collect()
+    }
+}

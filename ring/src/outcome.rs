@@ -1,0 +1,323 @@
+//! Applies staged changes to a ring: first those of its members, then those of placements and buckets.
+//!
+//! A bucket has the same placement id in the old and the new ring; only the rule behind the id changes. A
+//! bucket that parts from others therefore gets a new id, which the old ring learns too.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{
+    config::ClusterConfig,
+    ids::NodeId,
+    member::{Member, check_name},
+    partition::Partitions,
+    placement::{Placement, PlacementRule, SiteCounts},
+    ring::{Ring, RingError},
+    staged::{Change, Staged, Target},
+};
+
+/// Why the staged changes cannot be turned into a plan.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    /// Nothing is staged.
+    #[error("nothing is staged; see quorate ring stage --help")]
+    Nothing,
+    /// The node to change is not a member.
+    #[error("{0:?} is not a member of the ring")]
+    NoMember(String),
+    /// The node to join is already a member.
+    #[error("{0:?} is a member of the ring already")]
+    Member(String),
+    /// One staged change declares the node dead, and another one makes it a member.
+    #[error(
+        "{0:?} cannot be removed as dead and join in one change; withdraw the staged changes with \
+         quorate ring unstage, and stage one of the two"
+    )]
+    DeadMember(String),
+    /// An invalid number of partitions.
+    #[error("{0} partitions are not possible: a power of two from 8 to 65,536, twice or half")]
+    Partitions(u32),
+    /// The changes do not lead to a valid ring.
+    #[error(transparent)]
+    Ring(#[from] RingError),
+    /// An invalid weight, zone or placement.
+    #[error("{0}")]
+    Setting(String),
+}
+
+/// The placement of each bucket, by the bucket's name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BucketPlacements(pub BTreeMap<String, Placement>);
+
+impl BucketPlacements {
+    pub(crate) fn used(&self) -> BTreeSet<Placement> {
+        self.0.values().copied().collect()
+    }
+}
+
+/// A cluster with one bucket.
+impl From<Placement> for BucketPlacements {
+    fn from(placement: Placement) -> Self {
+        Self([("default".to_owned(), placement)].into())
+    }
+}
+
+/// What follows from the staged changes.
+pub(crate) struct Outcome {
+    /// The ring in force, with a rule for each new id of a bucket.
+    pub(crate) old: Ring,
+    pub(crate) ring: Ring,
+    pub(crate) dead: Vec<NodeId>,
+    pub(crate) buckets: BucketPlacements,
+}
+
+impl Outcome {
+    pub(crate) fn new(
+        config: &ClusterConfig,
+        staged: &Staged,
+        buckets: BucketPlacements,
+    ) -> Result<Self, PlanError> {
+        let (ring, dead) = with_members(config, staged)?;
+        let mut outcome = Self {
+            old: config.ring.clone(),
+            ring,
+            dead,
+            buckets,
+        };
+        for change in staged.changes() {
+            if let Change::Placement(name, counts) = change {
+                outcome.define(name, counts)?;
+            }
+        }
+        // The buckets that go the same way, by their present id and the text of their new rule.
+        let mut movers: BTreeMap<(Placement, String), (PlacementRule, Vec<&String>)> =
+            BTreeMap::new();
+        for change in staged.changes() {
+            // A bucket may have been dropped since its change was staged.
+            if let Change::Bucket(name, target) = change
+                && let Some(&from) = outcome.buckets.0.get(name)
+            {
+                let rule = outcome.rule(target)?;
+                let way = (from, format!("{} {}", rule.name, rule.counts));
+                movers.entry(way).or_insert((rule, Vec::new())).1.push(name);
+            }
+        }
+        for ((from, _), (rule, names)) in movers {
+            outcome.shift(from, rule, &names)?;
+        }
+        outcome.check_sites()?;
+        outcome.forget_unused();
+        Ok(outcome)
+    }
+
+    fn check_counts(&self, counts: &SiteCounts) -> Result<(), PlanError> {
+        let limit = self.ring.replicas_limit();
+        for (site, count) in counts.iter() {
+            let nodes = self.ring.members_in(site).count();
+            let place = if self.ring.has_several_sites() {
+                format!("site {site}")
+            } else {
+                "the ring".to_owned()
+            };
+            return Err(PlanError::Setting(if nodes == 0 {
+                let known = self.ring.sites().collect::<Vec<_>>().join(", ");
+                format!(
+                    "no member is in site {site:?}; the sites are {known}. Stage the join of its nodes first"
+                )
+            } else if nodes < count.into() {
+                format!("{place} has {nodes} nodes, too few for {count} replicas")
+            } else if limit < count {
+                format!("{count} replicas are more than replicas_max = {limit} of this cluster")
+            } else {
+                continue;
+            }));
+        }
+        Ok(())
+    }
+
+    fn free_id(&self) -> Result<Placement, PlanError> {
+        let is_free =
+            |id: &Placement| !self.ring.rules.contains_key(id) && !self.old.rules.contains_key(id);
+        let full = || PlanError::Setting("the ring has no room for another placement".to_owned());
+        Placement::for_rules().find(is_free).ok_or_else(full)
+    }
+
+    fn define(&mut self, name: &str, counts: &SiteCounts) -> Result<(), PlanError> {
+        check_name(name).map_err(|error| PlanError::Setting(error.to_string()))?;
+        self.check_counts(counts)?;
+        if self.ring.placement(name).is_none() {
+            let rule = PlacementRule {
+                name: name.to_owned(),
+                counts: counts.clone(),
+            };
+            self.ring.rules.insert(self.free_id()?, rule);
+        }
+        for rule in self
+            .ring
+            .rules
+            .values_mut()
+            .filter(|rule| rule.name == name)
+        {
+            rule.counts = counts.clone();
+        }
+        Ok(())
+    }
+
+    fn rule(&self, target: &Target) -> Result<PlacementRule, PlanError> {
+        let rule = match target {
+            Target::Placement(name) => self.ring.placement(name).map(|id| self.ring.rules[&id].clone()).ok_or_else(|| {
+                format!("there is no placement {name:?}; define it with `quorate ring stage placement`")
+            }),
+            Target::Replicas(_) if self.ring.has_several_sites() => {
+                Err("the ring has several sites, so a bucket needs --placement instead of --n".to_owned())
+            }
+            Target::Replicas(0) => Err("n is at least 1".to_owned()),
+            Target::Replicas(n) => Ok(PlacementRule { name: String::new(), counts: SiteCounts::of(self.ring.home(), *n) }),
+        };
+        let rule = rule.map_err(PlanError::Setting)?;
+        self.check_counts(&rule.counts)?;
+        Ok(rule)
+    }
+
+    /// Gives the buckets `names`, which have the id `from`, a new rule.
+    fn shift(
+        &mut self,
+        from: Placement,
+        rule: PlacementRule,
+        names: &[&String],
+    ) -> Result<(), PlanError> {
+        let plain = from.plain().map(|n| PlacementRule {
+            name: String::new(),
+            counts: SiteCounts::of(self.old.home(), n),
+        });
+        let Some(before) = plain.clone().or_else(|| self.old.rules.get(&from).cloned()) else {
+            return Ok(());
+        };
+        let present = self.ring.rules.get(&from).or(plain.as_ref()).cloned();
+        if present.as_ref() == Some(&rule) {
+            return Ok(());
+        }
+        let is_shared = self.buckets.0.values().filter(|id| **id == from).count() > names.len();
+        let id = if is_shared || plain.is_some() {
+            self.free_id()?
+        } else {
+            from
+        };
+        self.old.rules.insert(id, before);
+        self.ring.rules.insert(id, rule);
+        // The name of the former placement stays known.
+        if let Some(left) = present
+            .filter(|left| !left.name.is_empty() && self.ring.placement(&left.name).is_none())
+        {
+            self.ring.rules.insert(self.free_id()?, left);
+        }
+        self.buckets
+            .0
+            .extend(names.iter().map(|name| ((*name).clone(), id)));
+        Ok(())
+    }
+
+    /// Refuses to remove the last member of a site in which a bucket has replicas.
+    fn check_sites(&self) -> Result<(), PlanError> {
+        for (bucket, placement) in &self.buckets.0 {
+            let ring = if placement.plain().is_some() {
+                &self.old
+            } else {
+                &self.ring
+            };
+            if let Some((site, _)) = ring
+                .counts(*placement)
+                .find(|(site, _)| self.ring.table(site).is_none())
+            {
+                return Err(PlanError::Setting(format!(
+                    "site {site} would have no member, but bucket {bucket:?} has replicas there. First stage a \
+                     placement without that site"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops the sites that are gone, and the rules that neither a bucket nor a name needs.
+    fn forget_unused(&mut self) {
+        let (used, before) = (self.buckets.used(), self.ring.clone());
+        self.ring.rules.retain(|id, rule| {
+            rule.counts
+                .0
+                .retain(|(site, _)| before.table(site).is_some());
+            let is_named = before.placement(&rule.name) == Some(*id) && !rule.counts.0.is_empty();
+            is_named || used.contains(id)
+        });
+    }
+}
+
+fn changed(member: &Member, zone: &str, weight: u32) -> Result<Member, PlanError> {
+    let changed = Member::new(&member.name, &member.address, zone, weight);
+    let changed = changed.and_then(|changed| changed.in_site(&member.site));
+    changed.map_err(|error| PlanError::Setting(error.to_string()))
+}
+
+/// Returns the ring with the staged members and partitions, and the members that are declared dead.
+fn with_members(config: &ClusterConfig, staged: &Staged) -> Result<(Ring, Vec<NodeId>), PlanError> {
+    let old = &config.ring;
+    // An operator may declare a node dead even after it has left the ring: the other members are
+    // still waiting for it to hand over its records.
+    let has_left = |id: NodeId| old.member(id).is_none() && config.concerned().contains(&id);
+    let mut members = old.members().to_vec();
+    let mut replacements = BTreeMap::new();
+    let mut dead = Vec::new();
+    let mut base = old.clone();
+    let find = |members: &[Member], name: &str| {
+        let at = members.iter().position(|member| member.name == name);
+        at.ok_or_else(|| PlanError::NoMember(name.to_owned()))
+    };
+    let fresh = |members: &[Member], member: &Member| {
+        if members.iter().any(|known| known.name == member.name) {
+            return Err(PlanError::Member(member.name.clone()));
+        }
+        Ok(member.clone())
+    };
+    for change in staged.changes() {
+        match change {
+            Change::Join(member) => members.push(fresh(&members, member)?),
+            Change::Leave(name) => {
+                members.remove(find(&members, name)?);
+            }
+            Change::Remove(name) if has_left(NodeId::of_name(name)) => {
+                dead.push(NodeId::of_name(name));
+            }
+            Change::Remove(name) => dead.push(members.remove(find(&members, name)?).id),
+            Change::Replace(name, member) => {
+                let member = fresh(&members, member)?;
+                let at = find(&members, name)?;
+                if members[at].site != member.site {
+                    return Err(PlanError::Setting(format!(
+                        "{name} is in site {}, and {} in site {}: stage a join and a leave instead",
+                        members[at].site, member.name, member.site
+                    )));
+                }
+                replacements.insert(members[at].id, member.id);
+                members[at] = member;
+            }
+            Change::Weight(name, weight) => {
+                let at = find(&members, name)?;
+                members[at] = changed(&members[at], &members[at].zone, *weight)?;
+            }
+            Change::Zone(name, zone) => {
+                let at = find(&members, name)?;
+                members[at] = changed(&members[at], zone, members[at].weight)?;
+            }
+            Change::Placement(..) | Change::Bucket(..) => {}
+            Change::Resize(count) => {
+                base = Partitions::new(*count)
+                    .and_then(|partitions| base.resized(partitions))
+                    .ok_or(PlanError::Partitions(*count))?;
+            }
+        }
+    }
+    // Refuse a member that is also declared dead. The ring change would not wait for its transfers,
+    // so it would serve reads without any data.
+    if let Some(member) = members.iter().find(|member| dead.contains(&member.id)) {
+        return Err(PlanError::DeadMember(member.name.clone()));
+    }
+    Ok((base.successor_with(members, &replacements)?, dead))
+}
