@@ -58,8 +58,10 @@ fn a_zone_may_change_beside_a_weight_and_the_spread_follows() {
     let weighty = plan.ring.member(NodeId::of_name("n5")).unwrap();
     assert_eq!((weighty.zone.as_str(), weighty.weight), ("z", 2));
     for p in (0..64).map(quorate_ring::Partition) {
-        let owners = plan.ring.partition_owners(p, Placement::new(3)).iter();
-        let zones = owners.map(|id| plan.ring.member(*id).unwrap().zone.as_str());
+        let owners = plan.ring.partition_owners(p, Placement::new(3));
+        let zones = owners
+            .iter()
+            .map(|id| plan.ring.member(*id).unwrap().zone.as_str());
         assert_eq!(zones.collect::<std::collections::BTreeSet<_>>().len(), 3);
     }
     let odd = staged(&config, [zone(0, "no zone")]);

@@ -111,8 +111,9 @@ fn grow(kind: Kind, stops: impl IntoIterator<Item = usize>) -> Growth {
 
 fn check_spread(ring: &Ring, zones: usize) {
     for partition in (0..ring.partitions().count()).map(Partition) {
-        let owners = ring.partition_owners(partition, PLACEMENT).iter();
+        let owners = ring.partition_owners(partition, PLACEMENT);
         let here: BTreeSet<&str> = owners
+            .iter()
             .map(|id| ring.member(*id).unwrap().zone.as_str())
             .collect();
         assert_eq!(here.len(), N.min(zones));

@@ -5,4 +5,5 @@ mod disk_loss;
 mod injection;
 pub mod nemesis;
 pub(crate) mod node_loss;
+mod sites;
 mod targeted;

@@ -10,6 +10,7 @@ mod extras;
 mod faults;
 mod features;
 mod focus;
+pub mod sites;
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use quorate_core::{cluster::buckets::DEFAULT_BUCKET, runtime::limits::Limits};
 use quorate_ring::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 
-pub use self::{data::DataOptions, extras::Extras};
+pub use self::{data::DataOptions, extras::Extras, sites::SiteOptions};
 use crate::world::rng::nanos;
 
 /// The classes of fault a run may contain.
@@ -363,6 +364,8 @@ pub struct Options {
     pub loss: Option<Loss>,
     /// Which of collections, indexes, counters and sets the clients use.
     pub data: DataOptions,
+    /// The sites of the nodes, and the placements of the buckets.
+    pub sites: SiteOptions,
     /// What the clients of strong (linearizable) keys do.
     pub strong: StrongOptions,
     /// The names of fault classes that are still drawn but not injected. So a failing run can be simplified
@@ -419,6 +422,7 @@ impl Options {
             .with_lost_nodes()
             .with_small_rings()
             .with_data()
+            .with_sites()
     }
 
     /// Adds faults of whole data directories, which strike one node. Switches off other damage to

@@ -47,6 +47,7 @@ pub mod receipts;
 pub mod ring;
 pub mod session;
 pub mod sets;
+pub mod sites;
 pub mod sizes;
 pub mod stamps;
 pub mod strong_availability;

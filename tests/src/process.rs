@@ -186,7 +186,7 @@ impl Process {
             incarnations: self.disk.synced(Table::Meta, META_INCARNATIONS_KEY),
             own: Member {
                 address: self.address.clone(),
-                ..layout::Layout::member(&self.name)
+                ..layout::Layout::member_in(&self.name, &run.sites)
             },
         });
         node.handle_surroundings(surroundings(self.is_low));

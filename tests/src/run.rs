@@ -86,6 +86,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.plan_define();
     world.plan_strong();
     world.plan_loss();
+    world.plan_border();
     if let Some(pause) = world.nemesis.pause() {
         world.queue.plan(pause, Event::Strike);
     }
@@ -413,6 +414,7 @@ impl World {
             }
         }
         self.check_pieces()?;
+        self.check_vacated()?;
         self.compare_buckets()?;
         self.check_the_dead()?;
         let mut live: BTreeMap<u32, Vec<OpIndex>> = BTreeMap::new();
@@ -490,6 +492,7 @@ impl World {
         }
         faults.extend(self.workload.counts.faults());
         faults.extend(self.kept.named());
+        faults.extend(self.borders.named());
         faults.extend(self.queries.named());
         faults.extend(self.counters.named());
         faults.extend(self.consumers.named());

@@ -45,6 +45,7 @@ use crate::{
     },
     faults::{nemesis::Nemesis, node_loss::NodeLoss},
     options::Options,
+    oracle::sites::Borders,
     oracle::{
         Broken, bounds,
         causality::Causality,
@@ -176,6 +177,8 @@ pub struct World {
     pub(crate) redis_queues: RedisQueues,
     /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
     pub(crate) clocks_were_wrong: bool,
+    /// What may cross between sites.
+    pub borders: Borders,
     /// Since when each node and link has been healthy.
     pub(crate) health: Health,
     /// Random choices for disks that become nearly full.
@@ -229,7 +232,10 @@ impl World {
             trace: Trace::new(print),
             rings: Rings::new(layout::founding(&layout.ring(), &options)),
             operator: Operator::new(&options, names.clone()),
-            known: names.iter().map(|name| Layout::member(name)).collect(),
+            known: names
+                .iter()
+                .map(|name| Layout::member_in(name, &options.sites))
+                .collect(),
             ring: layout.ring(),
             broken: None,
             rotted: BTreeSet::new(),
@@ -264,6 +270,7 @@ impl World {
             consumers: Consumers::new(&options),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
+            borders: Borders::new(&options, &layout::founding(&layout.ring(), &options)),
             health: Health::new(count),
             space: Rng::new(options.seed, 0x0e35),
             has_large: false,
@@ -275,6 +282,7 @@ impl World {
             layout,
             options,
         };
+        world.network.set_distances(&world.options.sites);
         world.history.clocks_differ = world.options.may_be_wrong(1);
         world.history.has_terms = world.options.data.indexed;
         world.trace.line(0, format_args!("{:?}", world.options));
@@ -339,6 +347,7 @@ impl World {
             }
             Event::GiveUp(waiter) => self.strong_end(waiter, None, false),
             Event::Strike => self.strike(),
+            Event::Border(cut) => self.move_border(cut),
             Event::Fault(fault) => {
                 if self.faulty {
                     self.inject(fault);
@@ -465,6 +474,7 @@ impl World {
 
     /// Sends a client's request over the network to its node.
     pub fn send_request(&mut self, mut attempt: Attempt) {
+        self.steer(&mut attempt);
         // In the recovery phase, clients avoid the permanently dead node and ask the next one.
         if !self.faulty && self.node_loss.dead == Some(attempt.target) {
             attempt.target = (attempt.target + 1) % self.processes.len();
@@ -673,7 +683,8 @@ impl World {
                 // Check availability only if the node has the newest ring: otherwise it does not know the
                 // replicas of keys.
                 let newest = self.rings.newest().epoch;
-                if machine.view().is_authoritative() && machine.view().config().epoch == newest {
+                let serves = machine.view().is_authoritative() || machine.view().serves_its_site();
+                if serves && machine.view().config().epoch == newest {
                     self.check_refusal_of(node, &waiting, &response);
                 }
                 self.check_reply(node, &waiting.attempt, response);

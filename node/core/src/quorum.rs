@@ -565,8 +565,8 @@ mod tests {
             let write = Threshold::count(w, 0);
             for (write, read) in [
                 (write, Threshold::count(n + 1 - w, 0)),
-                (write, Threshold::overlapping(w, Placement::new(n))),
-                (Threshold::Majority, Threshold::overlapping(w, Placement::new(n))),
+                (write, write.overlapping().among(n)),
+                (Threshold::Majority, write.overlapping().among(n)),
                 (Threshold::Majority, Threshold::Majority),
                 (Threshold::Half, Threshold::Majority),
             ] {

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_core::storage::{RecordKey, format};
-use quorate_ring::{Placement, Token};
+use quorate_ring::Token;
 use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Update, WriteRequest};
 
 use crate::{
@@ -431,7 +431,7 @@ impl World {
         let token = Token::of(TOKEN_SEED, COUNTER_BUCKET, name(counter).as_bytes());
         let owners = config
             .ring
-            .owners(token, Placement::new(self.options.replicas));
+            .owners(token, catalogue.find(COUNTER_BUCKET).ok()?.info.placement());
         let owners = owners
             .iter()
             .filter_map(|id| self.processes.iter().position(|process| process.id == *id));

@@ -221,7 +221,7 @@ impl World {
         let Consumers { rng, all, .. } = &mut self.consumers;
         let consumer = &mut all[number];
         if consumer.request.cursor.is_empty() {
-            consumer.began = (self.rings.newest().retired, starts);
+            consumer.began = (self.rings.newest().retired(None), starts);
             consumer.rows.values_mut().for_each(|row| row.is_old = true);
         }
         (consumer.is_asking, consumer.is_current) = (true, false);

@@ -130,7 +130,7 @@ pub struct Op {
     /// True once an acknowledged write is known to have replaced this one.
     pub settled: bool,
     /// The time and the `w` of the first acknowledged write that replaced this one.
-    pub replaced: Option<(u64, u8)>,
+    pub replaced: Option<(u64, u8, u8)>,
     /// The number of the last call of [`History::ancestors`] that visited this write, so that each call
     /// visits it only once.
     pub visited: u32,

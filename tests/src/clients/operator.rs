@@ -6,9 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use quorate_ring::{ClusterConfig, Partition, Phase, Placement};
+use quorate_ring::{ClusterConfig, Partition, Phase, Placement, SiteCounts, Target};
 use quorate_wire::{Request, Response, RingRequest, StagedChange};
 
+use crate::options::{
+    SiteOptions,
+    sites::{PLACEMENT, SITES, STRONG_PLACEMENT},
+};
 use crate::{options::Options, world::rng::Rng};
 
 /// The operator keeps at least this many members, one for each replica, unless the ring was founded
@@ -27,6 +31,9 @@ pub struct Operator {
     turns: Option<usize>,
     /// Whether the ring may shrink to one member.
     is_small: bool,
+    sites: SiteOptions,
+    /// The name of the bucket that clients use.
+    bucket: &'static str,
     rng: Rng,
 }
 
@@ -39,6 +46,8 @@ impl Operator {
             names,
             turns: options.replaces_in_turn.then_some(0),
             is_small: options.nodes < MEMBERS_MIN,
+            sites: options.sites.clone(),
+            bucket: options.bucket(),
             rng: Rng::new(options.seed, 0x3077),
         }
     }
@@ -60,6 +69,9 @@ impl Operator {
                 .rng
                 .chance(150_000)
                 .then(|| RingRequest::Abort.within(TIMEOUT_MS));
+        }
+        if self.sites.is_on() && self.rng.chance(600_000) {
+            return Some(RingRequest::Stage(self.place(config)).within(TIMEOUT_MS));
         }
         let members: BTreeSet<&str> = config
             .ring
@@ -109,6 +121,52 @@ impl Operator {
         Some(RingRequest::Stage(change).within(TIMEOUT_MS))
     }
 
+    /// Returns a change of a placement, or moves the clients' bucket to another one.
+    fn place(&mut self, config: &ClusterConfig) -> StagedChange {
+        const OTHER: &str = "other";
+        let name = *self
+            .rng
+            .pick(&[PLACEMENT, PLACEMENT, STRONG_PLACEMENT, OTHER, OTHER]);
+        if name == OTHER && config.ring.placement(OTHER).is_some() && self.rng.chance(700_000) {
+            let target = Target::Placement((*self.rng.pick(&[PLACEMENT, OTHER])).to_owned());
+            return StagedChange::Bucket {
+                name: self.bucket.to_owned(),
+                target,
+            };
+        }
+        // A strong key keeps three owners, so that it outlives the loss of a disk.
+        let least = if name == STRONG_PLACEMENT {
+            1
+        } else {
+            MEMBERS_MIN as u64
+        };
+        loop {
+            let mut parts = Vec::new();
+            for site in config.ring.sites() {
+                let nodes = config.ring.members_in(site).count().min(5) as u64;
+                let most = if self.sites.changes_n || least == 1 {
+                    nodes
+                } else {
+                    least
+                };
+                if least <= nodes && self.rng.chance(700_000) {
+                    parts.insert(
+                        self.rng.index(parts.len() + 1),
+                        format!("{site}={}", self.rng.between(least, most)),
+                    );
+                }
+            }
+            if let Ok(counts) = parts.join(",").parse::<SiteCounts>()
+                && usize::from(counts.total()) >= MEMBERS_MIN
+            {
+                return StagedChange::Placement {
+                    name: name.to_owned(),
+                    counts,
+                };
+            }
+        }
+    }
+
     /// Returns the operator's next request towards removing a permanently dead node from the ring.
     pub fn give_up(&mut self, node: String) -> Request {
         // Ring changes that were staged earlier may block the removal's plan or commit, so sometimes
@@ -121,13 +179,40 @@ impl Operator {
         request.within(TIMEOUT_MS)
     }
 
+    /// True if a staged change is the leave of a node in this site.
+    fn leaves(&self, change: &str, site: &str) -> bool {
+        let node = self
+            .names
+            .iter()
+            .position(|name| change.strip_prefix("leave ") == Some(name));
+        node.is_some_and(|node| SITES[self.sites.site(node)] == site)
+    }
+
     /// Returns the operator's next request after this answer, if any.
     pub fn heard(&mut self, response: &Response) -> Option<Request> {
         if let Response::Plan(plan) = response {
             // Cancel a plan that would leave the ring with one member, because that ring would not survive
             // the loss of a data directory. Several staged leaves can add up to such a plan.
             let members = plan.nodes.iter().filter(|node| node.after > 0).count();
-            if members == 1 && !self.is_small {
+            let in_site = |site| {
+                plan.nodes
+                    .iter()
+                    .filter(|node| node.site == site || node.site.is_empty())
+                    .count()
+            };
+            let leaves = |site| {
+                plan.staged
+                    .iter()
+                    .filter(|it| self.leaves(it, site))
+                    .count()
+            };
+            let shrinks = |site| leaves(site) > 0 && in_site(site) < MEMBERS_MIN + leaves(site);
+            let is_short = plan
+                .warnings
+                .iter()
+                .any(|warning| warning.contains("fewer nodes"));
+            let is_too_small = self.sites.is_on() && (is_short || SITES.into_iter().any(shrinks));
+            if is_too_small || (members == 1 && !self.is_small) {
                 return Some(RingRequest::Unstage.within(TIMEOUT_MS));
             }
             let (digest, force) = (plan.digest.clone(), None);

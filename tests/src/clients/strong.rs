@@ -334,7 +334,7 @@ impl World {
         let deed = self.strong.some_deed(client, key);
         self.strong_begin(client, key, deed);
         if self.strong.rng.chance(self.strong.options.harm) {
-            let (owners, stored) = self.layout.strong_place(&name(key), self.options.replicas);
+            let (owners, stored) = self.layout.strong_place(&name(key));
             let node = owners[key % owners.len()];
             self.trace.line(
                 self.now,
@@ -588,7 +588,7 @@ impl World {
             }
             self.strong.target = Some(node);
             for key in 0..self.strong.registers.len() {
-                let (owners, stored) = self.layout.strong_place(&name(key), self.options.replicas);
+                let (owners, stored) = self.layout.strong_place(&name(key));
                 let has_version = |owner: &usize| {
                     let bytes = self.processes[*owner]
                         .disk

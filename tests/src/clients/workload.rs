@@ -505,6 +505,7 @@ impl Workload {
             sort: self.name(read.key).sort,
             r,
             pr: None,
+            sites: None,
             seen: Vec::new(),
             timeout_ms,
             background: false,

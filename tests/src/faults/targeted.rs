@@ -85,7 +85,7 @@ impl World {
     /// Returns the owners of a key in some ring.
     pub(crate) fn owners_in(&self, ring: &Ring, key: usize) -> Vec<usize> {
         let token = self.layout.record_keys[key].token;
-        let owners = ring.owners(Token::new(token), Placement::new(self.options.replicas));
+        let owners = ring.owners(Token::new(token), self.layout.placement);
         owners.iter().filter_map(|id| self.number(*id)).collect()
     }
 
@@ -97,7 +97,7 @@ impl World {
         };
         let token = Token::of(new.seed(), STRONG_BUCKET, &name);
         let owners = |ring: &Ring| {
-            let owners = ring.owners(token, Placement::new(self.options.replicas));
+            let owners = ring.owners(token, self.layout.strong_placement);
             owners.iter().filter_map(|id| self.number(*id)).collect()
         };
         let (before, after): (Vec<usize>, Vec<usize>) = (owners(old), owners(new));

@@ -56,6 +56,7 @@ impl Options {
             loss: None,
             strong: StrongOptions::NONE,
             data: DataOptions::default(),
+            sites: super::SiteOptions::default(),
             muted: Vec::new(),
         }
     }

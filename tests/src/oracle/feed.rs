@@ -100,10 +100,11 @@ impl World {
             || disks.any(|disk| {
                 disk.synced(Table::Meta, META_FLOORS_KEY).is_some() || !disk.gaps().is_empty()
             })
-            || self.rings.newest().retired
+            || self.rings.newest().retired(None)
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))
             || self.feed_of(&consumer.request.bucket).1 > starts.min(1)
             || consumer.had_silent && starts > 0
+            || self.borders.has_moved
             || options.extras != Extras::NONE;
         has_reason
             .then_some(())

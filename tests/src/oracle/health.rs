@@ -175,7 +175,7 @@ impl World {
             && machine.is_none_or(|machine| {
                 // Require the newest ring, because a node that missed a ring change does not know the
                 // replicas of keys.
-                machine.view().is_authoritative()
+                (machine.view().is_authoritative() || machine.view().serves_its_site())
                     && machine.view().config().epoch == self.rings.newest().epoch
             })
     }
@@ -183,8 +183,9 @@ impl World {
     /// Returns a group of nodes that have been running and could all reach each other since the given
     /// time. The group grows from `node`, and prefers the key's replicas.
     fn healthy_around(&self, node: usize, key: u32, since: u64) -> Vec<usize> {
-        let owners = &self.layout.owners[place(key)];
-        let others = (0..self.processes.len()).filter(|other| !owners.contains(other));
+        let owners = &self.owners_near(node, key);
+        let others = (0..self.processes.len())
+            .filter(|other| !owners.contains(other) && self.is_near(node, *other));
         let mut healthy: Vec<usize> = Vec::new();
         for other in [node]
             .into_iter()
@@ -275,7 +276,7 @@ impl World {
         let since = began - SETTLED;
         // A majority read repairs stale replicas before it answers, so it needs replicas whose disks accept
         // writes.
-        let owners = &self.layout.owners[place(read.key)];
+        let owners = &self.owners_near(node, read.key);
         let degree = if owners.len() < 2 * usize::from(read.r) {
             Degree::Stores
         } else {
@@ -290,7 +291,11 @@ impl World {
         let ring = &self.rings.newest().ring;
         let fallbacks = (0..self.processes.len()).filter(|other| {
             let is_member = ring.member(self.processes[*other].id).is_some();
-            self.options.sloppy && is_member && !owners.contains(other) && answers(*other)
+            self.options.sloppy
+                && is_member
+                && self.is_near(node, *other)
+                && !owners.contains(other)
+                && answers(*other)
         });
         let away = owners.iter().filter(|owner| self.is_away(node, **owner));
         let away = away.count() * usize::from(self.health.changed <= began);
@@ -390,6 +395,12 @@ impl World {
             | Call::Strong(..)
             | Call::Queue(..) => return None,
         };
+        // A site answers by itself what asks for no other site, in a bucket with three replicas there.
+        let is_local =
+            self.sites_of(node, attempt) != u8::MAX && self.owners_near(node, key).len() == 3;
+        if self.options.sites.is_on() && !is_local {
+            return None;
+        }
         let all = self.healthy_around(node, key, since);
         // The request may fail if a reachable node hit a resource limit meanwhile, because it may have needed
         // that node.
@@ -411,7 +422,7 @@ impl World {
             let id = self.processes[node].id;
             members.iter().any(|member| member.id == id)
         };
-        let owners = &self.layout.owners[place(key)];
+        let owners = &self.owners_near(node, key);
         let replicas = |degree: Degree| {
             let sound = |node: &&usize| {
                 owners.contains(node)

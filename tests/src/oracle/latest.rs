@@ -55,14 +55,16 @@ impl Latest {
 
     /// Records a write that later quorum reads must see: it was acknowledged, or a quorum read has
     /// returned it.
-    pub fn established(&mut self, history: &History, index: OpIndex, w: u8, at: u64) {
-        let op = history.op(index);
+    pub fn established(&mut self, history: &History, new: Established) {
+        let op = history.op(new.op);
         let Some(stamp) = op.stamps.iter().min().copied() else {
             return;
         };
         let front = &mut self.fronts[place(op.key)];
-        front.retain(|(old, known)| stamp < *old || w < known.w || at < known.at);
-        front.push((stamp, Established { op: index, w, at }));
+        front.retain(|(old, known)| {
+            stamp < *old || new.w < known.w || new.at < known.at || known.sites & !new.sites != 0
+        });
+        front.push((stamp, new));
     }
 
     /// Checks that a read of a last-write-wins key returns nothing older than it must. `shown` has the
@@ -79,9 +81,18 @@ impl Latest {
         }
         for &index in &listing.ops {
             let replaced = history.op(index).replaced;
-            if let Some((at, w)) = replaced
+            if let Some((at, w, sites)) = replaced
                 && at < read.started
-                && session.reaches(read.key, read.r, &Established { op: index, w, at })
+                && session.reaches(
+                    read.key,
+                    read.r,
+                    &Established {
+                        op: index,
+                        w,
+                        at,
+                        sites,
+                    },
+                )
             {
                 let detail = format!(
                     "{index:?} of key {} is back after it was replaced by a write that had seen it",

@@ -20,7 +20,7 @@ use quorate_core::{
     runtime::event::Event as NodeEvent,
     storage::{Table, format, quarantine::META_QUARANTINE_KEY},
 };
-use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Ring, RingEpoch, Token};
+use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};
 use quorate_wire::Response;
 
 use crate::{
@@ -120,6 +120,9 @@ impl World {
 
     /// Records a message that a node receives.
     pub(crate) fn note_told(&mut self, node: usize, from: NodeId, message: &Message) {
+        if let Message::Relay(relay) = message {
+            return self.note_told(node, relay.coordinator, &relay.clone().into_replicate());
+        }
         if let Message::Announced(_) = message {
             self.message_oracle.life(node).heard = true;
         }
@@ -180,6 +183,8 @@ impl World {
     /// Checks a message that a node sends, and then puts it on the network.
     pub(crate) fn say(&mut self, from: usize, machine: &Node, to: NodeId, message: Message) {
         self.check_said(from, machine, to, &message);
+        let ruling = self.check_crossing(from, machine, to, &message);
+        self.rule(ruling);
         self.send(from, to, message);
     }
 
@@ -203,6 +208,11 @@ impl World {
                 ..
             } => self.speaks(node, machine.view().config(), "spreads records"),
             Message::Replicate { .. } => self.sends(node, machine.view().config(), what),
+            Message::Relay(relay) if relay.coordinator == self.processes[node].id => self.sends(
+                node,
+                machine.view().config(),
+                &relay.clone().into_replicate(),
+            ),
             Message::Fetched {
                 state: ReplicaState::Present(_) | ReplicaState::Known,
                 ..
@@ -325,7 +335,7 @@ impl World {
             .position(|known| known == key);
         let number = number.and_then(|number| u32::try_from(number).ok());
         let ring = config.reading();
-        let owners = ring.owners(Token::new(key.token), Placement::new(self.options.replicas));
+        let owners = ring.owners(Token::new(key.token), self.layout.placement);
         let (Some(number), true) = (number, owners.contains(&self.processes[node].id)) else {
             return Ok(());
         };

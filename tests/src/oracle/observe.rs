@@ -245,9 +245,13 @@ impl World {
                 self.check_named(&before, config);
                 self.check_moved(&before, config);
                 self.message_oracle.decided(config.epoch.get());
-                self.layout.follow(&config.ring, self.options.replicas);
+                self.layout.follow(config);
+                self.borders.adopted(config);
                 let ruling = self.bucket_changes.history.adopted(config, self.now);
-                self.rule(ruling);
+                // Ring changes alter the buckets of a run with placements, and nothing else does.
+                if !self.options.sites.is_on() {
+                    self.rule(ruling);
+                }
                 self.turn(config);
             }
             Ok(false) => {}
@@ -272,6 +276,7 @@ impl World {
             let answer = Event::Answer(node, life, key, Box::new(response));
             return self.queue.plan(self.now + 1, answer);
         }
+        self.session.here = self.sites_of(node, attempt);
         let checked = self.check_response(node, attempt, &response);
         let seen = checked.unwrap_or_else(|broken| {
             self.rule(Err(broken));
@@ -331,6 +336,7 @@ impl World {
             (Call::Write(index), Response::Written(reply)) => {
                 let listing = self.listing(self.history.op(*index).key, response)?;
                 self.check_ack(node, *index, reply)?;
+                self.check_local_quorum(node, attempt, *index, reply)?;
                 let bytes_max = self.options.limits.siblings_bytes_max;
                 sizes::acknowledged(self.history.op(*index), reply, bytes_max, self.now)?;
                 Ok(self.seen(&listing, Some(&reply.context)))

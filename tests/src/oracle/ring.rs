@@ -164,7 +164,12 @@ fn fewest(config: &ClusterConfig) -> usize {
 
 fn covered(config: &ClusterConfig, at: u64) -> Ruling {
     let ring = &config.ring;
-    let want = usize::from(ring.replicas_max());
+    let in_site = |site| {
+        ring.members_in(site)
+            .count()
+            .min(ring.replicas_limit().into())
+    };
+    let want: usize = ring.sites().map(in_site).sum();
     for partition in (0..ring.partitions().count()).map(Partition) {
         let owners = ring.partition_owners(partition, Placement::ALL);
         let distinct: BTreeSet<_> = owners.iter().collect();

@@ -28,12 +28,16 @@ pub struct Established {
     pub w: u8,
     /// When the write was acknowledged, or returned by a quorum read.
     pub at: u64,
+    /// The sites whose clients must see it, as bits.
+    pub sites: u8,
 }
 
 /// The oracle for read consistency: tracks, for each key, the writes that every quorum read has to see.
 #[derive(Debug)]
 pub struct Session {
     n: u8,
+    /// The sites for which the answer that is being checked speaks, as bits.
+    pub here: u8,
     fronts: Vec<Vec<Established>>,
     /// Per key: when one of its replicas last lost the record without knowing it.
     lost_at: Vec<Option<u64>>,
@@ -66,6 +70,7 @@ impl Session {
     pub fn new(keys: usize, n: u8, lww: bool) -> Self {
         Self {
             n,
+            here: u8::MAX,
             fronts: vec![Vec::new(); keys],
             lost_at: vec![None; keys],
             put_back_at: vec![None; keys],
@@ -103,6 +108,10 @@ impl Session {
     /// Returns whether every set of `r` replicas includes one that holds this write.
     #[must_use]
     pub(super) fn reaches(&self, key: u32, r: u8, known: &Established) -> bool {
+        // A read sees the writes of its own site, and those that have asked for all sites.
+        if known.sites & self.here == 0 {
+            return false;
+        }
         let reaches = self.n < r + self.left(key, r, known.w, known.at);
         let is_owed = self.n < r + known.w;
         excuse_if(
@@ -130,13 +139,25 @@ impl Session {
     /// Records a write that later quorum reads must see: it was acknowledged, or a quorum read has
     /// returned it.
     pub fn established(&mut self, history: &mut History, index: OpIndex, w: u8, at: u64) {
+        let sites = self.here;
         if let Some(latest) = &mut self.latest {
-            return latest.established(history, index, w, at);
+            return latest.established(
+                history,
+                Established {
+                    op: index,
+                    w,
+                    at,
+                    sites,
+                },
+            );
         }
         let key = history.op(index).key;
         let lost_at = self.lost_at[place(key)];
         let front = &mut self.fronts[place(key)];
-        if let Some(known) = front.iter_mut().find(|known| known.op == index) {
+        if let Some(known) = front
+            .iter_mut()
+            .find(|known| (known.op, known.sites) == (index, sites))
+        {
             let lost = lost_at.is_some_and(|lost| known.at <= lost);
             if known.w.saturating_sub(u8::from(lost)) < w {
                 (known.w, known.at) = (w, at);
@@ -144,7 +165,12 @@ impl Session {
             return;
         }
         if !history.op(index).settled {
-            front.push(Established { op: index, w, at });
+            front.push(Established {
+                op: index,
+                w,
+                at,
+                sites,
+            });
         }
     }
 
@@ -171,7 +197,7 @@ impl Session {
         let named = seen.ops.len() < SEEN_MAX;
         for parent in seen.ops.iter().filter(|_| named) {
             let parent = &mut history.ops[parent.at()];
-            parent.replaced.get_or_insert((now, w));
+            parent.replaced.get_or_insert((now, w, self.here));
         }
         let front = &mut self.fronts[place(history.op(index).key)];
         history.ancestors(&[index], |op, parent| {
@@ -219,9 +245,14 @@ impl Session {
         let broken = |detail: String| Err(Broken::new(PROMISE, listing.at, detail));
         for &index in &listing.ops {
             let op = history.op(index);
-            if let Some((at, w)) = op.replaced
+            if let Some((at, w, sites)) = op.replaced
                 && at < read.started
-                && reaches(&Established { op: index, w, at })
+                && reaches(&Established {
+                    op: index,
+                    w,
+                    at,
+                    sites,
+                })
                 && !excuse_if(
                     history.may_be_forgotten(index, listing.at),
                     PROMISE,

@@ -15,14 +15,19 @@ pub(crate) const PROMISE: &str = "availability (strong keys)";
 /// Returns whether the `healthy` nodes include a majority of the owners in each ring of a
 /// configuration. A member that is being rebuilt does not vote.
 #[must_use]
-pub fn has_majorities(config: &ClusterConfig, token: Token, n: u8, healthy: &[NodeId]) -> bool {
+pub fn has_majorities(
+    config: &ClusterConfig,
+    token: Token,
+    placement: Placement,
+    healthy: &[NodeId],
+) -> bool {
     let votes = |node: &&NodeId| healthy.contains(node) && !config.suspends(**node);
     let old = config
         .old
         .as_ref()
         .filter(|_| config.phase != Phase::Stable);
     old.into_iter().chain([&config.ring]).all(|ring| {
-        let owners = ring.owners(token, Placement::new(n));
+        let owners = ring.owners(token, placement);
         owners.iter().filter(votes).count() > owners.len() / 2
     })
 }

@@ -14,6 +14,8 @@ use crate::{
 impl World {
     /// Carries out a store command of a node.
     pub(crate) fn store(&mut self, node: usize, command: Command) {
+        let ruling = self.check_residency(node, &command);
+        self.rule(ruling);
         let process = &mut self.processes[node];
         if !matches!(command, Command::Write { .. }) {
             let at = self.now + process.disk.half_a_read();

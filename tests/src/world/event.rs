@@ -18,6 +18,8 @@ use crate::{
 /// An event in the simulation's queue.
 #[derive(Debug)]
 pub enum Event {
+    /// The cut of this site ends. With `None`, some site is cut off.
+    Border(Option<usize>),
     /// A message arrives.
     Deliver {
         /// The index of the sending node.

@@ -2,13 +2,20 @@
 
 use std::sync::Arc;
 
+use crate::options::{
+    SiteOptions,
+    sites::{PLACEMENT, SITES, STRONG_PLACEMENT},
+};
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::{Catalogue, DEFAULT_BUCKET},
     message::BucketId,
     storage::RecordKey,
 };
-use quorate_ring::{ClusterConfig, Member, NodeId, Partitions, Placement, Ring, Token};
+use quorate_ring::{
+    BucketPlacements, Change, ClusterConfig, Member, NodeId, Partitions, Placement, Plan, Ring,
+    Staged, Token,
+};
 use quorate_wire::{BucketOptions, Mode, name};
 
 use crate::options::{LWW_BUCKET, Options, SORTED_BUCKET, STRONG_BUCKET};
@@ -29,6 +36,10 @@ pub struct Layout {
     ring: Arc<Ring>,
     /// The bucket of all keys.
     pub bucket: BucketId,
+    /// The placement of that bucket in the newest configuration.
+    pub placement: Placement,
+    /// The placement of the strong bucket.
+    pub strong_placement: Placement,
     /// Names of all nodes.
     pub names: Vec<String>,
     /// The strong bucket, if there is one.
@@ -53,12 +64,16 @@ impl Layout {
     /// If the product cannot make a ring of the nodes.
     #[must_use]
     pub fn new(names: &[String], options: &Options, keys: &[Bytes]) -> Self {
-        let ring = found(&names[..options.nodes]);
+        let ring = found(&names[..options.nodes], &options.sites);
         let buckets = catalogue(&ring, options);
         let bucket = buckets.find(options.bucket());
         let bucket = bucket.expect("both buckets exist from the start");
         let mut layout = Self {
             bucket: bucket.id,
+            placement: bucket.info.placement(),
+            strong_placement: ring
+                .placement(STRONG_PLACEMENT)
+                .unwrap_or_else(|| Placement::new(options.replicas)),
             strong: buckets.find(STRONG_BUCKET).map(|bucket| bucket.id).ok(),
             names: names.to_vec(),
             owners: Vec::new(),
@@ -78,7 +93,7 @@ impl Layout {
         let token = Token::of(self.ring.seed(), options.bucket(), &hashed);
         let owners: Vec<usize> = self
             .ring
-            .owners(token, Placement::new(options.replicas))
+            .owners(token, self.placement)
             .iter()
             .map(|id| self.index(*id))
             .collect();
@@ -96,9 +111,9 @@ impl Layout {
     ///
     /// If there is no strong bucket.
     #[must_use]
-    pub fn strong_place(&self, key: &[u8], replicas: u8) -> (Vec<usize>, RecordKey) {
+    pub fn strong_place(&self, key: &[u8]) -> (Vec<usize>, RecordKey) {
         let token = Token::of(self.ring.seed(), STRONG_BUCKET, key);
-        let owners = self.ring.owners(token, Placement::new(replicas));
+        let owners = self.ring.owners(token, self.strong_placement);
         let bucket = self.strong.expect("the run has strong keys");
         let item = bucket.is_sorted().then(|| name::of_item(key, &[]));
         (
@@ -120,9 +135,13 @@ impl Layout {
 
     /// Updates the owners of all keys for a new ring. Former owners stay in `owner_names`, because
     /// answers in flight may still name them.
-    pub fn follow(&mut self, ring: &Ring, replicas: u8) {
+    pub fn follow(&mut self, config: &ClusterConfig) {
+        let (ring, buckets) = (&config.ring, Catalogue::from_bytes(&config.buckets).ok());
+        self.placement = buckets
+            .and_then(|buckets| buckets.placement(self.bucket))
+            .unwrap_or(self.placement);
         for (at, key) in self.record_keys.iter().enumerate() {
-            let owners = ring.owners(Token::new(key.token), Placement::new(replicas));
+            let owners = ring.owners(Token::new(key.token), self.placement);
             self.owners[at] = owners.iter().map(|id| self.index(*id)).collect();
             for node in self.owners[at].clone() {
                 if !self.owner_names[at].contains(&self.names[node]) {
@@ -136,6 +155,22 @@ impl Layout {
     #[must_use]
     pub fn member(name: &str) -> Member {
         Member::new(name, "127.0.0.1:7400", "default", 1).expect("the simulator's names are good")
+    }
+
+    /// Returns the member with this name, in its site.
+    ///
+    /// # Panics
+    ///
+    /// If the name is not that of a node.
+    #[must_use]
+    pub fn member_in(name: &str, sites: &SiteOptions) -> Member {
+        if !sites.is_on() {
+            return Self::member(name);
+        }
+        let number: usize = name[1..].parse().expect("nodes are named n1, n2 and so on");
+        Self::member(name)
+            .in_site(SITES[sites.site(number - 1)])
+            .expect("the names of sites are good")
     }
 
     /// Returns the founding ring.
@@ -164,6 +199,10 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
 pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;
     let mut catalogue = Catalogue::founding(ring.replicas_limit());
+    let placed = ring
+        .placement(PLACEMENT)
+        .map(|id| (DEFAULT_BUCKET.to_owned(), id));
+    catalogue.regroup(ring, &BucketPlacements(placed.into_iter().collect()));
     let options = BucketOptions {
         mode: Some(Mode::Lww),
         sloppy: Some(sloppy),
@@ -173,7 +212,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let most = ring.replicas_limit();
     let author = NodeId::of_name("n1");
     catalogue
-        .create(author, LWW_BUCKET, &options, most)
+        .create(author, LWW_BUCKET, &options, ring)
         .expect("a bucket of that name and mode can be made");
     let options = BucketOptions {
         sloppy: Some(sloppy),
@@ -203,22 +242,43 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         let options = BucketOptions {
             mode: Some(mode),
             sorted: Some(sorted),
+            placement: (mode == Mode::Strong && run.sites.is_on())
+                .then(|| STRONG_PLACEMENT.to_owned()),
             sloppy: (mode != Mode::Strong).then_some(sloppy),
             feed_ms: Some(run.data.feed_ms),
             ..BucketOptions::default()
         };
         if is_used {
             catalogue
-                .create(author, name, &options, most)
+                .create(author, name, &options, ring)
                 .expect("a bucket of that name and mode can be made");
         }
     }
     catalogue
 }
 
-fn found(names: &[String]) -> Ring {
-    let members = names.iter().map(|name| Layout::member(name));
+fn found(names: &[String], sites: &SiteOptions) -> Ring {
+    let members = names.iter().map(|name| Layout::member_in(name, sites));
     let partitions = Partitions::new(PARTITIONS).expect("a power of two in range");
-    Ring::founding(members.collect(), partitions, TOKEN_SEED, REPLICAS_MAX)
-        .expect("a few distinct members make a ring")
+    let ring = Ring::founding(members.collect(), partitions, TOKEN_SEED, REPLICAS_MAX);
+    let ring = ring.expect("a few distinct members make a ring");
+    if !sites.is_on() {
+        return ring;
+    }
+    let mut staged = Staged::new(ring.epoch());
+    for (name, counts) in [
+        (PLACEMENT, &sites.counts),
+        (STRONG_PLACEMENT, &sites.strong_counts),
+    ] {
+        let counts = counts.parse().expect("the counts of a run are good");
+        staged.stage(NodeId::new(0), Change::Placement(name.to_owned(), counts));
+    }
+    let plan = Plan::new(
+        &ClusterConfig::founding(ring.clone()),
+        &staged,
+        BucketPlacements::default(),
+    );
+    plan.expect("the sites have enough nodes")
+        .ring
+        .at_epoch(ring.epoch())
 }

@@ -48,6 +48,8 @@ struct Link {
     clogged_until: u64,
     free_at: u64,
     slowness: u64,
+    /// The additional delay between two sites.
+    distance: u64,
     /// The factor by which the link is slower than usual at present.
     burden: u64,
     last_arrival: u64,
@@ -90,6 +92,14 @@ impl Network {
         }
     }
 
+    /// Lengthens the links between sites.
+    pub fn set_distances(&mut self, sites: &crate::options::SiteOptions) {
+        for (at, link) in self.links.iter_mut().enumerate() {
+            let is_near = sites.site(at / self.nodes) == sites.site(at % self.nodes);
+            link.distance = if is_near { 0 } else { sites.delay };
+        }
+    }
+
     /// Sends a message of this many bytes from one node to another.
     pub fn send(&mut self, now: u64, from: usize, to: usize, bytes: usize) -> Arrivals {
         self.counts.sent += 1;
@@ -129,7 +139,7 @@ impl Network {
         counts.queued += u64::from(now < link.free_at);
         counts.clogged += u64::from(now < link.clogged_until);
         link.free_at = link.free_at.max(now) + takes;
-        let delay = delay * link.slowness * link.burden + tail;
+        let delay = delay * link.slowness * link.burden + tail + link.distance;
         let at = link.free_at.max(link.clogged_until) + delay;
         if self.options.reorder {
             counts.overtaking += u64::from(at < link.last_arrival);

@@ -111,6 +111,7 @@ pub fn fingerprint(message: &Message) -> u64 {
             name(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes())
         }
         Message::Announced(AnnounceAnswer { mark, .. }) => name(28, RpcId(0), &mark.to_le_bytes()),
+        Message::Relay(relay) => name(39, relay.id, &relay.record),
         Message::Gossip(_) => 15,
         Message::Redis { note } => name(38, RpcId(0), note),
         Message::Heartbeat { id, .. } => name(32, *id, &[]),
@@ -167,6 +168,7 @@ impl fmt::Write for Head {
 pub fn weight(message: &Message) -> usize {
     HEAD_BYTES
         + match message {
+            Message::Relay(relay) => relay.key.key.len() + relay.record.len(),
             Message::Replicate { key, record, .. } => key.key.len() + record.len(),
             Message::Fetched {
                 state: ReplicaState::Present(record),

@@ -243,7 +243,7 @@ impl Catalogue {
     }
 
     /// Gives buckets these placements, with the rules that they have in `ring`.
-    pub(crate) fn regroup(&mut self, ring: &Ring, placements: &BucketPlacements) {
+    pub fn regroup(&mut self, ring: &Ring, placements: &BucketPlacements) {
         for (name, placement) in placements
             .0
             .iter()
@@ -745,4 +745,4 @@ pub fn check_quorum(name: &str, value: u8, min: u8, n: u8) -> Result<(), ErrorBo
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -145,7 +145,7 @@ impl Cluster {
             .member(node)
             .or_else(|| self.config.ring.member(node));
         let member = member.or_else(pending).or_else(|| self.config.member(node));
-        member.map_or(self.ring.home(), |member| &member.site)
+        member.map_or_else(|| self.ring.home(), |member| &member.site)
     }
 
     /// Returns the site of this node.

@@ -86,6 +86,7 @@ pub(crate) const INCARNATION: Duration = Duration::from_secs(2);
 /// The progress of the startup check in which other members confirm (register) that this node's
 /// data directory is no copy or rollback.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is reached by itself")]
 pub(crate) struct Registration {
     pub(crate) incarnation_table: IncarnationTable,
     /// Change counters of `incarnation_table`: that of the table in memory, and that of the table on disk.

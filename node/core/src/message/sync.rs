@@ -13,16 +13,42 @@ use crate::{
     versions::Clock,
 };
 
-/// Maximum number of Merkle subtrees in one `Ask` request.
-pub const ASK_MAX: usize = 64;
-/// Maximum number of Merkle leaves in one request.
-pub const ASK_LEAVES_MAX: usize = 32;
 /// Maximum number of chunks in one request.
 pub const ASK_CHUNKS_MAX: usize = 64;
-/// Maximum number of keys in one request or batch of records.
-pub const PARCEL_KEYS_MAX: usize = 64;
-/// Approximate size at which a batch of records is closed, in bytes.
-pub const PARCEL_BYTES_MAX: usize = 512 << 10;
+
+/// How much one request of a comparison may carry. A comparison has one open request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Portions {
+    /// Merkle subtrees in one `Ask`.
+    pub branches: usize,
+    /// Merkle leaves in one request.
+    pub leaves: usize,
+    /// Keys in one listing of leaves, in chunks.
+    pub chunks_listed: usize,
+    /// Keys in one batch of records.
+    pub parcel_keys: usize,
+    /// The size at which a batch of records is closed, in bytes.
+    pub parcel_bytes: usize,
+}
+
+impl Portions {
+    /// Within a site: small, so that clients hardly notice a comparison.
+    pub const NEAR: Self = Self {
+        branches: 64,
+        leaves: 32,
+        chunks_listed: 1,
+        parcel_keys: 64,
+        parcel_bytes: 512 << 10,
+    };
+    /// Between sites: large, because each request costs a long round trip.
+    pub const FAR: Self = Self {
+        branches: 1_024,
+        leaves: 2_048,
+        chunks_listed: 16,
+        parcel_keys: 2_048,
+        parcel_bytes: 2 << 20,
+    };
+}
 
 /// A subtree of the Merkle tree, with its hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -117,6 +117,12 @@ impl<'a> View<'a> {
         self.directory.is_accepted() && named.is_none_or(|named| named == uuid)
     }
 
+    /// True while only a majority of its site has accepted this process. Its answers count all the same.
+    #[must_use]
+    pub fn serves_its_site(self) -> bool {
+        self.shared.replica.lifecycle() == Lifecycle::ServingSite
+    }
+
     /// The number of unanswered client requests, including those that other nodes forwarded.
     #[must_use]
     pub fn in_flight(self) -> usize {

@@ -227,6 +227,7 @@ pub(crate) fn tasks(config: &ClusterConfig, me: NodeId) -> Vec<Range> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_ring::Ring;
     use quorate_ring::{Change, Member, Partitions, Plan, Staged};
 
     use super::*;

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::{BucketOptions, Condition, GetRequest, Limit, Request, Response, WriteRequest};
 
+use crate::cluster::buckets::tests::ring_for;
 use crate::{
     message::{
         ForwardRequest, Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage,
@@ -64,7 +65,9 @@ fn with_options(mode: &str, options: BucketOptions) -> Fixture {
         mode: Some(mode.parse().unwrap()),
         ..options
     };
-    catalogue.create(node(2), mode, &options, 3).unwrap();
+    catalogue
+        .create(node(2), mode, &options, &ring_for(3))
+        .unwrap();
     let buckets = catalogue.to_bytes().into();
     fixture.adopt(&fixture.config().defining(buckets, String::new()));
     fixture

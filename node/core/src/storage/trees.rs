@@ -113,13 +113,16 @@ mod tests {
         assert_eq!(value[..], sums);
         let item = TreeItem::Leaf(0x1_0203, by_placement.to_vec());
         assert_eq!(parse(&key, &value), Some(item));
-        let (key, value) = stored(seal(7, [9].into_iter()));
+        let (key, value) = stored(seal(7, [(9, Placement::new(3))].into_iter()));
         assert_eq!(key[..], [0]);
         assert_eq!(
             value[..],
-            [1, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]
+            [2, 7, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0, 3]
         );
-        assert_eq!(parse(&key, &value), Some(TreeItem::Seal(7, vec![9])));
+        assert_eq!(
+            parse(&key, &value),
+            Some(TreeItem::Seal(7, vec![(9, Placement::new(3))]))
+        );
     }
 
     #[test]

@@ -11,7 +11,7 @@ use quorate_ring::NodeId;
 use crate::{
     message::{
         Message, ReplicaState, RpcId,
-        sync::{Differing, Holds, LeafKey, PARCEL_BYTES_MAX, TreeMessage, TreeReadiness},
+        sync::{Differing, Holds, LeafKey, Portions, TreeMessage, TreeReadiness},
     },
     node::fixture::{Fixture, node},
     runtime::event::Event,
@@ -115,7 +115,7 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
 #[test]
 fn a_record_that_is_larger_than_a_parcel_travels_alone() {
     let mut fixture = Fixture::new(3);
-    let record = fixture.record("cart", &"x".repeat(PARCEL_BYTES_MAX));
+    let record = fixture.record("cart", &"x".repeat(Portions::NEAR.parcel_bytes));
     fixture.plant("cart", record.clone());
     let places = vec![fixture.place("cart")];
     let (id, body) = (RpcId(7), TreeMessage::Pull { places });

@@ -74,7 +74,9 @@ impl World {
     /// that a node may have followed since the request `began`.
     fn is_strong_answer_owed(&self, node: usize, key: &Bytes, began: u64) -> bool {
         let options = &self.options;
-        let is_prompt = options.delivers_in_time() && options.strong.late == 0;
+        let is_prompt = options.delivers_in_time()
+            && options.strong.late == 0
+            && options.sites.delay < 20_000_000;
         let Some(since) = began.checked_sub(SETTLED).filter(|_| is_prompt) else {
             return false;
         };
@@ -82,7 +84,8 @@ impl World {
         let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
         let mut configs = self.rings.since(since);
         healthy.contains(&self.processes[node].id)
-            && configs.all(|config| has_majorities(config, token, options.replicas, &healthy))
+            && configs
+                .all(|config| has_majorities(config, token, self.layout.strong_placement, &healthy))
     }
 
     /// Returns the nodes that have been healthy, and could reach `node` and each other, since the given time.

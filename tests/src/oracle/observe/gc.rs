@@ -178,6 +178,7 @@ fn records(message: &Message, name: &RecordKey, least: u64) -> Vec<Bytes> {
             generation,
             ..
         } => look(key, record, *generation),
+        Message::Relay(relay) => look(&relay.key, &relay.record, relay.generation),
         Message::Tree { body, .. } => match body {
             TreeMessage::Push { records } => {
                 for (place, record, generation) in records {

@@ -18,7 +18,9 @@ impl World {
         let op = self.history.op(index);
         let is_strict = !(self.options.sloppy && op.sloppy) && self.options.replicas / 2 < op.w;
         let minted = stamps::Minted {
-            asks_first: (is_strict || op.condition != Condition::None) && op.stamps.is_empty(),
+            asks_first: (is_strict || op.condition != Condition::None)
+                && op.stamps.is_empty()
+                && self.options.sites.clients_in.len() < 2,
             op: index,
             stamp,
             time_ms: (!self.clocks_were_wrong).then_some(time_ms),

@@ -7,6 +7,13 @@ use super::*;
 const A: NodeId = NodeId::new(1);
 const B: NodeId = NodeId::new(2);
 
+/// Returns a ring of one site whose keys have at most so many replicas.
+pub(crate) fn ring_for(replicas_max: u8) -> Ring {
+    let member = quorate_ring::Member::new("n1", "127.0.0.1:1", "z", 1).unwrap();
+    let partitions = quorate_ring::Partitions::new(8).unwrap();
+    Ring::founding(vec![member], partitions, 0, replicas_max).unwrap()
+}
+
 #[test]
 fn the_default_bucket_exists_from_the_start_and_stays() {
     let mut catalogue = Catalogue::founding(5);
@@ -22,7 +29,9 @@ fn the_mode_is_chosen_at_creation_and_stays() {
         mode: Some(mode),
         ..BucketOptions::default()
     };
-    catalogue.create(A, "b", &mode(Mode::Lww), 5).unwrap();
+    catalogue
+        .create(A, "b", &mode(Mode::Lww), &ring_for(5))
+        .unwrap();
     assert!(catalogue.find("b").unwrap().is_lww() && catalogue.has_lww());
     assert!(catalogue.set("b", &mode(Mode::Siblings), 5).is_err());
     assert!(!catalogue.find(DEFAULT_BUCKET).unwrap().is_lww());
@@ -32,11 +41,11 @@ fn the_mode_is_chosen_at_creation_and_stays() {
 fn a_name_created_again_means_other_keys() {
     let mut catalogue = Catalogue::founding(5);
     let options = BucketOptions::default();
-    catalogue.create(A, "b", &options, 5).unwrap();
+    catalogue.create(A, "b", &options, &ring_for(5)).unwrap();
     let first = catalogue.find("b").unwrap().id;
     catalogue.drop_bucket("b").unwrap();
     assert!(catalogue.find("b").is_err());
-    catalogue.create(A, "b", &options, 5).unwrap();
+    catalogue.create(A, "b", &options, &ring_for(5)).unwrap();
     let second = catalogue.find("b").unwrap().id;
     assert_ne!(second, first);
     assert!(catalogue.is_dropped(first) && !catalogue.is_dropped(second));
@@ -53,7 +62,9 @@ fn buckets_that_are_made_and_dropped_leave_nothing() {
     let mut ids = Vec::new();
     for day in 0..3 * BUCKETS_MAX {
         let (author, name) = ([A, B][day % 2], format!("day-{day}"));
-        catalogue.create(author, &name, &options, 5).unwrap();
+        catalogue
+            .create(author, &name, &options, &ring_for(5))
+            .unwrap();
         ids.push(catalogue.find(&name).unwrap().id);
         if day == 9 {
             away = Some(catalogue.clone());
@@ -75,7 +86,7 @@ fn as_many_buckets_as_may_be_fit_into_a_configuration() {
             ttl_ms: Some(1 << 40),
             ..BucketOptions::default()
         };
-        catalogue.create(A, &name, &options, 5).unwrap();
+        catalogue.create(A, &name, &options, &ring_for(5)).unwrap();
     }
     assert!(catalogue.to_bytes().len() <= quorate_ring::BUCKETS_BYTES_MAX);
     let bytes = catalogue.to_bytes();
@@ -86,7 +97,7 @@ fn as_many_buckets_as_may_be_fit_into_a_configuration() {
 fn bytes_come_back_and_damage_is_refused() {
     let mut catalogue = Catalogue::founding(5);
     catalogue
-        .create(A, "b", &BucketOptions::default(), 5)
+        .create(A, "b", &BucketOptions::default(), &ring_for(5))
         .unwrap();
     let bytes = catalogue.to_bytes();
     assert_eq!(Catalogue::from_bytes(&bytes), Ok(catalogue));
@@ -101,15 +112,15 @@ fn quorums_out_of_range_are_refused() {
         r: Some(4),
         ..BucketOptions::default()
     };
-    assert!(catalogue.create(A, "b", &options, 5).is_err());
+    assert!(catalogue.create(A, "b", &options, &ring_for(5)).is_err());
     let options = BucketOptions {
         n: Some(6),
         ..BucketOptions::default()
     };
-    assert!(catalogue.create(A, "b", &options, 5).is_err());
+    assert!(catalogue.create(A, "b", &options, &ring_for(5)).is_err());
     let options = BucketOptions {
         pw: Some(3),
         ..BucketOptions::default()
     };
-    assert!(catalogue.create(A, "b", &options, 5).is_ok());
+    assert!(catalogue.create(A, "b", &options, &ring_for(5)).is_ok());
 }

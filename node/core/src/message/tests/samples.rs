@@ -228,6 +228,15 @@ fn hot() -> Vec<Message> {
         ReplicaState::Unreadable,
     ];
     let mut all = vec![
+        Message::Relay(Box::new(Relay {
+            coordinator: NodeId::new(1),
+            onward: vec![NodeId::new(2)],
+            id: ID,
+            epoch: RingEpoch::FIRST,
+            key: key(1),
+            record: RECORD,
+            generation: 7,
+        })),
         Message::Replicate {
             id: ID,
             epoch: RingEpoch::FIRST,
@@ -781,6 +790,10 @@ fn sync() -> Vec<Message> {
         },
         TreeMessage::Pushed { failed: 1 },
         TreeMessage::AskRoots { compare: true },
+        TreeMessage::Agreed {
+            placement: Placement::new(3),
+            ms_ago: 7,
+        },
         TreeMessage::Roots {
             ready: true,
             hints: 1,

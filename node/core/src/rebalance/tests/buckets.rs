@@ -2,6 +2,7 @@
 
 use quorate_wire::{BucketChange, BucketOptions, Response};
 
+use crate::cluster::buckets::tests::ring_for;
 use crate::{
     cluster::buckets::Catalogue,
     message::{Message, RpcId, ring::RingMessage},
@@ -15,7 +16,9 @@ fn drop_what_is_dropped(later: usize) -> &'static str {
     let config = fixture.config();
     let mut catalogue = Catalogue::founding(3);
     let options = BucketOptions::default();
-    catalogue.create(node(2), "carts", &options, 3).unwrap();
+    catalogue
+        .create(node(2), "carts", &options, &ring_for(3))
+        .unwrap();
     let created = config.defining(catalogue.to_bytes().into(), "created".to_owned());
     fixture.adopt(&created);
     let drop = fixture.ask(BucketChange::Drop.of("carts").within(0));
@@ -101,7 +104,7 @@ fn a_node_confirms_a_change_only_once_it_knows_the_bucket() {
     let mut fixture = Fixture::new(3);
     let mut catalogue = Catalogue::founding(3);
     catalogue
-        .create(node(2), "carts", &BucketOptions::default(), 3)
+        .create(node(2), "carts", &BucketOptions::default(), &ring_for(3))
         .unwrap();
     let config = fixture
         .config()

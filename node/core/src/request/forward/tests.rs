@@ -11,6 +11,7 @@ use quorate_ring::NodeId;
 use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Mode, Response, WriteReply, WriteRequest};
 
 use super::{FORWARDS_MAX, ForwardDedup};
+use crate::cluster::buckets::tests::ring_for;
 use crate::{
     message::{ForwardRequest, Message, RpcId, ring::RingMessage},
     node::fixture::{Fixture, address, node},
@@ -99,7 +100,9 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
         mode: Some(Mode::Strong),
         ..BucketOptions::default()
     };
-    catalogue.create(node(2), "strong", &options, 3).unwrap();
+    catalogue
+        .create(node(2), "strong", &options, &ring_for(3))
+        .unwrap();
     fixture.adopt(
         &fixture
             .config()
@@ -173,7 +176,7 @@ fn if_all_replicas_are_silent_the_outcome_is_unknown() {
 fn if_all_replicas_are_down_a_fallback_coordinates() {
     let mut fixture = Fixture::new(5);
     let cluster = &fixture.node.shared.cluster;
-    let fallback = |address: &RecordKey| cluster.fallbacks(address)[0];
+    let fallback = |address: &RecordKey| cluster.fallbacks_for(address, node(1))[0];
     let key = fixture
         .key_with(|address, owners| !owners.contains(&node(1)) && fallback(address) != node(1));
     let fallback = fallback(&address(cluster, &key));

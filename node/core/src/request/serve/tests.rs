@@ -8,6 +8,7 @@
 use bytes::Bytes;
 use quorate_wire::{BucketOptions, Limit};
 
+use crate::cluster::buckets::tests::ring_for;
 use crate::{
     identity::table::Opinion,
     message::{BucketId, Message, ReplicaState, RpcId, Verdict, gc::GcMessage},
@@ -149,7 +150,9 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
     let key = fixture.key(true);
     let catalogue = &mut fixture.node.shared.cluster.catalogue;
     let options = BucketOptions::default();
-    catalogue.create(node(1), "carts", &options, 3).unwrap();
+    catalogue
+        .create(node(1), "carts", &options, &ring_for(3))
+        .unwrap();
     let bucket = catalogue.find("carts").unwrap().id;
     catalogue.drop_bucket("carts").unwrap();
     let version = put(None, &mut minter(9), 9, &[], Some("value"));

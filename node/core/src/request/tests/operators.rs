@@ -8,6 +8,7 @@ use quorate_wire::{
 use quorate_ring::{NodeUuid, Ring};
 
 use super::*;
+use crate::cluster::buckets::tests::ring_for;
 use crate::{
     message::{
         ScanRequest, ScannedKey,
@@ -63,7 +64,9 @@ fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
         n: Some(9),
         ..BucketOptions::default()
     };
-    catalogue.create(node(2), "wide", &options, 9).unwrap();
+    catalogue
+        .create(node(2), "wide", &options, &ring_for(9))
+        .unwrap();
     fixture.adopt(&config.defining(catalogue.to_bytes().into(), String::new()));
     fixture.ask(Request::Keys(KeysRequest {
         bucket: "wide".to_owned(),

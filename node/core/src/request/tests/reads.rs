@@ -229,7 +229,7 @@ fn a_slow_local_disk_is_not_asked_again() {
 fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
     let mut fixture = Fixture::new(5);
     let (key, cluster) = (fixture.key(true), &fixture.node.shared.cluster);
-    let fallback = cluster.fallbacks(&address(cluster, &key))[0];
+    let fallback = cluster.fallbacks_for(&address(cluster, &key), node(1))[0];
     stop_other_owners(&mut fixture, &key);
     let usual = |fixture: &Fixture| {
         let shared = &fixture.node.shared;

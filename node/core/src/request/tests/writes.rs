@@ -70,7 +70,7 @@ fn a_fallback_that_coordinates_counts_its_hint_under_a_new_configuration() {
     let mut fixture = Fixture::new(7);
     let cluster = &fixture.node.shared.cluster;
     let key = fixture.key_with(|address, owners| {
-        cluster.fallbacks(address)[0] == node(1) && !owners.contains(&node(2))
+        cluster.fallbacks_for(address, node(1))[0] == node(1) && !owners.contains(&node(2))
     });
     stop_other_owners(&mut fixture, &key);
     fixture.hold_disk();

@@ -7,14 +7,12 @@
 use bytes::Bytes;
 use quorate_ring::{NodeId, Placement};
 
+use super::layout::portions;
 use super::trees::Trees;
 use crate::{
     message::{
         Class, Message, ReplicaState, RpcId,
-        sync::{
-            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, KeyRange, PARCEL_BYTES_MAX,
-            PARCEL_KEYS_MAX, TreeMessage, TreeReadiness,
-        },
+        sync::{Branch, Differing, KeyRange, Portions, TreeMessage, TreeReadiness},
     },
     replica::{Caller, Done, Held, Job, Merge},
     runtime::{context::Cx, event::Event, outbox::Purpose},
@@ -38,7 +36,8 @@ enum PendingWork {
     },
     Pull {
         open: usize,
-        bytes: usize,
+        /// How many more bytes of records the answer may have.
+        room: usize,
         records: Vec<(RecordKey, ReplicaState, u64)>,
     },
     Push {
@@ -59,7 +58,7 @@ pub(super) fn sums(
     let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(prefix, domain));
     let differing = branches
         .iter()
-        .take(ASK_MAX)
+        .take(Portions::FAR.branches)
         .filter(|branch| sum(branch.prefix) != branch.sum)
         .map(|branch| Differing {
             prefix: branch.prefix,
@@ -93,7 +92,7 @@ impl PendingAnswer {
             domain.get(at).is_some_and(|span| span.first <= *leaf)
         };
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
-        leaves.truncate(ASK_LEAVES_MAX);
+        leaves.truncate(Portions::FAR.leaves);
         let ticket = cx.out.ticket();
         let (scan, command) = LeafScan::start(ticket, placement, leaves, range, wanted);
         let Some(command) = command else {
@@ -119,7 +118,7 @@ impl PendingAnswer {
         task: u64,
         mut places: Vec<RecordKey>,
     ) -> Self {
-        places.truncate(PARCEL_KEYS_MAX);
+        places.truncate(Portions::FAR.parcel_keys);
         for place in &places {
             cx.submit_for(Caller::Tree(task), place, Job::Read);
         }
@@ -128,7 +127,7 @@ impl PendingAnswer {
             rpc,
             making: PendingWork::Pull {
                 open: places.len(),
-                bytes: 0,
+                room: portions(cx.cluster, from).parcel_bytes,
                 records: Vec::new(),
             },
         }
@@ -175,7 +174,7 @@ impl PendingAnswer {
         match &mut self.making {
             PendingWork::Pull {
                 open,
-                bytes,
+                room,
                 records,
             } => {
                 *open = open.saturating_sub(1);
@@ -197,8 +196,8 @@ impl PendingAnswer {
                 };
                 // Leave out records that exceed the answer's size limit; the peer asks for them again.
                 // The first record is always included.
-                if records.is_empty() || *bytes + size <= PARCEL_BYTES_MAX {
-                    *bytes += size;
+                if records.is_empty() || size <= *room {
+                    *room = room.saturating_sub(size);
                     records.push((address.clone(), state, generation));
                 }
             }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
 use crate::storage::trie::{LEAF_BITS, Span};
+use crate::{cluster::Cluster, message::sync::Portions};
 
 /// Identifies one anti-entropy relationship: a peer, and the replica count (placement) of the compared
 /// buckets.
@@ -50,6 +51,20 @@ impl Layout {
     /// Returns the Merkle leaves to compare with a peer. Empty if the two nodes share no partition.
     pub(super) fn domain(&self, pair: PairKey) -> &[Span] {
         self.domains.get(&pair).map_or(&[], Vec::as_slice)
+    }
+}
+
+/// Returns the portions of the comparisons with a peer. Both nodes come to the same.
+pub(super) fn portions(cluster: &Cluster, peer: NodeId) -> Portions {
+    if !cluster.is_abroad(peer) {
+        return Portions::NEAR;
+    }
+    // All records of a parcel are merged at once, and the replica limits the keys with work in progress.
+    let parcel_keys = (cluster.limits.replica_keys_max / 8)
+        .clamp(Portions::NEAR.parcel_keys, Portions::FAR.parcel_keys);
+    Portions {
+        parcel_keys,
+        ..Portions::FAR
     }
 }
 

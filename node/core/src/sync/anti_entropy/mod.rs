@@ -45,7 +45,7 @@ use crate::{
     message::{
         RpcId,
         maintenance::ScrubProgress,
-        sync::{ASK_LEAVES_MAX, KeyRange, TreeMessage, TreeReadiness},
+        sync::{KeyRange, Portions, TreeMessage, TreeReadiness},
     },
     replica::{Caller, Done, Job, RecordChange, Refusal},
     runtime::{
@@ -388,7 +388,9 @@ impl AntiEntropy {
                 range,
                 ..
             } => {
-                let wanted = Wanted::Keys(cx.limits.chunk_records);
+                let wanted = Wanted::Keys(
+                    cx.limits.chunk_records * layout::portions(cx.cluster, from).chunks_listed,
+                );
                 PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
             }
             TreeMessage::AskChunks {
@@ -441,7 +443,7 @@ impl AntiEntropy {
         else {
             return;
         };
-        for leaf in doubtful.iter().take(ASK_LEAVES_MAX) {
+        for leaf in doubtful.iter().take(Portions::NEAR.leaves) {
             self.forest.doubt((*leaf).min(LEAVES - 1));
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {

@@ -20,14 +20,12 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
+use super::layout::portions;
 use super::trees::Trees;
 use crate::{
     message::{
         Class, Message, ReplicaState, RpcId,
-        sync::{
-            ASK_LEAVES_MAX, ASK_MAX, Branch, Differing, KeyRange, LeafKey, PARCEL_BYTES_MAX,
-            PARCEL_KEYS_MAX, TreeMessage, TreeReadiness,
-        },
+        sync::{Branch, Differing, KeyRange, LeafKey, Portions, TreeMessage, TreeReadiness},
     },
     replica::{Caller, Done, Held, Job, Merge},
     runtime::{
@@ -247,12 +245,13 @@ impl Session {
         if self.continue_batch(trees) {
             return SessionStatus::Going;
         }
-        let many = self.leaves.len() >= ASK_LEAVES_MAX;
+        let portions = portions(cx.cluster, self.peer);
+        let many = self.leaves.len() >= portions.leaves;
         if self.work.is_empty() || many {
             if self.leaves.is_empty() {
                 return self.end_pass(cx);
             }
-            let count = ASK_LEAVES_MAX.min(self.leaves.len());
+            let count = portions.leaves.min(self.leaves.len());
             let leaves: Vec<u32> = self.leaves.drain(..count).collect();
             self.batch = Some(Batch {
                 equal: leaves.clone(),
@@ -263,7 +262,7 @@ impl Session {
             });
             return SessionStatus::Going;
         }
-        let from = self.work.len().saturating_sub(ASK_MAX);
+        let from = self.work.len().saturating_sub(portions.branches);
         let trie = trees.forest.trie(self.placement);
         let domain = trees.layout.domain((self.peer, self.placement));
         let branches = self.work.drain(from..).map(|prefix| Branch {
@@ -326,7 +325,7 @@ impl Session {
             trees.forest.doubt(*leaf);
             self.doubtful.push(*leaf);
         }
-        self.doubtful.truncate(ASK_LEAVES_MAX);
+        self.doubtful.truncate(Portions::NEAR.leaves);
         // The next pass must meet a leaf again that could not be listed whole.
         let ends = batch.walk.iter().flat_map(|walk| walk.chunk_by(u32::eq));
         self.walked.extend(
@@ -359,7 +358,10 @@ impl Session {
                 );
                 return SessionStatus::Going;
             }
-            SessionPhase::Leaves { range, .. } => (range.clone(), Wanted::Keys(records)),
+            SessionPhase::Leaves { range, .. } => (
+                range.clone(),
+                Wanted::Keys(records * portions(cx.cluster, self.peer).chunks_listed),
+            ),
             SessionPhase::Chunks { after, own } if own.is_empty() => {
                 let (after, until) = (after.clone(), None);
                 (KeyRange { after, until }, Wanted::Chunks(records))
@@ -483,6 +485,7 @@ impl Session {
 
     /// Transfers the next batch of differing records: pulls from the peer first, then pushes to it.
     fn transfer(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
+        let portions = portions(cx.cluster, self.peer);
         let SessionPhase::Move {
             pulls,
             pushes,
@@ -494,12 +497,12 @@ impl Session {
             return SessionStatus::Going;
         };
         if !pulls.is_empty() {
-            let places = pulls.iter().take(PARCEL_KEYS_MAX).cloned().collect();
+            let places = pulls.iter().take(portions.parcel_keys).cloned().collect();
             self.ask(cx, TreeMessage::Pull { places });
         } else if !parcel.is_empty()
             && (pushes.is_empty()
-                || *parcel_bytes >= PARCEL_BYTES_MAX
-                || parcel.len() >= PARCEL_KEYS_MAX)
+                || *parcel_bytes >= portions.parcel_bytes
+                || parcel.len() >= portions.parcel_keys)
         {
             let records = parcel.clone();
             self.ask(cx, TreeMessage::Push { records });

@@ -6,6 +6,7 @@ use quorate_ring::{NodeUuid, Placement};
 use quorate_wire::BucketOptions;
 
 use super::*;
+use crate::cluster::buckets::tests::ring_for;
 use crate::{
     identity::{Identity, Incarnations},
     runtime::limits::Limits,
@@ -107,7 +108,9 @@ impl ForestFixture {
         };
         let mut catalogue = Catalogue::founding(3);
         let (me, options) = (identity.node, BucketOptions::default());
-        catalogue.create(me, BUCKET, &options, 3).unwrap();
+        catalogue
+            .create(me, BUCKET, &options, &ring_for(3))
+            .unwrap();
         let mut forest = Forest::new(&secret, NodeId::new(1), (NodeUuid::new(7), 1));
         forest.loaded(&Ok(Vec::new()), false, &catalogue);
         Self {

@@ -1,0 +1,80 @@
+//! Cuts whole sites off, and keeps each client's requests in its site.
+
+use quorate_wire::{Request, Sites};
+
+use crate::{
+    clients::workload::{Attempt, Call},
+    world::{Event, World},
+};
+
+/// The shortest and the longest cut of a site, in nanoseconds. Most are long enough for restarts within them.
+const CUT_LASTS: (u64, u64) = (1_000_000_000, 15_000_000_000);
+
+impl World {
+    /// Plans the next cut of a site, if the run has such cuts.
+    pub(crate) fn plan_border(&mut self) {
+        if let Some(mean) = self.options.sites.cut_interval {
+            let at = self.now + self.borders.rng.exponential(mean);
+            self.queue.plan(at, Event::Border(None));
+        }
+    }
+
+    /// Ends the cut of a site, or begins one.
+    pub(crate) fn move_border(&mut self, cut: Option<usize>) {
+        if !self.faulty {
+            return;
+        }
+        if let Some(site) = cut {
+            self.cut_site(site, false, false);
+            return self.plan_border();
+        }
+        let rng = &mut self.borders.rng;
+        let site = *rng.pick(&self.options.sites.of_node);
+        let (outward, inward) =
+            *rng.pick(&[(true, true), (true, true), (true, false), (false, true)]);
+        let end = self.now + rng.between(CUT_LASTS.0, CUT_LASTS.1);
+        self.borders.cuts += 1;
+        self.cut_site(site, outward, inward);
+        self.queue.plan(end, Event::Border(Some(site)));
+    }
+
+    /// Cuts or restores the links that leave a site, and those that enter it.
+    pub fn cut_site(&mut self, site: usize, outward: bool, inward: bool) {
+        let all = 0..self.processes.len();
+        let (inside, outside): (Vec<_>, Vec<_>) =
+            all.partition(|node| self.options.sites.site(*node) == site);
+        for (one, other) in inside
+            .iter()
+            .flat_map(|one| outside.iter().map(move |other| (*one, *other)))
+        {
+            self.network.set_cut(one, other, outward);
+            self.network.set_cut(other, one, inward);
+        }
+        self.note_health();
+    }
+
+    /// Sends a request to a node in its client's site, and makes some ask for all sites. All attempts of a
+    /// write go to one site. So do all that only one client's memory can check, such as the pages of a feed.
+    pub(crate) fn steer(&self, attempt: &mut Attempt) {
+        let sites = &self.options.sites;
+        let number = match attempt.call {
+            _ if sites.clients_in.is_empty() => return,
+            Call::Operate | Call::Define(_) | Call::Strong(..) | Call::Queue(..) => return,
+            Call::Write(index) | Call::Reuse(index) => index.at(),
+            Call::Read(_) => usize::try_from(attempt.serial).unwrap_or(0),
+            Call::List(_) | Call::Query(_) | Call::Count(_) | Call::Feed(_) => 0,
+        };
+        let site = sites.clients_in[number % sites.clients_in.len()];
+        let nodes: Vec<_> = (0..self.processes.len())
+            .filter(|node| sites.site(*node) == site)
+            .collect();
+        attempt.target = nodes[attempt.target % nodes.len()];
+        let is_everywhere = (number as u64 / 3).checked_rem(sites.everywhere) == Some(1);
+        if let Request::Get(quorate_wire::GetRequest { sites, .. })
+        | Request::Put(quorate_wire::WriteRequest { sites, .. })
+        | Request::Delete(quorate_wire::WriteRequest { sites, .. }) = &mut attempt.request
+        {
+            *sites = is_everywhere.then_some(Sites::All);
+        }
+    }
+}

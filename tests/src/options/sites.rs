@@ -1,0 +1,119 @@
+//! Draws the sites of a run, and where its buckets lie.
+
+use super::{MS, Options};
+use crate::world::rng::Rng;
+
+/// The seeds from this one on have placements, and most of them several sites.
+pub const FIRST_SEED_WITH_SITES: u64 = 1 << 40;
+/// The names of the sites.
+pub const SITES: [&str; 3] = ["eu", "us", "ch"];
+/// The placement of the buckets that are not strong.
+pub const PLACEMENT: &str = "data";
+/// The placement of the strong bucket.
+pub const STRONG_PLACEMENT: &str = "votes";
+
+/// The sites of a run. By default it has one, and its buckets have only an n.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SiteOptions {
+    /// The site of each node, spare ones included, as an index of [`SITES`]. Empty by default.
+    pub of_node: Vec<usize>,
+    /// The counts of [`PLACEMENT`] at the start, such as `eu=3,us=3`.
+    pub counts: String,
+    /// The counts of [`STRONG_PLACEMENT`] at the start.
+    pub strong_counts: String,
+    /// How much longer a message takes between two sites, in nanoseconds.
+    pub delay: u64,
+    /// The sites whose nodes the clients ask. Empty if each request goes where a script sends it.
+    pub clients_in: Vec<usize>,
+    /// One get or write in so many asks for all sites; zero for none.
+    pub everywhere: u64,
+    /// The mean time between two cuts of a site, in nanoseconds; `None` if there are none.
+    pub cut_interval: Option<u64>,
+    /// True if the operator gives a site other counts than three. Clients then take their bucket's quorums.
+    pub changes_n: bool,
+}
+
+impl SiteOptions {
+    /// Returns sites with this many nodes each, which are numbered in that order.
+    #[must_use]
+    pub fn of(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Self {
+        let nodes = nodes_in
+            .iter()
+            .enumerate()
+            .flat_map(|(site, size)| vec![site; *size]);
+        Self {
+            of_node: nodes.collect(),
+            counts: counts.to_owned(),
+            strong_counts: strong_counts.to_owned(),
+            ..Self::default()
+        }
+    }
+
+    /// True if the buckets have placements.
+    #[must_use]
+    pub const fn is_on(&self) -> bool {
+        !self.of_node.is_empty()
+    }
+
+    /// Returns the index of a node's site.
+    #[must_use]
+    pub fn site(&self, node: usize) -> usize {
+        self.of_node.get(node).copied().unwrap_or(0)
+    }
+}
+
+impl Options {
+    /// Spreads the nodes over sites, in the runs of the high seeds.
+    pub(super) fn with_sites(mut self) -> Self {
+        if self.seed < FIRST_SEED_WITH_SITES {
+            return self;
+        }
+        let mut rng = Rng::new(self.seed, 0x0942);
+        let (nodes_in, counts, strong): (&[usize], &[&str], &[&str]) = *rng.pick(&[
+            (
+                &[3, 3][..],
+                &["eu=3,us=3", "us=3,eu=3", "eu=3"][..],
+                &["eu=3", "eu=3,us=2"][..],
+            ),
+            (&[4, 3], &["eu=3,us=3"], &["us=3", "eu=3,us=3"]),
+            (&[4, 4], &["eu=3,us=3", "us=3"], &["eu=3", "eu=3,us=2"]),
+            (&[3, 3, 1], &["eu=3,us=3"], &["eu=2,us=2,ch=1", "eu=3"]),
+            (
+                &[3, 3, 3],
+                &["eu=3,us=3,ch=3", "ch=3,eu=3"],
+                &["eu=1,us=1,ch=1", "us=3"],
+            ),
+            (&[5], &["eu=3"], &["eu=3", "eu=5"]),
+        ]);
+        let (counts, strong) = (*rng.pick(counts), *rng.pick(strong));
+        let mut sites = SiteOptions::of(nodes_in, counts, strong);
+        self.nodes = sites.of_node.len();
+        self.spare = self.spare.min(2);
+        sites
+            .of_node
+            .extend((0..self.spare).map(|_| rng.index(nodes_in.len().min(2))));
+        sites.delay = *rng.pick(&[0, 15, 15, 40, 75]) * MS;
+        sites.clients_in = if rng.chance(500_000) {
+            (0..nodes_in.len()).collect()
+        } else {
+            vec![rng.index(nodes_in.len())]
+        };
+        sites.everywhere = *rng.pick(&[0, 20, 3]);
+        sites.cut_interval = rng.chance(600_000).then(|| rng.between(3_000, 12_000) * MS);
+        if !self.classes.harm_records() && rng.chance(400_000) {
+            self.ring_interval = Some(rng.between(500, 3_000) * MS);
+        }
+        sites.changes_n = self.ring_interval.is_some() && nodes_in[0] > 3 && rng.chance(600_000);
+        if sites.changes_n {
+            (self.workload.own_quorum, self.workload.primary) = (0, 0);
+        }
+        if sites.clients_in.len() > 1 {
+            // A condition sees only its own site.
+            self.workload.conditional = 0;
+        }
+        // These would leave a site with fewer nodes than replicas, or ask for an n.
+        (self.loss, self.replaces_in_turn, self.bucket_interval) = (None, false, None);
+        self.sites = sites;
+        self
+    }
+}
