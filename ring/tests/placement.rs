@@ -33,7 +33,7 @@ fn found(members: Vec<Member>, q: u32) -> Ring {
     Ring::founding(members, Partitions::new(q).unwrap(), 7, 5).unwrap()
 }
 
-fn lists(ring: &Ring, n: usize) -> impl Iterator<Item = &[NodeId]> {
+fn lists(ring: &Ring, n: usize) -> impl Iterator<Item = quorate_ring::Owners> {
     let placement = Placement::new(u8::try_from(n).unwrap_or(u8::MAX));
     (0..ring.partitions().count()).map(move |p| ring.partition_owners(Partition(p), placement))
 }
@@ -41,7 +41,7 @@ fn lists(ring: &Ring, n: usize) -> impl Iterator<Item = &[NodeId]> {
 fn load(ring: &Ring, n: usize) -> BTreeMap<NodeId, f64> {
     let mut load: BTreeMap<NodeId, f64> = ring.members().iter().map(|m| (m.id, 0.0)).collect();
     for node in lists(ring, n).flatten() {
-        *load.get_mut(node).unwrap() += 1.0;
+        *load.get_mut(&node).unwrap() += 1.0;
     }
     for member in ring.members() {
         *load.get_mut(&member.id).unwrap() /= f64::from(member.weight);

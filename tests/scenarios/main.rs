@@ -13,6 +13,7 @@
 //! | readers behind | `sessions` |
 //! | who answers when some do not | `availability` |
 //! | both sides of a cut | `cuts` |
+//! | several sites | `sites` |
 //! | paths that few seeds reach | `rare_paths` |
 //! | large values | `reads` |
 //! | what a write sends | `deltas` |
@@ -58,6 +59,7 @@ mod rare_paths;
 mod reads;
 mod ring;
 mod sessions;
+mod sites;
 mod slow_reads;
 mod storage;
 mod strong;

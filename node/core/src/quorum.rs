@@ -554,6 +554,21 @@ mod tests {
         !(0..=u8::MAX).any(|set| a.is_met(has(set)) && b.is_met(has(!set)))
     }
 
+    #[test]
+    fn a_bucket_s_majority_is_one_in_every_ring_and_a_request_s_number_is_kept() {
+        let nodes: Nodes = (0..8).map(NodeId::new).collect();
+        let bucket = BucketInfo {
+            n: 3,
+            ..BucketInfo::default()
+        };
+        for (asked, needed) in [(None, 3), (Some(2), 2)] {
+            let threshold = Threshold::asked(asked, 2, 0, &bucket);
+            let old = Quorum::of_groups(threshold, [(&nodes[..3], 3)]);
+            let joint = old.joint(Quorum::of_groups(threshold, [(&nodes[3..], 5)]));
+            assert_eq!(joint.lacking(|node| node.get() < 3), needed);
+        }
+    }
+
     proptest! {
         #[test]
         fn a_joint_write_overlaps_the_reads_of_both_rings(

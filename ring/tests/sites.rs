@@ -1,0 +1,180 @@
+//! Rings of several sites: their tables, and the changes of placements.
+
+#![allow(clippy::unwrap_used, reason = "a test may fail")]
+
+use proptest::prelude::*;
+use quorate_ring::{
+    BucketPlacements, Change, ClusterConfig, Member, NodeId, NodeUuid, Partition, Partitions,
+    Placement, Plan, Ring, Staged, Target, Token,
+};
+
+fn member(site: &str, at: usize) -> Member {
+    let member = Member::new(
+        &format!("{site}{at}"),
+        "127.0.0.1:1",
+        &format!("z{}", at % 3),
+        1,
+    );
+    member.unwrap().in_site(site).unwrap()
+}
+
+fn found(sites: &[(&str, usize)]) -> ClusterConfig {
+    let members = sites
+        .iter()
+        .flat_map(|(site, count)| (0..*count).map(|at| member(site, at)));
+    ClusterConfig::founding(
+        Ring::founding(members.collect(), Partitions::new(32).unwrap(), 7, 5).unwrap(),
+    )
+}
+
+fn plan(
+    config: &ClusterConfig,
+    buckets: &[(&str, Placement)],
+    changes: &[Change],
+) -> Result<Plan, String> {
+    let mut staged = Staged::new(config.epoch);
+    for change in changes {
+        staged.stage(NodeId::new(1), change.clone());
+    }
+    assert_eq!(Staged::from_bytes(&staged.to_bytes()).unwrap(), staged);
+    let buckets = buckets.iter().map(|(name, id)| ((*name).to_owned(), *id));
+    Plan::new(config, &staged, BucketPlacements(buckets.collect()))
+        .map_err(|error| error.to_string())
+}
+
+fn placement(name: &str, counts: &str) -> Change {
+    Change::Placement(name.to_owned(), counts.parse().unwrap())
+}
+
+fn counts(ring: &Ring, placement: Placement) -> Vec<(&str, u8)> {
+    ring.counts(placement).collect()
+}
+
+proptest! {
+    #[test]
+    fn each_site_has_its_replicas_and_a_join_moves_nothing_in_another(eu in 1..8_usize, us in 1..8_usize) {
+        let config = found(&[("eu", eu), ("us", us)]);
+        let default = config.ring.placement("default").unwrap();
+        let plan = plan(&config, &[("b", default)], &[Change::Join(member("us", us))]).unwrap();
+        prop_assert_eq!(&Ring::from_bytes(&plan.ring.to_bytes()).unwrap(), &plan.ring);
+        for partition in (0..32).map(Partition) {
+            prop_assert_eq!(plan.ring.first_in("eu", partition, 5), config.ring.first_in("eu", partition, 5));
+            for (owners, nodes) in config.ring.site_owners(partition, default).zip([eu, us]) {
+                let fallbacks = config.ring.fallbacks_for(partition, owners);
+                let all: Vec<_> = owners.nodes.iter().copied().chain(fallbacks).collect();
+                prop_assert_eq!((owners.nodes.len(), all.len()), (nodes.min(3), nodes));
+                prop_assert!(all.iter().all(|node| config.ring.member(*node).unwrap().site == owners.site));
+            }
+        }
+    }
+}
+
+#[test]
+fn a_bucket_that_parts_from_others_has_its_new_id_in_both_rings() {
+    let (config, three) = (found(&[("eu", 5)]), Placement::new(3));
+    let wider = Change::Bucket("a".to_owned(), Target::Replicas(5));
+    let first = plan(&config, &[("a", three), ("b", three)], &[wider]).unwrap();
+    let own = first.buckets.0["a"];
+    assert_eq!((first.buckets.0["b"], first.moves.len()), (three, 2 * 32));
+    assert_eq!(
+        (counts(&first.old, own), counts(&first.ring, own)),
+        (vec![("eu", 3)], vec![("eu", 5)])
+    );
+    let moving = first.begin(&config, String::new(), |_| NodeUuid::ANY);
+    assert!(moving.moved(Token::new(0)));
+    assert_eq!(
+        counts(&moving.aborted(|_| NodeUuid::ANY).unwrap().ring, own),
+        [("eu", 3)]
+    );
+
+    // From now on it is alone with its id, which it keeps.
+    let stable = moving
+        .switched(|_| NodeUuid::ANY)
+        .settled(|_| NodeUuid::ANY);
+    let narrower = Change::Bucket("a".to_owned(), Target::Replicas(2));
+    let second = plan(&stable, &[("a", own), ("b", three)], &[narrower]).unwrap();
+    assert_eq!(
+        (second.buckets.0["a"], counts(&second.ring, own)),
+        (own, vec![("eu", 2)])
+    );
+}
+
+#[test]
+fn a_site_is_added_and_removed_with_its_placement() {
+    let (config, three) = (found(&[("eu", 3)]), Placement::new(3));
+    let mut changes: Vec<_> = (0..3).map(|at| Change::Join(member("us", at))).collect();
+    changes.push(placement("world", "eu=3,us=3"));
+    changes.extend(
+        ["a", "b"]
+            .map(|name| Change::Bucket(name.to_owned(), Target::Placement("world".to_owned()))),
+    );
+    let added = plan(
+        &config,
+        &[("a", three), ("b", three), ("home", three)],
+        &changes,
+    )
+    .unwrap();
+    let world = added.buckets.0["a"];
+    assert_eq!((added.buckets.0["b"], added.moves.len()), (world, 3 * 32));
+    let stable = added.begin(&config, String::new(), |_| NodeUuid::ANY);
+    let stable = stable
+        .switched(|_| NodeUuid::ANY)
+        .settled(|_| NodeUuid::ANY);
+
+    let leave = |site| (0..3).map(move |at| Change::Leave(format!("{site}{at}")));
+    let buckets = [("a", world), ("home", three)];
+    let mut changes: Vec<_> = leave("us").collect();
+    assert!(
+        plan(&stable, &buckets, &changes)
+            .unwrap_err()
+            .contains("site us would have no member")
+    );
+    let without_home: Vec<_> = leave("eu").chain([placement("world", "us=3")]).collect();
+    assert!(
+        plan(&stable, &buckets, &without_home)
+            .unwrap_err()
+            .contains("bucket \"home\"")
+    );
+    changes.push(placement("world", "eu=3"));
+    let removed = plan(&stable, &buckets, &changes)
+        .unwrap()
+        .begin(&stable, String::new(), |_| NodeUuid::ANY);
+    let switched = removed.switched(|_| NodeUuid::ANY);
+    assert_eq!(switched.history["us"].vacated, switched.epoch);
+    assert_eq!(
+        (switched.retired(Some("us")), switched.retired(Some("eu"))),
+        (3, 0)
+    );
+    assert_eq!(
+        ClusterConfig::from_bytes(&switched.to_bytes()).unwrap(),
+        switched
+    );
+}
+
+#[test]
+fn a_bad_placement_is_refused_with_its_reason() {
+    let config = found(&[("eu", 6), ("us", 2)]);
+    let default = config.ring.placement("default").unwrap();
+    let bucket = |target| Change::Bucket("b".to_owned(), target);
+    for (change, reason) in [
+        (
+            placement("p", "eu=3,asia=3"),
+            "no member is in site \"asia\"",
+        ),
+        (placement("p", "us=3"), "site us has 2 nodes"),
+        (placement("p", "eu=6"), "replicas_max"),
+        (placement("no name", "eu=3"), "is not a name"),
+        (bucket(Target::Replicas(3)), "--placement"),
+        (bucket(Target::Placement("p".to_owned())), "no placement"),
+        (
+            Change::Replace("eu0".to_owned(), member("us", 9)),
+            "a join and a leave",
+        ),
+    ] {
+        let error = plan(&config, &[("b", default)], &[change]).unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+    for text in ["", "eu", "eu=0", "eu=3,eu=1", "eu=3,", "e u=1", "eu=200"] {
+        assert!(text.parse::<quorate_ring::SiteCounts>().is_err(), "{text}");
+    }
+}

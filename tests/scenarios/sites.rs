@@ -1,0 +1,274 @@
+//! Several sites: each answers by itself, works alone in a cut, and can be added or given up.
+
+use bytes::Bytes;
+use quorate_ring::Phase;
+use quorate_sim::{
+    Options,
+    options::{
+        STRONG_BUCKET, SiteOptions,
+        sites::{PLACEMENT, STRONG_PLACEMENT},
+    },
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
+};
+use quorate_wire::{
+    ErrorCode, FeedRequest, Request, Response, RingRequest, Sites, StagedChange, WriteRequest,
+};
+
+const MS: u64 = 1_000_000;
+/// The delay between two sites, each way.
+const DELAY: u64 = 75 * MS;
+/// The first nodes of the two sites.
+const EU: usize = 0;
+const US: usize = 3;
+
+fn options(counts: &str, strong_counts: &str) -> Options {
+    let mut options = Options::calm(42);
+    options.sites = SiteOptions {
+        delay: DELAY,
+        ..SiteOptions::of(&[3, 3], counts, strong_counts)
+    };
+    (options.nodes, options.sloppy, options.workload.keys) = (6, true, 4_000);
+    options.workload.timeout = std::time::Duration::from_secs(3);
+    options
+}
+
+fn world() -> Story {
+    Story::with(options("eu=3,us=3", "eu=3"))
+}
+
+/// Puts a value that no oracle follows. Returns its error, and how long it took.
+fn put(
+    story: &mut Story,
+    node: usize,
+    bucket: &str,
+    sites: Option<Sites>,
+) -> (Option<ErrorCode>, u64) {
+    let began = story.world.now;
+    let put = Request::Put(WriteRequest {
+        bucket: bucket.to_owned(),
+        key: began.to_string().into(),
+        value: Some(Bytes::new()),
+        op_id: Bytes::copy_from_slice(&u128::from(began).to_be_bytes()),
+        sites,
+        timeout_ms: 3_000,
+        ..WriteRequest::default()
+    });
+    let answer = story.ask(node, put, 3_000).expect("an answer");
+    let code = if let Response::Error(error) = answer {
+        Some(error.code)
+    } else {
+        None
+    };
+    (code, story.world.now - began)
+}
+
+fn stage_placement(story: &mut Story, name: &str, counts: &str) {
+    let change = StagedChange::Placement {
+        name: name.to_owned(),
+        counts: counts.parse().expect("good counts"),
+    };
+    let staged = story.ring(EU, RingRequest::Stage(change));
+    assert!(staged.is_ok(), "{staged:?}");
+}
+
+#[test]
+fn a_write_waits_for_no_other_site_and_crosses_once() {
+    let mut story = world();
+    let (began, crossed) = (story.world.now, story.world.borders.crossings);
+    for key in 0..10 {
+        let (op, _) = story.put(key as usize % 6, key, None);
+        assert_eq!(story.get(key as usize % 6, key, 2).ops(), [op]);
+    }
+    assert!(story.world.now - began < DELAY);
+    story.wait(100);
+    assert_eq!(story.world.borders.crossings - crossed, 10);
+    assert!((0..10).all(|key| (0..6).all(|node| story.world.record(node, key).is_some())));
+    story.end();
+}
+
+#[test]
+fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_cut() {
+    let mut story = world();
+    // The oracles of the usual bucket would not know these writes.
+    let (error, took) = put(
+        &mut story,
+        EU,
+        quorate_sim::options::LWW_BUCKET,
+        Some(Sites::All),
+    );
+    assert!(
+        error.is_none() && (2 * DELAY..2 * DELAY + 10 * MS).contains(&took),
+        "{error:?} {took}"
+    );
+    let three = put(
+        &mut story,
+        EU,
+        quorate_sim::options::LWW_BUCKET,
+        Some(Sites::Count(3)),
+    );
+    assert_eq!(three.0, Some(ErrorCode::InvalidArgument));
+    story.world.cut_site(0, true, true);
+    story.wait(4_000);
+    let (error, took) = put(
+        &mut story,
+        EU,
+        quorate_sim::options::LWW_BUCKET,
+        Some(Sites::Count(2)),
+    );
+    assert!(
+        error == Some(ErrorCode::Unavailable) && took < 10 * MS,
+        "{error:?} {took}"
+    );
+}
+
+#[test]
+fn each_site_works_alone_after_all_its_nodes_have_restarted() {
+    for (lww, strong_counts, agrees) in [(false, "eu=3", true), (true, "eu=3,us=2", false)] {
+        let mut options = options("eu=3,us=3", strong_counts);
+        (options.lww, options.sloppy, options.strong.clients) = (lww, false, 1);
+        let mut story = Story::with(options);
+        story.world.cut_site(0, true, true);
+        for node in 0..6 {
+            story.world.crash(node, Some(100 * MS));
+        }
+        story.wait(4_000);
+        for (key, node) in (0..).zip(0..6) {
+            let (op, answer) = story.put(node, key, None);
+            assert_eq!(answer.code(), None);
+            assert_eq!(story.get(node / 3 * 3, key, 2).ops(), [op]);
+        }
+        let mut machines = story
+            .world
+            .processes
+            .iter()
+            .filter_map(|process| process.machine.as_ref());
+        assert!(
+            machines.all(|node| node.view().serves_its_site() && !node.view().is_authoritative())
+        );
+        // Only a strong key that lives in one site trusts that site's word for its owners.
+        assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0.is_none(), agrees);
+        assert!(put(&mut story, US, STRONG_BUCKET, None).0.is_some());
+        story.end();
+    }
+}
+
+#[test]
+fn a_session_finds_in_another_site_what_its_own_lacks() {
+    let mut story = world();
+    let (op, answer) = story.put(EU, 0, None);
+    assert!(story.world.record(US, 0).is_none());
+    story.world.crash(story.owner(0, 3), Some(2_000 * MS));
+    assert_eq!(
+        story
+            .get_within(story.owner(0, 4), 0, 2, &answer.seen())
+            .ops(),
+        [op]
+    );
+    story.end();
+}
+
+#[test]
+fn thousands_of_keys_catch_up_in_few_round_trips_after_a_cut() {
+    let mut story = world();
+    story.world.cut_site(0, true, true);
+    for key in 0..4_000 {
+        story.put(EU, key, None);
+    }
+    story.world.cut_site(0, false, false);
+    // In the portions of one site, this would take over 20 seconds.
+    story.wait(8_000);
+    assert!((0..4_000).all(|key| (US..6).all(|node| story.world.record(node, key).is_some())));
+    let Some(Response::Status(status)) = story.ask(US, Request::Status, 1_000) else {
+        panic!("no status");
+    };
+    let lags = status.nodes.iter().flat_map(|node| &node.site_lags);
+    assert_eq!(
+        lags.filter(|lag| lag.agreed_seconds_ago.is_some()).count(),
+        6
+    );
+}
+
+#[test]
+fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
+    let mut story = Story::with(options("eu=3", "eu=3"));
+    let (first, _) = story.put(US, 0, None);
+    assert!((US..6).all(|node| story.world.record(node, 0).is_none()));
+    stage_placement(&mut story, PLACEMENT, "eu=3,us=3");
+    let digest = story.plan_digest(EU).expect("a plan");
+    story.ring(EU, commit(&digest)).expect("a commit");
+    story.wait(200);
+    assert_eq!(story.config().phase, Phase::Moving);
+    assert_eq!(story.get(US, 0, 2).ops(), [first]);
+    let (second, _) = story.put(US, 1, None);
+    assert!(
+        (US..6)
+            .filter(|node| story.world.record(*node, 1).is_some())
+            .count()
+            >= 2
+    );
+    story.wait_until_settled();
+    story.world.cut_site(0, true, true);
+    assert_eq!(
+        (story.get(US, 0, 2).ops(), story.get(US, 1, 2).ops()),
+        (vec![first], vec![second])
+    );
+    story.end();
+}
+
+#[test]
+fn a_lost_site_is_given_up_with_its_placement() {
+    let mut story = world();
+    let (op, _) = story.put(US, 0, None);
+    story.wait(200);
+    (US..6).for_each(|node| story.world.crash(node, None));
+    story.wait(15_000);
+    stage_placement(&mut story, PLACEMENT, "eu=3");
+    stage_placement(&mut story, STRONG_PLACEMENT, "eu=3");
+    let digest = story.stage(EU, &[3, 4, 5].map(|node| (Stage::Remove, node)));
+    let force = Some("simulated".to_owned());
+    story
+        .ring(EU, RingRequest::Commit { digest, force })
+        .expect("a forced commit");
+    assert_eq!(story.put(EU, 1, None).1.code(), None);
+    story.wait_until_settled();
+    assert!(!story.config().ring.has_several_sites());
+    assert_eq!(story.get(EU, 0, 2).ops(), [op]);
+}
+
+#[test]
+fn a_feed_follows_its_own_site_also_in_a_cut() {
+    let mut options = options("eu=3,us=3", "eu=3");
+    options.data.feed_ms = 3_600_000;
+    let mut story = Story::with(options);
+    story.put(EU, 0, None);
+    story.wait(200);
+    story.world.cut_site(0, true, true);
+    story.put(US, 1, None);
+    story.put(EU, 2, None);
+    let page = |story: &mut Story, node, cursor| {
+        let bucket = "default".to_owned();
+        let request = FeedRequest {
+            bucket,
+            cursor,
+            limit: 100,
+            timeout_ms: 1_000,
+            ..FeedRequest::default()
+        };
+        story.ask(node, Request::Feed(request), 1_000)
+    };
+    let Some(Response::Changes(first)) = page(&mut story, US, Bytes::new()) else {
+        panic!("no page");
+    };
+    assert!(
+        first.current && first.silent.is_empty() && first.changes.len() == 2,
+        "{first:?}"
+    );
+    let elsewhere = page(&mut story, EU, first.cursor);
+    assert!(
+        matches!(&elsewhere, Some(Response::Error(error)) if error.code == ErrorCode::Resync),
+        "{elsewhere:?}"
+    );
+}
