@@ -644,7 +644,7 @@ impl World {
         self.check_asked(from, to, &message);
         self.answers.note(&message);
         self.writes.note(&message);
-        self.check_work(&message);
+        self.check_work(&message, self.is_near(from, to));
         let receiver = &self.processes[to];
         if self.processes[from].links.get(&receiver.id) != Some(&receiver.address) {
             // No process listens at that address.

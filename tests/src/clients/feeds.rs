@@ -265,6 +265,9 @@ impl World {
 
     /// Lets a consumer apply a page, and perhaps save its cursor.
     pub(crate) fn page_heard(&mut self, polled: &Polled, heard: &Heard) {
+        // A feed is current in its own site.
+        let site = self.options.sites.clients_in.first();
+        self.session.here = site.map_or(u8::MAX, |site| 1 << site);
         let (Consumers { rng, all, counts }, number) = (&mut self.consumers, polled.consumer);
         let consumer = &mut all[number];
         consumer.is_asking = false;

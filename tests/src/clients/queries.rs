@@ -213,7 +213,9 @@ impl World {
                 self.query_all(true)?;
             }
             self.run_until(self.now + SECOND / 2);
-            let surplus = self.surplus_entries();
+            let mut surplus = self.surplus_entries();
+            // Queries ask only their own site.
+            surplus.retain(|(node, _)| self.serves_queries(*node));
             idle = if surplus.len() < fewest { 0 } else { idle + 1 };
             fewest = surplus.len();
             match (fewest, idle) {

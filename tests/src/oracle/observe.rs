@@ -247,9 +247,9 @@ impl World {
                 self.message_oracle.decided(config.epoch.get());
                 self.layout.follow(config);
                 self.borders.adopted(config);
-                let ruling = self.bucket_changes.history.adopted(config, self.now);
-                // Ring changes alter the buckets of a run with placements, and nothing else does.
+                // Only ring changes alter the buckets of a run with placements.
                 if !self.options.sites.is_on() {
+                    let ruling = self.bucket_changes.history.adopted(config, self.now);
                     self.rule(ruling);
                 }
                 self.turn(config);
@@ -369,7 +369,11 @@ impl World {
     ) -> Result<Option<Seen>, Broken> {
         let listing = self.listing(read.key, &Response::Got(reply.clone()))?;
         let seen = self.seen(&listing, reply.context.as_ref());
-        let primaries = reply.answered - reply.fallbacks;
+        let mut primaries = reply.answered - reply.fallbacks;
+        if self.options.sites.is_on() {
+            // A session's read may also count answers from other sites, which are no part of its quorum.
+            primaries = primaries.min(read.r.saturating_sub(reply.fallbacks));
+        }
         self.kept.read += u64::from(reply.fallbacks > 0);
         self.check_expiry(read.started, &listing, seen.as_ref())?;
         self.check_read(read, primaries, reply.fallbacks, &listing, seen.as_ref())?;

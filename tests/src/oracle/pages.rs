@@ -6,7 +6,11 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use quorate_core::message::{Message, query::QueryMessage, sync::TreeMessage};
+use quorate_core::message::{
+    Message,
+    query::QueryMessage,
+    sync::{Portions, TreeMessage},
+};
 use quorate_wire::{FoundItem, GetReply, Name, QueryReply, QueryRequest, Range, Source};
 
 use super::{Broken, Ruling, listing, session::Read};
@@ -137,7 +141,7 @@ impl World {
     }
 
     /// Checks and counts the rows and keys in a message.
-    pub(crate) fn check_work(&mut self, message: &Message) {
+    pub(crate) fn check_work(&mut self, message: &Message, is_near: bool) {
         let limits = &self.options.limits;
         let (count, max) = if let Message::Query {
             body: QueryMessage::Rows(answer),
@@ -152,7 +156,12 @@ impl World {
         } = message
         {
             self.queries.leaf_keys += entries.len();
-            (entries.len(), limits.chunk_records)
+            let portions = if is_near {
+                Portions::NEAR
+            } else {
+                Portions::FAR
+            };
+            (entries.len(), limits.chunk_records * portions.chunks_listed)
         } else {
             return;
         };

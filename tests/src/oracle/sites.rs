@@ -122,6 +122,16 @@ impl World {
         self.options.sites.site(one) == self.options.sites.site(other)
     }
 
+    /// True if `node` is in the site that answers the queries of the run.
+    pub(crate) fn serves_queries(&self, node: usize) -> bool {
+        let (sites, ring) = (&self.options.sites, &self.rings.newest().ring);
+        let serving = sites
+            .clients_in
+            .first()
+            .and_then(|site| ring.serving(Partition(0), self.layout.placement, SITES[*site]));
+        serving.is_none_or(|owners| owners.site == SITES[sites.site(node)])
+    }
+
     /// Returns the owners of a key in the site of `node`.
     pub(crate) fn owners_near(&self, node: usize, key: u32) -> Vec<usize> {
         let owners = self.layout.owners[place(key)].iter().copied();

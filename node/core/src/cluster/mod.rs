@@ -137,14 +137,17 @@ impl Cluster {
         self.gossip.set_distant(distant);
     }
 
-    /// Returns the site of a node. An unknown node counts as one of the ring's home site.
+    /// Returns the site of a node. An unknown node counts as one of this node's site.
     pub(crate) fn site_of(&self, node: NodeId) -> &str {
-        let pending = || Some(&self.pending_members.get(&node)?.member);
         let member = self
             .ring
             .member(node)
             .or_else(|| self.config.ring.member(node));
-        let member = member.or_else(pending).or_else(|| self.config.member(node));
+        let pending = || Some(&self.pending_members.get(&node)?.member);
+        let member = member
+            .or_else(pending)
+            .or_else(|| self.config.member(node))
+            .or_else(|| self.addresses.own());
         member.map_or_else(|| self.ring.home(), |member| &member.site)
     }
 

@@ -1,5 +1,7 @@
 //! Answers who owns a key, who may stand in for its owners, and which of them a request needs.
 
+use std::{collections::BTreeMap, sync::Arc};
+
 use quorate_ring::{NodeId, Partition, Ring, SiteOwners, Token};
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Sites};
 
@@ -225,6 +227,14 @@ impl Cluster {
         placement.is_some_and(|placement| {
             rings.any(|ring| ring.counts(placement).any(|(site, _)| site == self.site()))
         })
+    }
+
+    /// Returns the buckets whose indexes this node keeps. A site that a bucket has left deletes them, because
+    /// they name keys and terms.
+    pub(crate) fn indexed(&self) -> BTreeMap<BucketId, Arc<BucketInfo>> {
+        let mut indexed = self.catalogue.indexed();
+        indexed.retain(|bucket, _| self.is_in_this_site(*bucket));
+        indexed
     }
 
     /// Returns the site whose replicas of a bucket serve this node's clients. `None` if those of all sites do.

@@ -435,7 +435,7 @@ impl Parts {
         let indexes = indexes::ids(&shared.cluster);
         let before = shared.cluster.adopt(config);
         let catalogue = &shared.cluster.catalogue;
-        shared.replica.set_indexed(catalogue.indexed());
+        shared.replica.set_indexed(shared.cluster.indexed());
         shared
             .replica
             .occupancy

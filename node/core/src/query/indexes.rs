@@ -97,7 +97,7 @@ impl Indexes {
             Some(_) | None => 0,
         };
         let mut building = Vec::new();
-        for bucket in cluster.catalogue.indexed().values() {
+        for bucket in cluster.indexed().values() {
             let unbuilt = bucket
                 .indexes
                 .iter()
@@ -159,16 +159,11 @@ impl Indexes {
 
     /// Begins a sweep, or else the build of the next bucket's new indexes.
     fn begin(&mut self, cx: &mut Cx<'_>, is_blocked: bool) {
-        let mut builds = cx
-            .cluster
-            .catalogue
-            .indexed()
-            .into_iter()
-            .map(|(bucket, info)| {
-                let unbuilt = info.indexes.iter().filter(|index| !self.is_built(index.id));
-                let indexes = unbuilt.cloned().collect();
-                Build { bucket, indexes }
-            });
+        let mut builds = cx.cluster.indexed().into_iter().map(|(bucket, info)| {
+            let unbuilt = info.indexes.iter().filter(|index| !self.is_built(index.id));
+            let indexes = unbuilt.cloned().collect();
+            Build { bucket, indexes }
+        });
         let live = ids(cx.cluster);
         let step = match builds.find(|build| !build.indexes.is_empty()) {
             _ if self.must_sweep => Step::Sweep(Bytes::new()),
@@ -302,7 +297,7 @@ impl Indexes {
 
 /// Returns the ids of all indexes.
 pub(crate) fn ids(cluster: &Cluster) -> BTreeSet<u64> {
-    let buckets = cluster.catalogue.indexed();
+    let buckets = cluster.indexed();
     let indexes = buckets.values().flat_map(|bucket| &bucket.indexes);
     indexes.map(|index| index.id).collect()
 }

@@ -110,7 +110,7 @@ impl Shared {
         let generations = options.stored_ring.generations();
         let (identity, durable) = (options.identity, options.durable_writes);
         let mut replica = Replica::new(identity, durable, &options.limits, generations);
-        replica.set_indexed(cluster.catalogue.indexed());
+        replica.set_indexed(cluster.indexed());
         replica.mint_apart(NodeUuid::new(rng.random()));
         let mut shared = Self {
             cluster,
