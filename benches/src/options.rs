@@ -157,6 +157,9 @@ pub(crate) struct RunOptions {
     /// Durable replicas a put waits for; the bucket's w if not given.
     #[arg(long)]
     pub(crate) w: Option<u8>,
+    /// In how many sites a write must meet its quorum: a number, or all. One if not given.
+    #[arg(long)]
+    pub(crate) sites: Option<quorate_client::Sites>,
     /// Read every record at the end, and count lost, stale, duplicated and resurrected values.
     #[arg(long)]
     pub(crate) verify: bool,
@@ -251,6 +254,7 @@ impl PeersOptions {
             warm_up: self.warm_up,
             r: None,
             w: None,
+            sites: None,
             verify: false,
             fault: None,
             dir: None,

@@ -16,19 +16,20 @@
 //! # }
 //! ```
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-pub use quorate_ring::Phase;
+use quorate_ring::Ring;
+pub use quorate_ring::{BadCounts, Phase, PlacementRule, SiteCounts, Target};
 use quorate_wire::{
-    BucketChange, BucketOptions, BucketRequest, ErrorCode, ExplainRequest, MaintenanceReply,
-    MaintenanceRequest, Request, Response, RingRequest,
+    BucketChange, BucketOptions, BucketRequest, ErrorBody, ErrorCode, ExplainRequest,
+    MaintenanceReply, MaintenanceRequest, Request, Response, RingRequest,
 };
 pub use quorate_wire::{
-    BucketInfo, ClusterStatus, CompactionStatus, CopyState, Explanation, HintStatus, HintsReport,
-    IndexBuild, IndexInfo, Mode, NodeState, NodeStatus, PairStatus, PlanMove, PlanNode,
-    RepairReport, ReplicaReport, RingPlan, RingStatus, ScrubStatus, StagedChange, TermKind,
-    TransferRow, UnderReplicated,
+    BucketInfo, BucketPlacement, ClusterStatus, CompactionStatus, CopyState, Explanation,
+    HintStatus, HintsReport, IndexBuild, IndexInfo, Mode, NodeState, NodeStatus, PairStatus,
+    PlanMove, PlanNode, RepairReport, ReplicaReport, RingPlan, RingStatus, ScrubStatus, SiteLag,
+    StagedChange, TermKind, TransferRow, UnderReplicated,
 };
 
 use crate::{
@@ -114,8 +115,8 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if the settings would change the number
-    /// of replicas (n) or the mode.
+    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if the settings would change the mode, n or
+    /// the placement. The last two are ring changes: [stage](Self::stage) [`StagedChange::Bucket`].
     pub async fn set_bucket(&self, name: &str, settings: BucketSettings) -> Result<BucketInfo> {
         let request = BucketChange::Set(settings.0).of(name);
         ask!(self, request.within(0), Effect::Idempotent, Response::Bucket(bucket) => bucket)
@@ -230,6 +231,31 @@ impl Admin {
     /// Stages a change of the ring, such as a join. No data moves before [`commit`](Self::commit).
     pub async fn stage(&self, change: StagedChange) -> Result<RingStatus> {
         self.change_ring(RingRequest::Stage(change)).await
+    }
+
+    /// Returns the placements of the ring by name, each with its replicas in each site.
+    ///
+    /// ```no_run
+    /// # async fn example(admin: quorate_client::admin::Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// use quorate_client::admin::StagedChange;
+    ///
+    /// if !admin.placements().await?.contains_key("world") {
+    ///     let (name, counts) = ("world".to_owned(), "eu=3,us=3".parse()?);
+    ///     admin.stage(StagedChange::Placement { name, counts }).await?;
+    ///     admin.commit(&admin.plan().await?.digest).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn placements(&self) -> Result<BTreeMap<String, SiteCounts>> {
+        let reply: Result<_> =
+            ask!(self, Request::Ring, Effect::Read, Response::Ring(reply) => reply);
+        let ring = Ring::from_bytes(&reply?.ring)
+            .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
+        let named = ring.rules().values().filter(|rule| !rule.name.is_empty());
+        Ok(named
+            .map(|rule| (rule.name.clone(), rule.counts.clone()))
+            .collect())
     }
 
     /// Discards all staged changes of the ring.
@@ -383,7 +409,14 @@ impl BucketSettings {
         self
     }
 
-    /// Sets the number of replicas of each key; the default is 3. Fixed at creation.
+    /// Gives a new bucket the placement of this name, which says how many replicas each site has.
+    pub fn placement(mut self, name: impl Into<String>) -> Self {
+        self.0.placement = Some(name.into());
+        self
+    }
+
+    /// Sets the number of replicas of each key in a new bucket; the default is 3. A ring with several sites
+    /// takes a [`placement`](Self::placement) instead.
     pub const fn n(mut self, n: u8) -> Self {
         self.0.n = Some(n);
         self

@@ -60,15 +60,25 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets the site whose nodes the client uses, instead of the profile's [`site`](Profile::site).
+    ///
+    /// A client never changes its site by itself, even if all nodes there are down. Another site may lack
+    /// its newest writes, so its reads would go back.
+    pub fn site(mut self, site: impl Into<String>) -> Self {
+        self.profile.site = Some(site.into());
+        self
+    }
+
     /// Connects to the first node of the profile that answers, and learns the ring from it.
     ///
     /// # Errors
     ///
-    /// If the certificates cannot be read or are refused, or no node answers within the timeout.
+    /// If the certificates cannot be read or are refused, or no node answers within the timeout. Also if
+    /// the nodes are not in the client's site.
     pub async fn connect(self) -> Result<Client, ConnectError> {
         let credentials = self.profile.credentials()?;
-        let (nodes, timeout) = (&self.profile.nodes, self.timeout);
-        let pool = Pool::connect(credentials, nodes, self.pin.as_deref(), timeout).await?;
+        let timeout = self.timeout;
+        let pool = Pool::connect(credentials, &self.profile, self.pin.as_deref(), timeout).await?;
         Ok(Client { pool, timeout })
     }
 }
@@ -104,6 +114,12 @@ impl Client {
     #[must_use]
     pub fn cluster(&self) -> u128 {
         self.pool.cluster()
+    }
+
+    /// Returns the site whose nodes this client uses. A cluster without sites has the one site `main`.
+    #[must_use]
+    pub fn site(&self) -> &str {
+        self.pool.site()
     }
 
     /// Returns a new operation id. Store it before the write, if another process may have to repeat that

@@ -5,9 +5,10 @@ use std::error::Error;
 use bytes::BytesMut;
 use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream};
 use quinn_proto::TransportErrorCode;
+use quorate_ring::MAIN_SITE;
 
 use crate::{
-    link::{DialError, Link},
+    link::{DialCause, DialError, Link},
     tls,
     tls::{Alpn, Credentials},
     transport::{ConnectFailure, close, connect},
@@ -24,17 +25,43 @@ pub(crate) struct Opened {
     pub(crate) reply: HelloReply,
 }
 
+impl Opened {
+    /// Returns the site of the node.
+    pub(crate) fn site(&self) -> &str {
+        match self.reply.site.as_str() {
+            "" => MAIN_SITE,
+            site => site,
+        }
+    }
+
+    /// Closes the connection unless the node is in `site`.
+    pub(crate) fn only_in(self, site: &str) -> Result<Self, DialError> {
+        if self.site() == site {
+            return Ok(self);
+        }
+        self.connection.close(close::SHUTDOWN.into(), b"");
+        Err(DialError {
+            message: format!(
+                "it is in site {}, and this client uses only site {site:?}: correct site or nodes of \
+                 the profile",
+                self.site()
+            ),
+            cause: DialCause::OtherSite,
+        })
+    }
+}
+
 fn error(message: impl Into<Box<dyn Error>>) -> DialError {
     DialError {
         message: message.into().to_string(),
-        denied: false,
+        cause: DialCause::Passing,
     }
 }
 
 fn denied(message: impl Into<Box<dyn Error>>) -> DialError {
     DialError {
         message: message.into().to_string(),
-        denied: true,
+        cause: DialCause::Denied,
     }
 }
 

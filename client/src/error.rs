@@ -180,6 +180,9 @@ pub enum ConnectError {
     /// A node refused the client, or belongs to another cluster.
     #[error("{0}")]
     Denied(String),
+    /// The nodes of the profile are not in the client's site, or not all in one site.
+    #[error("{0}")]
+    Site(String),
     /// A node answered, but did not report its ring.
     #[error("cannot learn the ring: {0}")]
     Ring(String),
@@ -188,7 +191,9 @@ pub enum ConnectError {
 impl From<ConnectError> for Error {
     fn from(error: ConnectError) -> Self {
         let code = match error {
-            ConnectError::Profile(_) | ConnectError::Tls(_) => ErrorCode::InvalidArgument,
+            ConnectError::Profile(_) | ConnectError::Tls(_) | ConnectError::Site(_) => {
+                ErrorCode::InvalidArgument
+            }
             ConnectError::Socket(_) => ErrorCode::Internal,
             ConnectError::Unreachable { .. } | ConnectError::Ring(_) => ErrorCode::Unavailable,
             ConnectError::Denied(_) => ErrorCode::Denied,

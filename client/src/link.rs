@@ -13,6 +13,7 @@ use arc_swap::ArcSwapOption;
 use tokio::time::Instant;
 
 use crate::{
+    error::ConnectError,
     lane::Lane,
     latency::Latency,
     retry::Backoff,
@@ -30,9 +31,30 @@ const MEASURE_EVERY: Duration = Duration::from_millis(250);
 #[error("{message}")]
 pub(crate) struct DialError {
     pub(crate) message: String,
-    /// True if one side refused the other for a permanent reason, such as its certificate, role or
-    /// cluster id.
-    pub(crate) denied: bool,
+    pub(crate) cause: DialCause,
+}
+
+/// The kinds of [`DialError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum DialCause {
+    /// Another attempt may succeed.
+    Passing,
+    /// One side refused the other for a permanent reason, such as its certificate, role or cluster id.
+    Denied,
+    /// The node is not in the client's site.
+    OtherSite,
+}
+
+impl DialError {
+    /// Returns the error for a client that cannot connect at all. `None` if another attempt may succeed.
+    pub(crate) fn lasting(&self, node: &str) -> Option<ConnectError> {
+        let message = format!("{node}: {self}");
+        match self.cause {
+            DialCause::Passing => None,
+            DialCause::Denied => Some(ConnectError::Denied(message)),
+            DialCause::OtherSite => Some(ConnectError::Site(message)),
+        }
+    }
 }
 
 #[derive(Debug)]

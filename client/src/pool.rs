@@ -6,7 +6,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError, Weak,
+        Arc, Mutex, OnceLock, PoisonError, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -14,7 +14,7 @@ use std::{
 
 use arc_swap::ArcSwapOption;
 use quinn::Endpoint;
-use quorate_ring::Ring;
+use quorate_ring::{MAIN_SITE, Ring};
 use tokio::{
     sync::Semaphore,
     task::JoinSet,
@@ -31,7 +31,8 @@ use crate::{
     error::ConnectError,
     ids::OpId,
     lane::Lane,
-    link::{DialError, Link},
+    link::{DialCause, DialError, Link},
+    profile::Profile,
     retry::Budget,
     routing::{Preference, scatter},
     table::{Dice, Route, Table},
@@ -71,6 +72,8 @@ pub(crate) struct Pool {
     /// The nodes at the addresses in the profile (the seeds). Used when no member of the ring can be reached.
     seeds: Vec<Arc<Link>>,
     pinned: Option<Arc<Link>>,
+    /// The site whose nodes this client uses: the profile's, or else that of the first node that answered.
+    site: OnceLock<String>,
     table: ArcSwapOption<Table>,
     installing: Mutex<()>,
     pub(crate) operations: Semaphore,
@@ -87,7 +90,7 @@ impl Pool {
     /// Connects to the first node that answers, and gets the ring from it.
     pub(crate) async fn connect(
         credentials: Credentials,
-        nodes: &[String],
+        profile: &Profile,
         pin: Option<&str>,
         patience: Duration,
     ) -> Result<Arc<Self>, ConnectError> {
@@ -96,8 +99,12 @@ impl Pool {
         let pool = Arc::new(Self {
             credentials,
             endpoint: transport::dialler()?,
-            seeds: nodes.iter().map(|address| link(address)).collect(),
+            seeds: profile.nodes.iter().map(|address| link(address)).collect(),
             pinned: pin.map(link),
+            site: profile
+                .site
+                .clone()
+                .map_or_else(OnceLock::new, OnceLock::from),
             table: ArcSwapOption::empty(),
             installing: Mutex::new(()),
             operations: Semaphore::new(OPERATIONS_KIB),
@@ -123,19 +130,58 @@ impl Pool {
 
     async fn bootstrap(self: Arc<Self>) -> Result<(), ConnectError> {
         if let Some(pinned) = &self.pinned {
-            return match self.dial(pinned).await {
-                Ok(_) => Ok(()),
-                Err(error) if error.denied => {
-                    let node = pinned.label();
-                    Err(ConnectError::Denied(format!("{node}: {error}")))
-                }
-                Err(_) => Err(self.unreachable()),
+            let failed = |error: DialError| {
+                error
+                    .lasting(&pinned.label())
+                    .unwrap_or_else(|| self.unreachable())
             };
+            return self.dial(pinned).await.map(drop).map_err(failed);
         }
+        let is_site_given = self.site.get().is_some();
         let lane = self.clone().first_seed().await?;
         let ring = self.fetch_ring(&lane).await.map_err(ConnectError::Ring)?;
+        if !is_site_given && ring.sites().any(|site| site != self.site()) {
+            self.check_seeds(&ring).await?;
+        }
         self.install(ring);
         self.adopt(lane);
+        Ok(())
+    }
+
+    /// Fails if a seed is in another site than the first one that answered. The client's site would then
+    /// depend on which node is faster. A seed that the ring does not list by its address is asked.
+    async fn check_seeds(self: &Arc<Self>, ring: &Ring) -> Result<(), ConnectError> {
+        let mixed = |seed: &Link| {
+            ConnectError::Site(format!(
+                "the nodes of the profile are in several sites: {} is not in {}. List the nodes of one site, \
+                 or set site in the profile; the sites are {}",
+                seed.label(),
+                self.site(),
+                ring.sites().collect::<Vec<_>>().join(", ")
+            ))
+        };
+        let mut dials = JoinSet::new();
+        for seed in &self.seeds {
+            match ring
+                .members()
+                .iter()
+                .find(|member| member.address == seed.address)
+            {
+                Some(member) if member.site == self.site() => {}
+                Some(_) => return Err(mixed(seed)),
+                None => {
+                    let (pool, seed) = (self.clone(), seed.clone());
+                    dials.spawn(async move { (pool.dial(&seed).await.err(), seed) });
+                }
+            }
+        }
+        while let Some(dialled) = dials.join_next().await {
+            if let Ok((Some(error), seed)) = dialled
+                && error.cause == DialCause::OtherSite
+            {
+                return Err(mixed(&seed));
+            }
+        }
         Ok(())
     }
 
@@ -158,16 +204,11 @@ impl Pool {
                 done = dials.join_next() => match done {
                     Some(Ok(Ok(lane))) => return Ok(lane),
                     Some(Ok(Err((node, error)))) => {
-                        if error.denied {
-                            denied.get_or_insert_with(|| format!("{node}: {error}"));
-                        }
+                        denied = denied.or_else(|| error.lasting(&node));
                         next = seeds.next();
                     }
                     Some(Err(_)) => next = seeds.next(),
-                    None => return Err(denied.map_or_else(
-                        || self.unreachable(),
-                        ConnectError::Denied,
-                    )),
+                    None => return Err(denied.unwrap_or_else(|| self.unreachable())),
                 },
                 () = sleep(SEED_HEAD_START), if seeds.len() > 0 => next = seeds.next(),
             }
@@ -205,8 +246,12 @@ impl Pool {
         let opened = timeout(DIAL_LIMIT, open).await.unwrap_or_else(|_| {
             Err(DialError {
                 message: format!("no connection within {} s", DIAL_LIMIT.as_secs()),
-                denied: false,
+                cause: DialCause::Passing,
             })
+        });
+        let opened = opened.and_then(|opened| {
+            let site = self.site.get_or_init(|| opened.site().to_owned());
+            opened.only_in(site)
         });
         match opened {
             Ok(opened) => {
@@ -272,6 +317,10 @@ impl Pool {
         }
     }
 
+    pub(crate) fn site(&self) -> &str {
+        self.site.get().map_or(MAIN_SITE, String::as_str)
+    }
+
     pub(crate) fn cluster(&self) -> u128 {
         self.credentials.identity().cluster
     }
@@ -311,7 +360,7 @@ impl Pool {
             .unwrap_or_else(PoisonError::into_inner);
         let old = self.table.load_full();
         if old.as_ref().is_none_or(|old| old.is_behind(&ring)) {
-            let table = Table::new(ring, old.as_deref());
+            let table = Table::new(ring, self.site(), old.as_deref());
             self.table.store(Some(Arc::new(table)));
         }
     }

@@ -16,6 +16,7 @@ use crate::tls::{Credentials, TlsError};
 /// ca = "ca.pem"
 /// cert = "client.pem"
 /// key = "client.key"
+/// site = "eu"  # only if the cluster has several sites
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -29,6 +30,10 @@ pub struct Profile {
     pub cert: PathBuf,
     /// The client's private key.
     pub key: PathBuf,
+    /// The site whose nodes the client uses; it refuses all others. Without it, the client takes the site of
+    /// `nodes`, which must all be in one.
+    #[serde(default)]
+    pub site: Option<String>,
 }
 
 /// Why no profile could be loaded.
@@ -81,6 +86,7 @@ impl Profile {
             ca: ca.into(),
             cert: cert.into(),
             key: key.into(),
+            site: None,
         }
     }
 

@@ -1,8 +1,8 @@
-//! The client's copy of the ring, with the connection state (link) of each member.
+//! The client's copy of the ring, with the connection state (link) of each member of its site.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use quorate_ring::{Member, NodeId, Placement, Ring, Token};
+use quorate_ring::{Member, NodeId, Ring, Token};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -13,8 +13,8 @@ use crate::{
 
 /// The client routes requests to the first three replicas of a key, the default n. Further replicas are used
 /// only when these are down. If the bucket's n is lower, a node that is not a replica forwards the request.
-const PLACEMENT: Placement = Placement::new(3);
-const REPLICAS: usize = PLACEMENT.replicas() as usize;
+const ROUTED: u8 = 3;
+const REPLICAS: usize = ROUTED as usize;
 
 /// The nodes that can serve a request.
 #[derive(Clone, Copy, Debug)]
@@ -25,19 +25,20 @@ pub(crate) enum Route<'a> {
     Any,
 }
 
-/// The routing table: the ring, and the connection state (link) of each member.
+/// The routing table: the ring, and the connection state (link) of each member of the client's site.
 #[derive(Debug)]
 pub(crate) struct Table {
     epoch: u64,
     ring: Ring,
+    site: String,
     links: BTreeMap<NodeId, Arc<Link>>,
 }
 
 impl Table {
     /// Builds the routing table for `ring`. Members whose address is unchanged keep their connection
     /// from `old`.
-    pub(crate) fn new(ring: Ring, old: Option<&Self>) -> Self {
-        let links = ring.members().iter().map(|member| {
+    pub(crate) fn new(ring: Ring, site: &str, old: Option<&Self>) -> Self {
+        let links = ring.members_in(site).map(|member| {
             let known = old
                 .and_then(|old| old.links.get(&member.id))
                 .filter(|link| link.address == member.address);
@@ -49,6 +50,7 @@ impl Table {
         Self {
             epoch: ring.epoch().get(),
             links: links.collect(),
+            site: site.to_owned(),
             ring,
         }
     }
@@ -95,7 +97,9 @@ impl Table {
         match route {
             Route::Key(bucket, key) => {
                 let token = Token::of(self.ring.seed(), bucket, key);
-                let owners = self.ring.owners(token, PLACEMENT);
+                let owners =
+                    self.ring
+                        .first_in(&self.site, self.ring.partitions().of(token), ROUTED);
                 let replicas = owners.iter().filter_map(|id| self.links.get(id));
                 known.add(replicas.filter(fresh), true, dice.now);
                 if let Some(good) = known.good(preference, dice.word) {
@@ -160,7 +164,7 @@ impl<'a> Candidates<'a> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use quorate_ring::Partitions;
+    use quorate_ring::{MAIN_SITE, Partitions, Placement};
 
     use super::*;
     use crate::routing::scatter;
@@ -190,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_key_is_asked_of_its_replicas_first_then_of_everyone_then_of_the_profile() {
-        let table = Table::new(ring(5), None);
+        let table = Table::new(ring(5), MAIN_SITE, None);
         let seeds = [Arc::new(Link::new(None, "seed:1".to_owned()))];
         let order = all(&table, &seeds, Route::Key("b", b"k"));
         let token = Token::of(7, "b", b"k");
@@ -204,8 +208,28 @@ mod tests {
     }
 
     #[test]
+    fn no_request_goes_to_another_site() {
+        let place = |member: &Member| {
+            let site = if member.name.as_str() < "n5" {
+                "eu"
+            } else {
+                "us"
+            };
+            member.clone().in_site(site).unwrap()
+        };
+        let members = ring(6).members().iter().map(place).collect();
+        let ring = Ring::founding(members, Partitions::new(64).unwrap(), 7, 3).unwrap();
+        let table = Table::new(ring, "us", None);
+        for route in [Route::Key("b", b"k"), Route::Any] {
+            let mut asked = all(&table, &[], route);
+            asked.sort();
+            assert_eq!(asked, ["n5 (127.0.0.1:5)", "n6 (127.0.0.1:6)"]);
+        }
+    }
+
+    #[test]
     fn reads_go_where_little_is_in_flight() {
-        let table = Table::new(ring(3), None);
+        let table = Table::new(ring(3), MAIN_SITE, None);
         let route = Route::Key("b", b"k");
         let choose = |word| {
             let link = table.choose(&[], route, Preference::Soonest, &[], dice(word));
@@ -221,12 +245,12 @@ mod tests {
 
     #[test]
     fn a_member_that_moved_gets_a_new_link() {
-        let old = Table::new(ring(3), None);
+        let old = Table::new(ring(3), MAIN_SITE, None);
         assert!(!old.is_behind(&ring(3)));
         let n2 = NodeId::of_name("n2");
         let moved = ring(3).relocated(|node| (node == n2).then_some("127.0.0.1:99"));
         assert!(old.is_behind(&moved));
-        let new = Table::new(moved, Some(&old));
+        let new = Table::new(moved, MAIN_SITE, Some(&old));
         let link = |table: &Table, name| table.link(name).unwrap().clone();
         assert!(Arc::ptr_eq(&link(&old, "n1"), &link(&new, "n1")));
         assert_eq!(link(&new, "n2").label(), "n2 (127.0.0.1:99)");
@@ -234,8 +258,8 @@ mod tests {
 
     #[test]
     fn a_new_ring_keeps_the_links_of_members_that_stay() {
-        let old = Table::new(ring(3), None);
-        let new = Table::new(ring(4), Some(&old));
+        let old = Table::new(ring(3), MAIN_SITE, None);
+        let new = Table::new(ring(4), MAIN_SITE, Some(&old));
         for name in ["n1", "n2", "n3"] {
             assert!(Arc::ptr_eq(
                 old.link(name).unwrap(),

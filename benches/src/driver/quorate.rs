@@ -22,6 +22,7 @@ pub(crate) struct Quorate {
     is_sorted: bool,
     r: Option<u8>,
     w: Option<u8>,
+    sites: Option<quorate_client::Sites>,
 }
 
 impl Quorate {
@@ -51,6 +52,7 @@ impl Quorate {
             is_sorted,
             r: run.r,
             w: run.w,
+            sites: run.sites,
         })
     }
 
@@ -96,6 +98,9 @@ impl Driver for Quorate {
         if let Some(w) = self.w {
             put = put.w(w);
         }
+        if let Some(sites) = self.sites {
+            put = put.sites(sites);
+        }
         let written = tools::write(put).await.map_err(tools::body)?;
         // Reusing this context is safe although it covers all siblings: each record has one writer,
         // so they are that writer's own failed writes.
@@ -128,6 +133,9 @@ impl Driver for Quorate {
             .sort(sort);
         if let Some(w) = self.w {
             increment = increment.w(w);
+        }
+        if let Some(sites) = self.sites {
+            increment = increment.sites(sites);
         }
         increment.send().await.map(drop).map_err(tools::body)
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Watched};
+use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Sites, Watched};
 use serde::de::DeserializeOwned;
 
 use super::{Target, wait::until_changed};
@@ -119,6 +119,13 @@ impl Get {
     /// refuse this option.
     pub const fn pr(mut self, pr: u8) -> Self {
         self.request.pr = Some(pr);
+        self
+    }
+
+    /// Sets in how many sites `r` nodes must answer; the default is one, the client's own. With
+    /// [`Sites::All`], the read sees the acknowledged writes of every site. Strong buckets refuse this option.
+    pub const fn sites(mut self, sites: Sites) -> Self {
+        self.request.sites = Some(sites);
         self
     }
 

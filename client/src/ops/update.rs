@@ -57,6 +57,14 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
+    /// Sets in how many sites the read and the write must meet their quorums, as [`Get::sites`] and
+    /// [`Write::sites`](crate::Write::sites) do.
+    pub fn sites(mut self, sites: quorate_wire::Sites) -> Self {
+        self.get = self.get.sites(sites);
+        self.put = self.put.sites(sites);
+        self
+    }
+
     /// Lets the new value expire, as [`Put::ttl`](crate::Write::ttl) does.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.put = self.put.ttl(ttl);

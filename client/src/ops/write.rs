@@ -6,7 +6,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_wire::{Condition, GetReply, Request, Response, Update, WriteReply, WriteRequest};
+use quorate_wire::{
+    Condition, GetReply, Request, Response, Sites, Update, WriteReply, WriteRequest,
+};
 use tokio::time::Instant;
 
 use super::{Target, get::Get, millis};
@@ -259,6 +261,14 @@ impl<Kind> Write<Kind> {
         self
     }
 
+    /// Sets in how many sites `w` nodes must have the write; the default is one, the client's own. With two or
+    /// more, the write outlives the loss of a site, and takes a round trip to another. A delete that reads
+    /// first reads as many sites. Strong buckets refuse this option.
+    pub const fn sites(mut self, sites: Sites) -> Self {
+        self.request.sites = Some(sites);
+        self
+    }
+
     /// Sets whether fallbacks may stand in for replicas that are out of reach.
     pub const fn sloppy(mut self, sloppy: bool) -> Self {
         self.request.sloppy = Some(sloppy);
@@ -364,11 +374,11 @@ impl<Kind> Write<Kind> {
     async fn read(&mut self) -> Result<GetReply> {
         let target = &mut self.target;
         let deadline = Instant::now() + target.client.timeout(target.timeout);
-        let reply = Get::new(target.clone(), &self.request.key)
+        let mut get = Get::new(target.clone(), &self.request.key)
             .sort(&self.request.sort)
-            .unseen()
-            .reply()
-            .await;
+            .unseen();
+        get.request.sites = self.request.sites;
+        let reply = get.reply().await;
         target.timeout = Some(deadline.saturating_duration_since(Instant::now()));
         reply
     }

@@ -182,7 +182,7 @@ impl QuicAcceptor {
             let mut frames = Frames::new(recv);
             let epoch = host.ring_epoch();
             let hello = frames
-                .receive_hello(&mut send, host.cluster, &host.name, epoch)
+                .receive_hello(&mut send, host.cluster, &host.name, &host.site, epoch)
                 .await?;
             Ok((hello, (send, frames)))
         };

@@ -50,6 +50,7 @@ pub(super) struct Booted {
     /// Asks other members to admit this node. `None` if the node knows no member's address.
     pub(super) asker: Option<Joiner>,
     pub(super) me: NodeId,
+    pub(super) site: String,
     pub(super) keys: EndpointKeys,
     pub(super) tokens: TokenKey,
     pub(super) record: MembershipFile,
@@ -76,8 +77,10 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options(config, budget)?)?;
     report(&config.data_dir, &opened);
     let mut record = MembershipFile::read(config, cluster);
+    let site = beginning::bind_site(config, &engine, &me.site)?;
     let known = beginning::find(config, &mut engine, cluster, &asker, &record)?;
-    let identity = identify(config, &mut engine, cluster, me.id, &opened, known.writes())?;
+    let writes = known.writes().into_iter().chain(site).collect();
+    let identity = identify(config, &mut engine, cluster, me.id, &opened, writes)?;
     if !record.exists() {
         record.note(&asker.through);
     }
@@ -120,6 +123,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         ring,
         asker: (!asker.through.is_empty()).then_some(asker),
         me: me.id,
+        site: me.site,
         keys,
         tokens: TokenKey::of(&secret),
         record,
@@ -212,7 +216,7 @@ fn known_members(
     })
 }
 
-/// Selects the timing of gossip: faster if all members are on this machine.
+/// Selects the timing of gossip: faster if all members are on this machine, and no delay is simulated.
 fn pace(config: &NodeConfig) -> quorate_gossip::Config {
     let loopback = |address: &str| {
         let parsed = address.parse::<SocketAddr>();
@@ -224,7 +228,7 @@ fn pace(config: &NodeConfig) -> quorate_gossip::Config {
     let own = config.advertise.as_ref().unwrap_or(&config.listen);
     let others = config.members.iter().map(|member| &member.address);
     let all = others.chain(&config.join).chain([own]);
-    if all.into_iter().all(|address| loopback(address)) {
+    if config.dev_delay.is_none() && all.into_iter().all(|address| loopback(address)) {
         quorate_gossip::Config::local()
     } else {
         quorate_gossip::Config::lan()

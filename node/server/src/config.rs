@@ -18,7 +18,9 @@ use std::{
 };
 
 use quorate_core::{cluster::buckets, versions::RECENT_WINDOW_MS};
-use quorate_ring::{Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, Partitions};
+use quorate_ring::{
+    MAIN_SITE, Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, Partitions, Placement,
+};
 use quorate_store::Durability;
 use serde::{Deserialize, Serialize};
 
@@ -81,6 +83,10 @@ pub struct NodeConfig {
     /// The data directory.
     #[serde(default = "default_data_dir")]
     pub data_dir: PathBuf,
+    /// The node's site, `main` by default. Must match the node's entry in `members`, if that list is not
+    /// empty. It never changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// The node's zone. Must match the node's entry in `members`, if that list is not empty.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
@@ -136,6 +142,9 @@ pub struct NodeConfig {
     /// nodes that listen on loopback.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dev_cut_file: Option<PathBuf>,
+    /// The delay that `quorate dev` puts between sites. Only for nodes that listen on loopback.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dev_delay: Option<DevDelay>,
     /// The file that contains this configuration. The server reads it again at SIGHUP.
     #[serde(skip)]
     pub file: Option<PathBuf>,
@@ -239,6 +248,16 @@ impl Default for ClusterSection {
     }
 }
 
+/// The delay of the packets between the sites of `quorate dev`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DevDelay {
+    /// How long a packet takes to another site.
+    pub each_way: TimeSetting,
+    /// The file that lists the addresses of each site on one line.
+    pub sites_file: PathBuf,
+}
+
 /// One node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -247,6 +266,9 @@ pub struct MemberConfig {
     pub name: String,
     /// The node's address for QUIC, `HOST:PORT`.
     pub address: String,
+    /// The node's site. Quorums count within a site.
+    #[serde(default = "default_site")]
+    pub site: String,
     /// The node's zone. Replicas are placed in different zones as far as possible.
     #[serde(default = "default_zone")]
     pub zone: String,
@@ -277,6 +299,10 @@ const fn default_partitions() -> u32 {
 
 const fn default_replicas_max() -> u8 {
     5
+}
+
+fn default_site() -> String {
+    MAIN_SITE.to_owned()
 }
 
 fn default_zone() -> String {
@@ -324,6 +350,9 @@ impl NodeConfig {
             (*cert, *key) = (dir.join(&*cert), dir.join(&*key));
         }
         config.dev_cut_file = config.dev_cut_file.map(|file| dir.join(file));
+        if let Some(delay) = &mut config.dev_delay {
+            delay.sites_file = dir.join(&delay.sites_file);
+        }
         Ok(config)
     }
 
@@ -375,16 +404,20 @@ impl NodeConfig {
         }
     }
 
-    /// Reports a problem if `dev_cut_file`, which simulates network partitions, is set on a node that
-    /// other machines can reach.
+    /// Reports a problem if a setting that simulates a network is set on a node that other machines can reach.
     fn check_cut(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
-        if self.dev_cut_file.is_some() && listen.is_ok_and(|at| !at.ip().is_loopback()) {
-            problems.push(format!(
-                "dev_cut_file is for `quorate dev`, and listen = {:?} is not on loopback: remove \
-                 dev_cut_file",
-                self.listen
-            ));
+        let is_public = listen.is_ok_and(|at| !at.ip().is_loopback());
+        for (key, is_set) in [
+            ("dev_cut_file", self.dev_cut_file.is_some()),
+            ("dev_delay", self.dev_delay.is_some()),
+        ] {
+            if is_set && is_public {
+                problems.push(format!(
+                    "{key} is for `quorate dev`, and listen = {:?} is not on loopback: remove {key}",
+                    self.listen
+                ));
+            }
         }
     }
 
@@ -425,8 +458,11 @@ impl NodeConfig {
                 TimeSetting(least)
             ));
         }
-        if self.cluster.replicas_max == 0 {
-            problems.push("cluster.replicas_max must be at least 1".to_owned());
+        if !(1..=Placement::REPLICAS_MAX).contains(&self.cluster.replicas_max) {
+            problems.push(format!(
+                "cluster.replicas_max must be at least 1, and at most {}",
+                Placement::REPLICAS_MAX
+            ));
         }
         for id in &self.revoked_tokens {
             if id.len() != 16 || !id.bytes().all(|digit| digit.is_ascii_hexdigit()) {
@@ -462,7 +498,8 @@ impl NodeConfig {
         let address = self.advertise.as_ref().unwrap_or(&self.listen);
         let default = default_zone();
         let zone = self.zone.as_ref().unwrap_or(&default);
-        Member::new(&self.name, address, zone, self.weight.unwrap_or(1))
+        Member::new(&self.name, address, zone, self.weight.unwrap_or(1))?
+            .in_site(self.site.as_deref().unwrap_or(MAIN_SITE))
     }
 
     /// Returns the address that others use for this node, given its entry in `members`: `advertise` if
@@ -521,6 +558,12 @@ impl NodeConfig {
             ));
             return;
         };
+        if let Some(site) = &self.site
+            && *site != me.site
+        {
+            let listed = &me.site;
+            problems.push(format!("site = {site:?}, but [[members]] says {listed:?}"));
+        }
         if let Some(zone) = &self.zone
             && *zone != me.zone
         {
@@ -554,7 +597,7 @@ impl NodeConfig {
 impl MemberConfig {
     /// Converts the entry to a member of the ring.
     pub fn member(&self) -> Result<Member, MemberError> {
-        Member::new(&self.name, &self.address, &self.zone, self.weight)
+        Member::new(&self.name, &self.address, &self.zone, self.weight)?.in_site(&self.site)
     }
 }
 

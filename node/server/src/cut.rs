@@ -75,16 +75,20 @@ pub(super) struct Cut {
 impl Cut {
     /// Returns the state for simulating network partitions, or `None` if `dev_cut_file` is not configured.
     pub(super) fn of(config: &NodeConfig) -> Option<Self> {
+        Self::in_file(config, config.dev_cut_file.clone()?)
+    }
+
+    /// Returns this node's view of the sides that `file` lists.
+    pub(super) fn in_file(config: &NodeConfig, file: PathBuf) -> Option<Self> {
         Some(Self {
-            file: config.dev_cut_file.clone()?,
+            file,
             me: config.listen.parse().ok()?,
             reading: Mutex::new((Sides::default(), Instant::now())),
         })
     }
 
-    /// Whether this node must drop packets to this address, because a simulated network partition
-    /// separates them.
-    pub(super) fn hides(&self, address: SocketAddr) -> bool {
+    /// Whether this address is on another side than this node.
+    pub(super) fn separates(&self, address: SocketAddr) -> bool {
         let mut reading = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
         let (sides, due) = &mut *reading;
         let now = Instant::now();
@@ -118,7 +122,7 @@ struct CutSocket {
 
 impl AsyncUdpSocket for CutSocket {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.cut.hides(transmit.destination) {
+        if self.cut.separates(transmit.destination) {
             return Ok(());
         }
         self.socket.try_send(transmit)

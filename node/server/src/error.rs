@@ -80,6 +80,21 @@ pub enum ServeError {
         /// The settings in which the configuration differs from the stored ring.
         differences: Vec<String>,
     },
+    /// The node was in another site when its data directory was made.
+    #[error(
+        "{} belongs to site {was}, but the configuration says site {is}; nothing was changed. Set site = \
+         {was:?} again. To change its site, a node leaves the ring, and joins with a new name and an empty \
+         directory",
+        dir.display()
+    )]
+    OtherSite {
+        /// The data directory.
+        dir: PathBuf,
+        /// The site that the data directory names.
+        was: String,
+        /// The site that the configuration names.
+        is: String,
+    },
     /// The store has failed.
     #[error(
         "the store in {} failed: {reason}. Nothing was acknowledged since; check the disk, then \
@@ -187,6 +202,7 @@ impl ServeError {
             | Self::Tls(_)
             | Self::WrongCertificate { .. }
             | Self::KeyIsOpen { .. }
+            | Self::OtherSite { .. }
             | Self::OtherRing { .. } => 2,
             Self::Io { .. }
             | Self::Open(_)

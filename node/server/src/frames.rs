@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
+use quorate_ring::MAIN_SITE;
 use quorate_wire::{
     DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
     HelloReply, Response, decode_body, frame, frame::kind,
@@ -196,6 +197,7 @@ impl Frames {
         send: &mut SendStream,
         cluster: u128,
         name: &str,
+        site: &str,
         ring_epoch: u64,
     ) -> Result<Hello, HandshakeError> {
         let frame = self.one().await?;
@@ -205,7 +207,10 @@ impl Frames {
         let hello: Hello = decode_body(&frame.body)?;
         match hello.agree(cluster) {
             Ok(proto) => {
-                let reply = HelloReply::new(proto, cluster, name, ring_epoch);
+                let mut reply = HelloReply::new(proto, cluster, name, ring_epoch);
+                if site != MAIN_SITE {
+                    site.clone_into(&mut reply.site);
+                }
                 write(send, kind::HELLO_REPLY, &reply).await?;
                 Ok(hello)
             }

@@ -81,6 +81,7 @@ pub(super) struct Host {
     pub(super) callers: Arc<AtomicUsize>,
     pub(super) cluster: u128,
     pub(super) name: String,
+    pub(super) site: String,
     disk: DiskSpace,
     dialler: Dialler,
     relayed: relay::Receiver,
@@ -199,6 +200,7 @@ pub(super) struct HostParts {
     pub(super) buffers: Buffers,
     pub(super) cluster: u128,
     pub(super) name: String,
+    pub(super) site: String,
     pub(super) disk: DiskSpace,
 }
 
@@ -277,6 +279,7 @@ impl Host {
             callers: Arc::default(),
             cluster: parts.cluster,
             name: parts.name,
+            site: parts.site,
             disk: parts.disk,
             dialler: parts.dialler,
             relayed: relay::Receiver::new(),
@@ -724,19 +727,6 @@ impl Host {
 
     pub(super) fn is_ready(&self) -> bool {
         self.inner().node.view().is_ready()
-    }
-
-    /// The number of members of the ring, and the names of those that this node does not reach.
-    pub(super) fn reach(&self) -> (usize, Vec<String>) {
-        let inner = self.inner();
-        let view = inner.node.view();
-        let mut names: Vec<_> = view
-            .out_of_reach()
-            .into_iter()
-            .map(|id| view.name_of(id))
-            .collect();
-        names.sort_unstable();
-        (view.ring_size(), names)
     }
 
     /// The size of the largest value that a bucket takes. `None` if there is no such bucket.

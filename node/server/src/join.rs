@@ -156,7 +156,7 @@ impl Joiner {
     async fn converse(&self, address: &str) -> Result<Welcome, AskError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
-            && cut.hides(address)
+            && cut.separates(address)
         {
             return std::future::pending().await;
         }

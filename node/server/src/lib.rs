@@ -28,6 +28,7 @@ mod clock;
 mod codec;
 pub mod config;
 pub mod cut;
+mod delay;
 mod error;
 mod estimates;
 mod files;
@@ -336,6 +337,7 @@ fn endpoint(config: &NodeConfig, booted: &Booted, udp: UdpSocket) -> Result<Endp
     let socket = TokioRuntime
         .wrap_udp_socket(udp)
         .map_err(ServeError::Start)?;
+    let socket = delay::around(config, socket);
     let socket = match Cut::of(config) {
         Some(cut) => cut.around(socket),
         None => socket,
@@ -406,6 +408,7 @@ fn assemble(
         buffers,
         cluster,
         name: config.name.clone(),
+        site: booted.site,
         disk: DiskSpace {
             dir: config.data_dir.clone(),
             free_min: config.disk_free_min.0,

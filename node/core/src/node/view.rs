@@ -80,7 +80,7 @@ impl<'a> View<'a> {
         since.is_some_and(|since| since + cluster.limits.drain_grace <= now.mono)
     }
 
-    /// The other members of the ring that serve Redis clients and are within reach: the name of each,
+    /// The other members of this site that serve Redis clients and are within reach: the name of each,
     /// and its address for those clients.
     #[must_use]
     pub fn redis_peers(self) -> Vec<(String, String)> {
@@ -89,7 +89,11 @@ impl<'a> View<'a> {
             let address = cluster.heartbeats.redis_of(member.id)?;
             Some((member.name.clone(), address.to_owned()))
         };
-        cluster.ring.members().iter().filter_map(offer).collect()
+        cluster
+            .ring
+            .members_in(cluster.site())
+            .filter_map(offer)
+            .collect()
     }
 
     /// True while the copies of this node may lack writes that it has acknowledged.
@@ -164,7 +168,7 @@ impl<'a> View<'a> {
         self.rebalance.received_bytes
     }
 
-    /// Returns the placement (replication factor) with the most replicas among all buckets.
+    /// Returns the placements that buckets use.
     #[must_use]
     pub fn placements(self) -> Vec<Placement> {
         self.shared.cluster.catalogue.placements()
@@ -200,6 +204,23 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn out_of_reach(self) -> Vec<NodeId> {
         self.shared.cluster.out_of_reach().collect()
+    }
+
+    /// Returns the members of which this node must reach a majority to serve its clients: those of its site,
+    /// if that can work alone, and else all.
+    #[must_use]
+    pub fn needed_members(self) -> Vec<NodeId> {
+        let cluster = &self.shared.cluster;
+        let works_alone = cluster.is_majority_of_site(|_| true);
+        let members = cluster.ring.members().iter();
+        let needed = members.filter(|member| !works_alone || member.site == cluster.site());
+        needed.map(|member| member.id).collect()
+    }
+
+    /// Returns how far this node and its partners in each other site may differ.
+    #[must_use]
+    pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
+        self.sync.site_lags(&self.shared.cluster)
     }
 
     /// Returns the number of members in the ring that serves reads.

@@ -29,6 +29,8 @@ const META_RING_KEY: &[u8] = b"ring";
 /// The key in the store's metadata under which the cluster's name is kept. The configuration may omit
 /// the name.
 const META_NAME_KEY: &[u8] = b"cluster-name";
+/// The key in [`Table::Meta`] under which the site of this node is stored.
+const META_SITE_KEY: &[u8] = b"site";
 
 /// The cluster's name and first ring, which a node must know before it sends anything.
 pub(super) struct Beginning {
@@ -56,6 +58,24 @@ fn put(key: &'static [u8], value: Bytes) -> Write {
         table: Table::Meta,
         key: Bytes::from_static(key),
         value,
+    }
+}
+
+/// Refuses a data directory of another site: its records may be forbidden in `site`. Returns the write that
+/// binds a new directory to `site`.
+pub(super) fn bind_site(
+    config: &NodeConfig,
+    engine: &FjallEngine,
+    site: &str,
+) -> Result<Option<Write>, ServeError> {
+    match read(config, engine, META_SITE_KEY)? {
+        None => Ok(Some(put(META_SITE_KEY, site.to_owned().into()))),
+        Some(was) if was == site => Ok(None),
+        Some(was) => Err(ServeError::OtherSite {
+            dir: config.data_dir.clone(),
+            was: String::from_utf8_lossy(&was).into_owned(),
+            is: site.to_owned(),
+        }),
     }
 }
 
@@ -239,8 +259,10 @@ fn listed(
         differences.push("cluster.replicas_max".to_owned());
     }
     for member in founding.members() {
-        // Compare only zone and weight, because a member's address may change.
-        let same = |known: &Member| (&known.zone, known.weight) == (&member.zone, member.weight);
+        // Compare only site, zone and weight, because a member's address may change.
+        let same = |known: &Member| {
+            (&known.site, &known.zone, known.weight) == (&member.site, &member.zone, member.weight)
+        };
         if !ring.member(member.id).is_some_and(same) {
             differences.push(format!("member {}", member.name));
         }

@@ -15,12 +15,10 @@ impl Host {
         let inner = self.inner();
         let node = &inner.node;
         let (config, pairs) = (node.view().config().clone(), node.view().pairs());
-        let (placement, progress) = (
-            node.view().widest_placement(),
-            node.view().progress_of_moves(),
-        );
+        let (placements, progress) = (node.view().placements(), node.view().progress_of_moves());
         let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_left());
         let (quarantine, received_bytes) = (node.view().quarantine(), node.view().received_bytes());
+        let site_lags = node.view().site_lags();
         let links = inner.links.values();
         let rtt = links.filter_map(|link| link.round_trip());
         let rtt = rtt.map(|(name, rtt)| (name, rtt.as_secs_f64())).collect();
@@ -31,7 +29,9 @@ impl Host {
         self.metrics.cluster.show(&ClusterState {
             config: &config,
             me: NodeId::of_name(&self.name),
-            placement,
+            placements: &placements,
+            site_lags: &site_lags,
+            uptime: self.clock.mono().since(Instant::START),
             progress,
             received_bytes,
             rebuilding,

@@ -23,6 +23,9 @@ pub(crate) struct Service {
     pub(crate) members: usize,
     /// How many of the members this node reaches. It reaches itself.
     pub(crate) reached: usize,
+    /// As `members` and `reached`, but only for this node's site if that can work alone.
+    pub(crate) near_members: usize,
+    pub(crate) near_reached: usize,
 }
 
 impl Host {
@@ -38,11 +41,29 @@ impl Host {
         } else {
             ServiceStage::Starting
         };
+        let (near, lost) = (view.needed_members(), view.out_of_reach());
         Service {
             stage,
             members: view.ring_size(),
-            reached: view.ring_size() - view.out_of_reach().len(),
+            reached: view.ring_size() - lost.len(),
+            near_members: near.len(),
+            near_reached: near.iter().filter(|id| !lost.contains(id)).count(),
         }
+    }
+
+    /// The number of members of which this node needs a majority, and the names of those that it does not
+    /// reach. They are the members of its site if that can work alone, and else all.
+    pub(crate) fn reach(&self) -> (usize, Vec<String>) {
+        let inner = self.inner();
+        let view = inner.node.view();
+        let near = view.needed_members();
+        let lost = view
+            .out_of_reach()
+            .into_iter()
+            .filter(|id| near.contains(id));
+        let mut names: Vec<_> = lost.map(|id| view.name_of(id)).collect();
+        names.sort_unstable();
+        (near.len(), names)
     }
 
     /// The buckets that this node knows.
@@ -50,7 +71,7 @@ impl Host {
         self.inner().node.view().buckets()
     }
 
-    /// The name and the address of each other member that serves Redis clients now.
+    /// The name and the address of each other member of this site that serves Redis clients now.
     pub(crate) fn redis_peers(&self) -> Vec<(String, String)> {
         self.inner().node.view().redis_peers()
     }

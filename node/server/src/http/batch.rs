@@ -95,11 +95,23 @@ struct BatchOperation {
     pr: Option<u8>,
     w: Option<u8>,
     pw: Option<u8>,
+    /// A number, or `"all"`.
+    sites: Option<serde_json::Value>,
     sloppy: Option<bool>,
     ttl: Option<String>,
 }
 
 impl BatchOperation {
+    fn sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {
+        let parse = |sites: &serde_json::Value| {
+            sites
+                .as_str()
+                .map_or_else(|| sites.to_string().parse(), str::parse)
+        };
+        let sites = self.sites.as_ref().map(parse).transpose();
+        sites.map_err(|error: quorate_wire::BadSites| invalid(error.to_string()))
+    }
+
     fn name(&self) -> Result<Name, ErrorBody> {
         let key = bytes("key", self.key.as_deref(), self.key_base64.as_deref())?;
         let sort = bytes("sort", self.sort.as_deref(), self.sort_base64.as_deref())?;
@@ -331,9 +343,12 @@ fn request(
     if operation.op == BatchVerb::Get {
         let writes = value.is_some() || conditions > 0 || operation.op_id.is_some();
         if writes || operation.blind || operation.w.is_some() || operation.ttl.is_some() {
-            return Err(invalid("a get takes only bucket, key, sort, r and pr"));
+            return Err(invalid(
+                "a get takes only bucket, key, sort, r, pr and sites",
+            ));
         }
         return Ok(quorate_wire::Request::Get(GetRequest {
+            sites: operation.sites()?,
             bucket: operation.bucket,
             key: key.key,
             sort: key.sort,
@@ -392,6 +407,7 @@ fn write(
     };
     let ttl = operation.ttl.as_deref().map(parse_duration);
     let ttl = ttl.transpose().map_err(invalid)?;
+    let sites = operation.sites()?;
     let sealed = operation.context.or(operation.if_match);
     Ok(WriteRequest {
         bucket: operation.bucket,
@@ -401,6 +417,7 @@ fn write(
         context: sealed.as_deref().map(context).transpose()?,
         w: operation.w,
         pw: operation.pw,
+        sites,
         sloppy: operation.sloppy,
         op_id: Bytes::copy_from_slice(op_id.as_bytes()),
         // If the client chose the operation id, this may be a retry, so the node must check for an

@@ -7,7 +7,7 @@ use axum::{
     extract::{Request, State},
     http::HeaderMap,
 };
-use quorate_ring::{Placement, Ring};
+use quorate_ring::Ring;
 use quorate_wire::{
     BucketInfo, BucketRequest, ExplainRequest, MaintenanceReply, MaintenanceRequest, RingRequest,
 };
@@ -72,8 +72,8 @@ pub(super) async fn sync(State(web): WebState, headers: HeaderMap) -> JsonResult
     Ok(Json(view::json(SyncView::new(&reply))))
 }
 
-/// `/v1/ring`: the output of `ring show`, the largest n of any bucket, and the partitions that
-/// move.
+/// `/v1/ring`: the output of `ring show`, the most replicas of any bucket in this site, and the partitions
+/// that move.
 pub(super) async fn ring(State(web): WebState, headers: HeaderMap) -> JsonResult {
     #[derive(Serialize)]
     struct Shown<'a> {
@@ -91,11 +91,18 @@ pub(super) async fn ring(State(web): WebState, headers: HeaderMap) -> JsonResult
     let ring = ring.map_err(|error| HttpError::bad(error.to_string()))?;
     // Report the largest n of any bucket, because the ring's preference lists may be longer than that.
     let buckets = list(&web, &headers).await?;
-    let n = buckets.iter().map(|bucket| bucket.n).max().unwrap_or(1);
+    let mut placements: Vec<_> = buckets.iter().map(BucketInfo::placement).collect();
+    placements.sort_unstable();
+    placements.dedup();
+    let counts = placements
+        .iter()
+        .flat_map(|placement| ring.counts(*placement));
+    let here = counts.filter(|(site, _)| *site == web.host.site);
+    let n = here.map(|(_, count)| count).max().unwrap_or(1);
     Ok(Json(view::json(Shown {
         ring: RingView::new(&ring, reply.state),
         n,
-        moving: moving(&web.host.config(), Placement::new(n)),
+        moving: moving(&web.host.config(), &placements),
     })))
 }
 

@@ -22,7 +22,7 @@ use super::{
     accept::ResponseFormat,
     headers::{CONTEXT, OP_ID, known_tag, set, set_context, set_siblings, set_version},
     refusal::HttpError,
-    target::{KeyPath, bytes_of, query, timeout_ms, wait_of},
+    target::{KeyPath, bytes_of, query, sites_of, timeout_ms, wait_of},
     web::Web,
 };
 use crate::{
@@ -50,6 +50,7 @@ struct GetQuery {
     _sort: IgnoredAny,
     r: Option<u8>,
     pr: Option<u8>,
+    sites: Option<String>,
     #[serde(default)]
     wait: String,
     timeout: Option<String>,
@@ -132,6 +133,7 @@ fn request_of(
         sort: name.sort,
         r: query.r,
         pr: query.pr,
+        sites: sites_of(query.sites.as_deref())?,
         seen,
         timeout_ms: timeout_ms(query.timeout.as_deref())?,
         background: false,
@@ -143,8 +145,10 @@ pub(super) async fn seen(
     web: &Web,
     principal: &Principal,
     target: &KeyPath,
+    sites: Option<quorate_wire::Sites>,
 ) -> Result<GetReply, HttpError> {
-    let request = quorate_wire::Request::Get(request_of(target, &GetQuery::default(), Vec::new())?);
+    let request = request_of(target, &GetQuery::default(), Vec::new())?;
+    let request = quorate_wire::Request::Get(GetRequest { sites, ..request });
     let quorate_wire::Response::Got(reply) = web.ask(request, principal).await? else {
         return Err(HttpError::odd());
     };

@@ -115,7 +115,8 @@ async fn ready(State(web): WebState) -> (StatusCode, &'static str) {
     }
 }
 
-/// Tells a load balancer whether this node is ready and reaches a majority of the ring.
+/// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if
+/// that can work alone.
 async fn quorum(State(web): WebState) -> (StatusCode, String) {
     if !web.host.is_ready() {
         return (StatusCode::SERVICE_UNAVAILABLE, "not ready\n".to_owned());

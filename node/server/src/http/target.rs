@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use bytes::Bytes;
-use quorate_wire::Name;
+use quorate_wire::{Name, Sites};
 use serde::de::DeserializeOwned;
 
 use super::refusal::HttpError;
@@ -83,6 +83,12 @@ pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
 pub(super) fn wait_of(text: &str) -> Result<Duration, HttpError> {
     let wait = (!text.is_empty()).then(|| parse_duration(text)).transpose();
     Ok(wait.map_err(HttpError::bad)?.unwrap_or_default())
+}
+
+/// Parses the parameter `sites`.
+pub(super) fn sites_of(text: Option<&str>) -> Result<Option<Sites>, HttpError> {
+    let sites = text.map(str::parse::<Sites>).transpose();
+    sites.map_err(|error| HttpError::bad(error.to_string()))
 }
 
 /// Parses a timeout into milliseconds.

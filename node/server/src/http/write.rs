@@ -24,7 +24,7 @@ use super::{
     data::seen,
     headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version, untagged},
     refusal::HttpError,
-    target::{KeyPath, query, timeout_ms},
+    target::{KeyPath, query, sites_of, timeout_ms},
     web::Web,
 };
 use crate::{
@@ -53,6 +53,7 @@ struct WriteQuery {
     retry: bool,
     w: Option<u8>,
     pw: Option<u8>,
+    sites: Option<String>,
     sloppy: Option<bool>,
     ttl: Option<String>,
     timeout: Option<String>,
@@ -122,7 +123,7 @@ pub(super) async fn delete(
         && write.condition == Condition::None
         && write.if_version.is_none()
     {
-        let seen = seen(web, principal, &target).await?;
+        let seen = seen(web, principal, &target, write.sites).await?;
         // Only keys of strong buckets have a `version`, and deleting them needs no causal context.
         // Any other delete uses the context of this read.
         if seen.version.is_none() {
@@ -167,6 +168,7 @@ fn prepare(
         context,
         w: query.w,
         pw: query.pw,
+        sites: sites_of(query.sites.as_deref())?,
         sloppy: query.sloppy,
         op_id: Bytes::copy_from_slice(op_id.as_bytes()),
         // If the client chose the operation id, this may be a retry, so the node must check for an

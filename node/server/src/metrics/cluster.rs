@@ -3,9 +3,12 @@
 //! The gauges are updated when the metrics are requested. Counting the partitions of a large ring
 //! is slow, so this happens only once for each ring.
 
-use std::sync::{
-    Mutex,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use prometheus_client::{
@@ -15,10 +18,12 @@ use prometheus_client::{
 use quorate_client::tls::Expiry;
 use quorate_core::message::{ring::Progress, sync::PairReport};
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Ring};
+use quorate_wire::SiteLag;
 
 use super::family::{Label, family, single};
 
-type PeerLabel = [(&'static str, String); 1];
+/// One label whose values are names of nodes or sites.
+type NameLabel = [(&'static str, String); 1];
 
 /// The metrics of the node's place in its cluster.
 #[derive(Debug)]
@@ -32,17 +37,21 @@ pub(crate) struct ClusterMetrics {
     rebuild_left: Gauge,
     quarantine: [Gauge; 2],
     agreed: Gauge<f64, AtomicU64>,
-    rtt: Family<PeerLabel, Gauge<f64, AtomicU64>>,
+    rtt: Family<NameLabel, Gauge<f64, AtomicU64>>,
     expiry: Family<Label, Gauge>,
-    counted: Mutex<(u64, Placement)>,
+    site_lag: Family<NameLabel, Gauge>,
+    site_behind: Family<NameLabel, Gauge>,
+    counted: Mutex<(u64, Vec<Placement>)>,
 }
 
 /// A snapshot of the node's place in its cluster, from which the gauges are updated.
 pub(crate) struct ClusterState<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) me: NodeId,
-    /// The largest replication factor of any bucket, as a placement (a prefix of each preference list).
-    pub(crate) placement: Placement,
+    /// The placements that buckets use.
+    pub(crate) placements: &'a [Placement],
+    pub(crate) site_lags: &'a [SiteLag],
+    pub(crate) uptime: Duration,
     pub(crate) progress: Progress,
     /// The bytes that this node has received in partition transfers since it started.
     pub(crate) received_bytes: u64,
@@ -87,6 +96,18 @@ impl ClusterMetrics {
             Unit::Seconds,
             agreed.clone(),
         );
+        let (site_lag, site_behind) = (Family::default(), Family::default());
+        registry.register_with_unit(
+            "site_lag",
+            "Age of the oldest agreed comparison with each other site; the uptime if one has not agreed",
+            Unit::Seconds,
+            site_lag.clone(),
+        );
+        registry.register(
+            "site_keys_behind",
+            "Keys known to differ from each other site",
+            site_behind.clone(),
+        );
         Self {
             owned: family(registry, "ring_partitions_owned", "Partitions of this node"),
             transfers: transfers.get_or_create(&[("direction", "in")]).clone(),
@@ -126,16 +147,18 @@ impl ClusterMetrics {
             agreed,
             rtt,
             expiry,
-            counted: Mutex::new((0, Placement::ALL)),
+            site_lag,
+            site_behind,
+            counted: Mutex::default(),
         }
     }
 
     pub(crate) fn show(&self, now: &ClusterState<'_>) {
-        let ring = (now.config.epoch.get(), now.placement);
+        let ring = (now.config.epoch.get(), now.placements.to_vec());
         let mut counted = self.counted.lock().expect("a panic ends the process");
         if *counted != ring {
             *counted = ring;
-            let owned = partitions(now.config, now.me, now.placement);
+            let owned = partitions(now.config, now.me, now.placements);
             for (state, count) in ["stable", "incoming", "outgoing"].into_iter().zip(owned) {
                 self.owned.get_or_create(&[("state", state)]).set(count);
             }
@@ -154,6 +177,7 @@ impl ClusterMetrics {
         let total_bytes = self.transfer_bytes.inner();
         total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
         self.show_pairs(now);
+        self.show_sites(now);
         let Expiry { own, authority } = now.expiry;
         for (certificate, end) in [("node", own), ("authority", authority)] {
             let end = i64::try_from(end).unwrap_or(i64::MAX);
@@ -166,6 +190,21 @@ impl ClusterMetrics {
             self.rtt
                 .get_or_create(&[("peer", peer.clone())])
                 .set(*seconds);
+        }
+    }
+
+    fn show_sites(&self, now: &ClusterState<'_>) {
+        self.site_lag.clear();
+        self.site_behind.clear();
+        for lag in now.site_lags {
+            let seconds = lag.agreed_seconds_ago.unwrap_or(now.uptime.as_secs());
+            for (family, value) in [
+                (&self.site_lag, seconds),
+                (&self.site_behind, lag.behind_keys),
+            ] {
+                let series = family.get_or_create(&[("site", lag.site.clone())]);
+                series.set(i64::try_from(value).unwrap_or(i64::MAX));
+            }
         }
     }
 
@@ -197,7 +236,7 @@ impl ClusterMetrics {
 
 /// Counts the partitions that a node keeps, receives and gives up. During a resize of the ring, counts
 /// in the ring that has more partitions.
-fn partitions(config: &ClusterConfig, me: NodeId, placement: Placement) -> [i64; 3] {
+fn partitions(config: &ClusterConfig, me: NodeId, placements: &[Placement]) -> [i64; 3] {
     let reading = config.reading();
     let other = config.other().unwrap_or_else(|| reading.clone());
     let (before, after) = match config.phase {
@@ -216,8 +255,10 @@ fn partitions(config: &ClusterConfig, me: NodeId, placement: Placement) -> [i64;
             .tokens(quorate_ring::Partition(partition))
             .start();
         let owns = |ring: &Ring| {
-            ring.owners(quorate_ring::Token::new(first), placement)
-                .contains(&me)
+            let token = quorate_ring::Token::new(first);
+            placements
+                .iter()
+                .any(|placement| ring.owners(token, *placement).contains(&me))
         };
         match (owns(before), owns(after)) {
             (true, true) => counts[0] += 1,
@@ -249,11 +290,11 @@ mod tests {
         let (old, new) = (NodeId::of_name("n1"), NodeId::of_name("n2"));
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::founding(ring(&["n1"], 64));
-        assert_eq!(partitions(&stable, old, Placement::new(1)), [64, 0, 0]);
+        assert_eq!(partitions(&stable, old, &[Placement::new(1)]), [64, 0, 0]);
         let moving = stable.moving(ring(&["n2"], 128), Vec::new(), String::new(), uuid);
         for config in [&moving, &moving.switched(uuid)] {
-            assert_eq!(partitions(config, old, Placement::new(1)), [0, 0, 128]);
-            assert_eq!(partitions(config, new, Placement::new(1)), [0, 128, 0]);
+            assert_eq!(partitions(config, old, &[Placement::new(1)]), [0, 0, 128]);
+            assert_eq!(partitions(config, new, &[Placement::new(1)]), [0, 128, 0]);
         }
     }
 
@@ -265,7 +306,9 @@ mod tests {
         let mut now = ClusterState {
             config: &config,
             me: NodeId::of_name("n1"),
-            placement: Placement::new(3),
+            placements: &[Placement::new(3)],
+            site_lags: &[],
+            uptime: Duration::ZERO,
             rebuilding: (false, 0),
             quarantine: (0, 0),
             progress: Progress::default(),
@@ -293,6 +336,6 @@ mod tests {
         ] {
             assert!(out.contains(line), "{line} is missing in\n{out}");
         }
-        assert!(!out.contains("n2"), "{out}");
+        assert!(!out.contains("n2") && !out.contains("site"), "{out}");
     }
 }

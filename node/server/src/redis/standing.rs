@@ -97,7 +97,7 @@ pub(super) struct Standing {
 }
 
 const fn has_majority(service: Service) -> bool {
-    service.members < 2 * service.reached
+    service.near_members < 2 * service.near_reached
 }
 
 /// True if a node that reaches no majority can still read or write the bucket.
@@ -152,7 +152,7 @@ impl Standing {
     fn check_buckets(&self, service: Service, buckets: &[String]) -> Result<(), Reply> {
         let name = &self.host.name;
         let serves = |bucket: &BucketInfo| {
-            buckets.contains(&bucket.name) && serves_in_minority(bucket, service.reached)
+            buckets.contains(&bucket.name) && serves_in_minority(bucket, service.near_reached)
         };
         Err(Reply::Error(match service.stage {
             ServiceStage::Starting => {
@@ -168,7 +168,7 @@ impl Standing {
             }
             ServiceStage::Ready => format!(
                 "CLUSTERDOWN {name} reaches only {} of {} nodes: use another node, or start the others",
-                service.reached, service.members
+                service.near_reached, service.near_members
             ),
         }))
     }

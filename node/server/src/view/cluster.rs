@@ -1,12 +1,12 @@
 //! The state of the cluster as JSON: nodes, buckets, and whether replicas agree.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::Phase;
+use quorate_ring::{Phase, SiteCounts};
 use quorate_wire::{
-    BucketInfo, ClusterStatus, IndexBuild, NodeState, NodeStatus, PairStatus, RepairReport,
+    BucketInfo, ClusterStatus, IndexBuild, NodeState, NodeStatus, PairStatus, RepairReport, SiteLag,
 };
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 use crate::text::rfc3339;
 
@@ -15,6 +15,8 @@ use crate::text::rfc3339;
 pub struct StatusView<'a> {
     cluster: ClusterView<'a>,
     nodes: Vec<NodeView<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sites: Vec<SiteView<'a>>,
 }
 
 #[derive(Debug, Serialize)]
@@ -45,8 +47,65 @@ impl<'a> StatusView<'a> {
                     .map_or(&[], |short| &short.buckets),
             },
             nodes: status.nodes.iter().map(NodeView::new).collect(),
+            sites: SiteView::all(&status.nodes),
         }
     }
+}
+
+/// One site, and how far it may be behind the others.
+#[derive(Debug, Serialize)]
+pub struct SiteView<'a> {
+    /// The name of the site.
+    pub name: &'a str,
+    /// The number of its nodes.
+    pub nodes: usize,
+    /// How many of its nodes are up.
+    pub up: usize,
+    /// How far it may differ from each site with which it shares a bucket.
+    pub lags: Vec<SiteLag>,
+}
+
+impl<'a> SiteView<'a> {
+    /// Returns the sites of these nodes, in the order of their names. Nothing if there is only one.
+    pub fn all(nodes: &'a [NodeStatus]) -> Vec<Self> {
+        let mut names: BTreeSet<&str> = nodes.iter().map(|node| node.site.as_str()).collect();
+        names.remove("");
+        let site = |name: &&'a str| {
+            let own = || nodes.iter().filter(|node| node.site == *name);
+            Self {
+                name,
+                nodes: own().count(),
+                up: own().filter(|node| node.state.is_alive()).count(),
+                lags: names
+                    .iter()
+                    .filter_map(|other| lag(nodes, name, other))
+                    .collect(),
+            }
+        };
+        names.iter().map(site).collect()
+    }
+}
+
+/// Combines what the nodes of two sites report about each other. During a cut, only one side answers.
+fn lag(nodes: &[NodeStatus], site: &str, other: &str) -> Option<SiteLag> {
+    let reports = |from: &str, about: &str| -> Vec<&SiteLag> {
+        let lags = nodes
+            .iter()
+            .filter(|node| node.site == from)
+            .flat_map(|node| &node.site_lags);
+        lags.filter(|lag| lag.site == about).collect()
+    };
+    let sides = [reports(site, other), reports(other, site)];
+    let ages = sides.iter().flatten().map(|lag| lag.agreed_seconds_ago);
+    let keys = sides
+        .iter()
+        .map(|side| side.iter().map(|lag| lag.behind_keys).sum());
+    Some(SiteLag {
+        site: other.to_owned(),
+        // One pair that has never agreed leaves the age unknown.
+        agreed_seconds_ago: ages.reduce(|a, b| Some(a?.max(b?)))?,
+        behind_keys: keys.max().unwrap_or(0),
+    })
 }
 
 #[derive(Debug, Serialize)]
@@ -55,6 +114,10 @@ struct NodeView<'a> {
     id: &'a str,
     address: &'a str,
     state: NodeState,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    site: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    site_lags: &'a [SiteLag],
     zone: &'a str,
     weight: u32,
     owned: f64,
@@ -99,6 +162,8 @@ impl<'a> NodeView<'a> {
             id: node.id.as_deref().unwrap_or_default(),
             address: &node.address,
             state: node.state,
+            site: &node.site,
+            site_lags: &node.site_lags,
             zone: &node.zone,
             weight: node.weight,
             owned: f64::from(node.owned_millionths) / 1e6,
@@ -135,7 +200,38 @@ impl<'a> NodeView<'a> {
 #[derive(Debug, Serialize)]
 pub struct BucketsView<'a> {
     /// All buckets, with their settings.
+    #[serde(serialize_with = "bucket_views")]
     pub buckets: &'a [BucketInfo],
+}
+
+fn bucket_views<S: Serializer>(buckets: &[BucketInfo], to: S) -> Result<S::Ok, S::Error> {
+    to.collect_seq(buckets.iter().map(BucketView::new))
+}
+
+/// The settings of one bucket.
+#[derive(Debug, Serialize)]
+pub struct BucketView<'a> {
+    #[serde(flatten)]
+    settings: BucketInfo,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    placement: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    sites: Option<&'a SiteCounts>,
+}
+
+impl<'a> BucketView<'a> {
+    /// Creates the view. It shows a placement by its name and counts, and only if it has a name.
+    pub fn new(bucket: &'a BucketInfo) -> Self {
+        let rule = bucket.named_placement();
+        Self {
+            settings: BucketInfo {
+                placed: None,
+                ..bucket.clone()
+            },
+            placement: rule.map(|rule| rule.name.as_str()),
+            sites: rule.map(|rule| &rule.counts),
+        }
+    }
 }
 
 /// Whether all replicas agree: the answer to `repair` and `cluster wait-converged`.

@@ -1,8 +1,8 @@
 //! The ring as JSON, its staged changes, and the progress of a change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, SiteCounts, Token};
 use quorate_wire::{PlanMove, RingPlan, RingStatus, TransferRow};
 use serde::Serialize;
 
@@ -16,6 +16,9 @@ pub struct RingView<'a> {
     /// All partitions, in order.
     pub partitions: Vec<ReplicasView>,
     nodes: Vec<MemberView<'a>>,
+    /// The replicas in each site, by the name of the placement.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub placements: BTreeMap<&'a str, &'a SiteCounts>,
 }
 
 /// One partition with its preference list.
@@ -23,7 +26,7 @@ pub struct RingView<'a> {
 pub struct ReplicasView {
     /// The partition's number.
     pub partition: u32,
-    /// The names of the nodes, in order of preference.
+    /// The names of the nodes, site by site, and in each in order of preference.
     pub replicas: Vec<String>,
 }
 
@@ -31,6 +34,8 @@ pub struct ReplicasView {
 struct MemberView<'a> {
     name: &'a str,
     address: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    site: Option<&'a str>,
     zone: &'a str,
     weight: u32,
 }
@@ -45,10 +50,15 @@ impl<'a> RingView<'a> {
         let nodes = ring.members().iter().map(|member| MemberView {
             name: &member.name,
             address: &member.address,
+            site: ring.has_several_sites().then_some(&member.site),
             zone: &member.zone,
             weight: member.weight,
         });
+        let named = ring.rules().values().filter(|rule| !rule.name.is_empty());
         Self {
+            placements: named
+                .map(|rule| (rule.name.as_str(), &rule.counts))
+                .collect(),
             epoch: ring.epoch().get(),
             state,
             partitions: partitions.collect(),
@@ -93,8 +103,8 @@ impl PartitionView {
 }
 
 fn replicas(ring: &Ring, partition: Partition, placement: Placement) -> Vec<String> {
-    let owners = ring.partition_owners(partition, placement).iter();
-    owners.map(|node| name(ring, *node)).collect()
+    let owners = ring.partition_owners(partition, placement);
+    owners.iter().map(|node| name(ring, *node)).collect()
 }
 
 fn name(ring: &Ring, node: NodeId) -> String {
@@ -112,7 +122,7 @@ pub struct MovingView {
 
 /// Returns the partitions whose owners differ between the two rings of a change, or nothing if no
 /// change is running. Partitions are numbered as in the ring that serves reads.
-pub fn moving(config: &ClusterConfig, placement: Placement) -> Vec<MovingView> {
+pub fn moving(config: &ClusterConfig, placements: &[Placement]) -> Vec<MovingView> {
     let Some(other) = config.other() else {
         return Vec::new();
     };
@@ -121,22 +131,22 @@ pub fn moving(config: &ClusterConfig, placement: Placement) -> Vec<MovingView> {
         let member = config.member(*node);
         member.map_or_else(|| node.to_string(), |member| member.name.clone())
     };
-    // The names of the nodes in `all` that are not in `without`.
-    let only = |all: &BTreeSet<NodeId>, without: &BTreeSet<NodeId>| -> Vec<String> {
-        all.difference(without).map(name).collect()
-    };
     let count = reading.partitions().count();
     let differing = (0..count).filter_map(|partition| {
-        let here = owners(&reading, partition, count, placement);
-        let there = owners(&other, partition, count, placement);
-        let (mut from, mut to) = (only(&here, &there), only(&there, &here));
+        let (mut from, mut to) = (BTreeSet::new(), BTreeSet::new());
+        for placement in placements {
+            let here = owners(&reading, partition, count, *placement);
+            let there = owners(&other, partition, count, *placement);
+            from.extend(here.difference(&there).map(name));
+            to.extend(there.difference(&here).map(name));
+        }
         if config.phase == Phase::Switched {
             std::mem::swap(&mut from, &mut to);
         }
-        (from != to).then_some(MovingView {
+        (!from.is_empty() || !to.is_empty()).then(|| MovingView {
             partition,
-            from,
-            to,
+            from: from.into_iter().collect(),
+            to: to.into_iter().collect(),
         })
     });
     differing.collect()
@@ -152,7 +162,7 @@ fn owners(ring: &Ring, partition: u32, count: u32, placement: Placement) -> BTre
         let part = Partition(u32::try_from(part).expect("below the number of partitions"));
         ring.partition_owners(part, placement)
     });
-    lists.flatten().copied().collect()
+    lists.flatten().collect()
 }
 
 /// The answer to `ring plan`: the effects and the cost of the staged changes.
@@ -169,6 +179,8 @@ pub struct PlanView<'a> {
     balance_after: f64,
     moved_share: f64,
     minimum_share: f64,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    site_losses: &'a [String],
     warnings: &'a [String],
     commit: &'a str,
 }
@@ -176,6 +188,8 @@ pub struct PlanView<'a> {
 #[derive(Debug, Serialize)]
 struct PlanNodeView<'a> {
     name: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    site: &'a str,
     zone: &'a str,
     before: u64,
     after: u64,
@@ -190,6 +204,7 @@ impl<'a> PlanView<'a> {
     pub fn new(plan: &'a RingPlan) -> Self {
         let nodes = plan.nodes.iter().map(|node| PlanNodeView {
             name: &node.name,
+            site: &node.site,
             zone: &node.zone,
             before: node.before,
             after: node.after,
@@ -208,6 +223,7 @@ impl<'a> PlanView<'a> {
             balance_after: fraction(plan.balance_after_ppm),
             moved_share: fraction(plan.moved_share_ppm),
             minimum_share: fraction(plan.minimum_share_ppm),
+            site_losses: &plan.site_losses,
             warnings: &plan.warnings,
             commit: &plan.commit,
         }
@@ -259,9 +275,9 @@ mod tests {
     fn the_receivers_are_the_same_before_and_after_reads_switch() {
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::founding(ring(&["n1"], 64));
-        assert!(moving(&stable, Placement::new(1)).is_empty());
+        assert!(moving(&stable, &[Placement::new(1)]).is_empty());
         let under_way = stable.moving(ring(&["n2"], 64), Vec::new(), String::new(), uuid);
-        let before = moving(&under_way, Placement::new(1));
+        let before = moving(&under_way, &[Placement::new(1)]);
         assert_eq!(before.len(), 64);
         assert_eq!(
             before[0],
@@ -272,8 +288,8 @@ mod tests {
             }
         );
         let switched = under_way.switched(uuid);
-        assert_eq!(moving(&switched, Placement::new(1)), before);
-        assert!(moving(&switched.settled(uuid), Placement::new(1)).is_empty());
+        assert_eq!(moving(&switched, &[Placement::new(1)]), before);
+        assert!(moving(&switched.settled(uuid), &[Placement::new(1)]).is_empty());
     }
 
     #[test]

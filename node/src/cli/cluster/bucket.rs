@@ -3,13 +3,18 @@
 use std::time::Duration;
 
 use quorate_client::{Client, tools};
+use quorate_ring::Target;
 use quorate_server::{
     text::{duration, parse_duration, parse_size, size},
-    view::cluster::BucketsView,
+    view::{
+        self,
+        cluster::{BucketView, BucketsView},
+    },
 };
-use quorate_wire::{BucketInfo, BucketOptions, Mode, UnderReplicated};
+use quorate_wire::{BucketInfo, BucketOptions, Mode, StagedChange, UnderReplicated};
 use serde_json::json;
 
+use super::ring::staged_lines;
 use crate::cli::{
     failure::Failure,
     help::examples::examples,
@@ -19,10 +24,11 @@ use crate::cli::{
 /// Create, change and show buckets.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BucketCommand {
-    /// Create a bucket; its n, its mode and --sorted cannot be changed later.
+    /// Create a bucket; its mode and --sorted cannot be changed later.
     #[command(after_help = examples(&[
         "bucket create carts",
         "bucket create carts --n 5 --r 3 --w 3",
+        "bucket create carts --placement world",
         "bucket create counters --mode strong",
         "bucket create orders --sorted",
         "bucket create likes --mode counter",
@@ -33,8 +39,8 @@ pub(crate) enum BucketCommand {
         #[command(flatten)]
         settings: BucketArgs,
     },
-    /// Change the settings of a bucket.
-    #[command(after_help = examples(&["bucket set carts --r 1 --w 3"]))]
+    /// Change the settings of a bucket. Another --n or --placement is staged, for ring plan and ring commit.
+    #[command(after_help = examples(&["bucket set carts --r 1 --w 3", "bucket set carts --n 5"]))]
     Set {
         /// The bucket's name.
         name: String,
@@ -64,10 +70,14 @@ pub(crate) enum BucketCommand {
 /// A bucket's settings.
 #[derive(Debug, clap::Args)]
 pub(crate) struct BucketArgs {
-    /// Keep this many replicas of each key; 3 if not given, and you cannot change it later. While the
-    /// ring has fewer nodes, every node holds a replica, and quorums count only these replicas.
+    /// Keep this many replicas of each key; 3 if not given. While the ring has fewer nodes, every node
+    /// holds a replica, and quorums count only these replicas.
     #[arg(long)]
     n: Option<u8>,
+    /// Keep the replicas in the sites of this placement; see ring stage placement. With several sites, use
+    /// this instead of --n.
+    #[arg(long, conflicts_with = "n")]
+    placement: Option<String>,
     /// Replicas a read waits for.
     #[arg(long)]
     r: Option<u8>,
@@ -115,6 +125,7 @@ impl From<&BucketArgs> for BucketOptions {
             .map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         Self {
             n: settings.n,
+            placement: settings.placement.clone(),
             r: settings.r,
             w: settings.w,
             pr: settings.pr,
@@ -153,17 +164,20 @@ fn settings_line(bucket: &BucketInfo) -> String {
         ms if ms < 1_000 => format!("{ms}ms"),
         ms => duration(ms / 1_000),
     };
+    let replicas = bucket.named_placement().map_or_else(
+        || format!("n={}", bucket.n),
+        |rule| format!("placement={} ({})", rule.name, rule.counts),
+    );
     if bucket.mode == Mode::Strong {
         let size = size(bucket.value_bytes_max.into()).replace(' ', "");
         return format!(
-            "{:<20} n={} mode=strong ttl={ttl} value-max={size}",
-            bucket.name, bucket.n
+            "{:<20} {replicas} mode=strong ttl={ttl} value-max={size}",
+            bucket.name
         );
     }
     format!(
-        "{:<20} n={} r={} w={} pr={} pw={} sloppy={} mode={} ttl={ttl} value-max={} siblings={}/{}",
+        "{:<20} {replicas} r={} w={} pr={} pw={} sloppy={} mode={} ttl={ttl} value-max={} siblings={}/{}",
         bucket.name,
-        bucket.n,
         bucket.r,
         bucket.w,
         bucket.pr,
@@ -174,6 +188,51 @@ fn settings_line(bucket: &BucketInfo) -> String {
         bucket.siblings_warn,
         bucket.siblings_max
     )
+}
+
+/// Applies the settings at once, but only stages another n or placement: those move data.
+async fn set(
+    client: &Client,
+    name: &str,
+    mut options: BucketOptions,
+    out: &mut Out,
+) -> Result<(), Failure> {
+    let target = options.placement.take().map(Target::Placement);
+    let target = target.or_else(|| options.n.take().map(Target::Replicas));
+    let has_settings = target.is_none() || options != BucketOptions::default();
+    let info = if has_settings {
+        client.admin().set_bucket(name, options.into()).await?
+    } else {
+        client.admin().bucket(name).await?
+    };
+    let present = info
+        .named_placement()
+        .map_or(Target::Replicas(info.n), |rule| {
+            Target::Placement(rule.name.clone())
+        });
+    let Some(target) = target.filter(|target| *target != present) else {
+        return out.answer(BucketView::new(&info), || vec![bucket_line(&info)]);
+    };
+    let name = name.to_owned();
+    let staged = client
+        .admin()
+        .stage(StagedChange::Bucket { name, target })
+        .await;
+    let answer = staged.map_err(|error| {
+        let mut failure = Failure::from(error);
+        if has_settings {
+            failure.message = format!(
+                "the other settings are applied, but staging has failed: {}",
+                failure.message
+            );
+        }
+        failure
+    })?;
+    let mut json = view::json(BucketView::new(&info));
+    json["staged"] = json!(answer.staged);
+    out.answer(json, || {
+        [vec![bucket_line(&info)], staged_lines(&answer)].concat()
+    })
 }
 
 impl BucketCommand {
@@ -189,18 +248,14 @@ impl BucketCommand {
                     .await
                     .map(|about| about.ring.members().len());
                 let nodes = nodes.ok().and_then(|nodes| u8::try_from(nodes).ok());
-                if let Some(nodes) = nodes.filter(|nodes| *nodes < info.n) {
+                if let Some(nodes) = nodes.filter(|nodes| *nodes < info.n && info.placed.is_none())
+                {
                     let buckets = vec![info.name.clone()];
                     note(&UnderReplicated { nodes, buckets }.to_string());
                 }
                 info
             }
-            Self::Set { name, settings } => {
-                client
-                    .admin()
-                    .set_bucket(name, BucketOptions::from(settings).into())
-                    .await?
-            }
+            Self::Set { name, settings } => return set(client, name, settings.into(), out).await,
             Self::Show { name } => BucketInfo {
                 id: None,
                 ..client.admin().bucket(name).await?
@@ -225,6 +280,6 @@ impl BucketCommand {
                 });
             }
         };
-        out.answer(&info, || vec![bucket_line(&info)])
+        out.answer(BucketView::new(&info), || vec![bucket_line(&info)])
     }
 }

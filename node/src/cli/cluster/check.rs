@@ -2,14 +2,16 @@
 //!
 //! The check considers the ring and its changes, the buckets, hints, and which nodes are up or being
 //! rebuilt. It uses each bucket's quorums without fallbacks, and reports fallbacks separately. A
-//! request that demands a higher quorum than its bucket may still fail.
+//! request that demands a higher quorum than its bucket may still fail. With several sites, it judges
+//! each bucket for the clients of each site that is left.
 
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, tools};
 use quorate_core::quorum::{Quorum, StandIns, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
-use quorate_wire::{BucketInfo, ClusterStatus, ErrorCode, NodeStatus};
+use quorate_server::{text::duration, view::cluster::SiteView};
+use quorate_wire::{BucketInfo, ClusterStatus, ErrorCode, Mode, NodeStatus};
 use serde_json::{Value, json};
 
 use crate::cli::{failure::Failure, terminal::output::Out};
@@ -20,11 +22,14 @@ pub(crate) struct CheckArgs {
     /// The nodes that are to stop, for example n2 or n2,n3.
     #[arg(
         long,
-        required = true,
+        required_unless_present = "down_site",
         value_delimiter = ',',
         value_name = "NODE[,NODE]"
     )]
     down: Vec<String>,
+    /// The sites whose nodes are all to stop, or might be lost.
+    #[arg(long, value_delimiter = ',', value_name = "SITE[,SITE]")]
+    down_site: Vec<String>,
 }
 
 /// The state that the cluster would be in if the given nodes stopped.
@@ -57,6 +62,21 @@ impl AfterStop<'_> {
         (left.count(), members.len())
     }
 
+    /// Returns the sites in which clients would still find a node. Any one site if there is none.
+    fn sites(&self) -> Vec<&str> {
+        let is_left = |site: &&str| {
+            self.ring
+                .members_in(site)
+                .any(|member| self.stays(member.id))
+        };
+        let left: Vec<&str> = self.ring.sites().filter(is_left).collect();
+        if left.is_empty() {
+            vec![self.ring.home()]
+        } else {
+            left
+        }
+    }
+
     /// Whether a majority of the members would be left, which changes to the ring and to buckets need.
     fn has_majority(&self) -> bool {
         let (left, all) = self.members();
@@ -67,6 +87,10 @@ impl AfterStop<'_> {
 /// Whether a bucket would stay available, judged over all partitions.
 struct BucketOutlook {
     bucket: BucketInfo,
+    /// The site of the clients, if the ring has several.
+    site: Option<String>,
+    /// The number of replicas that serve these clients.
+    replicas: u8,
     /// The smallest number of replicas that any partition would have left.
     least: usize,
     /// The number of partitions without a quorum for reads.
@@ -78,19 +102,26 @@ struct BucketOutlook {
 }
 
 impl BucketOutlook {
-    fn of(bucket: BucketInfo, after: &AfterStop<'_>) -> Self {
-        let staying = after.ring.members().iter().map(|member| member.id);
-        let staying: Vec<NodeId> = staying.filter(|id| after.stays(*id)).collect();
+    fn of(bucket: BucketInfo, site: &str, after: &AfterStop<'_>) -> Self {
+        let serving = after.ring.serving(Partition(0), bucket.placement(), site);
+        let serving = serving.filter(|_| bucket.mode != Mode::Strong);
+        let near = serving
+            .iter()
+            .flat_map(|owners| after.ring.members_in(owners.site));
+        let staying: Vec<NodeId> = near
+            .map(|member| member.id)
+            .filter(|id| after.stays(*id))
+            .collect();
         let (mut least, mut no_reads, mut no_writes, mut lost) = (usize::MAX, 0, 0, 0);
         for partition in (0..after.ring.partitions().count()).map(Partition) {
             let threshold = Threshold::of_writes(&bucket);
-            let writes = Quorum::new(threshold, after.ring, partition, bucket.placement());
+            let writes = Quorum::for_site(threshold, after.ring, partition, &bucket, site);
             let reads = writes.with(Threshold::of_reads(&bucket));
             let left = writes.primaries(|id| after.stays(id));
             least = least.min(left);
             no_reads += u32::from(!reads.is_met(|id| after.reads(id)));
             no_writes += u32::from(!writes.is_met(|id| after.stays(id)));
-            // Any other member can serve as a fallback, but does not count as a primary (`pw`).
+            // Any other member of the site can serve as a fallback, but is no primary (`pw`).
             let mut fallbacks = staying.clone();
             fallbacks.retain(|id| !writes.has_voter(*id));
             let is_met = writes.is_met_with(|id| after.stays(id), StandIns::Spare(&fallbacks));
@@ -100,6 +131,8 @@ impl BucketOutlook {
             lost = no_writes;
         }
         Self {
+            site: after.ring.has_several_sites().then(|| site.to_owned()),
+            replicas: serving.map_or(bucket.n, |owners| owners.replicas),
             bucket,
             least,
             no_reads,
@@ -110,13 +143,25 @@ impl BucketOutlook {
 
     fn json(&self) -> Value {
         let bucket = &self.bucket;
-        json!({
-            "name": bucket.name, "n": bucket.n, "r": bucket.r, "pr": bucket.pr, "w": bucket.w,
+        let mut json = json!({
+            "name": bucket.name, "n": self.replicas, "r": bucket.r, "pr": bucket.pr, "w": bucket.w,
             "pw": bucket.pw, "sloppy": bucket.sloppy, "least_replicas": self.least,
             "reads": self.no_reads == 0, "writes": self.no_writes == 0,
             "writes_with_fallbacks": self.lost == 0,
             "partitions_without_reads": self.no_reads, "partitions_without_writes": self.no_writes,
-        })
+        });
+        if let Some(site) = &self.site {
+            json["site"] = json!(site);
+        }
+        json
+    }
+
+    /// Names the bucket, and the site of the clients if there are several.
+    fn subject(&self) -> String {
+        let name = &self.bucket.name;
+        self.site
+            .as_ref()
+            .map_or_else(|| name.clone(), |site| format!("{name} in {site}"))
     }
 
     fn line(&self) -> String {
@@ -133,7 +178,7 @@ impl BucketOutlook {
         format!(
             "{:<20} reads (r={} pr={}) {}, writes (w={} pw={}) {}{is_fallback}, at least {} of n={} \
              replicas left",
-            bucket.name,
+            self.subject(),
             bucket.r,
             bucket.pr,
             word(self.no_reads),
@@ -141,7 +186,7 @@ impl BucketOutlook {
             bucket.pw,
             word(self.no_writes),
             self.least,
-            bucket.n
+            self.replicas
         )
     }
 }
@@ -157,7 +202,7 @@ fn reasons(
     for left in left {
         for (what, short) in [("reads", left.no_reads), ("writes", left.no_writes)] {
             if short > 0 {
-                let name = &left.bucket.name;
+                let name = left.subject();
                 reasons.push(format!(
                     "{what} of bucket {name} would fail in {short} partitions"
                 ));
@@ -219,19 +264,77 @@ fn remarks(status: &ClusterStatus, after: &AfterStop<'_>, down: &[String]) -> Ve
     remarks
 }
 
+/// Says what would be lost with these sites, if they never came back.
+fn losses(
+    status: &ClusterStatus,
+    ring: &Ring,
+    buckets: &[BucketInfo],
+    sites: &[String],
+) -> Vec<String> {
+    let is_lost = |site: &str| sites.iter().any(|lost| lost == site);
+    let mut losses = Vec::new();
+    for bucket in buckets {
+        if ring
+            .counts(bucket.placement())
+            .all(|(site, _)| is_lost(site))
+        {
+            losses.push(format!(
+                "no other site has bucket {}: all its keys would be lost",
+                bucket.name
+            ));
+        }
+    }
+    for site in SiteView::all(&status.nodes)
+        .iter()
+        .filter(|site| is_lost(site.name))
+    {
+        for lag in site.lags.iter().filter(|lag| !is_lost(&lag.site)) {
+            let time = lag.agreed_seconds_ago.map_or_else(
+                || "an unknown time".to_owned(),
+                |seconds| format!("the last {}", duration(seconds + 1)),
+            );
+            losses.push(format!(
+                "{} may lack what {} has acknowledged in {time}",
+                lag.site, site.name
+            ));
+        }
+    }
+    losses
+}
+
 impl CheckArgs {
-    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let status = client.admin().status().await?;
-        let ring = tools::ring(client).await?.ring;
-        let buckets = client.admin().buckets().await?;
-        let mut gone = BTreeSet::new();
+    /// Returns the names of all nodes that are to stop.
+    fn stopping(&self, status: &ClusterStatus, ring: &Ring) -> Result<Vec<String>, Failure> {
         for name in &self.down {
             if status.nodes.iter().all(|node| node.name != *name) {
                 let message = format!("there is no node {name:?}; see quorate cluster status");
                 return Err(Failure::usage(message));
             }
-            gone.insert(name.clone());
         }
+        let mut down = self.down.clone();
+        for site in &self.down_site {
+            if ring.members_in(site).next().is_none() {
+                let known = ring.sites().collect::<Vec<_>>().join(", ");
+                return Err(Failure::usage(format!(
+                    "there is no site {site:?}; the sites are {known}"
+                )));
+            }
+            let names = ring.members_in(site).map(|member| member.name.clone());
+            down.extend(
+                names
+                    .filter(|name| !self.down.contains(name))
+                    .collect::<BTreeSet<_>>(),
+            );
+        }
+        Ok(down)
+    }
+
+    pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let status = client.admin().status().await?;
+        let ring = tools::ring(client).await?.ring;
+        let buckets = client.admin().buckets().await?;
+        let down = self.stopping(&status, &ring)?;
+        let mut gone: BTreeSet<String> = down.iter().cloned().collect();
         // A node that has not answered counts as gone, even if gossip says that it is up: gossip
         // needs seconds to notice a crash, and the node may return without its data.
         let is_absent = |node: &&NodeStatus| !node.has_answered() || !node.state.is_alive();
@@ -245,29 +348,40 @@ impl CheckArgs {
             gone,
             rebuilding,
         };
-        let left = buckets.into_iter();
-        let left: Vec<BucketOutlook> = left.map(|info| BucketOutlook::of(info, &after)).collect();
-        let reasons = reasons(&status, &left, &after, &self.down);
-        let remarks = remarks(&status, &after, &self.down);
+        let (sites, mut left) = (after.sites(), Vec::new());
+        for bucket in &buckets {
+            left.extend(
+                sites
+                    .iter()
+                    .map(|site| BucketOutlook::of(bucket.clone(), site, &after)),
+            );
+        }
+        let reasons = reasons(&status, &left, &after, &down);
+        let losses = losses(&status, ring, &buckets, &self.down_site);
+        let remarks = [remarks(&status, &after, &down), losses.clone()].concat();
         let json = json!({
-            "down": self.down, "gone": after.gone, "ok": reasons.is_empty(), "reasons": reasons,
+            "down": down, "gone": after.gone, "ok": reasons.is_empty(), "reasons": reasons,
             "remarks": remarks, "ring_changes": after.has_majority(),
             "buckets": left.iter().map(BucketOutlook::json).collect::<Vec<_>>(),
         });
-        let names = self.down.join(", ");
+        let sites = self.down_site.iter().map(|site| format!("site {site}"));
+        let names = sites
+            .chain(self.down.clone())
+            .collect::<Vec<_>>()
+            .join(", ");
         if reasons.is_empty() {
             return out.answer(json, || {
                 let mut lines = vec![format!("{names} may stop now")];
                 lines.extend(left.iter().map(BucketOutlook::line));
                 lines.extend(remarks.iter().map(|remark| format!("note   {remark}")));
-                let next = format!("next   quorate drain {}", self.down.join(" "));
-                lines.extend((self.down.len() == 1).then_some(next));
+                let next = format!("next   quorate drain {}", down.join(" "));
+                lines.extend((down.len() == 1).then_some(next));
                 lines
             });
         }
-        let absent = after.gone.iter().filter(|name| !self.down.contains(name));
+        let absent = after.gone.iter().filter(|name| !down.contains(name));
         let absent = absent.map(|name| format!("{name} is down or does not answer"));
-        let reasons: Vec<String> = absent.chain(reasons).collect();
+        let reasons: Vec<String> = absent.chain(reasons).chain(losses).collect();
         let message = format!("{names} should not stop now: {}", reasons.join("; "));
         let mut failure = Failure::new(ErrorCode::Conflict, message);
         failure.details = json;
@@ -311,12 +425,12 @@ mod tests {
     #[test]
     fn one_of_three_may_stop_and_two_may_not() {
         let ring = ring(3);
-        let left = BucketOutlook::of(bucket(true, 0), &after(&ring, &["n1"], &[]));
+        let left = BucketOutlook::of(bucket(true, 0), "main", &after(&ring, &["n1"], &[]));
         assert_eq!(
             (left.least, left.no_reads, left.no_writes, left.lost),
             (2, 0, 0, 0)
         );
-        let left = BucketOutlook::of(bucket(true, 0), &after(&ring, &["n1", "n2"], &[]));
+        let left = BucketOutlook::of(bucket(true, 0), "main", &after(&ring, &["n1", "n2"], &[]));
         assert_eq!(
             (left.least, left.no_reads, left.no_writes, left.lost),
             (1, 16, 16, 16)
@@ -326,7 +440,7 @@ mod tests {
     #[test]
     fn who_is_refilled_counts_for_writes_only() {
         let ring = ring(3);
-        let left = BucketOutlook::of(bucket(true, 0), &after(&ring, &["n1"], &["n2"]));
+        let left = BucketOutlook::of(bucket(true, 0), "main", &after(&ring, &["n1"], &["n2"]));
         assert_eq!((left.no_reads, left.no_writes), (16, 0));
     }
 
@@ -334,8 +448,9 @@ mod tests {
     fn fallbacks_count_unless_primaries_are_asked_for_or_sloppy_is_off() {
         let ring = ring(6);
         let gone = ["n1", "n2"];
-        let lost =
-            |sloppy, pw| BucketOutlook::of(bucket(sloppy, pw), &after(&ring, &gone, &[])).lost;
+        let lost = |sloppy, pw| {
+            BucketOutlook::of(bucket(sloppy, pw), "main", &after(&ring, &gone, &[])).lost
+        };
         assert_eq!(lost(true, 0), 0);
         assert!(lost(true, 2) > 0);
         assert!(lost(false, 0) > 0);

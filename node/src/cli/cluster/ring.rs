@@ -8,7 +8,7 @@ use std::{
 };
 
 use quorate_client::{Client, tools};
-use quorate_ring::Phase;
+use quorate_ring::{Phase, SiteCounts};
 use quorate_server::{
     text::{duration, size},
     view::ring::{PlanView, TransfersView, fraction},
@@ -23,7 +23,7 @@ use crate::cli::{
     terminal::{
         output::{Out, OutputFormat, note},
         table::{
-            Column::{Left, Right},
+            Column::{Left, LeftIfUsed, Right},
             table,
         },
         watch::{Screen, WaitNotes},
@@ -90,6 +90,16 @@ pub(crate) enum Stage {
         /// The node's new zone.
         zone: String,
     },
+    /// Define how many replicas each site has, or change that for all buckets with this placement.
+    #[command(after_help = examples(&["ring stage placement world eu=3,us=3"]))]
+    Placement {
+        /// The placement's name, for bucket create --placement.
+        name: String,
+        /// The replicas in each site, such as eu=3,us=3. The first site serves the clients of all sites that
+        /// are not named.
+        #[arg(value_name = "SITE=N[,SITE=N]")]
+        counts: SiteCounts,
+    },
     /// Double or halve the number of partitions.
     #[command(after_help = examples(&["ring stage resize 128"]))]
     Resize {
@@ -115,6 +125,7 @@ impl Stage {
             Self::Replace { old, new } => StagedChange::Replace { old, new },
             Self::Weight { node, weight } => StagedChange::Weight { node, weight },
             Self::Zone { node, zone } => StagedChange::Zone { node, zone },
+            Self::Placement { name, counts } => StagedChange::Placement { name, counts },
             Self::Resize { partitions } => StagedChange::Resize { partitions },
         }
     }
@@ -129,13 +140,16 @@ impl Stage {
             json["forgotten"] = json!(node);
             return out.answer(json, || vec![answer.note.clone()]);
         }
-        out.answer(state_json(&answer), || {
-            let mut lines = vec!["staged".to_owned()];
-            lines.extend(answer.staged.iter().map(|change| format!("  {change}")));
-            lines.push("next   quorate ring plan        discard   quorate ring unstage".to_owned());
-            lines
-        })
+        out.answer(state_json(&answer), || staged_lines(&answer))
     }
+}
+
+/// Lists the staged changes, and the commands that come next.
+pub(super) fn staged_lines(answer: &RingStatus) -> Vec<String> {
+    let mut lines = vec!["staged".to_owned()];
+    lines.extend(answer.staged.iter().map(|change| format!("  {change}")));
+    lines.push("next   quorate ring plan        discard   quorate ring unstage".to_owned());
+    lines
 }
 
 fn state_json(answer: &RingStatus) -> Value {
@@ -160,6 +174,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
     )];
     let columns = [
         Left("NODE"),
+        LeftIfUsed("SITE"),
         Left("ZONE"),
         Right("NOW"),
         Right("AFTER"),
@@ -169,6 +184,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
     let rows = plan.nodes.iter().map(|node| {
         [
             node.name.clone(),
+            node.site.clone(),
             node.zone.clone(),
             node.before.to_string(),
             node.after.to_string(),
@@ -190,6 +206,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
         fraction(plan.balance_after_ppm),
         fraction(plan.balance_before_ppm),
     ));
+    lines.extend(plan.site_losses.iter().cloned());
     lines.extend(plan.warnings.iter().map(|text| format!("warning  {text}")));
     lines.push(format!(
         "apply    {}          discard   quorate ring unstage",

@@ -3,7 +3,7 @@
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _};
 
 use quorate_client::{Client, tools};
-use quorate_ring::{Partition, Token};
+use quorate_ring::{Partition, Ring, Token};
 use quorate_server::view::ring::{PartitionView, RingView};
 
 use crate::cli::{failure::Failure, terminal::output::Out};
@@ -36,16 +36,36 @@ impl RingShowArgs {
             PartitionView::new(ring, Partition(partition), quorate_ring::Placement::ALL)
         } else {
             let view = RingView::new(ring, info.state);
-            return out.answer(&view, || ring_lines(&view));
+            return out.answer(&view, || ring_lines(ring, &view));
         };
         out.answer(&partition, || partition_lines(&partition))
     }
 }
 
-fn ring_lines(ring: &RingView<'_>) -> Vec<String> {
-    let mut lines = vec![format!("ring {}   {}", ring.epoch, ring.state)];
-    let partitions = ring.partitions.iter();
-    lines.extend(partitions.map(|p| format!("{:>6}  {}", p.partition, p.replicas.join(" "))));
+fn ring_lines(ring: &Ring, view: &RingView<'_>) -> Vec<String> {
+    let mut lines = vec![format!("ring {}   {}", view.epoch, view.state)];
+    let placements = view.placements.iter();
+    lines.extend(placements.map(|(name, counts)| format!("placement {name}   {counts}")));
+    let list = |site: &str, partition| {
+        let nodes = ring.first_in(site, partition, u8::MAX).iter();
+        let members = nodes.filter_map(|node| ring.member(*node));
+        let names = members
+            .map(|member| member.name.as_str())
+            .collect::<Vec<_>>()
+            .join(" ");
+        if ring.has_several_sites() {
+            format!("{site}: {names}")
+        } else {
+            names
+        }
+    };
+    lines.extend((0..ring.partitions().count()).map(|number| {
+        let lists: Vec<_> = ring
+            .sites()
+            .map(|site| list(site, Partition(number)))
+            .collect();
+        format!("{number:>6}  {}", lists.join("   "))
+    }));
     lines
 }
 

@@ -5,16 +5,19 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quorate_client::Client;
 use quorate_server::{
     text::{duration, size},
-    view::{self, cluster::StatusView},
+    view::{
+        self,
+        cluster::{SiteView, StatusView},
+    },
 };
-use quorate_wire::{ClusterStatus, IndexBuild, NodeState, NodeStatus};
+use quorate_wire::{ClusterStatus, IndexBuild, NodeState, NodeStatus, SiteLag};
 
 use crate::cli::{
     failure::Failure,
     terminal::{
         output::Out,
         table::{
-            Column::{Left, Right},
+            Column::{Left, LeftIfUsed, Right},
             table,
         },
         watch::{self, Rendered},
@@ -53,6 +56,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
     let columns = [
         Left("NODE"),
         Left("ADDRESS"),
+        LeftIfUsed("SITE"),
         Left("ZONE"),
         Left("STATE"),
         Right("SHARE"),
@@ -75,6 +79,7 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
         [
             node.name.clone(),
             node.address.clone(),
+            node.site.clone(),
             node.zone.clone(),
             node.state.to_string(),
             format!("{:.1}%", f64::from(node.owned_millionths) / 10_000.0),
@@ -89,6 +94,36 @@ fn node_table(nodes: &[NodeStatus]) -> Vec<String> {
     table(columns, rows)
 }
 
+/// Returns a table that says how far each site may be behind the others. Nothing if there is only one.
+fn site_table(sites: &[SiteView<'_>]) -> Vec<String> {
+    if sites.is_empty() {
+        return Vec::new();
+    }
+    let behind = |lag: &SiteLag| {
+        let time = lag.agreed_seconds_ago.map_or_else(
+            || "an unknown time".to_owned(),
+            |seconds| format!("at most {}", duration(seconds + 1)),
+        );
+        match lag.behind_keys {
+            0 => format!("{} by {time}", lag.site),
+            keys => format!("{} by {time} ({keys} keys differ)", lag.site),
+        }
+    };
+    let rows = sites.iter().map(|site| {
+        let lags = site
+            .lags
+            .iter()
+            .map(behind)
+            .reduce(|all, next| format!("{all}, {next}"));
+        [
+            site.name.to_owned(),
+            format!("{} of {}", site.up, site.nodes),
+            lags.unwrap_or_else(|| "-".to_owned()),
+        ]
+    });
+    table([Left("SITE"), Left("UP"), Left("BEHIND")], rows)
+}
+
 fn status_lines(status: &ClusterStatus) -> Vec<String> {
     let nodes = &status.nodes;
     let up = nodes.iter().filter(|node| node.state.is_alive()).count();
@@ -100,6 +135,13 @@ fn status_lines(status: &ClusterStatus) -> Vec<String> {
         nodes.len()
     )];
     lines.extend(node_table(nodes));
+    let sites = SiteView::all(nodes);
+    lines.extend(site_table(&sites));
+    let lost: Vec<&str> = sites
+        .iter()
+        .filter(|site| site.up == 0)
+        .map(|site| site.name)
+        .collect();
     // If most nodes look down, the node that answered may itself be partitioned away, or removed from
     // the ring.
     let down = nodes
@@ -107,7 +149,13 @@ fn status_lines(status: &ClusterStatus) -> Vec<String> {
         .filter(|node| node.state == NodeState::Down)
         .count();
     let most = 2 * down > nodes.len();
-    let remarks = nodes.iter().flat_map(|node| remarks(node, most));
+    let remarks = nodes
+        .iter()
+        .flat_map(|node| remarks(node, most || lost.contains(&node.site.as_str())));
+    let remarks = remarks.chain(lost.iter().map(|site| {
+        format!("site {site} is down, or cut off from here. To see what that costs: quorate cluster check \
+             --down-site {site}")
+    }));
     let alone = "most members look down from here, but they may only be cut off. If they are lost for \
                  good, make sure that they are stopped: then quorate ring stage remove NODE --dead for \
                  each, and quorate ring plan";
@@ -145,13 +193,13 @@ fn stuck(nodes: &[NodeStatus]) -> Option<String> {
     })
 }
 
-/// Returns the remarks about one node. `most` is true if most nodes look down.
-fn remarks(node: &NodeStatus, most: bool) -> Vec<String> {
+/// Returns the remarks about one node. `is_told` is true if another remark tells that it is down.
+fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
     let name = &node.name;
     let mut remarks = Vec::new();
     match node.state {
         NodeState::Suspect => remarks.push(format!("{name} does not answer; it may be down")),
-        NodeState::Down if most => {}
+        NodeState::Down if is_told => {}
         NodeState::Down => remarks.push(format!(
             "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
         )),

@@ -9,7 +9,7 @@ mod target;
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use bytes::Bytes;
-use quorate_client::{Client, Context, Error, OpId, Retry, Write, tools};
+use quorate_client::{Client, Context, Error, OpId, Retry, Sites, Write, tools};
 use quorate_server::{
     text::{hex, parse_duration, rfc3339, show_value},
     view::data::{NameView, ReadView, WriteView},
@@ -129,6 +129,9 @@ pub(crate) struct WriteOptions {
     /// How many of the --w nodes must be primaries.
     #[arg(long)]
     pw: Option<u8>,
+    /// In how many sites the quorum must be met: a number, or all. Only in your own if not given.
+    #[arg(long)]
+    sites: Option<Sites>,
     /// Whether fallbacks may replace unavailable primaries.
     #[arg(long)]
     sloppy: Option<bool>,
@@ -180,6 +183,9 @@ pub(crate) struct GetArgs {
     /// How many of the --r replicas must be primaries.
     #[arg(long)]
     pr: Option<u8>,
+    /// In how many sites the quorum must be met: a number, or all. Only in your own if not given.
+    #[arg(long)]
+    sites: Option<Sites>,
     /// Wait this long until the key differs from --unless, or else until it has a value. Exit code 4 means
     /// that it has not changed.
     #[arg(long, value_parser = parse_duration)]
@@ -223,6 +229,9 @@ pub(crate) struct IncrementArgs {
     /// Distinct nodes that must have the increment of a counter on disk; the bucket's w if not given.
     #[arg(long)]
     w: Option<u8>,
+    /// In how many sites the quorum must be met: a number, or all. Only in your own if not given.
+    #[arg(long)]
+    sites: Option<Sites>,
     /// The id of this operation, 32 hex digits; a repeat with the same id is applied only once.
     #[arg(long)]
     op_id: Option<OpId>,
@@ -314,6 +323,9 @@ impl WriteOptions {
         }
         if let Some(w) = self.w {
             write = write.w(w);
+        }
+        if let Some(sites) = self.sites {
+            write = write.sites(sites);
         }
         if let Some(pw) = self.pw {
             write = write.pw(pw);
@@ -506,6 +518,9 @@ impl IncrementArgs {
         if let Some(w) = self.w {
             write = write.w(w);
         }
+        if let Some(sites) = self.sites {
+            write = write.sites(sites);
+        }
         if let Some(id) = self.op_id.filter(|_| self.retry) {
             write = write.again(id);
         }
@@ -620,6 +635,9 @@ impl GetArgs {
         }
         if let Some(pr) = self.pr {
             get = get.pr(pr);
+        }
+        if let Some(sites) = self.sites {
+            get = get.sites(sites);
         }
         let got = match self.wait {
             None => tools::get(get).await?,

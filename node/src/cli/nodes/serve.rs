@@ -27,6 +27,9 @@ pub(crate) struct ServeArgs {
     /// The node's name.
     #[arg(long, env = "QUORATE_NAME")]
     name: Option<String>,
+    /// The node's site, if the cluster has several. It never changes.
+    #[arg(long, env = "QUORATE_SITE")]
+    site: Option<String>,
     /// The node's zone.
     #[arg(long, env = "QUORATE_ZONE")]
     zone: Option<String>,
@@ -66,6 +69,7 @@ impl ServeArgs {
                 *field = given;
             }
         }
+        config.site = self.site.or(config.site);
         config.zone = self.zone.or(config.zone);
         config.weight = self.weight.or(config.weight);
         config.advertise = self.advertise.or(config.advertise);

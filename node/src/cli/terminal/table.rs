@@ -1,12 +1,14 @@
 //! Tables for people: aligned columns under a line of headings, without borders.
 
-use comfy_table::{CellAlignment, Table, presets::NOTHING};
+use comfy_table::{CellAlignment, ColumnConstraint, Table, presets::NOTHING};
 
 /// The heading of a column, and its alignment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Column {
     Left(&'static str),
     Right(&'static str),
+    /// As `Left`, but the column is left out if all its cells are empty.
+    LeftIfUsed(&'static str),
 }
 
 /// Returns the lines of a table. Each column is as wide as its widest cell.
@@ -14,13 +16,20 @@ pub(crate) fn table<const N: usize>(
     columns: [Column; N],
     rows: impl IntoIterator<Item = [String; N]>,
 ) -> Vec<String> {
-    let headings = columns.map(|(Column::Left(heading) | Column::Right(heading))| heading);
+    let headings = columns.map(
+        |(Column::Left(heading) | Column::Right(heading) | Column::LeftIfUsed(heading))| heading,
+    );
+    let rows: Vec<_> = rows.into_iter().collect();
+    let is_unused: [bool; N] = std::array::from_fn(|at| rows.iter().all(|row| row[at].is_empty()));
     let mut table = Table::new();
     table
         .load_style(NOTHING)
         .set_header(headings)
         .add_rows(rows);
-    for (drawn, column) in table.column_iter_mut().zip(columns) {
+    for ((drawn, column), is_unused) in table.column_iter_mut().zip(columns).zip(is_unused) {
+        if is_unused && matches!(column, Column::LeftIfUsed(_)) {
+            drawn.set_constraint(ColumnConstraint::Hidden);
+        }
         drawn.set_padding((0, 2));
         if matches!(column, Column::Right(_)) {
             drawn.set_cell_alignment(CellAlignment::Right);
@@ -40,10 +49,14 @@ mod tests {
     fn columns_fit_their_cells() {
         let columns = [
             Column::Left("NODE"),
+            Column::LeftIfUsed("SITE"),
             Column::Right("KEYS"),
             Column::Left(""),
         ];
-        let rows = [["a-long-name", "7", ""], ["n2", "123456", "is down"]];
+        let rows = [
+            ["a-long-name", "", "7", ""],
+            ["n2", "", "123456", "is down"],
+        ];
         let lines = table(columns, rows.map(|row| row.map(str::to_owned)));
         let expected = [
             "NODE           KEYS",

@@ -8,8 +8,12 @@ use std::{
 };
 
 use futures_util::StreamExt as _;
-use quorate_client::Client;
-use quorate_core::cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name};
+use quorate_client::{Client, tools};
+use quorate_core::{
+    cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name},
+    quorum::rescale,
+};
+use quorate_ring::Ring;
 use quorate_server::view::{self, data::BucketKeyView};
 use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Name};
 use serde_json::json;
@@ -78,6 +82,8 @@ struct RestoreCounts {
 
 /// A bucket of the backup, and the bucket of this cluster into which it is restored.
 struct Destination<'a> {
+    /// The replicas of the bucket, if the restore creates it.
+    replicas: Replicas,
     part: &'a BucketBackup,
     /// The bucket in this cluster, if it exists.
     bucket: Option<BucketInfo>,
@@ -176,14 +182,20 @@ impl RestoreArgs {
             return Err(Failure::usage(message));
         }
         let existing = client.admin().buckets().await?;
+        let ring = tools::ring(client).await?.ring;
         let mut goals = Vec::new();
         for part in parts {
             let name = self.name.as_ref().unwrap_or(&part.settings.name);
             check_name(name)?;
             let bucket = existing.iter().find(|bucket| bucket.name == *name);
+            let replicas = Replicas::choose(&part.settings, &ring, &existing);
             if let Some(bucket) = bucket {
                 self.check(client, part, bucket).await?;
-            } else if part.settings.n < REPLICAS {
+            } else if let Some(instead) = &replicas.instead {
+                note(&format!(
+                    "bucket {name} gets {instead}; for other replicas, create it first"
+                ));
+            } else if part.settings.n < REPLICAS && replicas.placement.is_none() {
                 note(&format!(
                     "bucket {name} gets only n={}, as in the backup; for more replicas, create it first",
                     part.settings.n
@@ -192,6 +204,7 @@ impl RestoreArgs {
             goals.push(Destination {
                 part,
                 bucket: bucket.cloned(),
+                replicas,
                 name,
             });
         }
@@ -268,7 +281,7 @@ impl RestoreArgs {
                     version_floor,
                     ..settings.clone()
                 };
-                create(client, goal.name, &settings).await?
+                create(client, goal.name, goal.replicas.options(&settings)).await?
             }
             Some(_) if version_floor.is_some() => raise(client, goal.name, version_floor).await?,
             // Only the default bucket gets the backup's settings. Any other existing bucket was
@@ -476,11 +489,94 @@ impl RestoreCounts {
     }
 }
 
-/// Creates a bucket with the settings that the backup has recorded.
-async fn create(client: &Client, name: &str, info: &BucketInfo) -> Result<BucketInfo, Failure> {
+/// The replicas that a restored bucket gets in this cluster.
+struct Replicas {
+    /// The name of its placement, if it gets one.
+    placement: Option<String>,
+    /// The n that follows: the replicas among which its quorums count.
+    n: u8,
+    /// What it gets and why, if this cluster cannot give it what the backup has.
+    instead: Option<String>,
+}
+
+impl Replicas {
+    /// Chooses the backup's n or placement if the ring allows that, and else those of the default bucket.
+    fn choose(backup: &BucketInfo, ring: &Ring, existing: &[BucketInfo]) -> Self {
+        let default = existing.iter().find(|bucket| bucket.name == DEFAULT_BUCKET);
+        let default = default.and_then(BucketInfo::named_placement);
+        let (rule, reason) = match backup.named_placement() {
+            None if !ring.has_several_sites() => {
+                return Self {
+                    placement: None,
+                    n: backup.n,
+                    instead: None,
+                };
+            }
+            None => (default, Some("this cluster has several sites".to_owned())),
+            Some(wanted) => match ring.rules().values().find(|rule| rule.name == wanted.name) {
+                Some(rule) if rule == wanted => (Some(rule), None),
+                Some(rule) => (
+                    Some(rule),
+                    Some(format!("the backup's was {}", wanted.counts)),
+                ),
+                None => (
+                    default,
+                    Some(format!(
+                        "this cluster has no placement {} ({})",
+                        wanted.name, wanted.counts
+                    )),
+                ),
+            },
+        };
+        let (n, gets) = rule.map_or_else(
+            || {
+                let n = REPLICAS.min(ring.replicas_limit());
+                (n, format!("n={n}"))
+            },
+            |rule| {
+                let n = if backup.mode == Mode::Strong {
+                    rule.counts.total()
+                } else {
+                    rule.counts.largest()
+                };
+                (n, format!("placement {} ({})", rule.name, rule.counts))
+            },
+        );
+        Self {
+            placement: rule.map(|rule| rule.name.clone()),
+            n,
+            instead: reason.map(|reason| format!("{gets}: {reason}")),
+        }
+    }
+
+    /// Returns the options that create the bucket. A quorum that was a majority stays one.
+    fn options(&self, backup: &BucketInfo) -> BucketOptions {
+        let mut options = options(backup);
+        for quorum in [
+            &mut options.r,
+            &mut options.w,
+            &mut options.pr,
+            &mut options.pw,
+        ] {
+            *quorum = quorum.map(|quorum| rescale(quorum, backup.n, self.n));
+        }
+        BucketOptions {
+            n: Some(self.n).filter(|_| self.placement.is_none() && self.instead.is_none()),
+            placement: self.placement.clone(),
+            ..options
+        }
+    }
+}
+
+/// Creates a bucket for the records of the backup.
+async fn create(
+    client: &Client,
+    name: &str,
+    options: BucketOptions,
+) -> Result<BucketInfo, Failure> {
     client
         .admin()
-        .create_bucket(name, options(info).into())
+        .create_bucket(name, options.into())
         .await
         .map_err(|error| {
             let mut failure = Failure::from(error);

@@ -10,17 +10,26 @@ use std::{
     fs::{self, File, TryLockError},
     io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
+use quorate_ring::{MAIN_SITE, Member, SiteCounts};
+use quorate_server::cut::Sides;
 use quorate_wire::ErrorCode;
 
-use super::{network, node::DevNode, options::DevShape};
-use crate::cli::{failure::Failure, nodes::tls};
+use super::{
+    network,
+    node::{DevNode, by_site},
+    options::DevShape,
+};
+use crate::cli::{failure::Failure, files::replace_file, nodes::tls};
 
 const PROFILE: &str = "client.toml";
 const MARKER: &str = ".incomplete";
 const LOCK: &str = ".lock";
 const TOKEN: &str = "http.token";
+/// The most nodes of a new cluster.
+const NODES_MAX: u16 = 100;
 /// By default, a node's Redis port is this much lower than its QUIC port.
 const REDIS_BELOW: u16 = 1_000;
 
@@ -29,6 +38,32 @@ struct NodePorts {
     quic: u16,
     http: u16,
     redis: u16,
+}
+
+/// Returns how many nodes each site has. `None` if no node has a site.
+fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
+    let counts = by_site(nodes)
+        .into_iter()
+        .map(|(site, own)| format!("{site}={}", own.len()));
+    let counts = counts.collect::<Vec<_>>().join(",").parse().ok();
+    counts.filter(|_| nodes.iter().any(|node| node.site != MAIN_SITE))
+}
+
+/// Returns the line of a configuration that names a site. A cluster without sites needs none.
+fn site_setting(site: &str) -> String {
+    if site == MAIN_SITE {
+        String::new()
+    } else {
+        format!("site = \"{site}\"\n")
+    }
+}
+
+/// Returns the line of a configuration that delays the packets to other sites.
+fn delay_setting(delay: Option<Duration>) -> String {
+    delay.map_or_else(String::new, |delay| {
+        let (ms, file) = (delay.as_millis(), network::SITES_FILE);
+        format!("dev_delay = {{ each_way = \"{ms}ms\", sites_file = \"../{file}\" }}\n")
+    })
 }
 
 impl DevShape {
@@ -51,6 +86,20 @@ impl DevShape {
                 )));
             }
         }
+        for (flag, differs) in [
+            (
+                "--sites",
+                self.sites.is_some() && self.sites != site_counts(nodes),
+            ),
+            ("--delay", self.delay.is_some() && self.delay != first.delay),
+        ] {
+            if differs {
+                return Err(Failure::usage(format!(
+                    "this directory's cluster was not made with that {flag}: leave {flag} out, use another \
+                     --dir, or begin anew with --fresh"
+                )));
+            }
+        }
         let is = &first.redis_multi;
         if self.redis_multi.as_ref().is_some_and(|given| given != is) {
             return Err(Failure::usage(format!(
@@ -66,10 +115,13 @@ impl DevShape {
         let first = &nodes[0];
         let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
+        let sites = site_counts(nodes).filter(|_| self.nodes.is_none());
         let (nodes, zones) = (u16::try_from(nodes.len()), u16::try_from(zones));
         let (quic, http, redis) = (first.quic.port(), first.http.port(), first.redis.port());
         Self {
             nodes: self.nodes.or_else(|| nodes.ok()),
+            sites: self.sites.clone().or(sites),
+            delay: self.delay.or(first.delay),
             base_port: Some(self.base_port.unwrap_or(quic)),
             base_http: Some(self.base_http.unwrap_or(http)),
             base_redis: Some(self.base_redis.unwrap_or(redis)),
@@ -82,7 +134,18 @@ impl DevShape {
     }
 
     fn nodes(&self) -> u16 {
-        self.nodes.unwrap_or(3)
+        let in_sites = |sites: &SiteCounts| sites.iter().map(|(_, count)| u16::from(count)).sum();
+        self.sites
+            .as_ref()
+            .map(in_sites)
+            .or(self.nodes)
+            .unwrap_or(3)
+    }
+
+    fn site(&self, number: u16) -> &str {
+        let sites = self.sites.iter().flat_map(SiteCounts::iter);
+        let mut places = sites.flat_map(|(site, count)| std::iter::repeat_n(site, count.into()));
+        places.nth(usize::from(number) - 1).unwrap_or(MAIN_SITE)
     }
 
     fn zone(&self, number: u16) -> String {
@@ -180,6 +243,11 @@ impl DevDirectory {
             );
             return Err(Failure::usage(message));
         }
+        if shape.nodes() > NODES_MAX {
+            return Err(Failure::usage(format!(
+                "a dev cluster begins with at most {NODES_MAX} nodes"
+            )));
+        }
         shape.ports(shape.nodes())?;
         File::create(&marker)?;
         tls::ignore(dir, "*")?;
@@ -202,16 +270,16 @@ impl DevDirectory {
     fn fill(&self, shape: &DevShape) -> Result<(), Failure> {
         let ca = self.dir.join("ca");
         tls::authority(&ca, "dev", None)?;
-        let (mut members, mut addresses) = (String::new(), Vec::new());
+        let mut members = String::new();
         for number in 1..=shape.nodes() {
             let port = shape.ports(number)?.quic;
             let _ = write!(
                 members,
                 "\n[[members]]\nname = \"n{number}\"\naddress = \"127.0.0.1:{port}\"\n\
-                 zone = \"{}\"\nweight = 1\n",
+                 {}zone = \"{}\"\nweight = 1\n",
+                site_setting(shape.site(number)),
                 shape.zone(number)
             );
-            addresses.push(format!("\"127.0.0.1:{port}\""));
         }
         let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
         for number in 1..=shape.nodes() {
@@ -220,14 +288,16 @@ impl DevDirectory {
                 shape.ports(number)?,
                 &shape.zone(number),
                 &format!(
-                    "redis_multi = \"{}\"\n",
+                    "{}{}redis_multi = \"{}\"\n",
+                    site_setting(shape.site(number)),
+                    delay_setting(shape.delay),
                     shape.redis_multi.as_deref().unwrap_or("refuse")
                 ),
                 &cluster,
             )?;
         }
         tls::client(&ca, "admin", &self.dir.join("client"), "dev-admin", None)?;
-        self.write_profile(&addresses)
+        self.write_lists()
     }
 
     /// Creates the certificate and configuration of one node. `before` and `after` are added to the
@@ -258,19 +328,50 @@ impl DevDirectory {
         Ok(fs::write(home.join("node.toml"), text)?)
     }
 
-    fn write_profile(&self, addresses: &[String]) -> Result<(), Failure> {
-        let profile = format!(
-            "nodes = [{}]\nca = \"client/ca.pem\"\ncert = \"client/client.pem\"\n\
-             key = \"client/client.key\"\n",
-            addresses.join(", ")
-        );
-        Ok(fs::write(self.dir.join(PROFILE), profile)?)
+    /// Writes the files that list the nodes: a profile for each site if there are several, and `client.toml`
+    /// with the nodes of the first. That profile names no site, so that `--node` can reach every node.
+    fn write_lists(&self) -> Result<(), Failure> {
+        let nodes = DevNode::all(&self.dir)?;
+        let sites = by_site(&nodes);
+        let profile = |own: &[&DevNode]| {
+            let addresses: Vec<_> = own
+                .iter()
+                .map(|node| format!("\"{}\"", node.quic))
+                .collect();
+            format!(
+                "nodes = [{}]\nca = \"client/ca.pem\"\ncert = \"client/client.pem\"\n\
+                 key = \"client/client.key\"\n",
+                addresses.join(", ")
+            )
+        };
+        if nodes[0].delay.is_some() {
+            let addresses = sites
+                .iter()
+                .map(|(_, own)| own.iter().map(|node| node.quic).collect());
+            let text = Sides(addresses.collect()).to_string();
+            replace_file(&self.dir.join(network::SITES_FILE), text.as_bytes(), 0o644)?;
+        }
+        for (site, own) in sites.iter().filter(|_| sites.len() > 1) {
+            let text = format!("{}site = \"{site}\"\n", profile(own));
+            fs::write(self.dir.join(Self::profile_of(site)), text)?;
+        }
+        Ok(fs::write(self.dir.join(PROFILE), profile(&sites[0].1))?)
+    }
+
+    /// Returns the file name of the profile for the clients of a site.
+    pub(super) fn profile_of(site: &str) -> String {
+        format!("client-{site}.toml")
     }
 
     /// Creates the files of one more node, which joins the cluster through the existing nodes.
-    pub(super) fn add(&self) -> Result<DevNode, Failure> {
+    pub(super) fn add(&self, site: Option<&str>) -> Result<DevNode, Failure> {
         let nodes = DevNode::all(&self.dir)?;
         let first = &nodes[0];
+        let site = site.unwrap_or(&first.site);
+        // The name goes into files, and into the name of one.
+        Member::new(&first.name, &first.quic.to_string(), &first.zone, 1)
+            .and_then(|member| member.in_site(site))
+            .map_err(|error| Failure::usage(error.to_string()))?;
         let count = u16::try_from(nodes.len()).unwrap_or(u16::MAX);
         let port = |first: u16| {
             let port = first.checked_add(count);
@@ -283,28 +384,30 @@ impl DevDirectory {
         };
         let zones: BTreeSet<&String> = nodes.iter().map(|node| &node.zone).collect();
         let zone = format!("z{}", usize::from(count) % zones.len() + 1);
-        let mut addresses: Vec<String> = nodes
+        let mut through: Vec<&DevNode> = nodes.iter().collect();
+        through.sort_by_key(|node| node.site != site);
+        let addresses: Vec<_> = through
             .iter()
             .map(|node| format!("\"{}\"", node.quic))
             .collect();
         let join = format!(
-            "join = [{}]\nredis_multi = \"{}\"\n",
+            "{}{}join = [{}]\nredis_multi = \"{}\"\n",
+            site_setting(site),
+            delay_setting(first.delay),
             addresses.join(", "),
             first.redis_multi
         );
         self.create_node(count + 1, ports, &zone, &join, "")?;
-        let node = DevNode::find(&self.dir, count + 1)?;
-        addresses.push(format!("\"{}\"", node.quic));
-        self.write_profile(&addresses)?;
-        Ok(node)
+        self.write_lists()?;
+        DevNode::find(&self.dir, count + 1)
     }
 
     /// Reverts [`add`](Self::add): removes the new node from the dev cluster's files.
     pub(super) fn take_back(&self, node: &DevNode) -> Result<(), Failure> {
         fs::remove_dir_all(node.home())?;
-        let nodes = DevNode::all(&self.dir)?;
-        let addresses = nodes.iter().map(|node| format!("\"{}\"", node.quic));
-        self.write_profile(&addresses.collect::<Vec<_>>())
+        // The node may have been the only one of its site. Any other profile is written again.
+        let _ = fs::remove_file(self.dir.join(Self::profile_of(&node.site)));
+        self.write_lists()
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use self::{
     layout::{DevDirectory, DevLock},
     network::DevNetwork,
-    node::DevNode,
+    node::{DevNode, by_site},
     options::{Dev, DevCommand},
 };
 use crate::cli::{
@@ -97,14 +97,20 @@ impl Dev {
                 };
                 answer(format, &json!({ "stopped": stopped }), &text)
             }
-            Some(DevCommand::Add) => self.add(format).await,
+            Some(DevCommand::Add { site }) => self.add(site.as_deref(), format).await,
             Some(DevCommand::Node { action, number }) => {
                 let node = DevNode::numbered(&self.dir, *number)?;
                 node.act(action).await?;
                 let json = json!({ "node": node.name, "done": action });
                 answer(format, &json, &format!("{action} {}", node.name))
             }
-            Some(DevCommand::Cut { numbers }) => {
+            Some(DevCommand::Cut {
+                site: Some(site), ..
+            }) => {
+                self.rewire(&DevNetwork::cut_site(&self.dir, site)?, format)
+                    .await
+            }
+            Some(DevCommand::Cut { numbers, .. }) => {
                 self.rewire(&DevNetwork::cut(&self.dir, numbers)?, format)
                     .await
             }
@@ -122,10 +128,10 @@ impl Dev {
         network.describe(&format!("{} dev heal{}", program(), self.at()))
     }
 
-    async fn add(&self, format: OutputFormat) -> Result<(), Failure> {
+    async fn add(&self, site: Option<&str>, format: OutputFormat) -> Result<(), Failure> {
         let _lock = DevLock::take(&self.dir)?;
         let layout = DevDirectory::of(&self.dir)?;
-        let node = layout.add()?;
+        let node = layout.add(site)?;
         let started = async {
             node.check_ports()?;
             // Put the new node on one side of any simulated network partition before it starts, or it
@@ -141,10 +147,13 @@ impl Dev {
             return Err(failure);
         }
         let name = &node.name;
-        let json = json!({
+        let mut json = json!({
             "node": name, "address": node.quic.to_string(), "http": node.http.to_string(),
             "zone": node.zone,
         });
+        if site.is_some() {
+            json["site"] = json!(node.site);
+        }
         let text = format!(
             "{name} has joined at {} and holds nothing yet\n  next      {program} ring stage join \
              {name}\n            {program} ring plan",
@@ -250,13 +259,19 @@ impl Dev {
     fn banner(&self, format: OutputFormat, cluster: &ReadyCluster) -> Result<String, Failure> {
         let (nodes, dir) = (&cluster.nodes, &self.dir);
         let token = DevDirectory::token(dir)?;
+        let sites = by_site(nodes);
         if format == OutputFormat::Json {
             let nodes = nodes.iter().map(|node| {
-                json!({
+                let mut json = json!({
                     "name": node.name, "address": node.quic.to_string(),
                     "http": node.http.to_string(), "zone": node.zone,
                     "redis": node.redis.to_string(),
-                })
+                });
+                if sites.len() > 1 {
+                    json["site"] = json!(node.site);
+                    json["profile"] = json!(dir.join(DevDirectory::profile_of(&node.site)));
+                }
+                json
             });
             let json = json!({
                 "ready": true, "nodes": nodes.collect::<Vec<_>>(), "token": token,
@@ -277,7 +292,22 @@ impl Dev {
             let (quic, http) = (node.quic.to_string(), format!("http://{}/", node.http));
             format!("  {:<5} {quic:<17} {http:<25} {}", node.name, node.zone)
         });
-        let (rows, http) = (rows.collect::<Vec<_>>().join("\n"), nodes[0].http);
+        let of_sites = sites.iter().filter(|_| sites.len() > 1).map(|(site, own)| {
+            let names: Vec<&str> = own.iter().map(|node| node.name.as_str()).collect();
+            let file = DevDirectory::profile_of(site);
+            format!(
+                "  site {site}: {}   --profile {shown}/{file}",
+                names.join(" ")
+            )
+        });
+        let (rows, http) = (
+            rows.chain(of_sites).collect::<Vec<_>>().join("\n"),
+            nodes[0].http,
+        );
+        let side = match &sites[..] {
+            [_, .., (site, _)] => format!("--site {site}"),
+            _ => format!("n{}", nodes.len()),
+        };
         let stop = if self.detach {
             format!("  stop it   {program} dev stop{at}\n")
         } else {
@@ -301,12 +331,11 @@ impl Dev {
             REDISCLI_AUTH=$(cat {shown}/http.token) redis-cli -p {redis} incr visits
   look      http://{http}/#token={token}
   break it  {program} dev node kill n2{at}     (start, stop, pause, resume)
-            {program} dev cut n{last}{at}     (dev heal ends it)
+            {program} dev cut {side}{at}     (dev heal ends it)
 {stop}",
             env!("CARGO_PKG_VERSION"),
             nodes.len(),
             cluster.took.as_secs_f64(),
-            last = nodes.len(),
         ))
     }
 

@@ -9,11 +9,13 @@ use std::{
 
 use quorate_server::cut::{READING_AGE_MAX, Sides};
 
-use super::node::DevNode;
+use super::node::{DevNode, by_site};
 use crate::cli::{failure::Failure, files::replace_file};
 
 /// The name of the file, in the dev cluster's directory, that describes the simulated network partitions.
 pub(super) const FILE: &str = "cut";
+/// The name of the file that lists the addresses of each site, between which packets are delayed.
+pub(super) const SITES_FILE: &str = "sites";
 
 /// The simulated network partitions (cuts) of a dev cluster: which nodes can reach each other.
 pub(super) struct DevNetwork {
@@ -25,7 +27,7 @@ pub(super) struct DevNetwork {
 
 impl DevNetwork {
     /// Reads the current simulated network partition. A node that was added since belongs to the
-    /// largest side.
+    /// side with the most nodes of its site, or else to the largest.
     pub(super) fn of(dir: &Path) -> Result<Self, Failure> {
         let mut network = Self::whole(dir)?;
         let Sides(mut sides) = Sides::read(&network.file)?;
@@ -35,8 +37,25 @@ impl DevNetwork {
         }
         sides.retain(|side| !side.is_empty());
         let placed = sides.concat();
-        if let Some(largest) = sides.iter_mut().max_by_key(|side| side.len()) {
-            largest.extend(all.iter().filter(|node| !placed.contains(node)));
+        for node in network
+            .nodes
+            .iter()
+            .filter(|node| !placed.contains(&node.quic))
+        {
+            let near = network.nodes.iter().filter(|other| other.site == node.site);
+            let rank = |side: &&mut Vec<SocketAddr>| {
+                (
+                    near.clone()
+                        .filter(|other| side.contains(&other.quic))
+                        .count(),
+                    side.len(),
+                )
+            };
+            if let Some(side) = sides.iter_mut().max_by_key(rank) {
+                side.push(node.quic);
+            }
+        }
+        if !sides.is_empty() {
             network.sides = sides;
         }
         Ok(network)
@@ -77,6 +96,23 @@ impl DevNetwork {
         });
         network.sides = halves.filter(|side| !side.is_empty()).collect();
         Ok(network)
+    }
+
+    /// As [`cut`](Self::cut), for all nodes of a site.
+    pub(super) fn cut_site(dir: &Path, site: &str) -> Result<Self, Failure> {
+        let nodes = DevNode::all(dir)?;
+        let own = (1..=u16::MAX)
+            .zip(&nodes)
+            .filter(|(_, node)| node.site == site);
+        let numbers: Vec<u16> = own.map(|(number, _)| number).collect();
+        if numbers.is_empty() {
+            let known: Vec<&str> = by_site(&nodes).into_iter().map(|(site, _)| site).collect();
+            let known = known.join(", ");
+            return Err(Failure::usage(format!(
+                "there is no site {site:?}, so nothing was cut; the sites are {known}"
+            )));
+        }
+        Self::cut(dir, &numbers)
     }
 
     /// Writes the file that describes the simulated network partition, and waits until every node's

@@ -15,6 +15,8 @@ use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
 };
+use quorate_ring::MAIN_SITE;
+use quorate_server::text::parse_duration;
 use quorate_wire::ErrorCode;
 
 use crate::cli::failure::Failure;
@@ -24,12 +26,13 @@ const READY_MAX: Duration = Duration::from_secs(30);
 /// The maximum time for a node to stop, before it is killed.
 const STOP_MAX: Duration = Duration::from_secs(15);
 /// Environment variables that would override the node's configuration.
-const OPTIONS: [&str; 8] = [
+const OPTIONS: [&str; 9] = [
     "QUORATE_CONFIG",
     "QUORATE_DATA_DIR",
     "QUORATE_LISTEN",
     "QUORATE_HTTP",
     "QUORATE_NAME",
+    "QUORATE_SITE",
     "QUORATE_ZONE",
     "QUORATE_WEIGHT",
     "QUORATE_ADVERTISE",
@@ -43,6 +46,18 @@ pub(super) fn number(text: &str) -> Result<u16, String> {
         .map_err(|_| format!("{text:?} is no node: n1, n2, ..."))
 }
 
+/// Returns each site with its nodes, in the order of their numbers.
+pub(super) fn by_site(nodes: &[DevNode]) -> Vec<(&str, Vec<&DevNode>)> {
+    let mut sites: Vec<(&str, Vec<&DevNode>)> = Vec::new();
+    for node in nodes {
+        match sites.iter_mut().find(|(site, _)| *site == node.site) {
+            Some((_, own)) => own.push(node),
+            None => sites.push((&node.site, vec![node])),
+        }
+    }
+    sites
+}
+
 /// A node of a dev cluster, as its `node.toml` describes it.
 #[derive(Clone, Debug)]
 pub(super) struct DevNode {
@@ -50,6 +65,9 @@ pub(super) struct DevNode {
     pub(super) quic: SocketAddr,
     pub(super) http: SocketAddr,
     pub(super) redis: SocketAddr,
+    pub(super) site: String,
+    /// How long the node's packets take to other sites, if they are delayed.
+    pub(super) delay: Option<Duration>,
     pub(super) zone: String,
     /// The value of the setting `redis_multi`.
     pub(super) redis_multi: String,
@@ -99,11 +117,19 @@ impl DevNode {
             text.ok_or_else(|| problem(&format!("there is no {name}")))
         };
         let address = |name: &str| field(name)?.parse().map_err(|error| problem(&error));
+        let delay = table
+            .get("dev_delay")
+            .and_then(|delay| delay.get("each_way")?.as_str());
         Ok(Self {
             name: field("name")?.to_owned(),
             quic: address("listen")?,
             http: address("http")?,
             redis: address("redis")?,
+            site: field("site").unwrap_or(MAIN_SITE).to_owned(),
+            delay: delay
+                .map(parse_duration)
+                .transpose()
+                .map_err(|error| problem(&error))?,
             zone: field("zone")?.to_owned(),
             redis_multi: table
                 .get("redis_multi")

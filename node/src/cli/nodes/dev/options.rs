@@ -1,6 +1,9 @@
 //! The options of `quorate dev`.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
+
+use quorate_ring::SiteCounts;
+use quorate_server::text::parse_duration;
 
 use super::node;
 use crate::cli::help::examples::examples;
@@ -29,8 +32,12 @@ pub(super) enum DevCommand {
     #[command(after_help = examples(&["dev stop"]))]
     Stop,
     /// Start one more node, which joins the cluster and waits for a place in its ring.
-    #[command(after_help = examples(&["dev add"]))]
-    Add,
+    #[command(after_help = examples(&["dev add", "dev add --site us"]))]
+    Add {
+        /// The node's site, which may be a new one: that of n1 if not given.
+        #[arg(long)]
+        site: Option<String>,
+    },
     /// Start, stop, kill, pause or resume one node.
     #[command(after_help = examples(&["dev node kill n2", "dev node start n2"]))]
     Node {
@@ -44,23 +51,32 @@ pub(super) enum DevCommand {
     /// Cut the network between some nodes and all others. Clients still reach both sides.
     ///
     /// Packets vanish in both directions until `dev heal`, also if nodes restart. Cuts add up.
-    #[command(after_help = examples(&["dev cut n3", "dev cut n1,n2"]))]
+    #[command(after_help = examples(&["dev cut n3", "dev cut n1,n2", "dev cut --site us"]))]
     Cut {
         /// The nodes of one side: n3, or n1,n2.
-        #[arg(value_name = "NODES", required = true, value_delimiter = ',', value_parser = node::number)]
+        #[arg(value_name = "NODES", required_unless_present = "site", value_delimiter = ',', value_parser = node::number)]
         numbers: Vec<u16>,
+        /// Take all nodes of this site as one side.
+        #[arg(long, conflicts_with = "numbers")]
+        site: Option<String>,
     },
     /// End all cuts of the network.
     #[command(after_help = examples(&["dev heal"]))]
     Heal,
 }
 
-/// The number of nodes, their ports and zones.
+/// The number of nodes, their ports, sites and zones.
 #[derive(Debug, clap::Args)]
 pub(crate) struct DevShape {
     /// How many nodes: 3 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=100))]
     pub(super) nodes: Option<u16>,
+    /// Several sites, and how many nodes each has, such as eu=3,us=3.
+    #[arg(long, conflicts_with = "nodes", value_name = "SITE=N[,SITE=N]")]
+    pub(super) sites: Option<SiteCounts>,
+    /// How long a packet takes from one site to another, such as 40ms.
+    #[arg(long, value_parser = parse_duration)]
+    pub(super) delay: Option<Duration>,
     /// QUIC port of the first node: 7400 if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) base_port: Option<u16>,

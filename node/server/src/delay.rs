@@ -1,0 +1,134 @@
+//! Delays the packets between the sites of `quorate dev`, without root.
+//!
+//! A file lists the addresses of each site, in the format of [`Sides`](crate::cut::Sides). Each node holds
+//! back the packets that it sends to another site. Clients are in no site, and see no delay.
+
+use std::{
+    io::{self, IoSliceMut},
+    net::{IpAddr, SocketAddr},
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use quinn::{
+    AsyncUdpSocket, UdpPoller,
+    udp::{EcnCodepoint, RecvMeta, Transmit},
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+
+use crate::{config::NodeConfig, cut::Cut};
+
+/// The most sends that are held back. Further ones are lost, as in a router whose queue is full.
+const HELD_MAX: usize = 8_192;
+
+/// Wraps the node's UDP socket if `dev_delay` is configured. Needs a runtime.
+pub(super) fn around(
+    config: &NodeConfig,
+    socket: Arc<dyn AsyncUdpSocket>,
+) -> Arc<dyn AsyncUdpSocket> {
+    let Some(delay) = &config.dev_delay else {
+        return socket;
+    };
+    let Some(sites) = Cut::in_file(config, delay.sites_file.clone()) else {
+        return socket;
+    };
+    let (held, due) = mpsc::channel(HELD_MAX);
+    // The task ends when the wrapper is dropped, and its queue is empty.
+    tokio::spawn(release(due, socket.clone()));
+    Arc::new(DelaySocket {
+        socket,
+        sites,
+        delay: delay.each_way.0,
+        held,
+    })
+}
+
+/// A send that waits for its time.
+#[derive(Debug)]
+struct HeldSend {
+    due: Instant,
+    destination: SocketAddr,
+    ecn: Option<EcnCodepoint>,
+    contents: Vec<u8>,
+    segment_size: Option<usize>,
+    src_ip: Option<IpAddr>,
+}
+
+/// Sends each packet when it is due. All have the same delay, so they are due in order.
+async fn release(mut held: mpsc::Receiver<HeldSend>, socket: Arc<dyn AsyncUdpSocket>) {
+    while let Some(send) = held.recv().await {
+        if Instant::now() < send.due {
+            sleep_until(send.due).await;
+        }
+        // QUIC repeats what the socket refuses, like any lost packet.
+        let _ = socket.try_send(&Transmit {
+            destination: send.destination,
+            ecn: send.ecn,
+            contents: &send.contents,
+            segment_size: send.segment_size,
+            src_ip: send.src_ip,
+        });
+    }
+}
+
+/// A socket that holds back the packets to other sites, and reports them as sent.
+#[derive(Debug)]
+struct DelaySocket {
+    socket: Arc<dyn AsyncUdpSocket>,
+    sites: Cut,
+    delay: Duration,
+    held: mpsc::Sender<HeldSend>,
+}
+
+impl AsyncUdpSocket for DelaySocket {
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if !self.sites.separates(transmit.destination) {
+            return self.socket.try_send(transmit);
+        }
+        if let Ok(room) = self.held.try_reserve() {
+            room.send(HeldSend {
+                due: Instant::now() + self.delay,
+                destination: transmit.destination,
+                ecn: transmit.ecn,
+                contents: transmit.contents.to_vec(),
+                segment_size: transmit.segment_size,
+                src_ip: transmit.src_ip,
+            });
+        }
+        Ok(())
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        self.socket.clone().create_io_poller()
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.socket.poll_recv(cx, buffers, meta)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.socket.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.socket.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.socket.may_fragment()
+    }
+}
