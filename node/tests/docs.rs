@@ -182,7 +182,7 @@ fn the_ring_in_the_protocol_is_the_code_s() {
         let owners = [members[at(0)].id, members[at(1)].id];
         let number = u32::try_from(partition).unwrap();
         assert_eq!(
-            ring.partition_owners(Partition(number), Placement::new(2)),
+            ring.partition_owners(Partition(number), Placement::new(2))[..],
             owners
         );
     }

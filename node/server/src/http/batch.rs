@@ -96,14 +96,14 @@ struct BatchOperation {
     w: Option<u8>,
     pw: Option<u8>,
     /// A number, or `"all"`.
-    sites: Option<serde_json::Value>,
+    sites: Option<Value>,
     sloppy: Option<bool>,
     ttl: Option<String>,
 }
 
 impl BatchOperation {
     fn sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {
-        let parse = |sites: &serde_json::Value| {
+        let parse = |sites: &Value| {
             sites
                 .as_str()
                 .map_or_else(|| sites.to_string().parse(), str::parse)

@@ -16,6 +16,9 @@ pub struct RingView<'a> {
     /// All partitions, in order.
     pub partitions: Vec<ReplicasView>,
     nodes: Vec<MemberView<'a>>,
+    /// The site of the buckets that have only an n, if there are several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    home: Option<&'a str>,
     /// The replicas in each site, by the name of the placement.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub placements: BTreeMap<&'a str, &'a SiteCounts>,
@@ -63,6 +66,7 @@ impl<'a> RingView<'a> {
             state,
             partitions: partitions.collect(),
             nodes: nodes.collect(),
+            home: ring.has_several_sites().then(|| ring.home()),
         }
     }
 }

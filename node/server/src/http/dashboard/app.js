@@ -8,7 +8,7 @@ import { Chart } from "/dashboard/chart.js";
 import { $, age, count, el, latency, say, show } from "/dashboard/element.js";
 import { listen } from "/dashboard/events.js";
 import { failures, Load, parse } from "/dashboard/load.js";
-import { nodes, notices, showNotices, summary } from "/dashboard/nodes.js";
+import { nodes, notices, showNotices, sites, summary } from "/dashboard/nodes.js";
 import { path } from "/dashboard/path.js";
 import { hints, siblings, sync } from "/dashboard/replicas.js";
 import { RingView } from "/dashboard/ring.js";
@@ -85,6 +85,19 @@ async function ask(path) {
   return json;
 }
 
+/** Narrows each partition's `replicas` to the site of the answering node. `everywhere` keeps all. */
+function ofOwnSite(whole, { nodes, answered_by }) {
+  const siteOf = new Map(whole.nodes.map(({ name, site }) => [name, site]));
+  const own = nodes.find(({ name }) => name === answered_by)?.site;
+  const site = [...siteOf.values()].includes(own) ? own : whole.nodes[0].site;
+  const partitions = whole.partitions.map(({ partition, replicas }) => ({
+    partition,
+    everywhere: replicas,
+    replicas: replicas.filter((name) => siteOf.get(name) === site),
+  }));
+  return { ...whole, site, siteOf, partitions };
+}
+
 /** Queries the status and metrics, and the ring if it has changed. */
 async function look() {
   const [status, { buckets }, metrics] = await Promise.all([
@@ -94,7 +107,7 @@ async function look() {
   ]);
   const { epoch, ring_state } = status.cluster;
   if (!view.ring || view.ring.epoch !== epoch || view.ring.state !== ring_state)
-    view.ring = await ask("/v1/ring");
+    view.ring = ofOwnSite(await ask("/v1/ring"), status);
   view.status = status;
   view.buckets = buckets;
   const known = [...status.nodes, ...view.ring.nodes].map(({ name }) => name);
@@ -109,6 +122,7 @@ async function look() {
   summary(view);
   showNotices(notices(view));
   nodes(view, ring);
+  sites(view);
   ring.draw();
   hints(view);
   siblings(samples);

@@ -12,9 +12,10 @@ export function nodes(view, ring) {
   document.body.classList.toggle("many", 6 < nodes.length);
   show(
     list,
-    nodes.map(({ name, address, zone, version, weight }) => [
+    nodes.map(({ name, address, site, zone, version, weight }) => [
       name,
       address,
+      site,
       zone,
       version,
       weight,
@@ -23,6 +24,26 @@ export function nodes(view, ring) {
     () => nodes.map((node) => card(node, view, ring)),
   );
   nodes.forEach((node, at) => update(list.children[at], node));
+}
+
+/** A line for each site, if there are several: its nodes, and how far it may be behind the others. */
+export function sites(view) {
+  const all = view.status.sites ?? [];
+  $("sites-card").hidden = !all.length;
+  const behind = ({ site, agreed_seconds_ago: seconds, behind_keys: keys }) =>
+    ` · behind ${site} by ${seconds === null ? "an unknown time" : `at most ${age(seconds + 1)}`}` +
+    (keys ? ` (${plural(keys, "key")})` : "");
+  show($("sites"), all, () =>
+    all.map(({ name, nodes, up, lags }) =>
+      el(
+        "li",
+        {},
+        el("strong", {}, name),
+        el("span", { class: up === nodes ? "good" : "bad" }, ` ${up} of ${nodes} up`),
+        ...lags.map(behind),
+      ),
+    ),
+  );
 }
 
 function card(node, view, ring) {
@@ -41,6 +62,7 @@ function card(node, view, ring) {
       { class: "sub" },
       ...[
         node.address,
+        node.site && `site ${node.site}`,
         `zone ${node.zone}`,
         node.weight === 1 ? null : `weight ${node.weight}`,
         node.version,
@@ -132,14 +154,30 @@ const isDown = (view, name) => view.stateOf(name) === "down";
 const membersUp = (view) => view.ring.nodes.filter(({ name }) => !isDown(view, name)).length;
 const hasMajority = (view) => 2 * membersUp(view) > view.ring.nodes.length;
 
+/** The replicas of a bucket that serve this node's clients: pairs of a site and a count. */
+function serving({ ring }, { n, mode, sites }) {
+  if (!sites || !ring.site) return [[ring.home, n]];
+  const counts = sites.split(",").map((part) => [part.split("=")[0], Number(part.split("=")[1])]);
+  return mode === "strong" ? counts : [counts.find(([site]) => site === ring.site) ?? counts[0]];
+}
+
 /** Whether too few nodes are up to read and write some keys of a bucket with its own quorums. */
-function fails(view, { n, r, w, pr, pw, sloppy }) {
-  const needs = (count) => Math.min(count, view.ring.nodes.length);
-  const [quorum, members] = [needs(Math.max(r, w)), membersUp(view)];
-  // Any member can be a fallback, but only a replica has the old values.
+function fails(view, bucket) {
+  const { n, r, w, pr, pw, sloppy } = bucket;
+  const counts = serving(view, bucket);
+  const within = (names, site) => names.filter((name) => view.ring.siteOf.get(name) === site);
+  const up = (names) => names.filter((name) => !isDown(view, name)).length;
+  const near = counts.flatMap(([site]) => within([...view.ring.siteOf.keys()], site));
+  const replicas = counts.reduce((sum, [, count]) => sum + count, 0);
+  // In a smaller site, a majority stays a majority.
+  const fit = (count) => (count === (n >> 1) + 1 ? (replicas >> 1) + 1 : count);
+  const needs = (count) => Math.min(count, replicas, near.length);
+  const quorum = needs(Math.max(fit(r), fit(w)));
+  // Any member of the site can be a fallback, but only a replica has the old values.
   const primaries = needs(Math.max(pr, pw, sloppy ? 1 : quorum));
-  const up = ({ replicas }) => replicas.slice(0, n).filter((name) => !isDown(view, name)).length;
-  return members < quorum || view.ring.partitions.some((partition) => up(partition) < primaries);
+  const owners = ({ everywhere }) =>
+    counts.flatMap(([site, count]) => within(everywhere, site).slice(0, count));
+  return up(near) < quorum || view.ring.partitions.some((one) => up(owners(one)) < primaries);
 }
 
 /** What the members that are down mean for requests, all of them together. */

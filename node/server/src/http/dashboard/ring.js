@@ -63,6 +63,7 @@ export class RingView {
     const { ring } = this.view;
     const states = this.view.order.map((name) => this.view.stateOf(name));
     show(this.svg, [ring, states], () => this.parts(ring));
+    say($("h-ring"), ring.site ? `Ring of site ${ring.site}` : "Ring");
     this.svg.setAttribute("aria-valuemax", ring.partitions.length - 1);
     this.paint();
   }
