@@ -1,5 +1,5 @@
 //! The chapters of the documentation: operations, reference, consistency, modelling data, feeds,
-//! protocols, limits, releases, architecture and transcripts.
+//! sites, protocols, limits, releases, architecture and transcripts.
 //!
 //! The texts are the files in `node/docs`. Tests compare them with the code: commands, HTTP
 //! requests, metrics, configuration and bytes. Links between chapters have two targets, files in a
@@ -41,6 +41,11 @@ pub mod data {
 /// Waiting for a change, the feed of a bucket, and locks.
 pub mod feed {
     #![doc = include_str!("../docs/feed.md")]
+}
+
+/// Several sites, placements, and changing n.
+pub mod sites {
+    #![doc = include_str!("../docs/sites.md")]
 }
 
 /// Requests over HTTP.

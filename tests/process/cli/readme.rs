@@ -11,6 +11,7 @@ const README: &str = include_str!("../../../README.md");
 const OPERATIONS: &str = include_str!("../../../node/docs/operations.md");
 const DATA: &str = include_str!("../../../node/docs/data.md");
 const FEED: &str = include_str!("../../../node/docs/feed.md");
+const SITES: &str = include_str!("../../../node/docs/sites.md");
 const LIBRARY: &str = include_str!("../../../client/src/lib.rs");
 
 /// A command, and the expected lines of its output.
@@ -120,6 +121,16 @@ fn the_story_in_the_readme_is_true() {
 #[test]
 fn the_story_of_waiting_feeds_and_locks_is_true() {
     act_on(&Dev::start(), &story(FEED, "Try it"));
+}
+
+#[test]
+fn the_story_of_two_sites_is_true() {
+    let dev = Dev::idle();
+    let mut up = dev.launch(&["--detach", "--sites", "eu=3,us=3", "--delay", "40ms"]);
+    let output = up.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    dev.wait_until_settled();
+    act_on(&dev, &story(SITES, "Try it"));
 }
 
 #[test]

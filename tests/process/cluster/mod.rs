@@ -15,6 +15,7 @@ mod redis_failover;
 mod redis_relay;
 mod restart;
 mod salvage;
+mod sites;
 mod strong;
 
 use std::{

@@ -1,6 +1,6 @@
 //! The HTTP interface of real nodes: data, JSON, metrics and events.
 
-mod ask;
+pub(crate) mod ask;
 mod busy;
 mod feed;
 mod hanging_reads;

@@ -1,0 +1,317 @@
+//! Clusters with several sites, and changes of a bucket's replicas.
+
+use std::{fs, path::Path};
+
+use quorate_client::{Client, ConnectError};
+use quorate_harness::{Dev, wait_until, words};
+use serde_json::{Value, json};
+
+use super::writing;
+use crate::http::ask::HttpClient;
+
+/// The first node of eu, and of us, in a cluster of `eu=3,us=3`.
+const SIDES: [(u16, &str); 2] = [(1, "eu"), (4, "us")];
+
+fn start(options: &str) -> Dev {
+    let dev = Dev::idle();
+    let output = dev
+        .launch(&words(options))
+        .arg("--detach")
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "the cluster starts: {output:?}");
+    dev.wait_until_settled();
+    dev
+}
+
+/// Runs a command that must succeed, with the profile of a site. Returns what it prints.
+#[track_caller]
+fn in_site(dev: &Dev, site: &str, line: &str) -> String {
+    let line = format!("--profile quorate-dev/client-{site}.toml --timeout 1m {line}");
+    let output = dev.plain(&words(&line)).output().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[track_caller]
+fn commit(dev: &Dev) {
+    dev.commit().result().unwrap();
+    dev.ok(&words("ring wait --timeout 4m"));
+}
+
+/// Runs a command that must be refused as bad input, with these words in its message.
+#[track_caller]
+fn is_bad(dev: &Dev, line: &str, said: &str) {
+    let error = dev
+        .refused(2, "invalid_argument", &words(line))
+        .json
+        .to_string();
+    assert!(error.contains(said), "{line}: {error}");
+}
+
+/// True if a file below `dir` contains `marker`.
+fn contains(dir: &Path, marker: &str) -> bool {
+    fs::read_dir(dir).unwrap().flatten().any(|entry| {
+        if entry.path().is_dir() {
+            return contains(&entry.path(), marker);
+        }
+        // A compaction may have removed the file meanwhile.
+        let bytes = fs::read(entry.path()).unwrap_or_default();
+        String::from_utf8_lossy(&bytes).contains(marker)
+    })
+}
+
+#[test]
+fn each_site_works_alone_and_they_become_equal_afterwards() {
+    let dev = start("--sites eu=3,us=3 --delay 10ms");
+    for bucket in [
+        "likes --mode counter",
+        "sets --sorted",
+        "last --mode lww",
+        "fed --feed 1h",
+    ] {
+        dev.ok(&words(&format!("bucket create {bucket} --timeout 1m")));
+    }
+    in_site(&dev, "eu", "put default before v --sites all");
+    assert_eq!(
+        in_site(&dev, "us", "get default before --value").trim(),
+        "v"
+    );
+    let check = dev.ok(&words("cluster check --down-site us")).json;
+    assert_eq!(
+        (&check["down"], &check["ring_changes"]),
+        (&json!(["n4", "n5", "n6"]), &json!(false))
+    );
+
+    dev.ok(&words("dev cut --site us"));
+    for number in [1, 2, 4, 5] {
+        dev.node("kill", number);
+        dev.node("start", number);
+    }
+    for (number, site) in SIDES {
+        for write in ["put default k", "put last k", "add sets s", "put fed k"] {
+            in_site(&dev, site, &format!("{write} {site}"));
+        }
+        in_site(&dev, site, "increment likes k");
+        for (bucket, value) in [("default", site), ("last", site), ("likes", "1")] {
+            assert_eq!(
+                in_site(&dev, site, &format!("get {bucket} k --value")).trim(),
+                value
+            );
+        }
+        assert!(in_site(&dev, site, "feed fed --until-current").contains(site));
+        let http = HttpClient::of(&dev, number);
+        wait_until("the node calls itself healthy", || {
+            http.get("/health/quorum", &[]).status == 200
+        });
+        // Once the node has noticed the cut, it refuses without applying anything.
+        wait_until("a write to all sites is refused", || {
+            http.put("/kv/default/far?sites=all&timeout=1s", b"v", &[])
+                .code()
+                == "unavailable"
+        });
+    }
+
+    dev.ok(&["dev", "heal"]);
+    dev.insist(&words("cluster wait-converged --timeout 2m"));
+    for (number, site) in SIDES {
+        assert_eq!(
+            dev.through(number, &words("get default k")).values(),
+            ["eu", "us"]
+        );
+        assert_eq!(in_site(&dev, site, "get likes k --value").trim(), "2");
+        for read in ["items sets s", "feed fed --until-current"] {
+            let printed = in_site(&dev, site, read);
+            assert!(
+                printed.contains("eu") && printed.contains("us"),
+                "{printed}"
+            );
+        }
+    }
+    let [eu, us] = SIDES.map(|(_, site)| in_site(&dev, site, "get last k --value"));
+    assert_eq!(eu, us);
+    wait_until("the status shows that the sites agree", || {
+        let status = dev.ok(&words("cluster status")).json;
+        let agrees = |site: &Value| {
+            let lag = &site["lags"][0];
+            site["up"] == 3 && lag["behind_keys"] == 0 && lag["agreed_seconds_ago"].is_u64()
+        };
+        let sites = &status["sites"];
+        (agrees(&sites[0]) && agrees(&sites[1]))
+            .then_some(())
+            .ok_or_else(|| sites.clone())
+    });
+    assert!(crate::http::metrics(&dev, 1).contains("quorate_site_lag_seconds{site=\"us\"}"));
+}
+
+#[test]
+fn a_bucket_stays_in_the_sites_of_its_placement() {
+    const MARKER: &str = "Qz7xK2mWv9pLr4Tj";
+    let dev = start("--sites eu=3,us=2");
+    dev.change_ring(&words("placement europe eu=3"));
+    let bucket = dev
+        .ok(&words("bucket create people --placement europe --feed 1h"))
+        .json;
+    assert_eq!(
+        (&bucket["placement"], &bucket["sites"]),
+        (&json!("europe"), &json!("eu=3"))
+    );
+    dev.ok(&words("index create people by-name /name"));
+    // With an owner down, the writes look for a place for their hints.
+    dev.node("kill", 3);
+    for key in 0..10 {
+        in_site(
+            &dev,
+            "us",
+            &format!("put people k{key} {{\"name\":\"{MARKER}\"}}"),
+        );
+    }
+    dev.node("start", 3);
+    dev.insist(&words("cluster wait-converged --timeout 2m"));
+    assert!(in_site(&dev, "us", "get people k0 --value").contains(MARKER));
+    let found = [1, 4, 5].map(|number| contains(&dev.path(&format!("node{number}")), MARKER));
+    assert_eq!(found, [true, false, false]);
+    let check = dev.refused(6, "conflict", &words("cluster check --down-site eu"));
+    assert!(
+        check
+            .json
+            .to_string()
+            .contains("no other site has bucket people"),
+        "{}",
+        check.json
+    );
+
+    dev.ok(&words("backup copy --bucket people"));
+    dev.ok(&words("restore copy --as again"));
+    assert_eq!(
+        dev.ok(&words("bucket show again")).json["placement"],
+        "europe"
+    );
+    let other = Dev::start();
+    let copy = dev.dir.path().join("copy");
+    let restored = other
+        .plain(&["restore", copy.to_str().unwrap()])
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&restored.stderr);
+    assert!(
+        restored.status.success() && said.contains("has no placement europe"),
+        "{said}"
+    );
+}
+
+#[test]
+fn a_site_is_added_and_removed_under_load() {
+    let dev = start("--sites eu=3");
+    writing(&dev, |progress| {
+        for _ in 0..3 {
+            dev.ok(&words("dev add --site us"));
+        }
+        dev.ok(&words("ring stage join n4 n5 n6"));
+        dev.ok(&words("ring stage placement world eu=3,us=3"));
+        dev.ok(&words("bucket set default --placement world"));
+        commit(&dev);
+        in_site(&dev, "us", "get default w0-1");
+        in_site(&dev, "us", "put default from-us v");
+        progress(100);
+        dev.ok(&words("ring stage placement world eu=3"));
+        for node in ["n4", "n5", "n6"] {
+            dev.ok(&["ring", "stage", "leave", node]);
+        }
+        commit(&dev);
+    });
+    wait_until("eu has what us has written", || {
+        dev.run(&words("get default from-us")).exit == 0
+    });
+}
+
+#[test]
+fn n_grows_and_shrinks_under_load() {
+    let dev = start("--nodes 5");
+    writing(&dev, |progress| {
+        for (n, majority) in [(5, 3), (3, 2)] {
+            let staged = dev.ok(&words(&format!("bucket set default --n {n}"))).json;
+            assert_eq!(staged["staged"], json!([format!("bucket default --n {n}")]));
+            commit(&dev);
+            let bucket = dev.ok(&words("bucket show default")).json;
+            assert_eq!((&bucket["n"], &bucket["w"]), (&json!(n), &json!(majority)));
+            progress(100);
+        }
+    });
+    for line in [
+        "cluster status",
+        "ring show",
+        "bucket list",
+        "cluster check --down n1",
+    ] {
+        for format in ["table", "json"] {
+            let output = dev
+                .plain(&words(line))
+                .args(["--output", format])
+                .output()
+                .unwrap();
+            let said = String::from_utf8_lossy(&output.stdout).to_lowercase();
+            assert!(!said.contains("site") && !said.contains("place"), "{said}");
+        }
+    }
+}
+
+#[test]
+fn bad_input_is_refused_and_nothing_moves() {
+    let dev = start("--sites eu=2,us=1");
+    let before = dev.ok(&words("ring show")).json["partitions"].clone();
+    for (counts, said) in [
+        ("eu=2,mars=1", "no member is in site"),
+        ("eu=3", "too few for 3"),
+    ] {
+        let staged = dev.run(&["ring", "stage", "placement", "bad", counts]);
+        let refused = if staged.exit == 0 {
+            dev.run(&["ring", "plan"])
+        } else {
+            staged
+        };
+        assert!(
+            refused.exit != 0 && refused.json.to_string().contains(said),
+            "{}",
+            refused.json
+        );
+        dev.ok(&["ring", "unstage"]);
+    }
+    is_bad(&dev, "put default k v --sites 3", "sites is 1 to 2");
+    is_bad(&dev, "get default k --sites 3", "sites is 1 to 2");
+    is_bad(&dev, "bucket create b --n 2", "placement");
+    is_bad(&dev, "bucket create b --placement none", "no placement");
+    is_bad(
+        &dev,
+        "cluster check --down-site mars",
+        "the sites are eu, us",
+    );
+    is_bad(&dev, "dev cut --site mars", "the sites are eu, us");
+    let (eu, us) = (dev.address(1), dev.address(3));
+    is_bad(
+        &dev,
+        &format!("--node {eu} --node {us} ring show"),
+        "several sites",
+    );
+    is_bad(
+        &dev,
+        &format!("--profile quorate-dev/client-us.toml --node {eu} ring show"),
+        "in site eu",
+    );
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let nowhere = runtime.block_on(Client::builder(&dev.profile()).site("mars").connect());
+    assert!(matches!(nowhere, Err(ConnectError::Site(_))), "{nowhere:?}");
+
+    dev.node("stop", 3);
+    let file = dev.path("node3/node.toml");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(&file, text.replace("site = \"us\"", "site = \"eu\"")).unwrap();
+    is_bad(
+        &dev,
+        "serve --config quorate-dev/node3/node.toml",
+        "belongs to site us",
+    );
+    fs::write(&file, text).unwrap();
+    dev.node("start", 3);
+    assert_eq!(dev.ok(&words("ring show")).json["partitions"], before);
+}
