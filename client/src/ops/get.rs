@@ -123,7 +123,8 @@ impl Get {
     }
 
     /// Sets in how many sites `r` nodes must answer; the default is one, the client's own. With
-    /// [`Sites::All`], the read sees the acknowledged writes of every site. Strong buckets refuse this option.
+    /// [`Sites::All`], the read sees the acknowledged writes of every site. Strong buckets refuse this
+    /// option.
     pub const fn sites(mut self, sites: Sites) -> Self {
         self.request.sites = Some(sites);
         self

@@ -261,8 +261,8 @@ impl<Kind> Write<Kind> {
         self
     }
 
-    /// Sets in how many sites `w` nodes must have the write; the default is one, the client's own. With two or
-    /// more, the write outlives the loss of a site, and takes a round trip to another. A delete that reads
+    /// Sets in how many sites `w` nodes must have the write; the default is one, the client's own. With two
+    /// or more, the write outlives the loss of a site, and takes a round trip to another. A delete that reads
     /// first reads as many sites. Strong buckets refuse this option.
     pub const fn sites(mut self, sites: Sites) -> Self {
         self.request.sites = Some(sites);

@@ -404,7 +404,8 @@ impl NodeConfig {
         }
     }
 
-    /// Reports a problem if a setting that simulates a network is set on a node that other machines can reach.
+    /// Reports a problem if a setting that simulates a network is set on a node that other machines can
+    /// reach.
     fn check_cut(&self, problems: &mut Vec<String>) {
         let listen = self.listen.parse::<SocketAddr>();
         let is_public = listen.is_ok_and(|at| !at.ip().is_loopback());

@@ -44,7 +44,11 @@ pub(crate) enum HealthCommand {
     #[command(after_help = examples(&["cluster wait-converged --timeout 5m"]))]
     WaitConverged,
     /// Ask whether nodes may stop now.
-    #[command(after_help = examples(&["cluster check --down n2", "cluster check --down n2,n3", "cluster check --down-site us"]))]
+    #[command(after_help = examples(&[
+        "cluster check --down n2",
+        "cluster check --down n2,n3",
+        "cluster check --down-site us",
+    ]))]
     Check(check::CheckArgs),
 }
 

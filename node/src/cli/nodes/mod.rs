@@ -13,7 +13,12 @@ pub(crate) enum NodeCommand {
     #[command(after_help = examples(&["serve --config node.toml"]))]
     Serve(serve::ServeArgs),
     /// Run a cluster on this machine.
-    #[command(after_help = examples(&["dev", "dev --nodes 5 --zones 3 --fresh", "dev --detach", "dev --sites eu=3,us=3 --delay 40ms"]))]
+    #[command(after_help = examples(&[
+        "dev",
+        "dev --nodes 5 --zones 3 --fresh",
+        "dev --detach",
+        "dev --sites eu=3,us=3 --delay 40ms",
+    ]))]
     Dev(Dev),
     /// Make certificates.
     #[command(subcommand)]
