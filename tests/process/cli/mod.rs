@@ -251,7 +251,11 @@ fn buckets_are_made_changed_and_dropped() {
     );
     dev.ok(&["bucket", "set", "b", "--w", "2"]);
     assert_eq!(dev.ok(&["bucket", "show", "b"]).json["w"], 2);
-    dev.refused(2, "invalid_argument", &["bucket", "set", "b", "--mode", "lww"]);
+    dev.refused(
+        2,
+        "invalid_argument",
+        &["bucket", "set", "b", "--mode", "lww"],
+    );
     dev.refused(
         2,
         "invalid_argument",

@@ -54,7 +54,12 @@ pub(super) enum DevCommand {
     #[command(after_help = examples(&["dev cut n3", "dev cut n1,n2", "dev cut --site us"]))]
     Cut {
         /// The nodes of one side: n3, or n1,n2.
-        #[arg(value_name = "NODES", required_unless_present = "site", value_delimiter = ',', value_parser = node::number)]
+        #[arg(
+            value_name = "NODES",
+            required_unless_present = "site",
+            value_delimiter = ',',
+            value_parser = node::number
+        )]
         numbers: Vec<u16>,
         /// Take all nodes of this site as one side.
         #[arg(long, conflicts_with = "numbers")]
