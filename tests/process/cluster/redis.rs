@@ -3,8 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    io::{BufRead as _, BufReader, Write as _},
-    net::{SocketAddr, TcpStream},
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -14,45 +13,13 @@ use std::{
 };
 
 use quorate_harness::{Dev, wait_until, words};
+use serde_json::{Value, json};
+
+use super::redis_client::{Redis, begins};
 
 const CLIENTS: u16 = 6;
 /// Longer than the node's own timeout for a command, so that the node's error arrives first.
 const READ_TIMEOUT: Duration = Duration::from_secs(7);
-
-struct RedisConnection(BufReader<TcpStream>);
-
-impl RedisConnection {
-    /// Connects and authenticates. Returns `None` if the node does not answer.
-    fn open(address: SocketAddr, token: &str) -> Option<Self> {
-        let stream = TcpStream::connect(address).ok()?;
-        stream.set_read_timeout(Some(READ_TIMEOUT)).ok()?;
-        let mut connection = Self(BufReader::new(stream));
-        (connection.line(&format!("AUTH {token}"))? == "+OK").then_some(connection)
-    }
-
-    /// Sends a command and reads one line of its answer. None if the outcome is unknown.
-    fn line(&mut self, command: &str) -> Option<String> {
-        write!(self.0.get_mut(), "{command}\r\n").ok()?;
-        self.next_line()
-    }
-
-    fn next_line(&mut self) -> Option<String> {
-        let mut line = String::new();
-        self.0.read_line(&mut line).ok()?;
-        line.strip_suffix("\r\n").map(str::to_owned)
-    }
-
-    /// Sends a command that answers with an array of strings, and returns the strings.
-    fn array(&mut self, command: &str) -> Vec<String> {
-        let head = self.line(command).expect("all nodes are up");
-        let count = head[1..].parse().expect("an array");
-        let mut element = |_| {
-            self.next_line().expect("a length");
-            self.next_line().expect("an element")
-        };
-        (0..count).map(&mut element).collect()
-    }
-}
 
 #[derive(Default)]
 struct RedisHistory {
@@ -72,25 +39,20 @@ fn work(addresses: &[SocketAddr], token: &str, client: u16, stop: &AtomicBool) -
     while !stop.load(Ordering::Relaxed) {
         let Some(open) = &mut connection else {
             turn += 1;
-            connection = RedisConnection::open(addresses[turn % addresses.len()], token);
+            connection = Redis::connect(addresses[turn % addresses.len()], token, READ_TIMEOUT);
             continue;
         };
         let element = format!("{client}.{}", told.pushed.len());
-        let sum = open.line("INCR visits");
-        let pushed = open.line(&format!("RPUSH log {element}"));
-        let is_unknown = |answer: &Option<String>| {
-            let answer = answer.as_ref();
-            answer.is_none_or(|answer| answer.starts_with("-UNKNOWN"))
+        let sum = open.try_ask("INCR visits");
+        let pushed = open.try_ask(&format!("RPUSH log {element}"));
+        let is_unknown = |answer: &Option<Value>| {
+            answer
+                .as_ref()
+                .is_none_or(|answer| begins(answer, "-UNKNOWN"))
         };
-        let number = sum
-            .as_ref()
-            .and_then(|sum| sum.strip_prefix(':')?.parse::<u64>().ok());
-        told.sums.extend(number);
+        told.sums.extend(sum.as_ref().and_then(Value::as_u64));
         told.unknown_sums += u64::from(is_unknown(&sum));
-        if pushed
-            .as_ref()
-            .is_some_and(|length| length.starts_with(':'))
-        {
+        if pushed.as_ref().is_some_and(Value::is_u64) {
             told.pushed.push((element, true));
         } else {
             // Record a failed push too, because the name of the next element is derived from the length of
@@ -134,9 +96,13 @@ fn what_redis_clients_are_told_has_happened_once() {
         .map(|t| t.join().expect("it ends"))
         .collect();
 
-    let mut connection = RedisConnection::open(addresses[0], &token).expect("all nodes are up");
-    connection.line("GET visits");
-    let sum: u64 = connection.next_line().unwrap().parse().expect("a number");
+    let mut connection = Redis::ready(&dev, 1);
+    let sum: u64 = connection
+        .ask("GET visits")
+        .as_str()
+        .unwrap()
+        .parse()
+        .expect("a number");
     let mut sums: Vec<u64> = told.iter().flat_map(|told| told.sums.clone()).collect();
     let (answered, unknown) = (sums.len(), told.iter().map(|t| t.unknown_sums).sum::<u64>());
     sums.sort_unstable();
@@ -150,7 +116,8 @@ fn what_redis_clients_are_told_has_happened_once() {
     assert!(possible.contains(&sum), "{sum} is not in {possible:?}");
 
     let mut held = BTreeMap::new();
-    for element in connection.array("LRANGE log 0 -1") {
+    let log: Vec<String> = serde_json::from_value(connection.ask("LRANGE log 0 -1")).unwrap();
+    for element in log {
         *held.entry(element).or_insert(0) += 1;
     }
     for (element, certain) in told.into_iter().flat_map(|told| told.pushed) {
@@ -168,86 +135,57 @@ fn what_redis_clients_are_told_has_happened_once() {
 fn half_a_command_cannot_fill_the_memory_of_a_node() {
     const WORDS: usize = 400;
     let dev = Dev::of(1);
-    let token = dev.token();
-    let value = [&b"$1000000\r\n"[..], &vec![b'x'; 1_000_000], b"\r\n"].concat();
-    let set = [&b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n"[..], &value].concat();
+    let value = format!("$1000000\r\n{}\r\n", "x".repeat(1_000_000));
+    let set = format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}");
     for (begin, more) in [("*1000000\r\n$4\r\nMGET", &value), ("MULTI", &set)] {
-        let mut connection =
-            RedisConnection::open(dev.ports.redis(1), &token).expect("the node is up");
-        let stream = connection.0.get_mut();
-        let mut result = write!(stream, "{begin}\r\n");
+        let mut connection = Redis::open(&dev, 1);
+        let mut result = connection.write(&format!("{begin}\r\n"));
         for _ in 0..WORDS {
-            result = result.and_then(|()| stream.write_all(more));
+            result = result.and_then(|()| connection.write(more));
         }
         result.expect_err("the node has closed the connection");
     }
-    let mut other = RedisConnection::open(dev.ports.redis(1), &token).expect("it serves others");
-    assert_eq!(other.line("PING").as_deref(), Some("+PONG"));
+    let mut other = Redis::open(&dev, 1);
+    assert_eq!(other.ask("PING"), "+PONG");
 }
 
 #[test]
 fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
     const CLIENTS: usize = 8;
     let dev = Dev::of(1);
-    let token = dev.token();
-    let mut other = RedisConnection::open(dev.ports.redis(1), &token).expect("the node is up");
+    let mut other = Redis::open(&dev, 1);
     let value = "x".repeat(1_000_000);
-    let set = other.line(&format!(
-        "*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$1000000\r\n{value}"
-    ));
-    assert_eq!(set.as_deref(), Some("+OK"));
+    assert_eq!(other.ask(&format!("SET k {value}")), "+OK");
     let before = dev.memory(1);
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
-        let mut client = RedisConnection::open(dev.ports.redis(1), &token).expect("the node is up");
-        write!(client.0.get_mut(), "{}", "GET k\r\n".repeat(200)).expect("it reads on");
+        let mut client = Redis::open(&dev, 1);
+        client.write(&"GET k\r\n".repeat(200)).expect("it reads on");
         clients.push(client);
     }
     // The clients hold back their reads. A node without backpressure would buffer the answers meanwhile.
     thread::sleep(Duration::from_secs(2));
     let grown = dev.memory(1).saturating_sub(before);
     assert!(grown < 400 << 20, "{grown} bytes for answers of 1.6 GB");
-    assert_eq!(
-        other.line("PING").as_deref(),
-        Some("+PONG"),
-        "others are served"
-    );
+    assert_eq!(other.ask("PING"), "+PONG", "others are served");
 }
 
 #[test]
 fn a_command_that_computes_for_minutes_stops_nobody_else() {
     let dev = Dev::of(1);
-    let open =
-        || RedisConnection::open(dev.ports.redis(1), &dev.token()).expect("the node answers");
+    let open = || Redis::open(&dev, 1);
     let (mut slow, long) = (open(), "a".repeat(4_000_000));
-    let added = slow.line(&format!(
-        "*3\r\n$4\r\nSADD\r\n$1\r\ns\r\n$4000000\r\n{long}"
-    ));
-    assert_eq!(added.as_deref(), Some(":1"));
+    assert_eq!(slow.ask(&format!("SADD s {long}")), 1);
     let idle = dev.cpu_time(1);
-    write!(
-        slow.0.get_mut(),
-        "SSCAN s 0 MATCH *{}b\r\n",
-        &long[..60_000]
-    )
-    .expect("it reads on");
+    slow.send(&format!("SSCAN s 0 MATCH *{}b", &long[..60_000]));
     wait_until("the node computes", || {
         dev.cpu_time(1) > idle + Duration::from_millis(200)
     });
     let mut other = open();
-    for (command, answer) in [
-        ("INCR k", ":1"),
-        ("MULTI", "+OK"),
-        ("MGET k", "+QUEUED"),
-        ("EXEC", "*1"),
-    ] {
-        assert_eq!(other.line(command).as_deref(), Some(answer));
-    }
-    assert_eq!(
-        other.next_line().as_deref(),
-        Some("*1"),
-        "MGET answers an array"
-    );
+    assert_eq!(other.ask("INCR k"), 1);
+    assert_eq!(other.ask("MULTI"), "+OK");
+    assert_eq!(other.ask("MGET k"), "+QUEUED");
+    assert_eq!(other.ask("EXEC"), json!([["1"]]), "MGET answers an array");
 }
 
 #[test]
@@ -255,12 +193,15 @@ fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
     let dev = Dev::start();
     dev.ok(&words("bucket create redis-1 --sorted"));
     dev.ok(&words("bucket create redis-2 --sorted --mode counter"));
-    let mut redis = RedisConnection::open(dev.ports.redis(1), &dev.token()).unwrap();
+    let mut redis = Redis::open(&dev, 1);
     let members: Vec<String> = (0..1_500).map(|n| format!("m{n:04}")).collect();
     let mut expect = |lines: &[(&str, &str)]| {
         for (command, answer) in lines {
-            let line = redis.line(command).unwrap();
-            assert!(line.starts_with(answer), "{command}: {line}");
+            let line = redis.ask(command);
+            let is_number = line
+                .as_i64()
+                .is_some_and(|number| *answer == format!(":{number}"));
+            assert!(is_number || begins(&line, answer), "{command}: {line}");
         }
     };
     expect(&[
@@ -281,8 +222,8 @@ fn hashes_and_sets_of_a_sorted_bucket_are_collections_and_counters_count() {
         ("LPUSH list a", "-ERR"),
         ("EXPIRE set 10", "-ERR"),
     ]);
-    assert_eq!(redis.array("SMEMBERS set"), members[1..]);
-    assert_eq!(redis.array("HGETALL hash"), ["a", "1", "b", "2"]);
-    assert_eq!(redis.line("DEL set hash none").unwrap(), ":2");
-    assert_eq!(redis.line("EXISTS set hash").unwrap(), ":0");
+    assert_eq!(redis.ask("SMEMBERS set"), json!(members[1..]));
+    assert_eq!(redis.ask("HGETALL hash"), json!(["a", "1", "b", "2"]));
+    assert_eq!(redis.ask("DEL set hash none"), 2);
+    assert_eq!(redis.ask("EXISTS set hash"), 0);
 }

@@ -1,71 +1,15 @@
 //! Redis clients learn which nodes serve them, and get a reason to leave a node that does not.
 
-use std::{
-    collections::BTreeSet,
-    io::{BufRead as _, BufReader, ErrorKind, Read as _, Write as _},
-    net::TcpStream,
-};
+use std::{collections::BTreeSet, io::ErrorKind, net::TcpStream};
 
-use quorate_harness::{Dev, PATIENCE, wait_until, words};
+use quorate_harness::{Dev, wait_until, words};
 use serde_json::{Value, json};
 
-/// A connection that returns replies as JSON. Simple strings and errors keep their `+` and `-`.
-struct JsonRedis(BufReader<TcpStream>);
-
-impl JsonRedis {
-    fn open(dev: &Dev, number: u16) -> Self {
-        wait_until("the node accepts a connection", || {
-            let stream = TcpStream::connect(dev.ports.redis(number)).ok()?;
-            stream.set_read_timeout(Some(PATIENCE)).unwrap();
-            let mut redis = Self(BufReader::new(stream));
-            (redis.try_ask(&format!("AUTH {}", dev.token()))? == "+OK").then_some(redis)
-        })
-    }
-
-    /// Returns `None` if the node has closed the connection.
-    fn try_ask(&mut self, command: &str) -> Option<Value> {
-        let line = format!("{command}\r\n");
-        self.0.get_mut().write_all(line.as_bytes()).ok()?;
-        self.read()
-    }
-
-    fn ask(&mut self, command: &str) -> Value {
-        self.try_ask(command).expect("the connection is open")
-    }
-
-    fn read(&mut self) -> Option<Value> {
-        let mut line = String::new();
-        self.0.read_line(&mut line).ok()?;
-        let line = line.strip_suffix("\r\n")?;
-        let number = || line[1..].parse::<usize>().unwrap();
-        Some(match &line[..1] {
-            ":" => number().into(),
-            "*" => (0..number()).map(|_| self.read()).collect::<Option<_>>()?,
-            "$" => {
-                let mut text = vec![0; number() + 2];
-                self.0.read_exact(&mut text).ok()?;
-                str::from_utf8(&text[..number()]).unwrap().into()
-            }
-            _ => line.into(),
-        })
-    }
-
-    /// Waits until the node closes the connection.
-    fn expect_end(mut self) {
-        assert_eq!(self.0.read(&mut [0]).unwrap(), 0);
-    }
-
-    fn field(&mut self, name: &str) -> String {
-        let (info, prefix) = (self.ask("INFO"), format!("{name}:"));
-        let mut lines = info.as_str().unwrap().lines();
-        let value = lines.find_map(|line| line.strip_prefix(&prefix));
-        value.expect(name).to_owned()
-    }
-}
+use super::redis_client::{Redis, begins};
 
 /// Asks on a new connection, since a node that loses its quorum for a moment closes the old ones.
 fn ask(dev: &Dev, number: u16, command: &str) -> Value {
-    wait_until(command, || JsonRedis::open(dev, number).try_ask(command))
+    wait_until(command, || Redis::open(dev, number).try_ask(command))
 }
 
 /// Waits until the command succeeds through a node, and returns its reply.
@@ -129,9 +73,9 @@ fn slots_and_sentinels_leave_a_killed_node_and_return_to_it() {
 fn a_drained_node_closes_its_connections_and_its_port_until_it_is_let_back() {
     let dev = Dev::start();
     wait_for_slots(&dev, 1, &[1, 2, 3]);
-    let pooled = JsonRedis::open(&dev, 2);
+    let pooled = Redis::open(&dev, 2);
     dev.insist(&words("drain n2"));
-    pooled.expect_end();
+    assert_eq!(pooled.read_to_end(), 0);
     wait_until("the port is closed", || {
         let connected = TcpStream::connect(dev.ports.redis(2));
         connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
@@ -148,14 +92,10 @@ fn a_node_without_a_quorum_sends_away_only_the_clients_that_it_cannot_serve() {
     let dev = Dev::start();
     insist(&dev, 3, "SET k v");
     wait_for_slots(&dev, 1, &[1, 2, 3]);
-    let is_down = |reply: Value| {
-        reply
-            .as_str()
-            .is_some_and(|text| text.starts_with("-CLUSTERDOWN"))
-    };
-    let pooled = JsonRedis::open(&dev, 3);
+    let is_down = |reply: Value| begins(&reply, "-CLUSTERDOWN");
+    let pooled = Redis::open(&dev, 3);
     dev.ok(&words("dev cut n3"));
-    pooled.expect_end();
+    assert_eq!(pooled.read_to_end(), 0);
     for command in ["PING", "CLUSTER SLOTS", "SENTINEL masters"] {
         wait_until(command, || is_down(ask(&dev, 3, command)));
     }
@@ -166,7 +106,7 @@ fn a_node_without_a_quorum_sends_away_only_the_clients_that_it_cannot_serve() {
         dev.through(3, &words("bucket show redis-1")).exit == 0
     });
     wait_for_slots(&dev, 1, &[1, 2, 3]);
-    let mut kept = JsonRedis::open(&dev, 3);
+    let mut kept = Redis::open(&dev, 3);
     dev.ok(&words("dev cut n3"));
     wait_until("database 0 is strong", || is_down(kept.ask("PING")));
     assert_eq!(kept.ask("SELECT 1"), "+OK");
@@ -177,13 +117,13 @@ fn a_node_without_a_quorum_sends_away_only_the_clients_that_it_cannot_serve() {
 #[test]
 fn info_counts_clients_and_commands() {
     let dev = Dev::of(1);
-    let mut redis = JsonRedis::open(&dev, 1);
+    let mut redis = Redis::open(&dev, 1);
     let mut number = |name| redis.field(name).parse::<u64>().unwrap();
     let (commands, connections) = (
         number("total_commands_processed"),
         number("total_connections_received"),
     );
-    let other = JsonRedis::open(&dev, 1);
+    let other = Redis::open(&dev, 1);
     assert_eq!(number("total_commands_processed"), commands + 3);
     assert_eq!(number("total_connections_received"), connections + 1);
     wait_until("two are connected", || number("connected_clients") == 2);

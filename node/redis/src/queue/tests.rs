@@ -417,3 +417,34 @@ fn a_write_that_was_not_sent_is_made_anew() {
     let turn = queue.advance(Some(register.answer(&write.ask.unwrap())), &mut env);
     assert_eq!(turn.done, [(0, Ok(Some(vec![Reply::Integer(2)])))]);
 }
+
+#[test]
+fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
+    let mebibyte = Bytes::from(vec![b'x'; 1 << 20]);
+    let large = KeyCommand::custom(false, 0, move |_, _| Reply::Bulk(mebibyte.clone()));
+    let count = (REPLIES_BYTES_MAX >> 20) + 2;
+    let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
+    let mut transaction = job(0, "append k lost");
+    transaction.steps.extend(vec![large.clone(); count]);
+    queue.push(transaction);
+    for waiter in 1..=count {
+        queue.push(Submission {
+            waiter,
+            steps: vec![large.clone()],
+            watched: None,
+        });
+    }
+    let (mut register, mut env) = (Register::default(), Env::new(1));
+    let (mut turn, mut done) = (queue.advance(None, &mut env), Vec::new());
+    while let Some(request) = turn.ask {
+        turn = queue.advance(Some(register.answer(&request)), &mut env);
+        assert!(turn.done.len() <= REPLIES_BYTES_MAX >> 20);
+        done.append(&mut turn.done);
+    }
+    assert!(done.iter().map(|(waiter, _)| *waiter).eq(0..=count));
+    assert!(
+        matches!(&done[0].1, Err(Reply::Error(error)) if error.contains("nothing was applied"))
+    );
+    assert!(done[1..].iter().all(|(_, replies)| replies.is_ok()));
+    assert_eq!((register.value, register.version), (None, 0));
+}

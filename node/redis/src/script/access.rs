@@ -219,6 +219,6 @@ fn wrong_number() -> Reply {
 /// Ends a script that wants another key than its own.
 fn refuse(why: &str, meter: &mut Meter) -> Error {
     meter.stop(format!(
-        "CROSSSLOT scripts work on one key, KEYS[1], but {why}; nothing was applied."
+        "ERR only one key changes at a time: a script has KEYS[1], but {why}; nothing was applied."
     ))
 }

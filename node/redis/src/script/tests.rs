@@ -304,10 +304,7 @@ fn a_script_that_touches_another_key_is_refused_as_a_whole() {
     ] {
         let mut key = Key::new();
         let error = key.eval(&format!("redis.call('set', 'k', 1) {touch} return 1"), "");
-        assert!(
-            error.starts_with("-CROSSSLOT scripts work on one key"),
-            "{error}"
-        );
+        assert!(error.starts_with("-ERR only one key changes"), "{error}");
         assert!(error.contains("nothing was applied"), "{error}");
         assert_eq!(key.state, KeyState::default());
     }
@@ -322,7 +319,7 @@ fn a_script_that_touches_another_key_is_refused_as_a_whole() {
     assert!(
         Key::new()
             .run(&keyless("redis.call('get', 'k')"))
-            .starts_with("-CROSSSLOT")
+            .starts_with("-ERR only one key")
     );
     replies(
         r"

@@ -29,7 +29,7 @@ fn a_lock_loops_over_its_keys_as_in_redlock() {
         return #KEYS";
     let mut acquire = call(source, "me 1000");
     let mut key = Key::new();
-    assert!(key.run(&acquire).starts_with("-CROSSSLOT"));
+    assert!(key.run(&acquire).starts_with("-ERR only one key"));
     acquire.keys.truncate(1);
     assert_eq!(key.run(&acquire), ":1");
     assert_eq!(key.run(&acquire), ":0");

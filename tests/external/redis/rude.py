@@ -1,0 +1,268 @@
+"""Clients that misbehave. Each must get an error by name, others are served, and the node keeps its memory.
+
+usage: rude.py WORD [--brief]      runs the trials that have the word in their name
+
+The cluster has one node with the smallest `memory`, so that node bears everything.
+"""
+
+import contextlib
+import pathlib
+import re
+import resource
+import socket
+import sys
+import time
+import urllib.parse
+from concurrent.futures import ThreadPoolExecutor
+
+import cluster
+
+BRIEF = "--brief" in sys.argv
+MEMORY = 512 << 20  # what `quorate dev` gives a node
+CONNECTIONS_MAX = 4096  # with that memory
+MIB = b"x" * (1 << 20)
+# Only something that hangs should reach this limit, also on a busy machine.
+PATIENCE_SECONDS = 180
+
+
+class Error(str):
+    """An error that the node has answered."""
+
+
+def encode(*words):
+    words = [word if isinstance(word, bytes) else str(word).encode() for word in words]
+    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+
+
+class Redis(contextlib.AbstractContextManager):
+    def __init__(self):
+        self.socket = socket.create_connection((URL.hostname, URL.port), PATIENCE_SECONDS)
+        self.replies = self.socket.makefile("rb")
+        expect(self("AUTH", URL.password), "OK")
+
+    def __exit__(self, *_):
+        self.replies.close()
+        self.socket.close()
+
+    def __call__(self, *words):
+        self.send(*words)
+        return self.read()
+
+    def send(self, *words):
+        self.socket.sendall(encode(*words))
+
+    def read(self):
+        line = self.replies.readline()
+        if not line:
+            raise ConnectionError("the node has closed the connection")
+        mark, text = line[:1], line[1:-2].decode()
+        if mark in b"$*" and text == "-1":
+            return None
+        if mark == b"$":
+            return self.replies.read(int(text) + 2)[:-2]
+        if mark == b"*":
+            return [self.read() for _ in range(int(text))]
+        return {b":": int, b"-": Error, b"+": str}[mark](text)
+
+    def info(self, name):
+        return int(re.search(rf"^{name}:(\d+)", self("INFO").decode(), re.M)[1])
+
+
+def expect(found, wanted):
+    assert found == wanted, f"{found!r:.300} instead of {wanted!r:.300}"
+
+
+def expect_error(reply, pattern):
+    assert isinstance(reply, Error) and re.search(pattern, reply), f"{reply!r:.300} instead of /{pattern}/"
+
+
+def wait_until(condition):
+    end = time.monotonic() + PATIENCE_SECONDS
+    while not condition():
+        assert time.monotonic() < end, "the awaited state does not come"
+        time.sleep(0.05)
+
+
+def together(count, work, polite):
+    """Runs `work(client, number)` on many connections, and returns the results. Meanwhile `polite` counts."""
+
+    def connected(number):
+        with Redis() as client:
+            return work(client, number)
+
+    with ThreadPoolExecutor(count) as pool:
+        jobs = [pool.submit(connected, number) for number in range(count)]
+        while not all(job.done() for job in jobs):
+            before = int(polite("GET", "polite") or 0)
+            expect(polite("INCR", "polite"), before + 1)
+            time.sleep(0.05)
+        return [job.result() for job in jobs]
+
+
+def endless_and_greedy_scripts(polite):
+    scripts = [
+        "while true do end",
+        "while true do pcall(function() while true do end end) end",
+        "local s = 'x' while true do s = s .. s end",
+        "local t = {} for i = 1, 1e9 do t[i] = string.rep('x', 1e5) .. i end",
+        "while true do redis.call('APPEND', KEYS[1], 'x') end",
+        "return string.find(string.rep('a', 1e4), string.rep('a*', 30) .. 'b')",
+        "local t = {} t[1] = t return t",
+    ]
+
+    def attack(client, number):
+        script = f"redis.call('SET', KEYS[1], 'half') {scripts[number % len(scripts)]}"
+        expect_error(client("EVAL", script, 1, f"script{number}"), "nothing was applied")
+        expect(client("GET", f"script{number}"), None)
+
+    together(3 * len(scripts), attack, polite)
+
+
+def subscriber_that_never_reads(polite):
+    with Redis() as deaf, Redis() as reader:
+        deaf("SUBSCRIBE", "flood"), reader("SUBSCRIBE", "flood")
+        for _ in range(200):
+            receivers = polite("PUBLISH", "flood", MIB[:500_000])
+            expect(reader.read(), [b"message", b"flood", MIB[:500_000]])
+        expect(receivers, 1)
+        deaf.replies.read()  # ends, because the node has closed the connection
+
+
+def as_many_blocked_clients_as_fit(polite):
+    _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
+    wait_until(lambda: polite.info("connected_clients") == 1)
+    expect(polite.info("maxclients"), CONNECTIONS_MAX)
+    with contextlib.ExitStack() as stack:
+        clients = []
+        for number in range(CONNECTIONS_MAX - 1):
+            clients.append(stack.enter_context(Redis()))
+            clients[-1].send("BLPOP", f"own{number}", "shared", 0)
+        with socket.create_connection((URL.hostname, URL.port), PATIENCE_SECONDS) as extra:
+            expect(extra.recv(100), b"-ERR max number of clients reached\r\n")
+        wait_until(lambda: polite.info("blocked_clients") == len(clients))
+        expect(polite("RPUSH", "own7", "mine"), 1)
+        expect(clients.pop(7).read(), [b"own7", b"mine"])
+        stay, leave = clients[:200], clients[200:]
+        for client in leave:
+            client.__exit__()
+        wait_until(lambda: polite.info("blocked_clients") == len(stay))
+        expect(polite("RPUSH", "shared", *range(len(stay) + 1)), len(stay) + 1)
+        expect(sorted(int(client.read()[1]) for client in stay), list(range(len(stay))))
+        expect(polite("LLEN", "shared"), 1)
+
+
+def pipeline_larger_than_the_node_keeps(polite):
+    def flood(client, _):
+        for _ in range(2000):
+            client.socket.sendall(encode("INCR", "flooded") + encode("ECHO", MIB[:100_000]))
+        sums = []
+        while not isinstance(reply := client.read(), Error):
+            sums += [reply] * isinstance(reply, int)
+        expect_error(reply, "redis_pipeline")
+        expect(client.replies.read(), b"")
+        return sums
+
+    sums = sorted(sum(together(3, flood, polite), []))
+    expect(sums, list(range(1, int(polite("GET", "flooded")) + 1)))
+
+
+def many_keys_in_one_command(polite):
+    keys = range(20_000 if BRIEF else 100_000)
+    expect(polite("MSET", *(word for key in keys for word in (key, "v"))), "OK")
+    expect(polite("MGET", *keys), [b"v"] * len(keys))
+    expect(polite("DEL", *keys), len(keys))
+    with Redis() as client:
+        # The node closes the connection, perhaps before it has all of the command.
+        with contextlib.suppress(ConnectionError):
+            client.send("MSET", *(word for key in range(400_000) for word in (key, "v")))
+        expect_error(client.read(), "too large for the node's memory")
+    expect(polite("EXISTS", 0), 0)
+
+
+def many_keys_on_many_connections(polite):
+    def work(client, number):
+        keys = [f"{number}.{key}" for key in range(500 if BRIEF else 2500)]
+        expect(client("MSET", *(word for key in keys for word in (key, "v"))), "OK")
+        expect(client("MGET", *keys), [b"v"] * len(keys))
+        expect(client("DEL", *keys), len(keys))
+
+    together(40, work, polite)
+
+
+def huge_commands_on_many_connections(polite):
+    command = encode("EXISTS", *["absent"] * 100_000)
+
+    def work(client, _):
+        with contextlib.suppress(ConnectionError):
+            client.socket.sendall(command)
+        if (reply := client.read()) != 0:
+            expect_error(reply, "TRYAGAIN")
+
+    together(40, work, polite)
+
+
+def huge_replies(polite):
+    keys = [f"large{number}" for number in range(40)]
+    for key in keys:
+        expect(polite("SET", key, MIB), "OK")
+    expect(polite("MGET", *keys[:10]), [MIB] * 10)
+    expect_error(polite("MGET", *keys * 100), "reply would take over")
+    polite("MULTI"), polite("APPEND", keys[0], "lost")
+    for _ in range(1000):
+        polite("GET", keys[0])
+    expect_error(polite("EXEC"), "nothing was applied")
+    expect(polite("STRLEN", keys[0]), len(MIB))
+    for reply in together(40, lambda client, _: client("MGET", *keys * 100), polite):
+        expect_error(reply, "reply would take over|answer_bytes")
+
+
+def huge_listing(polite):
+    with Redis() as client:
+        client("SELECT", 1)
+        for part in range(5):
+            names = (f"{part}.{key}".ljust(4000, "k") for key in range(1000))
+            expect(client("MSET", *(word for name in names for word in (name, "v"))), "OK")
+        expect_error(client("KEYS", "*"), "reply would take over")
+        expect(len(client("KEYS", "0.*")), 1000)
+
+    def work(client, _):
+        client("SELECT", 1)
+        expect_error(client("KEYS", "*"), "reply would take over|answer_bytes")
+
+    together(20, work, polite)
+
+
+TRIALS = [
+    endless_and_greedy_scripts,
+    subscriber_that_never_reads,
+    as_many_blocked_clients_as_fit,
+    pipeline_larger_than_the_node_keeps,
+    many_keys_in_one_command,
+    many_keys_on_many_connections,
+    huge_commands_on_many_connections,
+    huge_replies,
+    huge_listing,
+]
+
+
+def passes(trial):
+    global URL
+    URL, began = urllib.parse.urlsplit(cluster.fresh("--nodes", 1)), time.monotonic()
+    try:
+        with Redis() as polite:
+            wait_until(lambda: polite("SET", "polite", 0) == "OK")
+            trial(polite)
+            expect(polite("SET", "polite", 0), "OK")
+            status = pathlib.Path(f"/proc/{polite.info('process_id')}/status").read_text()
+        peak = int(re.search(r"VmHWM:\s*(\d+)", status)[1]) << 10
+        assert peak <= MEMORY, f"the node took {peak >> 20} MiB"
+    except (AssertionError, OSError, ValueError) as error:
+        print(f"failed: {trial.__name__}: {error!r}", flush=True)
+        return False
+    print(f"{trial.__name__}: at most {peak >> 20} MiB, {time.monotonic() - began:.0f} s", flush=True)
+    return True
+
+
+passed = [passes(trial) for trial in TRIALS if sys.argv[1] in trial.__name__]
+sys.exit(not all(passed) if passed else f'No trial has "{sys.argv[1]}" in its name.')

@@ -1,0 +1,186 @@
+//! What libraries for Redis rely on: the order of a pipeline, cursors, transactions, scripts, blocking pops.
+
+use std::{collections::BTreeSet, thread};
+
+use quorate_harness::{Dev, wait_until, words};
+use serde_json::{Value, json};
+
+use super::redis_client::{Redis, begins, encode};
+
+/// Sends commands that are separated by commas, and returns the last reply.
+fn last_of(redis: &mut Redis, commands: &str) -> Value {
+    let mut reply = Value::Null;
+    for command in commands.split(", ") {
+        reply = redis.ask(command);
+    }
+    reply
+}
+
+fn wait_for_blocked(redis: &mut Redis, count: usize) {
+    wait_until("so many clients are blocked", || {
+        redis.field("blocked_clients") == count.to_string()
+    });
+}
+
+#[test]
+fn the_writes_of_a_pipeline_take_effect_in_order() {
+    const ROUNDS: usize = 200;
+    let dev = Dev::start();
+    let (mut writer, mut reader) = (Redis::ready(&dev, 1), Redis::ready(&dev, 2));
+    // Without the order, the short pointer would overtake its long document.
+    let document = "x".repeat(20_000);
+    thread::scope(|scope| {
+        let writing = scope.spawn(|| {
+            for round in 0..ROUNDS {
+                writer.send(&format!("SET document{round} {document}"));
+                writer.send(&format!("SET pointer {round}"));
+            }
+            (0..2 * ROUNDS).for_each(|_| assert_eq!(writer.read(), "+OK"));
+        });
+        while !writing.is_finished() {
+            if let Value::String(round) = reader.ask("GET pointer") {
+                assert_eq!(reader.ask(&format!("EXISTS document{round}")), 1, "{round}");
+            }
+        }
+    });
+}
+
+#[test]
+fn a_client_may_write_its_whole_pipeline_before_it_reads() {
+    // 40 MB in each direction are more than the buffers of the sockets hold.
+    const COMMANDS: usize = 400;
+    let dev = Dev::of(1);
+    let (mut redis, text) = (Redis::ready(&dev, 1), "x".repeat(100_000));
+    (0..COMMANDS).for_each(|number| redis.send(&format!("ECHO {number}{text}")));
+    (0..COMMANDS).for_each(|number| assert!(redis.read() == format!("{number}{text}")));
+}
+
+#[test]
+fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
+    let dev = Dev::start();
+    dev.insist(&words("bucket create redis-1 --sorted --mode strong"));
+    let mut redis = Redis::ready(&dev, 1);
+    let keys: BTreeSet<_> = (0..250).map(|number| format!("k{number}")).collect();
+    for database in 0..2 {
+        redis.ask(&format!("SELECT {database}"));
+        wait_until("the node knows the bucket", || redis.ask("GET k").is_null());
+        for key in &keys {
+            assert_eq!(redis.ask(&format!("SADD {key} a b c")), 3);
+        }
+        let (mut found, mut cursor, mut calls) = (Vec::new(), 0_u64, 0);
+        while calls == 0 || cursor != 0 {
+            let reply = redis.ask(&format!("SCAN {cursor}"));
+            let (next, page): (String, Vec<String>) = serde_json::from_value(reply).unwrap();
+            (cursor, calls) = (next.parse().unwrap(), calls + 1);
+            assert!(cursor < 1 << 53, "{cursor}");
+            found.extend(page);
+        }
+        found.sort();
+        assert!(calls > 1, "one page tests no cursor");
+        assert_eq!(found, Vec::from_iter(keys.clone()), "database {database}");
+    }
+}
+
+#[test]
+fn a_transaction_on_several_keys_is_refused_by_default() {
+    let dev = Dev::of(1);
+    let (mut redis, mut other) = (Redis::ready(&dev, 1), Redis::ready(&dev, 1));
+    let refusal = last_of(&mut redis, "MULTI, SET a 1, SET b 1").to_string();
+    assert!(refusal.contains("redis_multi"), "{refusal}");
+    assert!(begins(&redis.ask("EXEC"), "-EXECABORT"));
+    assert_eq!(redis.ask("EXISTS a b"), 0);
+
+    let watched = "WATCH a, MULTI, INCR a, PUBLISH news a, EXEC";
+    assert_eq!(last_of(&mut redis, watched), json!([1, 0]));
+    redis.ask("WATCH a");
+    assert_eq!(other.ask("INCR a"), 2);
+    assert_eq!(last_of(&mut redis, "MULTI, INCR a, EXEC"), Value::Null);
+    // Many clients do not look at the reply to `WATCH`.
+    let unguarded = last_of(&mut redis, "WATCH a b, MULTI, INCR a, EXEC");
+    assert!(begins(&unguarded, "-EXECABORT"), "{unguarded}");
+    assert_eq!(redis.ask("GET a"), "2");
+}
+
+#[test]
+fn with_the_setting_a_transaction_on_several_keys_is_a_batch_unless_it_watches() {
+    let dev = Dev::idle();
+    let mut up = dev.launch(&words("--detach --nodes 1 --redis-multi in-order"));
+    assert!(up.output().unwrap().status.success());
+    let mut redis = Redis::ready(&dev, 1);
+    let batch = "MULTI, SET a 1, INCR a, SET b 5, LPOP a, MGET a b, EXEC";
+    let mut replies = last_of(&mut redis, batch);
+    assert!(begins(&replies[3].take(), "-WRONGTYPE"));
+    assert_eq!(replies, json!(["+OK", 2, "+OK", null, ["2", "5"]]));
+    let watched = last_of(&mut redis, "WATCH a, MULTI, INCR a, INCR b, EXEC");
+    assert!(begins(&watched, "-EXECABORT"), "{watched}");
+    assert_eq!(redis.ask("MGET a b"), json!(["2", "5"]));
+}
+
+#[test]
+fn a_script_is_one_atomic_step_through_any_node() {
+    const ROUNDS: u64 = 30;
+    let dev = Dev::start();
+    let add = "local sum = (redis.call('GET', KEYS[1]) or 0) + 1 redis.call('SET', KEYS[1], sum) return sum";
+    let work = |mut redis: Redis| {
+        let mut once = || {
+            redis.write(&encode(["EVAL", add, "1", "sum"])).unwrap();
+            let reply = redis.read();
+            assert!(reply.is_u64() || begins(&reply, "-TRYAGAIN"), "{reply}");
+            reply.as_u64()
+        };
+        Vec::from_iter((0..ROUNDS).map(|_| wait_until("the script runs", &mut once)))
+    };
+    let clients = [1, 2, 3, 1, 2, 3].map(|number| Redis::ready(&dev, number));
+    let mut sums = thread::scope(|scope| {
+        let threads = clients.map(|redis| scope.spawn(move || work(redis)));
+        threads.map(|thread| thread.join().unwrap()).concat()
+    });
+    sums.sort_unstable();
+    assert_eq!(sums, Vec::from_iter(1..=6 * ROUNDS));
+
+    let mut redis = Redis::ready(&dev, 1);
+    let both = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 1)";
+    redis.write(&encode(["EVAL", both, "2", "a", "b"])).unwrap();
+    assert!(begins(&redis.read(), "-ERR only one key changes"));
+    assert_eq!(redis.ask("EXISTS a b"), 0);
+}
+
+#[test]
+fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_gets_none() {
+    let dev = Dev::start();
+    let (mut pusher, mut watcher) = (Redis::ready(&dev, 1), Redis::ready(&dev, 2));
+    assert_eq!(watcher.ask("BLPOP jobs 0.05"), Value::Null);
+    let [gone, mut first, mut second] = [1, 2, 3].map(|count| {
+        let mut redis = Redis::open(&dev, 2);
+        redis.send("BLPOP other jobs 0");
+        wait_for_blocked(&mut watcher, count);
+        redis
+    });
+    drop(gone);
+    wait_for_blocked(&mut watcher, 2);
+    assert_eq!(pusher.ask("RPUSH jobs a b c"), 3);
+    assert_eq!(first.read(), json!(["jobs", "a"]));
+    assert_eq!(second.read(), json!(["jobs", "b"]));
+    assert_eq!(pusher.ask("LRANGE jobs 0 -1"), json!(["c"]));
+}
+
+#[test]
+fn a_node_that_is_not_ready_still_selects_a_database() {
+    let dev = Dev::start();
+    let mut redis = Redis::ready(&dev, 1);
+    assert_eq!(last_of(&mut redis, "SELECT 1, SET k one"), "+OK");
+    (1..=3).for_each(|number| dev.node("kill", number));
+    // `dev node start` waits until the node is ready, which it cannot be alone.
+    thread::scope(|scope| {
+        scope.spawn(|| dev.run(&words("dev node start 1")));
+        let mut redis = Redis::open(&dev, 1);
+        assert_eq!(redis.ask("SELECT 1"), "+OK");
+        let early = redis.ask("GET k");
+        assert!(begins(&early, "-LOADING"), "{early}");
+        dev.node("start", 2);
+        let value = wait_until("the node is ready", || {
+            Some(redis.ask("GET k")).filter(|reply| !begins(reply, "-"))
+        });
+        assert_eq!(value, "one");
+    });
+}
