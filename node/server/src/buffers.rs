@@ -20,7 +20,7 @@ use super::{
 /// The longest time for which a request waits for memory before it is refused.
 pub(super) const MEMORY_WAIT: Duration = Duration::from_secs(2);
 /// An answer up to this size is never refused: the refusal would save nothing.
-const TINY_BYTES: usize = 1 << 10;
+pub(super) const TINY_BYTES: usize = 1 << 10;
 
 /// The node's pools of memory for its connections.
 #[derive(Debug)]

@@ -50,7 +50,6 @@ APPS = [
     App("ops_cli_pipe.py", "`redis-cli --pipe`", "program:redis-cli", "bulk load"),
     App("ops_exporter.py", "Prometheus's Redis exporter", "program:prometheus-redis-exporter", "monitoring"),
 ]
-IN_ORDER = ("--redis-multi", "in-order")
 AT_ONCE = 3
 
 
@@ -98,7 +97,7 @@ def main(word):
         sys.exit(f'No application has "{word}" in the name of its file.')
     # The first cluster has the default settings, to prove that its applications need no others.
     healthy = on_healthy_cluster([app for app in apps if not app.in_order], cluster.fresh())
-    url = cluster.fresh(*IN_ORDER)
+    url = cluster.fresh(multi="in-order")
     healthy |= on_healthy_cluster([app for app in apps if app.in_order], url)
     harmed = while_node_is_killed([app for app in apps if app in healthy], url)
     for app in apps:

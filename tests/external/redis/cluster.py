@@ -18,9 +18,10 @@ def dev(*words, check=True):
         raise RuntimeError(f"{' '.join(words)}: {done.stderr}")
 
 
-def fresh(*options):
+def fresh(nodes=3, multi="refuse"):
     """Starts an empty cluster. Returns the URL of its first node."""
     dev("stop", check=False)
+    options = "--nodes", nodes, "--redis-multi", multi  # `--fresh` would keep those of the last cluster
     dev("--fresh", "--detach", "--base-port", PORT, "--base-http", PORT + 1000, *options)
     token = pathlib.Path(DIRECTORY, "http.token").read_text().strip()
     return f"redis://:{token}@127.0.0.1:{PORT - 1000}"

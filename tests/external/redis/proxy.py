@@ -21,7 +21,10 @@ async def pump(reader, writer):
 
 
 async def main(listen, node, token):
+    tasks = set()  # asyncio collects a task that nothing refers to
+
     async def serve(reader, writer):
+        tasks.add(asyncio.current_task())
         node_reader, node_writer = await asyncio.open_connection("127.0.0.1", node)
         node_writer.write(f"AUTH {token}\r\n".encode())
         if await node_reader.readline() != b"+OK\r\n":

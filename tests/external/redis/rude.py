@@ -217,6 +217,16 @@ def huge_replies(polite):
         expect_error(reply, "reply would take over|answer_bytes")
 
 
+def huge_replies_of_small_values_that_nobody_reads(polite):
+    expect(polite("SET", "s", MIB[:1000]), "OK")
+    command = encode("MGET", *["s"] * 15_000)
+    with contextlib.ExitStack() as stack:
+        for client in [stack.enter_context(Redis()) for _ in range(60)]:
+            client.socket.sendall(command)
+            client.replies.peek(1)
+            expect(polite("GET", "polite"), b"0")
+
+
 def huge_listing(polite):
     with Redis() as client:
         client("SELECT", 1)
@@ -242,13 +252,14 @@ TRIALS = [
     many_keys_on_many_connections,
     huge_commands_on_many_connections,
     huge_replies,
+    huge_replies_of_small_values_that_nobody_reads,
     huge_listing,
 ]
 
 
 def passes(trial):
     global URL
-    URL, began = urllib.parse.urlsplit(cluster.fresh("--nodes", 1)), time.monotonic()
+    URL, began = urllib.parse.urlsplit(cluster.fresh(nodes=1)), time.monotonic()
     try:
         with Redis() as polite:
             wait_until(lambda: polite("SET", "polite", 0) == "OK")

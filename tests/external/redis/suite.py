@@ -17,8 +17,8 @@ UNITS = ["keyspace", "expire", "scan", "protocol", "quit", "pubsub"] + UNITS + [
 OPTIONS = ["--host", "127.0.0.1", "--singledb", "--ignore-encoding", "--ignore-digest", "--durable"]
 # Tests that are left out, by name. A refused command in the middle of one would disturb the next tests.
 SKIPPED = {
-    "several keys": "STORE|SMOVE|MSETNX with|RENAME|MOVE|RPOPLPUSH|ZRANGE BY(LEX|SCORE REV LIMIT)$",
-    "missing command": "LCS|[LZ]MPOP|DUMP|dump|client unblock|SORT|SWAPDB|WAIT|ZINTER",
+    "several keys": "STORE|SMOVE|MSETNX with|RENAME|MOVE|moved into place|RPOPLPUSH|ZRANGE BY(LEX|SCORE REV LIMIT)$",
+    "missing command": "LCS|[LZ]MPOP|DUMP|dump|client unblock|SORT|SWAPDB|ZINTER",
     "slow": "issue #4906",
 }
 # These units have lists of their own. No error excuses any of their other tests.
@@ -31,6 +31,8 @@ SKIPPED_IN = {
         "missing library": "cmsgpack|JSON smoke test|Binary code loading",
         # Redis 7.0 refuses blocking pops in a script. Later versions pop without waiting, as a node does.
         "changed in later Redis": "can't run (b[lr]pop|bzpopm..) command",
+        # Redis sends the reply as far as its stack reaches, and then an error. A node sends only the error.
+        "other limit": "return recursive object",
         "inside of Redis": "OOM|allow-oom|good replicas|Lua stack|FLUSH ASYNC|Timedout script link"
         "|Consistent eval error|LUA redis.(error|status)_reply",
     },

@@ -158,6 +158,13 @@ fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_
     });
     drop(gone);
     wait_for_blocked(&mut watcher, 2);
+    // A value of another type wakes nobody, and the clients of a list do not hold up others.
+    assert_eq!(pusher.ask("SET other text"), "+OK");
+    let mut third = Redis::open(&dev, 2);
+    third.send("BZPOPMIN jobs 0");
+    wait_for_blocked(&mut watcher, 3);
+    assert_eq!(pusher.ask("ZADD jobs 1 member"), 1);
+    assert_eq!(third.read(), json!(["jobs", "member", "1"]));
     assert_eq!(pusher.ask("RPUSH jobs a b c"), 3);
     assert_eq!(first.read(), json!(["jobs", "a"]));
     assert_eq!(second.read(), json!(["jobs", "b"]));
@@ -167,20 +174,15 @@ fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_
 #[test]
 fn a_node_that_is_not_ready_still_selects_a_database() {
     let dev = Dev::start();
-    let mut redis = Redis::ready(&dev, 1);
-    assert_eq!(last_of(&mut redis, "SELECT 1, SET k one"), "+OK");
     (1..=3).for_each(|number| dev.node("kill", number));
-    // `dev node start` waits until the node is ready, which it cannot be alone.
+    // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.
     thread::scope(|scope| {
         scope.spawn(|| dev.run(&words("dev node start 1")));
-        let mut redis = Redis::open(&dev, 1);
-        assert_eq!(redis.ask("SELECT 1"), "+OK");
-        let early = redis.ask("GET k");
-        assert!(begins(&early, "-LOADING"), "{early}");
-        dev.node("start", 2);
-        let value = wait_until("the node is ready", || {
-            Some(redis.ask("GET k")).filter(|reply| !begins(reply, "-"))
+        let (selected, client) = wait_until("the node answers", || {
+            let mut redis = Redis::open(&dev, 1);
+            redis.try_ask("SELECT 1").zip(redis.try_ask("CLIENT INFO"))
         });
-        assert_eq!(value, "one");
+        assert_eq!(selected, "+OK");
+        assert!(client.to_string().contains(" db=1"), "{client}");
     });
 }

@@ -12,14 +12,14 @@ use quorate_redis::{
 };
 use quorate_wire::{
     Condition, ErrorCode, GetReply, GetRequest, KeysRequest, Name, Request, Response, WriteRequest,
-    name,
+    name::{self, KEY_BYTES_MAX},
 };
 
 use super::{
     keys::{Database, unexpected},
     session::RedisSession,
 };
-use crate::config::REDIS_DATABASES;
+use crate::{config::REDIS_DATABASES, pool::ByteLease};
 
 /// The maximum number of keys in one page of a listing.
 const PAGE: u32 = 1_000;
@@ -37,6 +37,8 @@ struct ScanPage {
     next: u64,
     /// The key after which the page has ended, if it has not ended between two tokens.
     last: Option<Bytes>,
+    /// The memory of the keys.
+    _held: ByteLease,
 }
 
 /// Returns the cursor of a `KeysRequest` that starts at this ring token.
@@ -98,10 +100,15 @@ impl RedisSession {
 
     async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<ScanPage, Reply> {
         self.in_time()?;
+        let limit = limit.clamp(PAGE_MIN, PAGE);
+        let _expected = self
+            .front
+            .reserve_reply(limit as usize * KEY_BYTES_MAX)
+            .await?;
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
             cursor: cursor(from),
-            limit: limit.clamp(PAGE_MIN, PAGE),
+            limit,
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
@@ -126,6 +133,7 @@ impl RedisSession {
         }
         keys.dedup();
         Ok(ScanPage {
+            _held: self.front.host.buffers.answers.charge(held_by(&keys)),
             next: reply.cursor.as_ref().and_then(next).unwrap_or(0),
             keys,
             last: reply
@@ -166,6 +174,9 @@ impl RedisSession {
             // A slice would keep its whole page alive.
             found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
             if page.next == 0 {
+                // The memory counts until the client has the last key.
+                let last = found.pop().map(|key| held.attach(key));
+                found.extend(last);
                 return Ok(found);
             }
             from = page.next;
@@ -243,6 +254,8 @@ impl RedisSession {
             let mut kinds = kinds.iter().map(is_it);
             keys.retain(|_| kinds.next() == Some(true));
         }
+        let buffers = &self.front.host.buffers;
+        let keys: Vec<_> = keys.into_iter().map(|key| buffers.hold(key)).collect();
         let next = Reply::text(next.to_string());
         Ok(Reply::Array(vec![next, Reply::strings(&keys)]))
     }

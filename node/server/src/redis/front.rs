@@ -8,7 +8,7 @@ use std::sync::{
 };
 
 use quorate_core::message::Principal;
-use quorate_redis::resp::Reply;
+use quorate_redis::{queue::reply_of, resp::Reply};
 use quorate_wire::Limit;
 use tokio::sync::{Semaphore, watch};
 use tokio_rustls::TlsAcceptor;
@@ -27,9 +27,10 @@ use super::{
     waiting::Lines,
 };
 use crate::{
+    buffers::{no_memory, reserve_in_time},
     config::{RedisMulti, RedisPipeline},
     host::Host,
-    pool::BytePool,
+    pool::{ByteLease, BytePool},
     token::Tokens,
 };
 
@@ -125,6 +126,12 @@ impl Front {
     /// The most bytes of the reply to a command on many keys.
     pub(super) fn reply_bytes_max(&self) -> usize {
         self.host.buffers.answers.max() / 2
+    }
+
+    /// Takes `bytes` of the memory for answers. A large reply waits while that is full, and then fails.
+    pub(super) async fn reserve_reply(&self, bytes: usize) -> Result<ByteLease, Reply> {
+        let lease = reserve_in_time(&self.host.buffers.answers, bytes).await;
+        lease.ok_or_else(|| reply_of(&no_memory(Limit::AnswerBytes, &self.host.metrics)))
     }
 
     /// Fails if a reply that is put together from many requests has become too large.

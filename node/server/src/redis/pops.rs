@@ -42,7 +42,7 @@ impl RedisSession {
         }
         let (_stall, blocked) = (self.stalls.begin(), &self.front.stats.blocked);
         blocked.fetch_add(1, Ordering::Relaxed);
-        let reply = self.wait_and_pop(&database, pop, keys, wait).await;
+        let reply = self.wait_and_pop(&database, pop, name, keys, wait).await;
         blocked.fetch_sub(1, Ordering::Relaxed);
         reply
     }
@@ -58,6 +58,7 @@ impl RedisSession {
         &self,
         database: &Database,
         pop: BlockingPop,
+        name: &str,
         keys: &[Bytes],
         wait: Option<Duration>,
     ) -> Result<Reply, Reply> {
@@ -67,9 +68,9 @@ impl RedisSession {
             let too_many = || reply_of(&no_memory(Limit::Waiters, &front.host.metrics));
             let place = front
                 .lines
-                .join(&database.bucket, key)
+                .join(&database.bucket, key, name.starts_with("bz"))
                 .ok_or_else(too_many)?;
-            places.push(place.ready(&front.keys));
+            places.push(place.ready(&front.keys, false));
         }
         let mut over = pin!(async {
             match wait {
@@ -88,10 +89,13 @@ impl RedisSession {
                 () = &mut over => return Ok(Reply::NilArray),
                 Some(place) = places.next() => place?,
             };
-            if let Some(reply) = self.attempt(database, pop, place.key()).await {
-                return Ok(reply);
-            }
-            places.push(place.ready(&front.keys));
+            let is_stuck = match self.attempt(database, pop, place.key()).await {
+                // As in Redis, a value of another type does not end the waiting.
+                Some(Reply::Error(error)) if error.starts_with("WRONGTYPE") => true,
+                Some(reply) => return Ok(reply),
+                None => false,
+            };
+            places.push(place.ready(&front.keys, is_stuck));
         }
     }
 }

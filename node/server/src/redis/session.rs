@@ -28,7 +28,11 @@ use super::{
     scripts::{Scripts, SlowTime},
     transaction::{QueuedBytes, Transaction, Watch, several_keys},
 };
-use crate::config::{REDIS_DATABASES, RedisPipeline};
+use crate::{
+    buffers::TINY_BYTES,
+    config::{REDIS_DATABASES, RedisPipeline},
+    pool::SMALL_BYTES,
+};
 
 /// The interval at which a session checks that its bearer token is still valid.
 const CHECKED_FOR: Duration = Duration::from_secs(10);
@@ -317,6 +321,9 @@ impl RedisSession {
     pub(super) async fn run(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
         let (mut replies, mut receivers) = (Vec::new(), VecDeque::new());
         let (mut bytes, mut has_failed) = (0, false);
+        // The memory of the tiny values. Larger ones are counted one by one.
+        let answers = &self.front.host.buffers.answers;
+        let mut held = answers.charge(0);
         loop {
             let width = (self.front.window() / COMMAND_BYTES).min(STEPS_MAX);
             while !has_failed
@@ -326,13 +333,28 @@ impl RedisSession {
                 receivers.push_back(self.front.keys.submit(database, name, vec![step], None));
             }
             let Some(oldest) = receivers.pop_front() else {
+                if let Some(Reply::Bulk(last)) = replies
+                    .iter_mut()
+                    .rfind(|reply| matches!(reply, Reply::Bulk(_)))
+                {
+                    *last = held.attach(std::mem::take(last));
+                }
                 return replies;
             };
             let reply = one(oldest).await;
             // The reply's own size is bounded by that of the command, which is counted already.
             bytes += reply.bytes() - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
-            let go_on = self.front.check_reply(bytes);
+            let mut go_on = self.front.check_reply(bytes);
+            if !has_failed
+                && let Reply::Bulk(value) = &reply
+                && value.len() <= TINY_BYTES
+            {
+                held.grow(value.len());
+                if SMALL_BYTES < held.bytes() && answers.is_full() {
+                    go_on = go_on.and(self.front.reserve_reply(held.bytes()).await.map(drop));
+                }
+            }
             let go_on = go_on.and_then(|()| {
                 if steps.len() == 0 {
                     Ok(())

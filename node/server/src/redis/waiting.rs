@@ -28,7 +28,8 @@ const WAIT_MS: u32 = 30_000;
 /// The pause after a wait that failed for a passing reason, such as the death of a replica.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-type BucketAndKey = (String, Bytes);
+/// A bucket, a key, and whether the clients want a sorted set. Those do not stand behind clients of a list.
+type LineName = (String, Bytes, bool);
 /// The first client of a line holds this lock. It is fair.
 type Head = Arc<tokio::sync::Mutex<()>>;
 
@@ -39,16 +40,18 @@ pub(super) struct Lines(Mutex<LineTable>);
 #[derive(Default)]
 struct LineTable {
     /// The head of each line, and its length.
-    lines: HashMap<BucketAndKey, (Head, usize)>,
+    lines: HashMap<LineName, (Head, usize)>,
     places: usize,
 }
 
 /// A client's place in the line of one key. It leaves the line when it is dropped.
 pub(super) struct Place<'a> {
     all: &'a Lines,
-    name: BucketAndKey,
+    name: LineName,
     head: Head,
     held: Option<OwnedMutexGuard<()>>,
+    /// The context of the value that ended the last wait.
+    seen: Option<Bytes>,
 }
 
 impl Lines {
@@ -57,9 +60,9 @@ impl Lines {
     }
 
     /// Returns a place at the end of a key's line. `None` if too many clients wait.
-    pub(super) fn join(&self, bucket: &str, key: &[u8]) -> Option<Place<'_>> {
+    pub(super) fn join(&self, bucket: &str, key: &[u8], is_zset: bool) -> Option<Place<'_>> {
         // A slice would keep the connection's whole buffer alive.
-        let name = (bucket.to_owned(), Bytes::copy_from_slice(key));
+        let name = (bucket.to_owned(), Bytes::copy_from_slice(key), is_zset);
         let mut table = self.table();
         let is_new = !table.lines.contains_key(&name);
         if table.places == PLACES_MAX || (is_new && table.lines.len() == LINES_MAX) {
@@ -73,6 +76,7 @@ impl Lines {
             name,
             head: head.clone(),
             held: None,
+            seen: None,
         })
     }
 }
@@ -83,14 +87,15 @@ impl Place<'_> {
     }
 
     /// Waits until this place is the first of its line, and the key has a value. It stays the first until it
-    /// is dropped, also if a client of another node takes the value.
-    pub(super) async fn ready(mut self, keys: &KeyQueues) -> Result<Self, Reply> {
+    /// is dropped, also if a client of another node takes the value. With `is_stuck`, the value that ended the
+    /// last wait does not count.
+    pub(super) async fn ready(mut self, keys: &KeyQueues, is_stuck: bool) -> Result<Self, Reply> {
         if self.held.is_none() {
             self.held = Some(self.head.clone().lock_owned().await);
         }
-        let mut unless = None;
+        let mut unless = self.seen.take().filter(|_| is_stuck);
         loop {
-            let (bucket, key) = self.name.clone();
+            let (bucket, key, _) = self.name.clone();
             let get = GetRequest {
                 bucket,
                 key,
@@ -106,6 +111,7 @@ impl Place<'_> {
             }));
             match keys.wait(wait).await {
                 Ok(Response::Got(got)) if got.siblings.iter().any(|one| one.value.is_some()) => {
+                    self.seen = got.context;
                     return Ok(self);
                 }
                 Ok(Response::Got(got)) => unless = got.context,
@@ -144,7 +150,7 @@ mod tests {
     #[test]
     fn a_full_table_refuses_new_keys_until_a_line_ends() {
         let lines = Lines::default();
-        let join = |number: usize| lines.join("b", &number.to_le_bytes());
+        let join = |number: usize| lines.join("b", &number.to_le_bytes(), false);
         let mut places: Vec<_> = (0..LINES_MAX).map(|number| join(number).unwrap()).collect();
         assert!(join(LINES_MAX).is_none() && join(0).is_some());
         places.pop();
