@@ -1,7 +1,7 @@
 //! Serves one Redis connection: reads commands, and writes their replies in the same order.
 //!
-//! Commands run concurrently where their order allows it. Their pending replies wait in a bounded channel, which
-//! limits how far a client may pipeline. To bound memory too, the size of a pending reply is estimated
+//! Commands run concurrently where their order allows it. Their pending replies wait in a bounded channel,
+//! which limits how far a client may pipeline. To bound memory too, the size of a pending reply is estimated
 //! from earlier replies.
 
 use std::{

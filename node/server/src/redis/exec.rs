@@ -32,7 +32,9 @@ impl RedisSession {
         }
         let before = std::mem::replace(&mut self.watch, Watch::Failed);
         let (database, key) = (self.who.database, keys[0].clone());
-        let is_other = matches!(&before, Watch::Key { database: d, key: k, .. } if (*d, k) != (database, &key));
+        let this = (&database, &key);
+        let is_other =
+            matches!(&before, Watch::Key { database, key, .. } if (database, key) != this);
         if is_other || keys.iter().any(|other| *other != key) {
             return Err(several_keys("so WATCH takes one key"));
         }

@@ -43,7 +43,8 @@ impl SlowTime {
             let left =
                 TIME_MAX.saturating_sub(Duration::from_millis(spent_ms.load(Ordering::Relaxed)));
             if left.is_zero() {
-                let message = "TRYAGAIN earlier scripts of this connection took too long; nothing was applied";
+                let message =
+                    "TRYAGAIN earlier scripts of this client took too long; nothing was applied";
                 return Reply::Error(message.to_owned());
             }
             let began = Instant::now();

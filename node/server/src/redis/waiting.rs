@@ -87,8 +87,8 @@ impl Place<'_> {
     }
 
     /// Waits until this place is the first of its line, and the key has a value. It stays the first until it
-    /// is dropped, also if a client of another node takes the value. With `is_stuck`, the value that ended the
-    /// last wait does not count.
+    /// is dropped, also if a client of another node takes the value. With `is_stuck`, the value that ended
+    /// the last wait does not count.
     pub(super) async fn ready(mut self, keys: &KeyQueues, is_stuck: bool) -> Result<Self, Reply> {
         if self.held.is_none() {
             self.held = Some(self.head.clone().lock_owned().await);
