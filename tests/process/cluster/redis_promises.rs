@@ -128,7 +128,9 @@ fn a_script_is_one_atomic_step_through_any_node() {
             assert!(reply.is_u64() || begins(&reply, "-TRYAGAIN"), "{reply}");
             reply.as_u64()
         };
-        Vec::from_iter((0..ROUNDS).map(|_| wait_until("the script runs", &mut once)))
+        (0..ROUNDS)
+            .map(|_| wait_until("the script runs", &mut once))
+            .collect::<Vec<_>>()
     };
     let clients = [1, 2, 3, 1, 2, 3].map(|number| Redis::ready(&dev, number));
     let mut sums = thread::scope(|scope| {
@@ -136,7 +138,7 @@ fn a_script_is_one_atomic_step_through_any_node() {
         threads.map(|thread| thread.join().unwrap()).concat()
     });
     sums.sort_unstable();
-    assert_eq!(sums, Vec::from_iter(1..=6 * ROUNDS));
+    assert_eq!(sums, (1..=6 * ROUNDS).collect::<Vec<_>>());
 
     let mut redis = Redis::ready(&dev, 1);
     let both = "redis.call('SET', KEYS[1], 1) redis.call('SET', KEYS[2], 1)";
