@@ -164,14 +164,22 @@ impl Outcome {
 
     fn rule(&self, target: &Target) -> Result<PlacementRule, PlanError> {
         let rule = match target {
-            Target::Placement(name) => self.ring.placement(name).map(|id| self.ring.rules[&id].clone()).ok_or_else(|| {
-                format!("there is no placement {name:?}; define it with `quorate ring stage placement`")
-            }),
-            Target::Replicas(_) if self.ring.has_several_sites() => {
-                Err("the ring has several sites, so a bucket needs --placement instead of --n".to_owned())
+            Target::Placement(name) => {
+                let rule = self
+                    .ring
+                    .placement(name)
+                    .map(|id| self.ring.rules[&id].clone());
+                let advice = "define it with `quorate ring stage placement`";
+                rule.ok_or_else(|| format!("there is no placement {name:?}; {advice}"))
             }
+            Target::Replicas(_) if self.ring.has_several_sites() => Err(
+                "the ring has several sites, so a bucket needs a placement, not an n".to_owned(),
+            ),
             Target::Replicas(0) => Err("n is at least 1".to_owned()),
-            Target::Replicas(n) => Ok(PlacementRule { name: String::new(), counts: SiteCounts::of(self.ring.home(), *n) }),
+            Target::Replicas(n) => Ok(PlacementRule {
+                name: String::new(),
+                counts: SiteCounts::of(self.ring.home(), *n),
+            }),
         };
         let rule = rule.map_err(PlanError::Setting)?;
         self.check_counts(&rule.counts)?;
@@ -229,8 +237,8 @@ impl Outcome {
                 .find(|(site, _)| self.ring.table(site).is_none())
             {
                 return Err(PlanError::Setting(format!(
-                    "site {site} would have no member, but bucket {bucket:?} has replicas there. First stage a \
-                     placement without that site"
+                    "site {site} would have no member, but bucket {bucket:?} has replicas there. First \
+                     stage a placement without that site"
                 )));
             }
         }

@@ -1,7 +1,7 @@
 //! Staged changes: what operators want to change in the next ring. Every node keeps a copy.
 //!
-//! There is one entry for each node to change, a second entry for its zone, one for each placement and bucket,
-//! and one for the number of partitions.
+//! There is one entry for each node to change, a second entry for its zone, one for each placement and
+//! bucket, and one for the number of partitions.
 //! Each entry has a Lamport timestamp. A merge keeps the entry with the higher timestamp, so
 //! copies converge in any order. Staged changes belong to one epoch; newer epochs discard them.
 //!

@@ -101,6 +101,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
     vec![
         (
             Request::Get(GetRequest {
+                sites: None,
                 sort: Bytes::new(),
                 bucket: "b".to_owned(),
                 key: bytes("k"),
@@ -116,6 +117,7 @@ fn requests_for_keys() -> Vec<(Request, &'static str)> {
         ),
         (
             Request::Get(GetRequest {
+                sites: None,
                 sort: Bytes::new(),
                 bucket: "b".to_owned(),
                 key: bytes("k"),
@@ -261,6 +263,7 @@ fn requests_for_buckets_and_nodes() -> Vec<(Request, &'static str)> {
 
 fn bucket() -> BucketInfo {
     BucketInfo {
+        placed: None,
         sorted: false,
         feed_ms: 0,
         feed_starts: 0,
@@ -674,6 +677,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                 (update, if_version),
             )| {
                 WriteRequest {
+                    sites: None,
                     sort: Bytes::new(),
                     resent: false,
                     bucket,

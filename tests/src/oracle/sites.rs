@@ -209,7 +209,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a write has W copies in the site that serves its client, or in all if it has asked for that.
+    /// Checks that a write has W copies in each site that it has asked for.
     pub(crate) fn check_local_quorum(
         &self,
         node: usize,

@@ -357,7 +357,7 @@ impl Catalogue {
         placements.into_iter().collect()
     }
 
-    /// Returns the buckets that have more replicas in a site than it has nodes. None if there is no such bucket.
+    /// Returns the buckets that have more replicas in a site than it has nodes, if there are any.
     #[must_use]
     pub fn under_replicated(&self, ring: &Ring) -> Option<UnderReplicated> {
         let nodes_in = |info: &BucketInfo| {
@@ -445,7 +445,7 @@ impl Catalogue {
             }
             (None, Some(_)) if ring.has_several_sites() => {
                 return Err(invalid(
-                    "the ring has several sites, so a bucket needs --placement instead of --n",
+                    "the ring has several sites, so a bucket needs a placement, not an n",
                 ));
             }
             (Some(name), None) => Some(name),
@@ -455,7 +455,7 @@ impl Catalogue {
         let find = |name: &String| {
             ring.placement(name).ok_or_else(|| {
                 invalid(format!(
-                    "there is no placement {:?}; define it with `quorate ring stage placement`, then plan and commit",
+                    "there is no placement {:?}; define it with `quorate ring stage placement`",
                     shorten(name)
                 ))
             })
@@ -552,7 +552,7 @@ impl Catalogue {
             || options.placement.as_ref().is_some_and(is_elsewhere)
         {
             return Err(invalid(format!(
-                "the replicas of a bucket move only in a ring change, which must be staged; {name:?} has n={}",
+                "only a staged ring change moves the replicas of a bucket; {name:?} has n={}",
                 info.n
             )));
         }

@@ -132,8 +132,8 @@ impl Cluster {
     ) -> Result<(), ErrorBody> {
         if known.site != asks.site {
             let message = format!(
-                "{} is in site {}, not {}: correct its setting. To change its site, a node leaves the ring, and \
-                 joins under another name",
+                "{} is in site {}, not {}: correct its setting. To change its site, a node leaves, \
+                 and joins under another name",
                 known.name, known.site, asks.site
             );
             return Err(ErrorBody::new(ErrorCode::Conflict, message));

@@ -387,7 +387,9 @@ impl Cluster {
             _ => "; nothing was applied",
         };
         let all = replicas.len();
-        let fewer = if needed > 1 {
+        let fewer = if replicas.iter().all(|node| self.is_abroad(*node)) && up == 0 && all > 0 {
+            format!(", or do without site {}", self.site_of(replicas[0]))
+        } else if needed > 1 {
             format!(", or ask for fewer with a lower {what}")
         } else {
             String::new()

@@ -237,7 +237,7 @@ impl Cluster {
         indexed
     }
 
-    /// Returns the site whose replicas of a bucket serve this node's clients. `None` if those of all sites do.
+    /// Returns the site whose replicas of a bucket serve this node's clients. `None` for a strong bucket.
     pub(crate) fn serving_site(&self, bucket: &BucketInfo) -> Option<&str> {
         let serving = self
             .ring

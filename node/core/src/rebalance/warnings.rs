@@ -137,8 +137,8 @@ impl PlanWarnings<'_> {
         };
         let lost = |site| {
             format!(
-                "site {site} is given up: the writes that it acknowledged with sites = 1 are lost, unless they \
-                 have reached another site"
+                "site {site} is given up: the writes that it acknowledged with sites = 1 are lost, \
+                 unless they have reached another site"
             )
         };
         self.old.sites().filter(is_dead).map(lost).collect()

@@ -479,8 +479,8 @@ impl ReadOp {
     }
 
     /// Checks that the quorum's answers include every version that the session has seen. If they do
-    /// not, asks all other replicas, in all sites, and fails with `stale` if those lack it too. Returns None if
-    /// the read can go on.
+    /// not, asks all other replicas, in all sites, and fails with `stale` if those lack it too.
+    /// Returns None if the read can go on.
     ///
     /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
     /// its tombstone was collected; or the missing clock entries were compacted or folded away.

@@ -410,8 +410,8 @@ pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end:
 }
 
 /// True if a ring change makes `me` pull the token's records of the buckets with this placement. A new owner
-/// must. So must one that stays while the owners get fewer, or the placement gets other counts: those that stay
-/// may be exactly those that have missed a write.
+/// must. So must one that stays while the owners get fewer, or the placement gets other counts: those that
+/// stay may be exactly those that have missed a write.
 pub(crate) fn must_pull(
     config: &ClusterConfig,
     me: NodeId,

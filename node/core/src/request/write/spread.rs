@@ -1,8 +1,8 @@
 //! Sends a write's record to the owners in all sites.
 //!
 //! The record crosses to each other site once: one owner there passes it on, unchanged. Every owner answers
-//! the coordinator itself, and repeats go directly. A copy that the quorum does not need is sent once, and gets
-//! no fallback. If it is lost, anti-entropy brings it.
+//! the coordinator itself, and repeats go directly. A copy that the quorum does not need is sent once, and
+//! gets no fallback. If it is lost, anti-entropy brings it.
 
 use std::collections::BTreeMap;
 
