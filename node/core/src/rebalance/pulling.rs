@@ -188,7 +188,9 @@ fn send_page(
                 }
                 // The range has all buckets, also those that must not leave this site.
                 let item = readable(cx, &store_key, record, &generations);
-                items.extend(item.filter(|item| cx.cluster.belongs_to(to, &item.key)));
+                items.extend(item.filter(|item| {
+                    !cx.cluster.is_abroad(to) || cx.cluster.belongs_to(to, &item.key)
+                }));
             }
         }
     }

@@ -132,7 +132,7 @@ mod tests {
             Some(TreeItem::Leaf(1, vec![]))
         );
         assert_eq!(parse(&[0, 0, 0, 1], &[]), Some(TreeItem::Leaf(1, vec![])));
-        assert_eq!(parse(&[0], &[2, 7, 0, 0, 0, 0, 0, 0, 0]), None);
+        assert_eq!(parse(&[0], &[3, 7, 0, 0, 0, 0, 0, 0, 0]), None);
         assert_eq!(parse(&[0], &[]), None);
         assert_eq!(parse(&[1, 2], &[]), None);
     }

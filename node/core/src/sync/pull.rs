@@ -345,6 +345,8 @@ impl Operation for PullOp {
             self.rest(cx, REST_MAX * 5);
             return self.wait();
         }
+        // A source in another site may have read a full page, and left all of it out.
+        let is_last = next.is_empty();
         self.step = PullStep::Merging(next);
         self.refused = false;
         self.lent = share;
@@ -353,7 +355,7 @@ impl Operation for PullOp {
         for item in &items {
             bytes += item.record.len() as u64;
         }
-        self.empty = items.is_empty() && self.held.is_empty();
+        self.empty = items.is_empty() && self.held.is_empty() && is_last;
         if items.len() > MERGES_MAX {
             cx.out.event(Event::Reached(Mark::PageMergedInParts));
         }
