@@ -166,10 +166,10 @@ fn bytes_are_pinned() {
     let bytes = ring.to_bytes();
     assert_eq!(
         bytes.len(),
-        4 + 2 + 8 + 4 + 4 + 1 + 16 + 2 + 2 * (3 + 2 + 14 + 2 + 4) + 8 * 2 * 2
+        4 + 2 + 8 + 4 + 4 + 1 + 16 + 2 + 2 * (3 + 2 + 5 + 14 + 2 + 4) + 5 + 1 + 8 * 2 * 2
     );
-    assert_eq!(&bytes[..6], b"QRNG\x01\0");
-    assert_eq!(ring.hash(), 0xdebc_f0b8_a106_99fc_4e00_4089_50a1_2138);
+    assert_eq!(&bytes[..6], b"QRNG\x02\0");
+    assert_eq!(ring.hash(), 0x4e61_86c2_64c9_08d5_78dc_ed4f_5ae6_f3de);
 }
 
 proptest! {
