@@ -83,6 +83,18 @@ def wait_until(condition):
         time.sleep(0.05)
 
 
+def patiently(client):
+    """Returns a client that asks again if the memory for answers stayed full, and so nothing was applied."""
+
+    def call(*words):
+        end = time.monotonic() + PATIENCE_SECONDS
+        while isinstance(reply := client(*words), Error) and reply.startswith("TRYAGAIN limit answer_bytes"):
+            assert time.monotonic() < end, reply
+        return reply
+
+    return call
+
+
 def together(count, work, polite):
     """Runs `work(client, number)` on many connections, and returns the results. Meanwhile `polite` counts."""
 
@@ -240,7 +252,8 @@ def huge_listing(polite):
         client("SELECT", 1)
         expect_error(client("KEYS", "*"), "reply would take over|answer_bytes")
 
-    together(20, work, polite)
+    # These listings can fill the memory for answers for longer than a request waits for it.
+    together(20, work, patiently(polite))
 
 
 TRIALS = [
