@@ -108,6 +108,9 @@ pub(crate) struct PullOp {
     generations: Vec<(u8, u64)>,
     outstanding: usize,
     refused: bool,
+    /// How many records are merged at once. It halves after a refused page: with a limit of the replica below
+    /// it, the end of a page would be refused every time.
+    window: usize,
     /// True if neither node had any record in the last page's range.
     empty: bool,
     /// The share of its time that the source node allows this transfer to use, in thousandths.
@@ -129,6 +132,7 @@ impl PullOp {
             generations: Vec::new(),
             outstanding: 0,
             refused: false,
+            window: MERGES_MAX,
             empty: true,
             lent: SHARE_ALL,
             sent: now,
@@ -174,7 +178,7 @@ impl PullOp {
     /// Submits the page's next records for merging. Only a few run at once, because the replica limits
     /// how many keys may have work in progress.
     fn merge_some(&mut self, cx: &mut Cx<'_>) {
-        while self.outstanding < MERGES_MAX
+        while self.outstanding < self.window
             && let Some(item) = self.items.pop_front()
         {
             self.merge(cx, item);
@@ -213,6 +217,7 @@ impl PullOp {
             return self.wait();
         }
         if self.refused {
+            self.window = self.window.div_ceil(2);
             self.rest(cx, REST_MAX * 5);
             return self.wait();
         }
