@@ -1,6 +1,7 @@
 //! Ring changes, step by step: joining and leaving members that die, an operator whose node dies,
 //! and two operators who do not know of each other.
 
+use quorate_core::storage::Table;
 use quorate_ring::Phase;
 use quorate_sim::{
     Options,
@@ -9,7 +10,7 @@ use quorate_sim::{
         admin::{Stage, commit},
     },
 };
-use quorate_wire::{ErrorCode, RingRequest, StagedChange};
+use quorate_wire::{BucketChange, ErrorCode, IndexInfo, RingRequest, StagedChange};
 
 const KEYS: u32 = 6;
 
@@ -461,4 +462,71 @@ fn distance_does_not_slow_a_join_down() {
     let (near, far) = (join_takes(0), join_takes(20));
     eprintln!("{near} ms, and {far} ms with a delay");
     assert!(far < near + 4_000, "{near} ms, and {far} ms with a delay");
+}
+
+/// Lets a member leave, up to the last step before its cleanup.
+fn leave_until_switched(story: &mut Story, leaver: usize) {
+    let other = (leaver + 1) % 5;
+    let digest = story.stage(other, &[(Stage::Leave, leaver)]);
+    story.ring(other, commit(&digest)).expect("it is agreed on");
+    while story.config().phase != Phase::Switched {
+        story.wait(1);
+    }
+}
+
+#[test]
+fn a_leaver_deletes_a_record_that_was_damaged_too_late_for_a_repair() {
+    let mut story = with_spares(31);
+    use_all(&mut story, &[0, 1, 2]);
+    let leaver = story.owner(0, 0);
+    leave_until_switched(&mut story, leaver);
+    assert!(story.world.flip(leaver, 0));
+    story.wait_until_settled();
+    story.wait(10_000);
+    assert_eq!(story.world.stored(leaver, 0), None);
+    story.end();
+}
+
+/// A query removes a stale entry only from the nodes that it asks, and none asks a node that has left.
+#[test]
+fn a_leaver_deletes_its_stale_index_entries() {
+    let mut options = Options::calm(32);
+    options.workload.keys = KEYS as usize;
+    options.data.indexed = true;
+    let mut story = Story::with(options);
+    let index = IndexInfo {
+        name: "by-term".to_owned(),
+        pointer: "/terms".to_owned(),
+        ..IndexInfo::default()
+    };
+    let create = BucketChange::CreateIndex(index).of(story.world.options.bucket());
+    story.ask(0, create.within(5_000), 5_000);
+    story.wait(5_000);
+    use_all(&mut story, &[0, 1, 2]);
+    let leaver = story.owner(0, 0);
+    let stored = |story: &Story, table| story.world.processes[leaver].disk.keys(table);
+    assert!(!stored(&story, Table::Index).is_empty());
+    leave_until_switched(&mut story, leaver);
+    // Records that vanish leave their entries behind.
+    for key in 0..KEYS {
+        story.world.lose(leaver, key);
+    }
+    story.wait_until_settled();
+    story.wait(10_000);
+    assert_eq!(stored(&story, Table::Index), [] as [&[u8]; 0]);
+    story.end();
+}
+
+/// The joiner's store has room for a few of a page's records at a time.
+#[test]
+fn a_join_ends_although_the_store_refuses_most_of_each_page() {
+    let mut options = Options::calm(33);
+    options.spare = 1;
+    options.limits.store_bytes_max = 2_000;
+    let mut story = Story::with(options);
+    story.fill_bucket(0, "many", 3, 3_000);
+    let digest = story.stage(0, &[(Stage::Join, 5)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    story.wait_until_settled();
+    story.end();
 }

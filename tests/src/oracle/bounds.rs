@@ -16,6 +16,10 @@ pub const SLACK: u64 = 50_000_000;
 /// The most outputs that a node's state machine may produce for one input. More counts as an endless loop.
 pub const OUTPUTS_MAX: u32 = 100_000;
 
+/// By how many bytes one read may pass the limit of all requests: three replicas' records at the limit of
+/// siblings. The limit does not count a read's own records, so that a record of any size can be read.
+const ONE_READ: usize = 3 * (8 << 20);
+
 /// The most events that the simulator's queue may hold. More counts as a message storm.
 const EVENTS_MAX: usize = 200_000;
 
@@ -42,7 +46,8 @@ pub struct Level {
 /// Checks that no table or queue is above its maximum.
 pub fn levels(node: &str, levels: &[Level], at: u64) -> Ruling {
     for level in levels {
-        if level.max < level.value {
+        let own = usize::from(level.name == "request_bytes_in_flight") * ONE_READ;
+        if level.max + own < level.value {
             let detail = format!(
                 "{node}: {} is {}, above {}",
                 level.name, level.value, level.max

@@ -263,11 +263,17 @@ impl World {
         }
     }
 
+    /// Returns whether a replica is dead or paused while `node` answers. The process of `node` itself only
+    /// seems so: its state machine is lent out while its outputs are handled.
+    fn is_down(&self, node: usize, replica: usize) -> bool {
+        replica != node && !self.processes[replica].is_up()
+    }
+
     /// Returns whether a replica cannot answer a node, because it is dead or cut off in either
     /// direction.
     fn is_away(&self, node: usize, replica: usize) -> bool {
         let is_cut = |from, to| self.network.is_cut(from, to);
-        !self.processes[replica].is_up() || is_cut(node, replica) || is_cut(replica, node)
+        self.is_down(node, replica) || is_cut(node, replica) || is_cut(replica, node)
     }
 
     /// Returns the nodes that a read can count on: replicas that this node can reach, whether or not they can
@@ -450,8 +456,8 @@ impl World {
         let others = others.count();
         // A put needs a coordinator with plenty of disk space: a replica, or a fallback for a replica that is
         // down. Without one, the put may fail.
-        let is_away = |node: &usize| !self.processes[*node].is_up();
-        let stands_in = op.sloppy && others > 0 && owners.iter().any(is_away);
+        let is_down = |owner: &usize| self.is_down(node, *owner);
+        let stands_in = op.sloppy && others > 0 && owners.iter().any(is_down);
         if roomy == 0 && !stands_in && !op.delete {
             return None;
         }

@@ -85,11 +85,11 @@ fn feeds_here(cluster: &Cluster) -> BTreeMap<BucketId, u64> {
 
 impl Logs {
     /// `floors` are those on disk, if this node has ever trimmed a log.
-    pub(crate) fn new(cluster: &Cluster, boot: u64, floors: Option<&Bytes>) -> Self {
+    pub(crate) fn new(cluster: &Cluster, starts: u64, floors: Option<&Bytes>) -> Self {
         let floors = floors.map_or_else(|| Some(Floors::new()), |value| feed::parse_floors(value));
         let mut logs = Self {
             kept_ms: feeds_here(cluster),
-            head: LogPosition(boot, 0),
+            head: LogPosition(starts, 0),
             begun: Ticket(0),
             unlogged: Ticket(0),
             extents: BTreeMap::new(),

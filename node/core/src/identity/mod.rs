@@ -53,8 +53,11 @@ pub struct Identity {
     pub node: NodeId,
     /// UUID of the data directory. It names the node in dots and version vectors.
     pub uuid: NodeUuid,
-    /// How many times a process has started on this data directory.
+    /// How many times a process has started on this data directory under its present UUID.
     pub boot: u64,
+    /// How many times a process has started on these files, under any UUID. Positions in the logs of feeds
+    /// begin with it: their entries outlast a change of the UUID, and new ones must come after them.
+    pub starts: u64,
     /// The first epoch that this process may use for a new version vector actor. Earlier processes
     /// may have used lower ones.
     pub lease_start: u64,
@@ -114,10 +117,12 @@ pub fn start(
     }
     let copied = before.is_some_and(|before| before.node != node);
     let mark = mark_of(fresh_uuid);
+    let starts = before.map_or(1, |before| before.starts + 1);
     let identity = match before {
         Some(before) if !amnesia && !copied => Identity {
             node,
             boot: before.boot + 1,
+            starts,
             lease_start: before.lease_end,
             lease_end: before.lease_end + EPOCH_LEASE,
             incarnations: before.incarnations.and(mark),
@@ -125,6 +130,7 @@ pub fn start(
         },
         _ => Identity {
             rebuilding: amnesia || copied,
+            starts,
             ..Identity::first(cluster, node, fresh_uuid)
         },
     };
@@ -161,6 +167,7 @@ impl Identity {
             node,
             uuid,
             boot: 1,
+            starts: 1,
             lease_start: 1,
             lease_end: 1 + EPOCH_LEASE,
             rebuilding: false,
@@ -183,6 +190,7 @@ impl Identity {
     pub fn renamed(&self, uuid: NodeUuid) -> Self {
         Self {
             rebuilding: true,
+            starts: self.starts,
             ..Self::first(self.cluster, self.node, uuid)
         }
     }
@@ -203,6 +211,7 @@ fn encode(identity: &Identity) -> Bytes {
         out.put_u128_le(identity.cluster);
         out.put_u128_le(identity.uuid.get());
         out.put_u64_le(identity.boot);
+        out.put_u64_le(identity.starts);
         out.put_u64_le(identity.lease_end);
         out.put_u8(u8::from(identity.rebuilding));
         out.put_u64_le(identity.node.get());
@@ -218,6 +227,7 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
     let cluster = u128::from_le_bytes(take(&mut rest)?);
     let uuid = NodeUuid::new(u128::from_le_bytes(take(&mut rest)?));
     let boot = u64::from_le_bytes(take(&mut rest)?);
+    let starts = u64::from_le_bytes(take(&mut rest)?);
     let lease_end = u64::from_le_bytes(take(&mut rest)?);
     let [rebuilding] = take::<1>(&mut rest)?;
     let identity = Identity {
@@ -225,6 +235,7 @@ fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
         node: NodeId::new(u64::from_le_bytes(take(&mut rest)?)),
         uuid,
         boot,
+        starts,
         lease_start: lease_end,
         lease_end,
         rebuilding: rebuilding != 0,
@@ -288,6 +299,18 @@ mod tests {
     }
 
     #[test]
+    fn starts_are_counted_on_under_a_new_uuid() {
+        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
+        let (copy, _) = start(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
+        let renamed = stored(&[copy.renamed(UUID).to_write()]);
+        let (next, _) = start(Some(&renamed), 1, NodeId::new(4), false, OTHER).unwrap();
+        assert_eq!(
+            [(copy.boot, copy.starts), (next.boot, next.starts)],
+            [(1, 2), (2, 3)]
+        );
+    }
+
+    #[test]
     fn an_identity_has_these_bytes() {
         let (identity, write) = start(None, 1, ME, false, UUID).unwrap();
         let later = Identity {
@@ -306,10 +329,11 @@ mod tests {
 
     const GOLDEN: [&str; 2] = [
         "5149444e0100010000000000000000000000000000000700000000000000000000000000000001000000\
-         00000000112700000000000000030000000000000001000000000000000000000000000000a1bfc795",
+         000000000100000000000000112700000000000000030000000000000001000000000000000000000000\
+         00000047b0ac07",
         "5149444e0100010000000000000000000000000000000700000000000000000000000000000001000000\
-         000000001127000000000000000300000000000000020000000000000002010000000000000000000000\
-         00000009d2641b",
+         000000000100000000000000112700000000000000030000000000000002000000000000000201000000\
+         00000000000000000000004b2a2096",
     ];
 
     #[test]

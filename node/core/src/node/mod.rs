@@ -79,7 +79,7 @@ impl Node {
             indexes: Indexes::new(stored.indexes.as_ref(), now.mono),
             feeds: Feeds::new(Logs::new(
                 &shared.cluster,
-                identity.boot,
+                identity.starts,
                 stored.floors.as_ref(),
             )),
             forward_dedup: ForwardDedup::default(),

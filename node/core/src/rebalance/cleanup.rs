@@ -1,6 +1,8 @@
 //! Removes the records that this node does not own, once the ring is stable again.
 //!
-//! The node sends each such record to its owners, and deletes it once every owner has it on disk.
+//! The node sends each such record to its owners, and deletes it once every owner has it on disk. An
+//! unreadable record is deleted at once: the owners have its versions from the other replicas. When no such
+//! record is left, the node deletes the stale index entries of those keys, which no query would find here.
 //!
 //! Not decided here: how one record is delivered (`sync::push`).
 
@@ -12,7 +14,7 @@ use quorate_ring::{NodeId, Phase, Token};
 use super::progress::REST;
 use crate::{
     rebalance::{change::RingChange, transfers::Cleanup},
-    replica::{Caller, Location, OpKey},
+    replica::{Caller, Job, Location, OpKey},
     runtime::{
         context::Cx,
         operation::Operations,
@@ -20,11 +22,12 @@ use crate::{
     },
     storage::key::successor,
     storage::{
-        RecordKey, Ticket, Unreadable, Write,
+        RecordKey, Table, Ticket, Unreadable, Write, format,
         generations::{Generations, slot_of},
+        index,
         ring::META_CLEAN_KEY,
     },
-    sync::{pull::scan_objects, push::PushOp},
+    sync::{pull::scan_page, push::PushOp},
 };
 
 /// Maximum number of records that the cleanup sends to their owners at once.
@@ -50,6 +53,7 @@ impl RingChange {
         let cleanup = self.rebalance.cleanup.get_or_insert(Cleanup {
             ticket: None,
             generations: Generations::default(),
+            table: Table::Objects,
             next: Some(Bytes::from_static(&[0])),
             found: 0,
             overtook: false,
@@ -60,8 +64,12 @@ impl RingChange {
             return;
         }
         cleanup.overtook |= strays;
+        let has_no_records = cleanup.next.is_none() && cleanup.found == 0;
+        if has_no_records && cleanup.table == Table::Objects && !cx.cluster.indexed().is_empty() {
+            (cleanup.table, cleanup.next) = (Table::Index, Some(Bytes::new()));
+        }
         if let Some(next) = cleanup.next.take() {
-            let ticket = scan_objects(cx, Purpose::Cleanup, next, Bytes::new());
+            let ticket = scan_page(cx, Purpose::Cleanup, cleanup.table, next, Bytes::new());
             if let Some(cleanup) = &mut self.rebalance.cleanup {
                 cleanup.generations = cx.replica.generations.clone();
                 cleanup.ticket = Some(ticket);
@@ -69,7 +77,7 @@ impl RingChange {
             return;
         }
         let found = cleanup.found;
-        cleanup.next = Some(Bytes::from_static(&[0]));
+        (cleanup.table, cleanup.next) = (Table::Objects, Some(Bytes::from_static(&[0])));
         cleanup.found = 0;
         cleanup.again = now + REST;
         // The scan is repeated if it found records of other owners, or if an operation from before
@@ -100,7 +108,7 @@ impl RingChange {
             return;
         };
         cleanup.ticket = None;
-        let generations = cleanup.generations.clone();
+        let (generations, table) = (cleanup.generations.clone(), cleanup.table);
         let Ok(page) = page else {
             // The store cannot read this range, so the node cannot claim to be free of other owners' records.
             cleanup.found += 1;
@@ -114,7 +122,12 @@ impl RingChange {
                 next = Some(store_key.clone());
                 break;
             }
-            strays.extend(stray(cx, store_key, record));
+            let (address, bytes) = if table == Table::Index {
+                (index::record_of(store_key), store_key)
+            } else {
+                (RecordKey::parse(store_key), record)
+            };
+            strays.extend(address.and_then(|address| stray(cx, address, bytes)));
         }
         if next.is_none() && more {
             next = page.last().map(|(key, _)| successor(key));
@@ -122,6 +135,14 @@ impl RingChange {
         let mut pushes = BTreeSet::new();
         let found = strays.len();
         for (address, owners, record) in strays {
+            if table == Table::Index {
+                cx.submit_for(Caller::Nobody, &address, Job::Unindex(record));
+                continue;
+            }
+            if format::decode(&address, &record).is_err() {
+                cx.submit_for(Caller::Nobody, &address, Job::Drop(record));
+                continue;
+            }
             // Tombstones in this key range may have been collected while this node was out of the
             // ring, so the record could bring a deleted value back.
             if cx.replica.generations.is_refused(slot_of(address.token)) {
@@ -144,13 +165,12 @@ impl RingChange {
     }
 }
 
-/// Returns a stored record's key and owners, if this node is not one of the owners.
+/// Returns a key with its owners and its stored record or entry, if this node is not one of the owners.
 fn stray(
     cx: &Cx<'_>,
-    store_key: &Bytes,
+    address: RecordKey,
     record: &Bytes,
 ) -> Option<(RecordKey, Vec<NodeId>, Bytes)> {
-    let address = RecordKey::parse(store_key)?;
     let placement = cx.cluster.catalogue.placement(address.bucket)?;
     let owners = cx.cluster.ring.owners(Token::new(address.token), placement);
     if owners.contains(&cx.cluster.me) {

@@ -17,7 +17,7 @@ use crate::{
     identity::Identity,
     message::RpcId,
     replica::OpKey,
-    storage::{Ticket, generations::Generations},
+    storage::{Table, Ticket, generations::Generations},
     sync::pull::{Range, must_pull},
 };
 
@@ -44,6 +44,8 @@ pub(crate) struct Cleanup {
     pub(crate) ticket: Option<Ticket>,
     /// This node's write generations (the fencing tokens of tombstone GC) when it began to read the page.
     pub(crate) generations: Generations,
+    /// The table that is being read: the records, and then the entries of indexes.
+    pub(crate) table: Table,
     /// Where the next page begins; none after the last one.
     pub(crate) next: Option<Bytes>,
     pub(crate) found: usize,

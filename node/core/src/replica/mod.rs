@@ -736,6 +736,9 @@ impl Replica {
             Some(_) | None => pieces::writes(key, new, entry.on_disk()),
         };
         entry.damaged = None;
+        if matches!(entry.latest, Held::Absent) {
+            self.damages.recovered(location);
+        }
         if !location.is_hint() {
             self.write_entries(entry, location, &mut writes);
             self.occupancy.note(&location.key);

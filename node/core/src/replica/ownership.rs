@@ -17,7 +17,7 @@ use super::{
 use crate::{
     message::RpcId,
     storage::{
-        Table, Write,
+        Table, Write, format,
         quarantine::{self, Quarantined},
     },
 };
@@ -106,7 +106,7 @@ impl Replica {
     }
 
     /// Deletes a record, in one batch with the write `with`. Does so only if the record's durable bytes
-    /// still equal `record`.
+    /// still equal `record`, or if both are unreadable.
     fn take_out(
         &mut self,
         tickets: &mut u64,
@@ -120,7 +120,7 @@ impl Replica {
         let same = match &entry.durable {
             Held::Present(held) => held.bytes == *record,
             Held::Absent => record.is_empty(),
-            Held::Unreadable => false,
+            Held::Unreadable => format::decode(&location.key, record).is_err(),
         };
         if !same {
             return self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);

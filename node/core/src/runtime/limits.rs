@@ -14,7 +14,7 @@ pub struct Limits {
     /// only adds latency.
     pub requests_max: usize,
     /// Bytes of the client writes in progress, and of the large records that gets have read
-    /// (`request_bytes_in_flight`).
+    /// (`request_bytes_in_flight`). One read may pass this by its own records, so that any can be read.
     pub request_bytes_max: usize,
     /// Keys with work in progress at this replica (`replica_keys`). Bounds the memory that peers
     /// can occupy.

@@ -1,7 +1,7 @@
 //! The logs of feeds on disk.
 //!
 //! ```text
-//! Feed:  bucket u64 | boot u64 | number u64   ->   time u64 | digest u64 | token u64 | key
+//! Feed:  bucket u64 | start u64 | number u64  ->   time u64 | digest u64 | token u64 | key
 //! Meta:  "feed"                               ->   for each bucket: its id, and the position of its floor
 //! ```
 
@@ -44,11 +44,12 @@ impl LogPosition {
     /// Reverses [`store_key`](Self::store_key).
     #[must_use]
     pub fn parse(store_key: &[u8]) -> Option<(BucketId, Self)> {
-        let ([bucket, boot, number], []) = store_key.as_chunks() else {
+        let ([bucket, start, number], []) = store_key.as_chunks() else {
             return None;
         };
-        let [bucket, boot, number] = [bucket, boot, number].map(|bytes| u64::from_be_bytes(*bytes));
-        Some((BucketId(bucket), Self(boot, number)))
+        let [bucket, start, number] =
+            [bucket, start, number].map(|bytes| u64::from_be_bytes(*bytes));
+        Some((BucketId(bucket), Self(start, number)))
     }
 }
 

@@ -401,15 +401,21 @@ pub(crate) fn scan(
     let end = last
         .checked_add(1)
         .map_or_else(Bytes::new, |end| RecordKey::first(end).store_key());
-    scan_objects(cx, purpose, start, end)
+    scan_page(cx, purpose, Table::Objects, start, end)
 }
 
-/// Starts a store scan for one page of this node's records between two store keys.
-pub(crate) fn scan_objects(cx: &mut Cx<'_>, purpose: Purpose, start: Bytes, end: Bytes) -> Ticket {
+/// Starts a store scan for one page of a table between two store keys.
+pub(crate) fn scan_page(
+    cx: &mut Cx<'_>,
+    purpose: Purpose,
+    table: Table,
+    start: Bytes,
+    end: Bytes,
+) -> Ticket {
     let ticket = cx.out.ticket();
     let command = Command::Scan {
         ticket,
-        table: Table::Objects,
+        table,
         bounds: Bounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
     };
     cx.out.scan(purpose, command);
