@@ -238,7 +238,7 @@ impl Outcome {
             {
                 return Err(PlanError::Setting(format!(
                     "site {site} would have no member, but bucket {bucket:?} has replicas there. First \
-                     stage a placement without that site"
+                     stage a placement without that site, then this again"
                 )));
             }
         }

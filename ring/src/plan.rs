@@ -135,7 +135,7 @@ impl Plan {
                 worst(|site| site.after.balance()),
             ),
             moved_share: ratio(moves.len() as u64, places),
-            minimum_share: ratio(sites.iter().map(SiteChange::minimum).sum(), places),
+            minimum_share: ratio(sites.iter().map(|site| site.minimum(&used)).sum(), places),
             held: sites.iter().flat_map(SiteChange::held).collect(),
             warnings,
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
@@ -280,15 +280,33 @@ struct SiteChange<'a> {
 }
 
 impl SiteChange<'_> {
+    /// Returns the replicas that need no data. If a placement gets more replicas here, their nodes must
+    /// receive its buckets, even if they have others.
+    fn kept(&self, used: &BTreeSet<Placement>) -> SiteShare<'_> {
+        let counts = used.iter().map(|id| {
+            [self.before, self.after]
+                .map(|share| SiteShare::new(share.ring, share.site, &[*id].into()).replicas)
+        });
+        let growing = counts
+            .filter(|[before, after]| before < after)
+            .map(|[before, _]| before);
+        SiteShare {
+            replicas: growing.min().unwrap_or(self.before.replicas),
+            ..self.before
+        }
+    }
+
     fn moves(&self, used: &BTreeSet<Placement>) -> Vec<Move> {
-        let mut moves = Vec::new();
+        let (mut moves, kept) = (Vec::new(), self.kept(used));
         for (partition, token) in self.after.partitions() {
-            let (before, after) = (self.before.owners(token), self.after.owners(token));
+            let (before, after) = (kept.owners(token), self.after.owners(token));
             let mut gone = before.iter().filter(|node| !after.contains(node));
             // A new site is filled from another one.
             let abroad = || {
-                used.iter()
-                    .find_map(|id| self.before.ring.owners(token, *id).first().copied())
+                let mut owners = used
+                    .iter()
+                    .flat_map(|id| kept.ring.owners(token, *id).to_vec());
+                owners.find(|node| !after.contains(node))
             };
             for &to in after.iter().filter(|node| !before.contains(node)) {
                 let from = gone
@@ -326,7 +344,7 @@ impl SiteChange<'_> {
 
     /// A lower bound of the replicas that must move: the nodes whose fair share grows must receive the
     /// difference.
-    fn minimum(&self) -> u64 {
+    fn minimum(&self, used: &BTreeSet<Placement>) -> u64 {
         let (held, shares, ring) = (self.held(), self.after.zone_shares(), self.after.ring);
         let most = u64::from(ring.partitions().count());
         let lacks = ring.members_in(self.after.site).map(|member| {
@@ -337,7 +355,8 @@ impl SiteChange<'_> {
             // at most once. So cap its fair number at the number that it really gets.
             fair.min(after).saturating_sub(before)
         });
-        lacks.sum::<u64>().max(self.crowded())
+        let added = self.after.places().saturating_sub(self.kept(used).places());
+        lacks.sum::<u64>().max(self.crowded()).max(added)
     }
 
     /// Counts the replicas that must move because they share a zone in the new ring, although other

@@ -100,6 +100,36 @@ fn a_bucket_that_parts_from_others_has_its_new_id_in_both_rings() {
 }
 
 #[test]
+fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
+    let config = found(&[("eu", 3), ("us", 3)]);
+    let three = Placement::new(3);
+    let spread = [
+        placement("world", "eu=3,us=3"),
+        Change::Bucket("b".to_owned(), Target::Placement("world".to_owned())),
+    ];
+    let spread = plan(&config, &[("a", three), ("b", three)], &spread).unwrap();
+    let (world, any) = (spread.buckets.0["b"], |_| NodeUuid::ANY);
+    let config = spread
+        .begin(&config, String::new(), any)
+        .switched(any)
+        .settled(any);
+    let changes = [
+        placement("america", "us=3"),
+        Change::Bucket("a".to_owned(), Target::Placement("america".to_owned())),
+    ];
+    let moved = plan(&config, &[("a", three), ("b", world)], &changes).unwrap();
+    let site = |node| moved.ring.member(node).unwrap().site.as_str();
+    assert_eq!(moved.moves.len(), 3 * 32);
+    assert!(
+        moved
+            .moves
+            .iter()
+            .all(|step| (site(step.from), site(step.to)) == ("eu", "us"))
+    );
+    assert!((moved.moved_share - moved.minimum_share).abs() < 1e-9);
+}
+
+#[test]
 fn a_site_is_added_and_removed_with_its_placement() {
     let (config, three) = (found(&[("eu", 3)]), Placement::new(3));
     let mut changes: Vec<_> = (0..3).map(|at| Change::Join(member("us", at))).collect();

@@ -194,6 +194,25 @@ fn thousands_of_keys_catch_up_within_seconds_after_a_cut() {
 }
 
 #[test]
+fn a_site_that_restarts_in_a_cut_still_knows_how_far_it_is_behind() {
+    let mut story = world();
+    story.wait(60_000);
+    story.world.cut_site(0, true, true);
+    story.wait(60_000);
+    (US..6).for_each(|node| story.world.crash(node, Some(1_000 * MS)));
+    story.wait(15_000);
+    let Some(Response::Status(status)) = story.ask(US, Request::Status, 5_000) else {
+        panic!("no status");
+    };
+    let lags = status.nodes.iter().flat_map(|node| &node.site_lags);
+    let ages: Vec<_> = lags.filter_map(|lag| lag.agreed_seconds_ago).collect();
+    assert!(
+        ages.len() == 3 && ages.iter().all(|age| (75..120).contains(age)),
+        "{ages:?}"
+    );
+}
+
+#[test]
 fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
     let mut story = Story::with(options("eu=3", "eu=3"));
     let (first, _) = story.put(US, 0, None);
@@ -221,12 +240,27 @@ fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
 }
 
 #[test]
-fn a_lost_site_is_given_up_with_its_placement() {
+fn a_lost_site_is_given_up_with_its_placement_also_during_a_change() {
+    for phase in [Phase::Stable, Phase::Moving, Phase::Switched] {
+        lose_a_site(phase);
+    }
+}
+
+fn lose_a_site(phase: Phase) {
     let mut story = world();
     let (op, _) = story.put(US, 0, None);
     story.wait(200);
+    if phase != Phase::Stable {
+        stage_placement(&mut story, PLACEMENT, "eu=3,us=2");
+        let digest = story.plan_digest(EU).expect("a plan");
+        story.start_ring(EU, commit(&digest));
+        while story.config().phase != phase {
+            story.wait(1);
+        }
+    }
     (US..6).for_each(|node| story.world.crash(node, None));
     story.wait(15_000);
+    assert_eq!(story.config().phase, phase);
     stage_placement(&mut story, PLACEMENT, "eu=3");
     stage_placement(&mut story, STRONG_PLACEMENT, "eu=3");
     let digest = story.stage(EU, &[3, 4, 5].map(|node| (Stage::Remove, node)));

@@ -377,6 +377,16 @@ impl Cluster {
         }
     }
 
+    /// Returns another site among those of `replicas`, in which this node reaches none of them.
+    fn silent_site(&self, replicas: &[NodeId]) -> Option<&str> {
+        let abroad = replicas.iter().filter(|node| self.is_abroad(**node));
+        abroad.map(|node| self.site_of(*node)).find(|site| {
+            replicas
+                .iter()
+                .all(|node| self.site_of(*node) != *site || !self.reaches(*node))
+        })
+    }
+
     /// Returns the error for a request that reaches too few owners. `what` is the name of the
     /// quorum option that cannot be met, such as "r".
     pub(crate) fn unavailable(&self, what: &str, needed: usize, replicas: &[NodeId]) -> ErrorBody {
@@ -388,7 +398,9 @@ impl Cluster {
         };
         let all = replicas.len();
         let fewer = if replicas.iter().all(|node| self.is_abroad(*node)) && up == 0 && all > 0 {
-            format!(", or do without site {}", self.site_of(replicas[0]))
+            format!("; the bucket has no replicas in site {}", self.site())
+        } else if let Some(site) = self.silent_site(replicas) {
+            format!(", or ask for fewer sites, to do without {site}")
         } else if needed > 1 {
             format!(", or ask for fewer with a lower {what}")
         } else {

@@ -40,7 +40,7 @@ use crate::{
         outbox::Then,
     },
     storage::{Command, Completion, gap::Gap},
-    sync::{anti_entropy::AntiEntropy, inspect::Inspections},
+    sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags},
 };
 
 pub use crate::{
@@ -85,6 +85,7 @@ impl Node {
             forward_dedup: ForwardDedup::default(),
             hints: Hints::new(now.mono),
             sync: AntiEntropy::new(&shared.cluster),
+            lags: SiteLags::new(stored.agreed.as_ref(), now.mono),
             inspections: Inspections::default(),
             gc: TombstoneGc::new(now.mono),
             directory: Directory::new(identity, now.mono),
@@ -246,6 +247,9 @@ impl Node {
                 }
                 let recovering = self.parts.operations.recoveries().len();
                 self.parts.sync.timeout(&mut self.shared.cx(), recovering);
+                self.parts
+                    .lags
+                    .timeout(&mut self.shared.cx(), &self.parts.sync);
             }
             if self.parts.hints.poll_timeout() <= now {
                 self.parts

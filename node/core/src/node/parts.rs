@@ -48,7 +48,7 @@ use crate::{
     },
     storage::{Ticket, Unreadable, gap::Gap},
     strong,
-    sync::{anti_entropy::AntiEntropy, inspect::Inspections, pull::PullOp},
+    sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags, pull::PullOp},
 };
 
 /// The components (parts) of a node: state machines that never change each other's state.
@@ -62,6 +62,7 @@ pub(crate) struct Parts {
     pub(crate) forward_dedup: ForwardDedup,
     pub(crate) hints: Hints,
     pub(crate) sync: AntiEntropy,
+    pub(crate) lags: SiteLags,
     pub(crate) inspections: Inspections,
     pub(crate) gc: TombstoneGc,
     pub(crate) directory: Directory,
@@ -623,6 +624,7 @@ impl Parts {
             feeds: &self.feeds,
             hints: &self.hints,
             sync: &self.sync,
+            lags: &self.lags,
             inspections: &self.inspections,
             gc: &self.gc,
             directory: &self.directory,

@@ -30,6 +30,7 @@ use crate::{
     sync::{
         anti_entropy::AntiEntropy,
         inspect::{INSPECTIONS_MAX, Inspections},
+        lags::SiteLags,
     },
 };
 
@@ -44,6 +45,7 @@ pub struct View<'a> {
     pub(crate) feeds: &'a Feeds,
     pub(crate) hints: &'a Hints,
     pub(crate) sync: &'a AntiEntropy,
+    pub(crate) lags: &'a SiteLags,
     pub(crate) inspections: &'a Inspections,
     pub(crate) gc: &'a TombstoneGc,
     pub(crate) directory: &'a Directory,
@@ -226,7 +228,11 @@ impl<'a> View<'a> {
     /// Returns how far this node and its partners in each other site may differ.
     #[must_use]
     pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {
-        self.sync.site_lags(&self.shared.cluster)
+        let lags = self.sync.site_lags(&self.shared.cluster);
+        self.lags.complete(
+            lags,
+            self.shared.clock.confirmed_ms(self.shared.cluster.now),
+        )
     }
 
     /// Returns the number of members in the ring that serves reads.
@@ -499,7 +505,7 @@ impl<'a> View<'a> {
                 .must_rebuild(self.shared.replica.identity())
                 || self.is_rebuilding(),
             behind_keys,
-            site_lags: self.sync.site_lags(&self.shared.cluster),
+            site_lags: self.site_lags(),
             building: self.indexes.building(&self.shared.cluster),
             oldest_pair: oldest.map(|(peer, agreed)| {
                 let ago = self.shared.cluster.now.mono.since(agreed);

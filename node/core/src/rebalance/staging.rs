@@ -3,9 +3,9 @@
 //! A commit proposes the configuration of the plan with the given digest, if that is still the
 //! plan. Only a forced commit changes the ring without a decision of the members.
 //!
-//! A ring change waits for all its nodes, so an operator may remove a permanently lost node during a
-//! change. The commit then ends the running change first: it aborts the change if data is still
-//! moving, and completes it otherwise.
+//! A ring change waits for all its nodes, so an operator may give up a lost node or site during a change.
+//! The commit then ends the running change first: it aborts the change if data is still moving, and
+//! completes it otherwise.
 
 use super::warnings::{replica_bytes, site_losses};
 use std::sync::Arc;
@@ -48,6 +48,24 @@ fn under_way(cx: &Cx<'_>) -> ErrorBody {
     conflict(format!(
         "a change is under way ({state}); see quorate ring transfers"
     ))
+}
+
+/// True if a change may be needed to give up lost nodes: their removal, or a placement without their site.
+fn gives_up(cx: &Cx<'_>, change: &StagedChange) -> bool {
+    let members = || {
+        cx.cluster
+            .ring
+            .members()
+            .iter()
+            .chain(cx.cluster.config.ring.members())
+    };
+    let is_down =
+        |site: &str| members().all(|member| member.site != site || !cx.cluster.is_up(member.id));
+    matches!(change, StagedChange::Remove { .. })
+        || matches!(
+            change,
+            StagedChange::Placement { .. } | StagedChange::Bucket { .. }
+        ) && members().any(|member| is_down(&member.site))
 }
 
 /// Plans the staged changes, starting from the ring that currently serves reads.
@@ -121,9 +139,7 @@ impl RingChange {
     /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
         let changes = resolve(cx, change)?;
-        if cx.cluster.config.phase != Phase::Stable
-            && !matches!(change, StagedChange::Remove { .. })
-        {
+        if cx.cluster.config.phase != Phase::Stable && !gives_up(cx, change) {
             return Err(under_way(cx));
         }
         let mut next = self.staged.clone();

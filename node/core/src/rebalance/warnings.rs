@@ -48,7 +48,8 @@ fn needs_w(bucket: &BucketInfo) -> &'static str {
 /// Says for each site of a ring with several what its loss would take away.
 pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
     let loss = |site: &str| {
-        let (mut gone, mut stopped, mut newest) = (Vec::new(), Vec::new(), Vec::new());
+        let [mut gone, mut stopped, mut fragile, mut newest] = [(); 4].map(|()| Vec::new());
+        let has_the_majority = 2 * ring.members_in(site).count() >= ring.members().len();
         for bucket in buckets {
             let owners = ring.partition_owners(Partition(0), bucket.placement());
             let is_there = |node: &&NodeId| {
@@ -60,6 +61,7 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
                 _ if there == 0 => {}
                 _ if there == owners.len() => gone.push(bucket.name.as_str()),
                 Mode::Strong if 2 * there >= owners.len() => stopped.push(bucket.name.as_str()),
+                Mode::Strong if has_the_majority => fragile.push(bucket.name.as_str()),
                 Mode::Strong => {}
                 Mode::Siblings | Mode::Lww | Mode::Counter => newest.push(bucket.name.as_str()),
             }
@@ -67,13 +69,14 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
         let kinds = [
             ("all keys of", gone),
             ("the majority of the strong keys of", stopped),
+            ("after restarts elsewhere, the strong keys of", fragile),
             ("its newest writes to", newest),
         ];
         let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
         let mut lost: Vec<_> = kinds
             .map(|(what, names)| format!("{what} {}", names.join(", ")))
             .collect();
-        if 2 * ring.members_in(site).count() >= ring.members().len() {
+        if has_the_majority {
             lost.push("the majority that changes the ring and the buckets".to_owned());
         }
         let lost = if lost.is_empty() {

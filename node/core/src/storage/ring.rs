@@ -23,6 +23,9 @@ pub(crate) const META_PULLED_KEY: &[u8] = b"decree-pulled-by";
 
 pub(crate) const META_CLEAN_KEY: &[u8] = b"decree-clean";
 
+/// The key of the times at which this node last agreed with the other sites.
+pub(crate) const META_AGREED_KEY: &[u8] = b"sites-agreed";
+
 /// What a data directory stores about the cluster configuration.
 #[derive(Clone, Debug, Default)]
 pub struct StoredRing {
@@ -36,6 +39,8 @@ pub struct StoredRing {
     pub(crate) indexes: Option<Bytes>,
     /// The floors of the logs, if this node has ever trimmed one.
     pub(crate) floors: Option<Bytes>,
+    /// When this node last agreed with the other sites, if there are any.
+    pub(crate) agreed: Option<Bytes>,
     pub(crate) quarantine: Option<QuarantineReason>,
 }
 
@@ -68,6 +73,7 @@ impl StoredRing {
             acceptor: get(META_ACCEPTOR_KEY)?,
             pulled: get(META_PULLED_KEY)?,
             clean: get(META_CLEAN_KEY)?,
+            agreed: get(META_AGREED_KEY)?,
             floors: get(super::feed::META_FLOORS_KEY)?,
             indexes: get(super::index::META_BUILT_KEY)?,
             generations: generations.transpose()?.unwrap_or_default(),

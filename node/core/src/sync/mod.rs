@@ -9,6 +9,7 @@
 pub(crate) mod anti_entropy;
 pub(crate) mod expiry;
 pub(crate) mod inspect;
+pub(crate) mod lags;
 pub mod merkle;
 pub(crate) mod pull;
 pub(crate) mod push;

@@ -234,7 +234,12 @@ fn reasons(
 }
 
 /// Returns warnings that do not forbid the stop.
-fn remarks(status: &ClusterStatus, after: &AfterStop<'_>, down: &[String]) -> Vec<String> {
+fn remarks(
+    status: &ClusterStatus,
+    after: &AfterStop<'_>,
+    buckets: &[BucketInfo],
+    down: &[String],
+) -> Vec<String> {
     let mut remarks = Vec::new();
     let staying = |name: &String| !down.contains(name);
     let nodes = status.nodes.iter().filter(|node| staying(&node.name));
@@ -260,6 +265,15 @@ fn remarks(status: &ClusterStatus, after: &AfterStop<'_>, down: &[String]) -> Ve
         remarks.push(format!(
             "with {left} of {all} members neither the ring nor buckets can be changed"
         ));
+        let spans_sites = |bucket: &&BucketInfo| after.ring.counts(bucket.placement()).count() > 1;
+        let strong = buckets.iter().filter(|bucket| bucket.mode == Mode::Strong);
+        remarks.extend(strong.filter(spans_sites).map(|bucket| {
+            format!(
+                "a node that restarts meanwhile cannot vote on the strong keys of {}; a witness prevents \
+                 that",
+                bucket.name
+            )
+        }));
     }
     remarks
 }
@@ -358,7 +372,7 @@ impl CheckArgs {
         }
         let reasons = reasons(&status, &left, &after, &down);
         let losses = losses(&status, ring, &buckets, &self.down_site);
-        let remarks = [remarks(&status, &after, &down), losses.clone()].concat();
+        let remarks = [remarks(&status, &after, &buckets, &down), losses.clone()].concat();
         let json = json!({
             "down": down, "gone": after.gone, "ok": reasons.is_empty(), "reasons": reasons,
             "remarks": remarks, "ring_changes": after.has_majority(),
@@ -471,7 +485,7 @@ mod tests {
         };
         let (after, down) = (after(&ring, &["n1"], &[]), ["n1".to_owned()]);
         let remark = "n2 has little disk space, and may refuse writes";
-        assert_eq!(remarks(&status, &after, &down), [remark]);
+        assert_eq!(remarks(&status, &after, &[], &down), [remark]);
         assert!(reasons(&status, &[], &after, &down).is_empty());
     }
 
