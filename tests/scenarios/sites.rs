@@ -1,11 +1,13 @@
 //! Several sites: each answers by itself, works alone in a cut, and can be added or given up.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_ring::Phase;
 use quorate_sim::{
     Options,
     options::{
-        STRONG_BUCKET, SiteOptions,
+        LWW_BUCKET, STRONG_BUCKET, SiteOptions,
         sites::{PLACEMENT, STRONG_PLACEMENT},
     },
     story::{
@@ -25,13 +27,17 @@ const EU: usize = 0;
 const US: usize = 3;
 
 fn options(counts: &str, strong_counts: &str) -> Options {
+    options_of(&[3, 3], counts, strong_counts)
+}
+
+fn options_of(nodes_in: &[usize], counts: &str, strong_counts: &str) -> Options {
     let mut options = Options::calm(42);
     options.sites = SiteOptions {
         delay: DELAY,
-        ..SiteOptions::of(&[3, 3], counts, strong_counts)
+        ..SiteOptions::of(nodes_in, counts, strong_counts)
     };
-    (options.nodes, options.sloppy, options.workload.keys) = (6, true, 4_000);
-    options.workload.timeout = std::time::Duration::from_secs(3);
+    (options.nodes, options.sloppy, options.workload.keys) = (nodes_in.iter().sum(), true, 4_000);
+    options.workload.timeout = Duration::from_secs(3);
     options
 }
 
@@ -46,10 +52,21 @@ fn put(
     bucket: &str,
     sites: Option<Sites>,
 ) -> (Option<ErrorCode>, u64) {
+    let key = story.world.now.to_string();
+    put_key(story, node, bucket, &key, sites)
+}
+
+fn put_key(
+    story: &mut Story,
+    node: usize,
+    bucket: &str,
+    key: &str,
+    sites: Option<Sites>,
+) -> (Option<ErrorCode>, u64) {
     let began = story.world.now;
     let put = Request::Put(WriteRequest {
         bucket: bucket.to_owned(),
-        key: began.to_string().into(),
+        key: key.to_owned().into(),
         value: Some(Bytes::new()),
         op_id: Bytes::copy_from_slice(&u128::from(began).to_be_bytes()),
         sites,
@@ -63,6 +80,22 @@ fn put(
         None
     };
     (code, story.world.now - began)
+}
+
+/// Returns a world with few keys, which collects tombstones as soon as all owners agree.
+fn collecting() -> Story {
+    let mut options = options("eu=3,us=3", "eu=3");
+    options.workload.keys = 10;
+    options.limits.tombstone_age = Duration::ZERO;
+    options.trees.audit_pause = Duration::from_millis(200);
+    options.trees.interval = Duration::from_secs(1);
+    Story::with(options)
+}
+
+/// Commits what is staged.
+fn commit_staged(story: &mut Story) {
+    let digest = story.plan_digest(EU).expect("a plan");
+    story.ring(EU, commit(&digest)).expect("a commit");
 }
 
 fn stage_placement(story: &mut Story, name: &str, counts: &str) {
@@ -96,31 +129,16 @@ fn a_write_waits_for_no_other_site_and_crosses_once() {
 fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_cut() {
     let mut story = world();
     // The oracles of the usual bucket would not know these writes.
-    let (error, took) = put(
-        &mut story,
-        EU,
-        quorate_sim::options::LWW_BUCKET,
-        Some(Sites::All),
-    );
+    let (error, took) = put(&mut story, EU, LWW_BUCKET, Some(Sites::All));
     assert!(
         error.is_none() && (2 * DELAY..2 * DELAY + 10 * MS).contains(&took),
         "{error:?} {took}"
     );
-    let three = put(
-        &mut story,
-        EU,
-        quorate_sim::options::LWW_BUCKET,
-        Some(Sites::Count(3)),
-    );
+    let three = put(&mut story, EU, LWW_BUCKET, Some(Sites::Count(3)));
     assert_eq!(three.0, Some(ErrorCode::InvalidArgument));
     story.world.cut_site(0, true, true);
     story.wait(4_000);
-    let (error, took) = put(
-        &mut story,
-        EU,
-        quorate_sim::options::LWW_BUCKET,
-        Some(Sites::Count(2)),
-    );
+    let (error, took) = put(&mut story, EU, LWW_BUCKET, Some(Sites::Count(2)));
     assert!(
         error == Some(ErrorCode::Unavailable) && took < 10 * MS,
         "{error:?} {took}"
@@ -199,8 +217,7 @@ fn a_new_site_forwards_until_it_has_the_data_and_then_answers_alone() {
     let (first, _) = story.put(US, 0, None);
     assert!((US..6).all(|node| story.world.record(node, 0).is_none()));
     stage_placement(&mut story, PLACEMENT, "eu=3,us=3");
-    let digest = story.plan_digest(EU).expect("a plan");
-    story.ring(EU, commit(&digest)).expect("a commit");
+    commit_staged(&mut story);
     story.wait(200);
     assert_eq!(story.config().phase, Phase::Moving);
     assert_eq!(story.get(US, 0, 2).ops(), [first]);
@@ -273,4 +290,178 @@ fn a_feed_follows_its_own_site_also_in_a_cut() {
         matches!(&elsewhere, Some(Response::Error(error)) if error.code == ErrorCode::Resync),
         "{elsewhere:?}"
     );
+}
+
+#[test]
+fn copies_in_another_site_do_not_make_up_for_the_own() {
+    let mut story = world();
+    (EU + 1..US).for_each(|node| story.world.crash(node, None));
+    assert!(story.put(EU, 0, None).1.code().is_some());
+    assert!((US..6).all(|node| story.world.record(node, 0).is_some()));
+}
+
+#[test]
+fn the_answer_of_a_relay_counts_only_for_itself() {
+    let mut story = world();
+    (US + 1..6).for_each(|node| story.world.crash(node, None));
+    let (error, _) = put(&mut story, EU, LWW_BUCKET, Some(Sites::All));
+    assert_eq!(error, Some(ErrorCode::UnknownOutcome));
+}
+
+#[test]
+fn a_read_of_all_sites_sees_a_write_that_has_not_crossed() {
+    let mut story = world();
+    let writer = story.owner(0, 0);
+    (US..6).for_each(|node| story.world.network.set_cut(writer, node, true));
+    let (op, _) = story.put(writer, 0, None);
+    // Of each six requests, the last three ask for all sites.
+    (
+        story.world.options.sites.clients_in,
+        story.world.options.sites.everywhere,
+    ) = (vec![1], 2);
+    assert!((0..6).any(|_| story.get(US, 0, 2).ops() == [op]));
+}
+
+#[test]
+fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
+    let mut story = collecting();
+    let (first, writer) = (story.owner(0, 0), story.owner(0, 1));
+    let arrives = story.world.now + 40_000 * MS;
+    story.world.network.clog(writer, story.owner(0, 3), arrives);
+    let (_, answer) = story.put(writer, 0, None);
+    story.delete(first, 0, answer.seen());
+    let is_gone = |story: &Story| super::gc::held(story) == 0;
+    story.wait(39_000);
+    assert!(is_gone(&story));
+    story.wait(2_000);
+    assert!(is_gone(&story));
+}
+
+#[test]
+fn a_tombstone_stays_while_a_site_is_cut_off() {
+    let mut story = collecting();
+    let (_, answer) = story.put(EU, 0, None);
+    story.wait(200);
+    story.world.cut_site(0, true, true);
+    story.delete(EU, 0, answer.seen());
+    story.wait(60_000);
+    assert_eq!(super::gc::held(&story), 6);
+    story.world.cut_site(0, false, false);
+    story.wait(60_000);
+    assert_eq!(super::gc::held(&story), 0);
+}
+
+#[test]
+fn a_site_without_a_fallback_borrows_none() {
+    let mut story = Story::with(options_of(&[3, 4], "eu=3,us=3", "eu=3"));
+    story.world.crash(EU + 1, None);
+    story.wait(4_000);
+    assert_eq!(story.put(EU, 0, None).1.code(), None);
+    story.wait(1_000);
+    assert!((0..7).all(|node| story.world.hints_of(node, 0).count() == 0));
+}
+
+#[test]
+fn a_transfer_to_a_new_site_leaves_out_the_buckets_that_stay() {
+    let mut options = options("eu=3", "eu=3");
+    options.strong.clients = 1;
+    let mut story = Story::with(options);
+    assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0, None);
+    story.put(EU, 0, None);
+    stage_placement(&mut story, PLACEMENT, "eu=3,us=3");
+    commit_staged(&mut story);
+    story.wait_until_settled();
+    assert!((US..6).all(|node| story.world.record(node, 0).is_some()));
+}
+
+#[test]
+fn in_a_cut_only_the_site_with_most_owners_writes_a_strong_key() {
+    let mut options = options("eu=3,us=3", "eu=3,us=2");
+    options.strong.clients = 1;
+    let mut story = Story::with(options);
+    story.world.cut_site(0, true, true);
+    story.wait(4_000);
+    assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0, None);
+    assert_eq!(
+        put(&mut story, US, STRONG_BUCKET, None).0,
+        Some(ErrorCode::Unavailable)
+    );
+}
+
+#[test]
+fn while_n_grows_a_write_needs_a_majority_of_the_new_n() {
+    let mut options = options_of(&[5], "eu=3", "eu=3");
+    options.strong.clients = 1;
+    let mut story = Story::with(options);
+    let (old, _) = story.world.layout.strong_place(b"k");
+    stage_placement(&mut story, STRONG_PLACEMENT, "eu=5");
+    // The change cannot end while a member is down.
+    story.world.crash(
+        *old.iter().rfind(|node| **node != EU).expect("three owners"),
+        None,
+    );
+    commit_staged(&mut story);
+    story.wait(1_000);
+    let asked = *old
+        .iter()
+        .find(|node| story.world.processes[**node].is_up())
+        .expect("two owners");
+    assert_eq!(put_key(&mut story, asked, STRONG_BUCKET, "k", None).0, None);
+    (0..5)
+        .filter(|node| !old.contains(node))
+        .for_each(|node| story.world.crash(node, None));
+    assert!(
+        put_key(&mut story, asked, STRONG_BUCKET, "k", None)
+            .0
+            .is_some()
+    );
+    assert_eq!(story.config().phase, Phase::Moving);
+}
+
+#[test]
+fn a_process_that_only_its_site_has_accepted_does_not_vote_on_the_ring() {
+    let mut story = world();
+    let restarted = EU + 1;
+    for node in US..6 {
+        story.world.network.set_cut(restarted, node, true);
+        story.world.network.set_cut(node, restarted, true);
+    }
+    story.world.crash(restarted, Some(100 * MS));
+    story.wait(4_000);
+    stage_placement(&mut story, STRONG_PLACEMENT, "us=3");
+    commit_staged(&mut story);
+    story.wait(1_000);
+    let machine = story.world.processes[restarted].machine.as_ref();
+    assert!(machine.is_some_and(|node| node.view().serves_its_site()));
+}
+
+#[test]
+fn a_lost_site_takes_along_only_what_it_alone_has_acknowledged() {
+    let mut story = Story::with(options_of(&[4, 3], "eu=3,us=3", "eu=3"));
+    let (crossed, _) = story.put(6, 0, None);
+    story.wait(200);
+    story.world.cut_site(1, true, true);
+    let (stranded, answer) = story.put(6, 1, None);
+    assert_eq!(answer.code(), None);
+    story.world.lose_site(1);
+    assert!(!story.world.history.op(crossed).may_be_lost());
+    assert!(story.world.history.op(stranded).may_be_lost());
+    story.end();
+}
+
+#[test]
+fn a_site_that_is_lost_during_a_ring_change_can_be_given_up() {
+    for phase in [Phase::Moving, Phase::Switched] {
+        let mut options = options_of(&[4, 3], "eu=3,us=3", "eu=3");
+        options.workload.keys = 10;
+        let mut story = Story::with(options);
+        story.put(EU, 0, None);
+        let digest = story.stage(EU, &[(Stage::Weight, EU)]);
+        story.start_ring(EU, commit(&digest));
+        while story.config().phase != phase {
+            story.wait(1);
+        }
+        story.world.lose_site(1);
+        story.end();
+    }
 }

@@ -5,5 +5,6 @@ mod disk_loss;
 mod injection;
 pub mod nemesis;
 pub(crate) mod node_loss;
+mod site_loss;
 mod sites;
 mod targeted;

@@ -124,7 +124,7 @@ impl World {
             }
             self.run_until(self.now + SECOND / 4);
         }
-        self.discard_dead_disk();
+        self.discard_dead_disks();
         let mut rounds = 0;
         loop {
             if self.broken.is_some() {
@@ -280,7 +280,7 @@ impl World {
                 })
         };
         self.workload.waiting() == 0
-            && self.awaited_dead().is_none()
+            && self.awaited_dead().is_empty()
             && self.survivors().all(settled)
     }
 

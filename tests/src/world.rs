@@ -162,7 +162,7 @@ pub struct World {
     pub listed: Option<KeysReply>,
     /// The simulated operator who drains nodes.
     pub(crate) drains: Drains,
-    /// The state of the fault in which one node dies permanently.
+    /// The state of the fault in which one node or one site dies permanently.
     pub(crate) node_loss: NodeLoss,
     /// Creates, changes and drops buckets.
     pub(crate) bucket_changes: BucketChanges,
@@ -406,9 +406,7 @@ impl World {
             kept.entry(serial).or_insert_with(|| heard.clone());
         }
         if let Heard::Answer(response, _) = &heard
-            && (self.faulty || self.awaited_dead().is_some())
-            && self.options.ring_interval.is_some()
-            && let Some(request) = self.operator.heard(response)
+            && let Some(request) = self.operator_goes_on(response)
         {
             self.ask_ring(request);
         }
@@ -450,6 +448,17 @@ impl World {
         }
     }
 
+    /// Returns the request with which the operator goes on after an answer, if any.
+    fn operator_goes_on(&mut self, response: &Response) -> Option<Request> {
+        let is_awaited = !self.awaited_dead().is_empty();
+        if is_awaited && let Some(site) = self.borders.lost {
+            let steps = self.steps_without(site);
+            return self.operator.work_through(&steps, response);
+        }
+        let is_at_work = (self.faulty || is_awaited) && self.options.ring_interval.is_some();
+        is_at_work.then(|| self.operator.heard(response))?
+    }
+
     /// Sends an operator's request to some node.
     pub fn ask_ring(&mut self, request: Request) {
         let target = self.operator.target();
@@ -475,8 +484,11 @@ impl World {
     /// Sends a client's request over the network to its node.
     pub fn send_request(&mut self, mut attempt: Attempt) {
         self.steer(&mut attempt);
-        // In the recovery phase, clients avoid the permanently dead node and ask the next one.
-        if !self.faulty && self.node_loss.dead == Some(attempt.target) {
+        // In the recovery phase, clients avoid the permanently dead nodes and ask the next one. The operator
+        // avoids a lost site at once.
+        let avoids =
+            !self.faulty || (self.borders.lost.is_some() && matches!(attempt.call, Call::Operate));
+        while avoids && self.node_loss.dead.contains(&attempt.target) {
             attempt.target = (attempt.target + 1) % self.processes.len();
         }
         if let Call::Write(index) = attempt.call {

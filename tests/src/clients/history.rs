@@ -113,6 +113,10 @@ pub struct Op {
     pub prompt: bool,
     /// True if the first acknowledgement counted hints, because fewer than `w` replicas had the write.
     pub lent: bool,
+    /// The sites of the nodes that its acknowledgements have counted, as bits.
+    pub acknowledged_in: u8,
+    /// The bit of a lost site, if no other site had the write when that site died. Zero otherwise.
+    pub died_with: u8,
     /// How often the client has sent this write, including retries.
     pub attempts: u32,
     /// The number of attempts that were refused and certainly had no effect.
@@ -142,6 +146,12 @@ impl Op {
     #[must_use]
     pub const fn may_hide(&self) -> bool {
         self.delete || self.ttl_ms > 0
+    }
+
+    /// Returns whether only a lost site has acknowledged this write, and no other site had it then.
+    #[must_use]
+    pub const fn may_be_lost(&self) -> bool {
+        self.died_with != 0 && self.acknowledged_in == self.died_with
     }
 
     /// Returns whether this write is a delete or its value has expired, so that a coordinator may drop it.

@@ -2,7 +2,7 @@
 //!
 //! The operator stages a change, asks for the plan, and commits it; sometimes aborts it. Each request
 //! goes to a random node, which may be down. The operator removes a node as dead only if it is dead for
-//! good (see `node_loss`).
+//! good (see `node_loss` and `site_loss`).
 
 use std::collections::BTreeSet;
 
@@ -177,6 +177,37 @@ impl Operator {
             RingRequest::Stage(StagedChange::Remove { node })
         };
         request.within(TIMEOUT_MS)
+    }
+
+    /// Returns the first request towards giving up a lost site. Its answer lists what is staged.
+    pub fn look_at_staged(&mut self) -> Request {
+        // As in `give_up`, earlier changes may be in the way.
+        let request = if self.rng.chance(200_000) {
+            RingRequest::Unstage
+        } else {
+            RingRequest::Transfers
+        };
+        request.within(TIMEOUT_MS)
+    }
+
+    /// Returns the next request after this answer, if the operator wants to commit all `steps` together. Each
+    /// step comes with the text by which nodes list it.
+    pub fn work_through(
+        &mut self,
+        steps: &[(String, StagedChange)],
+        response: &Response,
+    ) -> Option<Request> {
+        let staged = if let Response::Plan(plan) = response {
+            &plan.staged
+        } else if let Response::RingChange(answer) = response {
+            &answer.staged
+        } else {
+            return None;
+        };
+        match steps.iter().find(|(text, _)| !staged.contains(text)) {
+            Some((_, step)) => Some(RingRequest::Stage(step.clone()).within(TIMEOUT_MS)),
+            None => self.heard(response),
+        }
     }
 
     /// True if a staged change is the leave of a node in this site.

@@ -732,6 +732,8 @@ impl Op {
             ids_before: 0,
             prompt: false,
             lent: false,
+            acknowledged_in: 0,
+            died_with: 0,
             attempts: 0,
             refused: 0,
             outcome: OpStatus::Unknown,

@@ -424,7 +424,7 @@ impl World {
 
     /// Starts a node that is down, unless it is lost for good.
     pub fn start(&mut self, node: usize) {
-        if self.node_loss.dead == Some(node) {
+        if self.node_loss.dead.contains(&node) {
             return;
         }
         if self.processes[node].disk.is_full() {

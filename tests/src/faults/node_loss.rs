@@ -3,6 +3,10 @@
 //! In some runs, one node of the ring dies and never starts again: at a step of a ring change, or at any
 //! time. The operator stages `remove --dead` for it until that is agreed on, also after all other faults have
 //! ended. Writes of such a run need two copies and no other disk loses data, so all oracles apply in full.
+//!
+//! In a run with sites, a whole site dies instead: see `site_loss`.
+
+use std::collections::BTreeSet;
 
 use quorate_ring::{ClusterConfig, Phase, Ring};
 use quorate_store::memory::Image;
@@ -21,9 +25,9 @@ const MEMBERS_MIN: usize = 3;
 /// The state of the fault in which one node dies permanently, and the operator removes it from the ring.
 #[derive(Debug)]
 pub(crate) struct NodeLoss {
-    rng: Rng,
-    /// The index of the permanently dead node; `None` until it has died.
-    pub(crate) dead: Option<usize>,
+    pub(super) rng: Rng,
+    /// The indexes of the permanently dead nodes: one, or all of a site. Empty until they have died.
+    pub(crate) dead: BTreeSet<usize>,
     /// The step of the ring change at which the operator first asked to remove the dead node.
     given_up_in: Option<Phase>,
 }
@@ -32,7 +36,7 @@ impl NodeLoss {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xdead),
-            dead: None,
+            dead: BTreeSet::new(),
             given_up_in: None,
         }
     }
@@ -70,53 +74,73 @@ impl World {
 
     /// Kills a node of the present or the previous ring for good, unless a node has died for good already.
     pub(crate) fn lose_node(&mut self) {
+        if !self.node_loss.dead.is_empty() {
+            return;
+        }
+        if self.options.sites.is_on() {
+            return self.lose_some_site();
+        }
         let config = self.rings.newest();
         let is_small = |ring: &Ring| ring.members().len() < MEMBERS_MIN;
-        if self.node_loss.dead.is_some() || config.old.iter().chain([&config.ring]).any(is_small) {
+        if config.old.iter().chain([&config.ring]).any(is_small) {
             return;
         }
         let id = *self.node_loss.rng.pick(&config.concerned());
         let Some(node) = self.number(id) else {
             return;
         };
+        self.bury(node);
+    }
+
+    /// Kills a node, and never starts it again.
+    pub(super) fn bury(&mut self, node: usize) {
         self.trace
             .line(self.now, format_args!("n{} is lost for good", node + 1));
-        self.node_loss.dead = Some(node);
+        self.node_loss.dead.insert(node);
         self.crash(node, None);
     }
 
-    /// Returns the name of the permanently dead node, as long as the cluster configuration still includes it.
-    pub(crate) fn awaited_dead(&self) -> Option<String> {
-        let dead = &self.processes[self.node_loss.dead?];
-        let is_awaited = self.rings.newest().concerned().contains(&dead.id);
-        is_awaited.then(|| dead.name.clone())
+    /// Returns the names of the permanently dead nodes that the cluster configuration still includes.
+    pub(crate) fn awaited_dead(&self) -> Vec<String> {
+        let dead = self
+            .node_loss
+            .dead
+            .iter()
+            .map(|node| &self.processes[*node]);
+        dead.filter(|dead| self.rings.newest().concerned().contains(&dead.id))
+            .map(|dead| dead.name.clone())
+            .collect()
     }
 
     /// Sends the operator's request to remove the dead node. Returns false if the cluster waits for no
     /// dead node.
     pub(crate) fn give_up(&mut self) -> bool {
-        let Some(name) = self.awaited_dead() else {
+        let Some(name) = self.awaited_dead().pop() else {
             return false;
         };
         self.node_loss
             .given_up_in
             .get_or_insert(self.rings.newest().phase);
-        let request = self.operator.give_up(name);
+        let request = if self.borders.lost.is_some() {
+            self.operator.look_at_staged()
+        } else {
+            self.operator.give_up(name)
+        };
         self.ask_ring(request);
         true
     }
 
-    /// Discards the disk of the dead node, so that the final checks of the oracles ignore it.
-    pub(crate) fn discard_dead_disk(&mut self) {
-        if let Some(node) = self.node_loss.dead {
+    /// Discards the disks of the dead nodes, so that the final checks of the oracles ignore them.
+    pub(crate) fn discard_dead_disks(&mut self) {
+        for &node in &self.node_loss.dead {
             self.processes[node].disk.restore(Image::default());
         }
     }
 
     /// Returns the processes that are not lost for good.
     pub(crate) fn survivors(&self) -> impl Iterator<Item = &Process> {
-        let dead = self.node_loss.dead;
+        let dead = &self.node_loss.dead;
         let all = self.processes.iter().enumerate();
-        all.filter_map(move |(node, process)| (dead != Some(node)).then_some(process))
+        all.filter_map(move |(node, process)| (!dead.contains(&node)).then_some(process))
     }
 }

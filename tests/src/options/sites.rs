@@ -1,6 +1,8 @@
 //! Draws the sites of a run, and where its buckets lie.
 
-use super::{MS, Options};
+use quorate_ring::Phase;
+
+use super::{Extras, Loss, MS, Options};
 use crate::world::rng::Rng;
 
 /// The seeds from this one on have placements, and most of them several sites.
@@ -116,6 +118,27 @@ impl Options {
         // These would leave a site with fewer nodes than replicas, or ask for an n.
         (self.loss, self.replaces_in_turn, self.bucket_interval) = (None, false, None);
         self.sites = sites;
+        self.with_lost_sites(nodes_in)
+    }
+
+    /// In half of the runs that have a site with less than half of the nodes, a site dies for good, unless a
+    /// disk loses data.
+    fn with_lost_sites(mut self, nodes_in: &[usize]) -> Self {
+        let mut rng = Rng::new(self.seed, 0x0943);
+        let is_sound =
+            self.extras == Extras::NONE && !self.classes.harm_records() && self.strong.harm == 0;
+        if is_sound && nodes_in.iter().any(|size| 2 * size < self.nodes) && rng.chance(500_000) {
+            let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
+            self.loss = Some(*rng.pick(&[steps, [Loss::AnyTime; 3]].concat()));
+            self.ring_interval
+                .get_or_insert(rng.between(500, 3_000) * MS);
+            // Each site has clients, so the lost one has writes to lose. The first of them is never lost.
+            self.sites.clients_in = (0..nodes_in.len()).collect();
+            self.sites
+                .clients_in
+                .rotate_left(rng.index(nodes_in.len() - 1));
+            self.workload.conditional = 0;
+        }
         self
     }
 }

@@ -5,14 +5,16 @@
 //!
 //! W2 and W9 are checked on the disks at every acknowledgement. P1 is checked at the end: every
 //! acknowledged write must be live, or seen by the author of a later write, and so on to a live
-//! one.
+//! one. A lost site may take along what it alone has acknowledged.
 
 use std::collections::BTreeSet;
 
-use super::{Broken, Ruling};
+use super::{Broken, Ruling, excuse_if};
 use crate::clients::history::{History, OpIndex, OpStatus};
 
 pub(crate) const PROMISE: &str = "durability (P1, W2)";
+/// The reason that oracles record when they tolerate the loss of a write together with its site.
+pub(crate) const SITE_LOST: &str = "only a lost site had the write";
 
 /// The acknowledgement of a write, at the moment when the coordinator sends it.
 #[derive(Debug)]
@@ -82,7 +84,10 @@ pub fn at_the_end(history: &mut History, live: &[OpIndex], at: u64) -> Ruling {
     history.ancestors(live, |_, _| true);
     for (number, op) in (0_u32..).zip(&history.ops) {
         let index = OpIndex(number);
-        if matches!(op.outcome, OpStatus::Acknowledged { .. }) && !history.met(index) {
+        if matches!(op.outcome, OpStatus::Acknowledged { .. })
+            && !history.met(index)
+            && !excuse_if(op.may_be_lost(), PROMISE, SITE_LOST)
+        {
             let detail = format!(
                 "{index:?} of key {} was acknowledged and is gone; its dots are {:?}",
                 op.key, op.dots

@@ -92,7 +92,7 @@ impl World {
     /// Returns the entries that nodes have and their records do not need, each with its node.
     pub(crate) fn surplus_entries(&self) -> Vec<(usize, Bytes)> {
         let (id, mut surplus) = (self.index_id(), Vec::new());
-        for node in (0..self.processes.len()).filter(|node| self.node_loss.dead != Some(*node)) {
+        for node in (0..self.processes.len()).filter(|node| !self.node_loss.dead.contains(node)) {
             let needed = id
                 .map(|id| self.needed_entries(node, id))
                 .unwrap_or_default();

@@ -9,7 +9,9 @@
 use quorate_core::versions::Stamp;
 
 use super::{
-    Broken, Listing, Ruling, excuse_if,
+    Broken, Listing, Ruling,
+    durability::SITE_LOST,
+    excuse_if,
     session::{Established, MOOT, Read, Session},
 };
 use crate::clients::history::{History, OpIndex, OpStatus, place};
@@ -126,6 +128,7 @@ pub fn at_the_end(history: &History, held: impl Fn(u32) -> Option<Stamp>, at: u6
         let held = held(op.key);
         if matches!(op.outcome, OpStatus::Acknowledged { .. })
             && held < op.stamps.iter().min().copied()
+            && !excuse_if(op.may_be_lost(), PROMISE, SITE_LOST)
         {
             let detail = format!(
                 "{:?} of key {} was acknowledged with stamps {:?}, and {held:?} is left",

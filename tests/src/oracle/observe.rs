@@ -490,6 +490,8 @@ impl World {
         let mut last = None;
         for name in &reply.durable_on {
             let node = self.layout.names.iter().position(|known| known == name);
+            self.history.ops[index.at()].acknowledged_in |=
+                node.map_or(0, |node| 1 << self.options.sites.site(node));
             if node.is_some_and(|node| self.is_on_disk(node, index, &mut last)) {
                 holders += 1;
             } else if !node.is_some_and(|node| self.is_kept(node, index))

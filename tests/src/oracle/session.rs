@@ -38,6 +38,8 @@ pub struct Session {
     n: u8,
     /// The sites for which the answer that is being checked speaks, as bits.
     pub here: u8,
+    /// The sites whose clients a lost site has served, as bits. What only they were told is owed to nobody.
+    pub orphaned: u8,
     fronts: Vec<Vec<Established>>,
     /// Per key: when one of its replicas last lost the record without knowing it.
     lost_at: Vec<Option<u64>>,
@@ -71,6 +73,7 @@ impl Session {
         Self {
             n,
             here: u8::MAX,
+            orphaned: 0,
             fronts: vec![Vec::new(); keys],
             lost_at: vec![None; keys],
             put_back_at: vec![None; keys],
@@ -109,7 +112,7 @@ impl Session {
     #[must_use]
     pub(super) fn reaches(&self, key: u32, r: u8, known: &Established) -> bool {
         // A read sees the writes of its own site, and those that have asked for all sites.
-        if known.sites & self.here == 0 {
+        if known.sites & self.here == 0 || known.sites & !self.orphaned == 0 {
             return false;
         }
         let reaches = self.n < r + self.left(key, r, known.w, known.at);

@@ -52,6 +52,8 @@ pub struct Borders {
     pub(crate) has_moved: bool,
     pub(crate) rng: Rng,
     pub(crate) cuts: u64,
+    /// The site that has died for good.
+    pub(crate) lost: Option<usize>,
     /// How many messages with the record of a write or a repair have crossed between sites.
     pub crossings: u64,
 }
@@ -92,6 +94,7 @@ impl Borders {
             has_moved: false,
             rng: Rng::new(options.seed, 0x0e42),
             cuts: 0,
+            lost: None,
             crossings: 0,
         };
         borders.adopted(founding);
@@ -108,9 +111,10 @@ impl Borders {
         }
     }
 
-    pub(crate) fn named(&self) -> [(&'static str, u64); 3] {
+    pub(crate) fn named(&self) -> [(&'static str, u64); 4] {
         [
             ("site_cuts", self.cuts),
+            ("sites_lost", self.lost.is_some().into()),
             ("site_crossings", self.crossings),
             ("placements_changed", self.has_moved.into()),
         ]

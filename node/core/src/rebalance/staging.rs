@@ -50,6 +50,21 @@ fn under_way(cx: &Cx<'_>) -> ErrorBody {
     ))
 }
 
+/// True if a change may be part of giving up lost nodes, which an operator may do during another change. The
+/// last member of a site can be removed only after the buckets have left that site.
+fn gives_up(cx: &Cx<'_>, change: &StagedChange) -> bool {
+    let ring = &cx.cluster.ring;
+    let is_down = |site| {
+        ring.members_in(site)
+            .all(|member| !cx.cluster.is_up(member.id))
+    };
+    let places = matches!(
+        change,
+        StagedChange::Placement { .. } | StagedChange::Bucket { .. }
+    );
+    matches!(change, StagedChange::Remove { .. }) || (places && ring.sites().any(is_down))
+}
+
 /// Plans the staged changes, starting from the ring that currently serves reads.
 fn plan(cx: &Cx<'_>, staged: &Staged) -> Result<Plan, PlanError> {
     if staged.base() != cx.cluster.config.epoch {
@@ -121,9 +136,7 @@ impl RingChange {
     /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
         let changes = resolve(cx, change)?;
-        if cx.cluster.config.phase != Phase::Stable
-            && !matches!(change, StagedChange::Remove { .. })
-        {
+        if cx.cluster.config.phase != Phase::Stable && !gives_up(cx, change) {
             return Err(under_way(cx));
         }
         let mut next = self.staged.clone();

@@ -7,7 +7,7 @@ use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{
     clients::history::{OpIndex, OpStatus, place},
-    oracle::{Ruling, excuse_if, moved},
+    oracle::{Ruling, durability::SITE_LOST, excuse_if, moved},
     world::World,
 };
 
@@ -58,7 +58,9 @@ impl World {
                 if harmed(&node) || before.iter().any(harmed) {
                     continue;
                 }
-                if let Some(other) = before.iter().find(|other| self.covers(**other, index)) {
+                if let Some(other) = before.iter().find(|other| self.covers(**other, index))
+                    && !excuse_if(op.may_be_lost(), moved::PROMISE, SITE_LOST)
+                {
                     let (name, other) = (&self.processes[node].name, &self.processes[*other].name);
                     return Err(moved::lacks(name, op.key, index, other, self.now));
                 }

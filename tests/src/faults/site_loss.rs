@@ -1,0 +1,110 @@
+//! A site whose nodes all die for good, and the changes with which the operator gives it up.
+//!
+//! A site is lost only if the cluster is made to outlive that: a majority of the members remains, each bucket
+//! has replicas elsewhere, and no majority of a strong key's owners fits into the site. The site's clients
+//! get no more answers, and what only they were told is owed to no later read. A write may be lost if only
+//! this site has acknowledged it, and no other site had it when the site died.
+
+use quorate_core::cluster::buckets::Catalogue;
+use quorate_ring::{Change, Partition, Placement, Ring, SiteCounts};
+use quorate_wire::{BucketInfo, Mode, StagedChange};
+
+use crate::{clients::history::OpIndex, options::sites::SITES, world::World};
+
+/// True if the replicas in `site` answer the clients in `clients`.
+fn serves(ring: &Ring, placement: Placement, site: usize, clients: usize) -> bool {
+    let serving = ring.serving(Partition(0), placement, SITES[clients]);
+    serving.is_some_and(|owners| owners.site == SITES[site])
+}
+
+impl World {
+    /// Returns the ring that serves reads, and during a change the other one.
+    fn rings_in_force(&self) -> Vec<Ring> {
+        let config = self.rings.newest();
+        config
+            .other()
+            .into_iter()
+            .chain([config.reading()])
+            .collect()
+    }
+
+    /// Kills a site that the cluster can do without, if there is one.
+    pub(super) fn lose_some_site(&mut self) {
+        let catalogue = Catalogue::from_bytes(&self.rings.newest().buckets);
+        let (Ok(catalogue), Some(&first)) = (catalogue, self.options.sites.clients_in.first())
+        else {
+            return;
+        };
+        let (rings, buckets) = (self.rings_in_force(), catalogue.list());
+        let outlives = |ring: &Ring, site: usize| {
+            let is_safe = |bucket: &BucketInfo| {
+                if bucket.mode == Mode::Strong {
+                    let all = || ring.site_owners(Partition(0), bucket.placement());
+                    let count = all().map(|owners| owners.nodes.len()).sum();
+                    return all().all(|owners| {
+                        owners.site != SITES[site] || 2 * owners.nodes.len() <= count
+                    });
+                }
+                // Counters, queries and feeds have their clients in the first site, and their oracles excuse
+                // no loss. So another site must serve those clients.
+                !serves(ring, bucket.placement(), site, first)
+            };
+            2 * ring.members_in(SITES[site]).count() < ring.members().len()
+                && buckets.iter().all(is_safe)
+        };
+        let sites: Vec<usize> = (0..SITES.len())
+            .filter(|site| *site != first && self.options.sites.of_node.contains(site))
+            .filter(|site| rings.iter().all(|ring| outlives(ring, *site)))
+            .collect();
+        if !sites.is_empty() {
+            let site = *self.node_loss.rng.pick(&sites);
+            self.lose_site(site);
+        }
+    }
+
+    /// Kills all nodes of a site for good. The operator gives the site up, at the latest when the run ends.
+    pub fn lose_site(&mut self, site: usize) {
+        let (dead, others): (Vec<usize>, Vec<usize>) =
+            (0..self.processes.len()).partition(|node| self.options.sites.site(*node) == site);
+        self.borders.lost = Some(site);
+        for node in dead {
+            self.bury(node);
+        }
+        for (index, at) in (0..).map(OpIndex).zip(0..self.history.ops.len()) {
+            let is_only_there = !others.iter().any(|node| self.covers(*node, index));
+            self.history.ops[at].died_with = u8::from(is_only_there) << site;
+        }
+        for ring in self.rings_in_force() {
+            let served = (0..SITES.len()).filter(|clients| {
+                *clients == site || serves(&ring, self.layout.placement, site, *clients)
+            });
+            self.session.orphaned |= served.map(|clients| 1 << clients).sum::<u8>();
+        }
+    }
+
+    /// Returns what the operator must stage to give up a site, and the text by which nodes list each step.
+    pub(crate) fn steps_without(&self, site: usize) -> Vec<(String, StagedChange)> {
+        let ring = self.rings.newest().reading();
+        let rules = ring.rules().values();
+        let placements = rules
+            .filter(|rule| rule.counts.in_site(SITES[site]) > 0)
+            .filter_map(|rule| {
+                let left = rule.counts.iter().filter(|(name, _)| *name != SITES[site]);
+                let left: Vec<_> = left
+                    .map(|(name, count)| format!("{name}={count}"))
+                    .collect();
+                // No bucket uses a placement that has no other site.
+                let (name, counts) = (
+                    rule.name.clone(),
+                    left.join(",").parse::<SiteCounts>().ok()?,
+                );
+                let text = Change::Placement(name.clone(), counts.clone()).describe();
+                Some((text, StagedChange::Placement { name, counts }))
+            });
+        let removals = self.awaited_dead().into_iter().map(|node| {
+            let text = Change::Remove(node.clone()).describe();
+            (text, StagedChange::Remove { node })
+        });
+        placements.chain(removals).collect()
+    }
+}
