@@ -175,7 +175,18 @@ fn a_session_finds_in_another_site_what_its_own_lacks() {
 
 #[test]
 fn thousands_of_keys_catch_up_within_seconds_after_a_cut() {
-    let mut story = world();
+    catches_up(world());
+}
+
+/// With a read for each leaf, no node could list a full batch before its peer gives up.
+#[test]
+fn sites_with_slow_disks_catch_up_too() {
+    let mut options = options("eu=3,us=3", "eu=3");
+    options.disk.read_mean = 20 * MS;
+    catches_up(Story::with(options));
+}
+
+fn catches_up(mut story: Story) {
     story.world.cut_site(0, true, true);
     for key in 0..4_000 {
         story.put(EU, key, None);

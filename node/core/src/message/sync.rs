@@ -25,6 +25,10 @@ pub struct Portions {
     pub leaves: usize,
     /// Keys in one listing of leaves, in chunks.
     pub chunks_listed: usize,
+    /// Merkle leaves that one scan of the store may cover.
+    pub leaves_scanned: usize,
+    /// Records that are read at once to fill a batch.
+    pub records_read: usize,
     /// Keys in one batch of records.
     pub parcel_keys: usize,
     /// The size at which a batch of records is closed, in bytes.
@@ -37,6 +41,8 @@ impl Portions {
         branches: 64,
         leaves: 32,
         chunks_listed: 1,
+        leaves_scanned: 1,
+        records_read: 1,
         parcel_keys: 64,
         parcel_bytes: 512 << 10,
     };
@@ -45,6 +51,8 @@ impl Portions {
         branches: 1_024,
         leaves: 2_048,
         chunks_listed: 16,
+        leaves_scanned: 256,
+        records_read: 64,
         parcel_keys: 2_048,
         parcel_bytes: 2 << 20,
     };

@@ -94,7 +94,8 @@ impl PendingAnswer {
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
         leaves.truncate(Portions::FAR.leaves);
         let ticket = cx.out.ticket();
-        let (scan, command) = LeafScan::start(ticket, placement, leaves, range, wanted);
+        let width = portions(cx.cluster, from).leaves_scanned;
+        let (scan, command) = LeafScan::start(ticket, placement, leaves, range, wanted, width);
         let Some(command) = command else {
             send(cx, from, rpc, list(scan));
             return None;

@@ -60,11 +60,12 @@ pub(super) fn portions(cluster: &Cluster, peer: NodeId) -> Portions {
         return Portions::NEAR;
     }
     // All records of a parcel are merged at once, and the replica limits the keys with work in progress.
-    let parcel_keys = (cluster.limits.replica_keys_max / 8)
-        .clamp(Portions::NEAR.parcel_keys, Portions::FAR.parcel_keys);
+    let keys = cluster.limits.replica_keys_max / 8;
+    let (near, far) = (Portions::NEAR, Portions::FAR);
     Portions {
-        parcel_keys,
-        ..Portions::FAR
+        records_read: keys.clamp(near.records_read, far.records_read),
+        parcel_keys: keys.clamp(near.parcel_keys, far.parcel_keys),
+        ..far
     }
 }
 

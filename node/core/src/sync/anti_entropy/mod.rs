@@ -238,7 +238,7 @@ impl AntiEntropy {
                     .map(|(leaves, _)| leaves)
                     .unwrap_or_default()
             });
-            let session = Session::new(id, pair, self.generation, resting, now);
+            let session = Session::new(cx, id, pair, self.generation, resting);
             self.sessions.insert(id, session);
             self.advance(cx, id);
         }

@@ -48,6 +48,10 @@ const PASSES_MAX: u8 = 4;
 const READ_COUNTED_MAX: Duration = Duration::from_millis(100);
 /// How often the session sends an unanswered request to the peer before it fails.
 const TRIES_MAX: u32 = 4;
+/// The most leaves in a session's first batch. A slow disk could not list the largest batch in time, and
+/// every session would fail. So batches grow by `BATCH_GROWTH` only while the peer lists them fast.
+const BATCH_LEAVES_FIRST: usize = 128;
+const BATCH_GROWTH: u8 = 4;
 
 /// The state of a comparison after one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,6 +70,27 @@ pub(super) struct Tally {
     /// Number of keys that differed and are not known to be repaired.
     pub(super) behind: u64,
     pub(super) passes: u8,
+}
+
+/// The records that a session has moved. Their mean size predicts how many more fit into a parcel, so that
+/// few are read in vain.
+#[derive(Debug, Default)]
+struct RecordSizes {
+    count: usize,
+    bytes: usize,
+}
+
+impl RecordSizes {
+    const fn note(&mut self, record: &Bytes) {
+        self.count += 1;
+        self.bytes = self.bytes.saturating_add(record.len());
+    }
+
+    /// Returns how many records probably fit into `room` bytes. One, until a record is known.
+    fn fitting(&self, room: usize) -> usize {
+        let mean = self.bytes.checked_div(self.count);
+        mean.map_or(1, |mean| room / (mean + 1) + 1)
+    }
 }
 
 #[derive(Debug)]
@@ -135,6 +160,10 @@ pub(super) struct Session {
     /// The session's id. Its jobs for the local replica carry it, so that their results return to this
     /// session.
     id: u64,
+    portions: Portions,
+    /// How many leaves the next batch may have, up to the limit in `portions`.
+    batch_leaves: usize,
+    sizes: RecordSizes,
     /// Subtrees whose hashes differ, and whose children have not been compared yet.
     work: Vec<Prefix>,
     /// Leaves whose hashes differ, and whose keys have not been listed yet.
@@ -161,12 +190,13 @@ pub(super) struct Session {
 
 impl Session {
     pub(super) fn new(
+        cx: &Cx<'_>,
         id: u64,
         pair: (NodeId, Placement),
         generation: u64,
         resting: Option<BTreeSet<u32>>,
-        now: Instant,
     ) -> Self {
+        let (now, portions) = (cx.now.mono, portions(cx.cluster, pair.0));
         Self {
             peer: pair.0,
             placement: pair.1,
@@ -174,6 +204,9 @@ impl Session {
             begun: now,
             tally: Tally::default(),
             id,
+            portions,
+            batch_leaves: BATCH_LEAVES_FIRST.min(portions.leaves),
+            sizes: RecordSizes::default(),
             work: vec![Prefix::ROOT],
             leaves: Vec::new(),
             batch: None,
@@ -245,13 +278,13 @@ impl Session {
         if self.continue_batch(trees) {
             return SessionStatus::Going;
         }
-        let portions = portions(cx.cluster, self.peer);
-        let many = self.leaves.len() >= portions.leaves;
+        let portions = self.portions;
+        let many = self.leaves.len() >= self.batch_leaves;
         if self.work.is_empty() || many {
             if self.leaves.is_empty() {
                 return self.end_pass(cx);
             }
-            let count = portions.leaves.min(self.leaves.len());
+            let count = self.batch_leaves.min(self.leaves.len());
             let leaves: Vec<u32> = self.leaves.drain(..count).collect();
             self.batch = Some(Batch {
                 equal: leaves.clone(),
@@ -360,7 +393,7 @@ impl Session {
             }
             SessionPhase::Leaves { range, .. } => (
                 range.clone(),
-                Wanted::Keys(records * portions(cx.cluster, self.peer).chunks_listed),
+                Wanted::Keys(records * self.portions.chunks_listed),
             ),
             SessionPhase::Chunks { after, own } if own.is_empty() => {
                 let (after, until) = (after.clone(), None);
@@ -386,7 +419,8 @@ impl Session {
             SessionPhase::Compare | SessionPhase::Move { .. } => return SessionStatus::Going,
         };
         let ticket = cx.out.ticket();
-        match LeafScan::start(ticket, placement, leaves, range, wanted) {
+        let width = self.portions.leaves_scanned;
+        match LeafScan::start(ticket, placement, leaves, range, wanted, width) {
             (scan, Some(command)) => {
                 self.own_scan = Some((ticket, cx.now.mono, scan));
                 cx.out.scan(Purpose::Trees, command);
@@ -485,7 +519,7 @@ impl Session {
 
     /// Transfers the next batch of differing records: pulls from the peer first, then pushes to it.
     fn transfer(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
-        let portions = portions(cx.cluster, self.peer);
+        let portions = self.portions;
         let SessionPhase::Move {
             pulls,
             pushes,
@@ -497,7 +531,9 @@ impl Session {
             return SessionStatus::Going;
         };
         if !pulls.is_empty() {
-            let places = pulls.iter().take(portions.parcel_keys).cloned().collect();
+            let fitting = self.sizes.fitting(portions.parcel_bytes);
+            let count = fitting.clamp(Portions::NEAR.parcel_keys, portions.parcel_keys);
+            let places = pulls.iter().take(count).cloned().collect();
             self.ask(cx, TreeMessage::Pull { places });
         } else if !parcel.is_empty()
             && (pushes.is_empty()
@@ -506,9 +542,13 @@ impl Session {
         {
             let records = parcel.clone();
             self.ask(cx, TreeMessage::Push { records });
-        } else if let Some(place) = pushes.pop_front() {
-            *open += 1;
-            cx.submit_for(Caller::Tree(self.id), &place, Job::Read);
+        } else if !pushes.is_empty() {
+            let fitting = self.sizes.fitting(portions.parcel_bytes - *parcel_bytes);
+            let wanted = fitting.min(portions.parcel_keys - parcel.len());
+            *open = wanted.min(portions.records_read).min(pushes.len());
+            for place in pushes.drain(..*open) {
+                cx.submit_for(Caller::Tree(self.id), &place, Job::Read);
+            }
         } else {
             self.phase = SessionPhase::Compare;
         }
@@ -553,6 +593,9 @@ impl Session {
         let took = now.since(asked.sent).saturating_sub(travel);
         self.rests = now + cx.governor.rest_of(Work::Compare, took);
         self.tally.moved_bytes += answer.weight() as u64;
+        if matches!(answer, TreeMessage::Leaves { .. }) {
+            self.resize_batches(took, patience(cx, self.peer, 0));
+        }
         match answer {
             TreeMessage::Sums {
                 readiness: TreeReadiness::Ready,
@@ -595,6 +638,17 @@ impl Session {
             | TreeMessage::AskRoots { .. }
             | TreeMessage::Agreed { .. }
             | TreeMessage::Roots { .. } => SessionStatus::Failed("an answer of the wrong kind"),
+        }
+    }
+
+    /// Chooses the size of the next batch, from the time that the peer took to list this one.
+    fn resize_batches(&mut self, took: Duration, patience: Duration) {
+        let listed = self.batch.as_ref().map_or(0, |batch| batch.leaves.len());
+        if took >= patience {
+            self.batch_leaves = (listed / 2).max(Portions::NEAR.leaves);
+        } else if took * BATCH_GROWTH.into() < patience {
+            let grown = listed * usize::from(BATCH_GROWTH);
+            self.batch_leaves = grown.clamp(self.batch_leaves, self.portions.leaves);
         }
     }
 
@@ -646,6 +700,7 @@ impl Session {
                 self.tally.behind = self.tally.behind.saturating_sub(1);
                 continue;
             };
+            self.sizes.note(&bytes);
             let mine = cx.cluster.belongs_here(&place);
             let decoded = format::decode(&place, &bytes).ok();
             let Some(record) = decoded.filter(|_| mine) else {
@@ -688,6 +743,11 @@ impl Session {
                 self.tally.behind -= u64::from(!goes_on && self.tally.behind > 0);
             }
             Done::Read(Held::Present(stored)) => {
+                self.sizes.note(&stored.bytes);
+                if *parcel_bytes >= self.portions.parcel_bytes {
+                    // Records that were read beside this one have filled the parcel.
+                    return pushes.push_front(address.clone());
+                }
                 *parcel_bytes += stored.bytes.len();
                 parcel.push((address.clone(), stored.bytes.clone(), generation));
             }

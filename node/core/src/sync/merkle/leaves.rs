@@ -2,6 +2,9 @@
 //!
 //! The list is read from the store, not from memory: the trie shows that a leaf differs, the store
 //! shows which keys do.
+//!
+//! After a cut, a leaf differs for nearly each new key, and one store command for each leaf would take most
+//! of the time. So a page may cover several leaves, while few other records lie between them.
 
 use bytes::Bytes;
 use quorate_ring::{NodeUuid, Placement};
@@ -17,6 +20,8 @@ use crate::{
 
 const PAGE_ITEMS: usize = 256;
 const PAGE_BYTES: usize = 512 << 10;
+/// A page that covers several leaves is worth this many records between them, for each leaf.
+const BETWEEN_MAX: usize = 4;
 /// The leader of a comparison sums up about this many bytes of records for one request.
 const SUMMED_BYTES: usize = 16 << 20;
 
@@ -38,7 +43,13 @@ pub(crate) struct LeafScan {
     pub(crate) wanted: Wanted,
     /// The leaves to read, in ascending order.
     leaves: Vec<u32>,
+    /// The first leaf of the current page, as an index into `leaves`.
     at: usize,
+    /// Where the current page starts, if not at the edge of its first leaf.
+    resumed: Option<Bytes>,
+    /// How many leaves the current page covers. It doubles with each page, up to `width_max`.
+    width: usize,
+    width_max: usize,
     until: Option<RecordKey>,
     pub(crate) entries: Vec<LeafKey>,
     /// The complete chunks, each with its last key and its sum.
@@ -56,13 +67,15 @@ pub(crate) struct LeafScan {
 }
 
 impl LeafScan {
-    /// Starts the scan. The caller must pass the returned command to the store.
+    /// Starts the scan, whose pages cover at most `width_max` leaves each. The caller must pass the returned
+    /// command to the store.
     pub(crate) fn start(
         ticket: Ticket,
         placement: Placement,
         mut leaves: Vec<u32>,
         KeyRange { after, until }: KeyRange,
         wanted: Wanted,
+        width_max: usize,
     ) -> (Self, Option<Command>) {
         let first = after.as_ref().map_or(0, |place| leaf_of(place.token));
         let last = until
@@ -75,6 +88,9 @@ impl LeafScan {
             wanted,
             leaves,
             at: 0,
+            resumed: resumed.map(|place| successor(&place.store_key())),
+            width: 1,
+            width_max,
             until,
             entries: Vec::new(),
             chunks: Vec::new(),
@@ -84,13 +100,29 @@ impl LeafScan {
             blind: false,
             damaged: Vec::new(),
         };
-        let command = scan.page(ticket, resumed.map(|place| successor(&place.store_key())));
+        let command = scan.page(ticket);
         (scan, command)
     }
 
+    /// Returns the leaves that the current page covers.
+    fn covered(&self) -> &[u32] {
+        &self.leaves[self.at..self.leaves.len().min(self.at + self.width)]
+    }
+
+    /// Searches the covered leaves for that of a key in the current page. `Err` if it lies between two.
+    fn find(&self, store_key: &Bytes) -> Result<usize, usize> {
+        match store_key.first_chunk() {
+            Some(token) if self.width > 1 => {
+                let leaf = leaf_of(u64::from_be_bytes(*token));
+                self.covered().binary_search(&leaf)
+            }
+            Some(_) | None => Ok(0),
+        }
+    }
+
     /// Returns the command for the next page. If the range is over, completes the last chunks.
-    fn page(&mut self, ticket: Ticket, start: Option<Bytes>) -> Option<Command> {
-        let Some(&leaf) = self.leaves.get(self.at) else {
+    fn page(&mut self, ticket: Ticket) -> Option<Command> {
+        let (Some(&first), Some(&last)) = (self.covered().first(), self.covered().last()) else {
             if let Wanted::Chunks(_) = self.wanted {
                 self.close_chunk(None);
             }
@@ -100,13 +132,13 @@ impl LeafScan {
         let until = self
             .until
             .as_ref()
-            .filter(|until| leaf_of(until.token) == leaf);
-        let end = until.map_or_else(|| edge(leaf + 1), |until| successor(&until.store_key()));
+            .filter(|until| leaf_of(until.token) == last);
+        let end = until.map_or_else(|| edge(last + 1), |until| successor(&until.store_key()));
         Some(Command::Scan {
             ticket,
             table: Table::Objects,
             bounds: Bounds::new(
-                start.unwrap_or_else(|| edge(leaf)),
+                self.resumed.clone().unwrap_or_else(|| edge(first)),
                 end,
                 PAGE_ITEMS,
                 PAGE_BYTES,
@@ -123,26 +155,37 @@ impl LeafScan {
         hasher: &mut Hasher,
         catalogue: &Catalogue,
     ) -> Option<Command> {
-        let mut resume = None;
-        match items {
-            Ok(items) => {
-                for (store_key, value) in items {
-                    if self.is_full() {
-                        self.more = true;
-                        return None;
-                    }
-                    self.take(store_key, value, hasher, catalogue);
-                }
-                if more {
-                    resume = items.last().map(|(key, _)| successor(key));
-                }
+        let Ok(items) = items else {
+            // Damage must hide no more than its own leaf, so a wider page is repeated leaf by leaf.
+            if self.covered().len() == 1 {
+                (self.blind, self.at, self.resumed) = (true, self.at + 1, None);
             }
-            Err(_) => self.blind = true,
+            (self.width, self.width_max) = (1, 1);
+            return self.page(ticket);
+        };
+        let mut between = 0;
+        for (store_key, value) in items {
+            if self.find(store_key).is_err() {
+                between += 1;
+            } else if self.is_full() {
+                self.more = true;
+                return None;
+            } else {
+                self.take(store_key, value, hasher, catalogue);
+            }
         }
-        if resume.is_none() {
-            self.at += 1;
+        let stop = items.last().filter(|_| more);
+        let (finished, resumed) = match stop.map(|(key, _)| (self.find(key), key)) {
+            None => (self.covered().len(), None),
+            Some((Ok(finished), key)) => (finished, Some(successor(key))),
+            Some((Err(finished), _)) => (finished, None),
+        };
+        (self.at, self.resumed) = (self.at + finished, resumed);
+        if between > BETWEEN_MAX * finished {
+            self.width_max = self.width.div_ceil(2);
         }
-        self.page(ticket, resume)
+        self.width = self.width_max.min(2 * self.width);
+        self.page(ticket)
     }
 
     fn is_full(&self) -> bool {
@@ -289,10 +332,12 @@ fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_ring::NodeId;
+
     use super::*;
     use crate::{
-        storage::BucketId,
-        versions::{Actor, Clock, Dot},
+        storage::{BucketId, Unreadable, trie::first_token},
+        versions::{Actor, Clock, ContextKey, Dot},
     };
 
     fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> LeafKey {
@@ -351,6 +396,63 @@ mod tests {
         let back = compare(&theirs, &ours);
         assert_eq!(keys(&back.pulls), keys(&found.pushes));
         assert_eq!(keys(&back.pushes), keys(&found.pulls));
+    }
+
+    /// Lists `leaves` in a store that has `each` records in each of its first 2,000 leaves, and cannot read
+    /// leaf `damaged`. Returns the keys, and how many commands and records that took.
+    fn list(
+        leaves: &[u32],
+        each: u64,
+        damaged: u32,
+        width: usize,
+    ) -> (Vec<RecordKey>, usize, usize) {
+        let catalogue = Catalogue::founding(3);
+        let (bucket, placement) = (catalogue.find("default").unwrap().id, Placement::new(3));
+        let mut hasher = Hasher::new(&ContextKey::new([1; 32]), NodeId::new(1));
+        let tokens =
+            (0..2_000).flat_map(|leaf| (0..each).map(move |at| first_token(leaf).unwrap() + at));
+        let store: Vec<Bytes> = tokens
+            .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
+            .collect();
+        let (range, wanted) = (KeyRange::default(), Wanted::Keys(usize::MAX));
+        let (mut scan, mut next) =
+            LeafScan::start(Ticket(1), placement, leaves.to_vec(), range, wanted, width);
+        let (mut commands, mut records) = (0, 0);
+        while let Some(Command::Scan { ticket, bounds, .. }) = next {
+            let [start, end] =
+                [&bounds.start, &bounds.end].map(|edge| store.partition_point(|key| key < edge));
+            let page = store[start..end].iter().take(bounds.items_max);
+            let page: Vec<_> = page.map(|key| (key.clone(), Bytes::new())).collect();
+            (commands, records) = (commands + 1, records + page.len());
+            let more = start + page.len() < end;
+            let is_damaged = (bounds.start..bounds.end).contains(&edge(damaged));
+            let items = if is_damaged {
+                Err(Unreadable {
+                    reason: String::new(),
+                })
+            } else {
+                Ok(page)
+            };
+            next = scan.scanned(ticket, &items, more, &mut hasher, &catalogue);
+        }
+        assert_eq!(scan.blind, leaves.contains(&damaged));
+        let keys = scan.entries.into_iter().map(|entry| entry.place);
+        (keys.collect(), commands, records)
+    }
+
+    #[test]
+    fn wide_pages_list_the_same_keys_with_few_commands_and_little_waste() {
+        for (step, each) in [(1, 1), (2, 1), (3, 0), (1, 100), (2, 3), (50, 1), (7, 40)] {
+            let leaves: Vec<u32> = (0..2_000).step_by(step).collect();
+            for damaged in [700, 701, 5_000] {
+                let (keys, commands, records) = list(&leaves, each, damaged, 1);
+                assert_eq!(commands, leaves.len());
+                let (same, fewer, more) = list(&leaves, each, damaged, 256);
+                assert_eq!(keys, same);
+                assert!(more <= records + BETWEEN_MAX * leaves.len() + 2 * PAGE_ITEMS);
+                assert!(damaged < 2_000 || step > 3 || each > 3 || fewer * 20 < commands);
+            }
+        }
     }
 
     #[test]
