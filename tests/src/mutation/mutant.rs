@@ -13,7 +13,7 @@
 //!
 //! The lines to find must occur in the function exactly once, in any formatting. Unlike a diff, this
 //! survives most refactorings, and a test names the bugs that do not. Of the lines that begin with `#`,
-//! only `Breaks` is read.
+//! only `Breaks` is read, and `# Needs: sites`, which marks a bug that shows only with several sites.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, io, ops::Range, path::Path};
 
@@ -27,6 +27,8 @@ pub struct Mutant {
     pub name: String,
     /// What the bug breaks, in a few words.
     pub breaks: String,
+    /// True if only runs with sites can show the bug.
+    pub needs_sites: bool,
     /// The source lines that the bug replaces.
     pub edits: Vec<Edit>,
 }
@@ -138,6 +140,7 @@ impl Mutant {
         Ok(Self {
             name: name.to_owned(),
             breaks: header("Breaks").ok_or_else(|| wrong("no line `# Breaks: `"))?,
+            needs_sites: header("Needs").is_some_and(|needs| needs == "sites"),
             edits,
         })
     }

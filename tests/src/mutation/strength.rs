@@ -3,8 +3,9 @@
 //!
 //! The search begins with the judge that found the bug last time, which the table of results names. If that
 //! is a seed, its variants come next: a change of the product changes the course of a run, but the seed's
-//! options still suit the bug. Seeds from 0 on follow, then the unit tests and the scenarios. Each result is
-//! written to the table at once.
+//! options still suit the bug. Seeds from 0 on follow, then the unit tests and the scenarios. A bug that
+//! needs sites gets the seeds with sites instead, and the scenarios of sites before all other tests. Each
+//! result is written to the table at once.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,6 +24,7 @@ use super::{
     scratch::Scratch,
     table::Table,
 };
+use crate::options::sites::FIRST_SEED_WITH_SITES;
 
 /// How many variants of the seed that last found a bug are tried. A variant keeps the seed's options, but
 /// makes other random choices during the run.
@@ -124,7 +126,7 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
     fn search_all(&self, mutants: &[Mutant]) -> io::Result<()> {
         let queue = Mutex::new(mutants.iter());
         let next = || queue.lock().expect(POISONED).next();
-        let work = || std::iter::from_fn(next).try_for_each(|mutant| self.search(&mutant.name));
+        let work = || std::iter::from_fn(next).try_for_each(|mutant| self.search(mutant));
         thread::scope(|scope| {
             let threads: Vec<_> = (0..self.options.jobs).map(|_| scope.spawn(work)).collect();
             threads
@@ -133,9 +135,11 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
         })
     }
 
-    fn search(&self, bug: &str) -> io::Result<()> {
+    fn search(&self, mutant: &Mutant) -> io::Result<()> {
+        let bug = &mutant.name;
         let last = self.table.lock().expect(POISONED).finder(bug);
-        for (tries, judge) in (1..).zip(judges(&last, self.options.seeds, &self.tests)) {
+        let judges = judges(&last, self.options.seeds, mutant.needs_sites, &self.tests);
+        for (tries, judge) in (1..).zip(judges) {
             let output = self.programs.run(&judge, bug, TIME_MAX)?;
             if output.status.success() || !self.is_sound(&judge)? {
                 continue;
@@ -180,7 +184,7 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
 
 /// Returns the tests to run against one planted bug, in the order in which they are tried. `last` is the name
 /// of the test that found the bug last time.
-fn judges(last: &str, seeds: u64, tests: &[Judge]) -> Vec<Judge> {
+fn judges(last: &str, seeds: u64, needs_sites: bool, tests: &[Judge]) -> Vec<Judge> {
     let seed = last.strip_prefix("seed ").and_then(|rest| {
         let number = rest.split(',').next()?;
         number.parse::<u64>().ok()
@@ -188,10 +192,19 @@ fn judges(last: &str, seeds: u64, tests: &[Judge]) -> Vec<Judge> {
     let variants = seed
         .into_iter()
         .flat_map(|seed| (0..=VARIANTS).map(move |variant| Judge::Seed { seed, variant }));
-    let others = (0..seeds).filter(|other| Some(*other) != seed);
+    let first = if needs_sites {
+        FIRST_SEED_WITH_SITES
+    } else {
+        0
+    };
+    let others = (first..first + seeds).filter(|other| Some(*other) != seed);
+    let (early, late): (Vec<_>, Vec<_>) = tests.iter().cloned().partition(|test| {
+        needs_sites && matches!(test, Judge::Scenario(path) if path.starts_with("sites::"))
+    });
     let mut judges: Vec<Judge> = variants
         .chain(others.map(Judge::seed))
-        .chain(tests.iter().cloned())
+        .chain(early)
+        .chain(late)
         .collect();
     judges.sort_by_cached_key(|judge| judge.to_string() != last);
     judges
@@ -237,6 +250,7 @@ esac
         let bugs = ["a", "b", "c"].map(|name| Mutant {
             name: name.to_owned(),
             breaks: "all".to_owned(),
+            needs_sites: false,
             edits: Vec::new(),
         });
         let run = |resume| {
@@ -269,8 +283,15 @@ esac
 
     fn order(last: &str) -> Vec<String> {
         let tests = [Judge::UnitTest("a::b".into()), Judge::Scenario("c".into())];
-        let judges = judges(last, 2, &tests);
+        let judges = judges(last, 2, false, &tests);
         judges.iter().map(Judge::to_string).collect()
+    }
+
+    #[test]
+    fn a_bug_that_needs_sites_meets_their_seeds_and_scenarios_first() {
+        let [other, site] = ["gc::a", "sites::b"].map(|path| Judge::Scenario(path.into()));
+        let judges = judges("", 1, true, &[other.clone(), site.clone()]);
+        assert_eq!(judges, [Judge::seed(FIRST_SEED_WITH_SITES), site, other]);
     }
 
     #[test]

@@ -80,6 +80,7 @@ mod tests {
         let bugs = ["a", "b", "c"].map(|name| Mutant {
             name: name.to_owned(),
             breaks: "new".to_owned(),
+            needs_sites: false,
             edits: Vec::new(),
         });
         let mut table = Table::load(source.path(), &bugs).unwrap();

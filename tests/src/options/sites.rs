@@ -130,8 +130,8 @@ impl Options {
         if is_sound && nodes_in.iter().any(|size| 2 * size < self.nodes) && rng.chance(500_000) {
             let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
             self.loss = Some(*rng.pick(&[steps, [Loss::AnyTime; 3]].concat()));
-            self.ring_interval
-                .get_or_insert(rng.between(500, 3_000) * MS);
+            let interval = rng.between(500, 3_000) * MS;
+            self.ring_interval.get_or_insert(interval);
             // Each site has clients, so the lost one has writes to lose. The first of them is never lost.
             self.sites.clients_in = (0..nodes_in.len()).collect();
             self.sites
