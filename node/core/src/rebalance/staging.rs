@@ -50,22 +50,19 @@ fn under_way(cx: &Cx<'_>) -> ErrorBody {
     ))
 }
 
-/// True if a change may be needed to give up lost nodes: their removal, or a placement without their site.
+/// True if a change may be part of giving up lost nodes, which an operator may do during another change. The
+/// last member of a site can be removed only after the buckets have left that site.
 fn gives_up(cx: &Cx<'_>, change: &StagedChange) -> bool {
-    let members = || {
-        cx.cluster
-            .ring
-            .members()
-            .iter()
-            .chain(cx.cluster.config.ring.members())
+    let ring = &cx.cluster.ring;
+    let is_down = |site| {
+        ring.members_in(site)
+            .all(|member| !cx.cluster.is_up(member.id))
     };
-    let is_down =
-        |site: &str| members().all(|member| member.site != site || !cx.cluster.is_up(member.id));
-    matches!(change, StagedChange::Remove { .. })
-        || matches!(
-            change,
-            StagedChange::Placement { .. } | StagedChange::Bucket { .. }
-        ) && members().any(|member| is_down(&member.site))
+    let places = matches!(
+        change,
+        StagedChange::Placement { .. } | StagedChange::Bucket { .. }
+    );
+    matches!(change, StagedChange::Remove { .. }) || (places && ring.sites().any(is_down))
 }
 
 /// Plans the staged changes, starting from the ring that currently serves reads.
