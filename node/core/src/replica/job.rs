@@ -436,13 +436,14 @@ impl ActiveKey {
 
     /// True if the record must be read from disk before this job, although it is cached. A peer may
     /// resend a cached state because this node's disk has lost it. So a merge that changes nothing is
-    /// acknowledged only if the record is still on disk. An index entry is judged by the disk too.
+    /// acknowledged only if the record is still on disk. What a scan has found is judged by the disk too.
     pub(crate) fn has_to_look(&self, job: &Job) -> bool {
         if !self.remembered || !self.writes.is_empty() {
             return false;
         }
         match (job, self.latest.container()) {
             (Job::ReadDurable | Job::Unindex(_), _) => true,
+            (Job::Drop(record), _) => self.latest.bytes() != Some(record),
             (Job::Merge(merge) | Job::MergeSynced(merge), Some(held)) => {
                 held.includes(&merge.incoming)
             }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, Phase};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest};
 
 use crate::{
@@ -29,6 +29,8 @@ use crate::{
 
 /// The pause before the next attempt, after a node has refused one because the rings differed.
 const AFTER_STALE: Duration = Duration::from_millis(5);
+/// How long a write waits for the next ring, after the last owner of the present one has given it up.
+const RING_WAIT: Duration = Duration::from_millis(500);
 /// A coordinator gets at most `1 / TURNS` of the remaining time before another one is asked.
 const TURNS: u32 = 5;
 /// How many forwarded writes a node remembers to detect duplicates. The duplicate of an older write
@@ -107,6 +109,8 @@ pub(crate) struct ForwardOp {
     tried: Vec<(u8, NodeId)>,
     /// The nodes that have refused to coordinate the write.
     refused: Vec<NodeId>,
+    /// The answer, unless the next ring brings another coordinator before `again`.
+    held_back: Option<Response>,
     again: Instant,
     deadline: Instant,
 }
@@ -129,6 +133,7 @@ impl ForwardOp {
             round: 0,
             tried: Vec::new(),
             refused: Vec::new(),
+            held_back: None,
             again: deadline,
             deadline,
         }
@@ -235,6 +240,17 @@ impl ForwardOp {
             cx.cluster.is_abroad(node),
             place,
         )
+    }
+
+    /// True if an owner of a strong key may have refused because it has switched to a ring in which it is no
+    /// owner. This node will then soon know the new owners.
+    fn may_have_switched(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        let next_owners = cx.cluster.others(&self.coordinators.address);
+        self.coordinators.is_strong
+            && self.refused.last() == Some(&node)
+            && cx.cluster.config.phase == Phase::Moving
+            && !next_owners.is_empty()
+            && !next_owners.contains(&node)
     }
 
     /// Returns how many attempts at a node may have applied the write.
@@ -375,12 +391,23 @@ impl Operation for ForwardOp {
             let doubtful = self.tried.len() > 1;
             response = Response::Error(if doubtful { self.doubt(error) } else { error });
         }
+        if matches!(response, Response::Error(_)) && self.may_have_switched(cx, from) {
+            (self.held_back, self.again) = (Some(response), cx.now.mono + RING_WAIT);
+            return self.wait();
+        }
         cx.reply(self.origin, response);
         Flow::Over
     }
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
+        if let Some(response) = self.held_back.take() {
+            if now < self.deadline && self.next(cx) {
+                return self.wait();
+            }
+            cx.reply(self.origin, response);
+            return Flow::Over;
+        }
         if self.deadline <= now {
             let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
             let names = cx.cluster.names(tried).join(", ");
@@ -415,7 +442,7 @@ impl Operation for ForwardOp {
                 .record_key(&bucket, &self.write.key, &self.write.sort);
             self.coordinators.owners = cx.cluster.near_owners(&address);
         }
-        if self.tried.is_empty() {
+        if self.tried.is_empty() || self.held_back.is_some() {
             self.again = cx.now.mono;
         }
         self.wait()

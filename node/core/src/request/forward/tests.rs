@@ -7,14 +7,14 @@
 
 use std::time::Duration;
 
-use quorate_ring::NodeId;
+use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::{BucketOptions, ErrorBody, ErrorCode, Mode, Response, WriteReply, WriteRequest};
 
 use super::{FORWARDS_MAX, ForwardDedup};
 use crate::cluster::buckets::tests::ring_for;
 use crate::{
     message::{ForwardRequest, Message, RpcId, ring::RingMessage},
-    node::fixture::{Fixture, address, node},
+    node::fixture::{Fixture, address, moving, node},
     storage::RecordKey,
 };
 
@@ -92,12 +92,13 @@ fn a_replica_that_refuses_has_not_applied_the_write() {
     fixture.written(put);
 }
 
-#[test]
-fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
+/// Returns a node that knows the bucket `strong`, with `n` replicas.
+fn with_strong(n: u8) -> Fixture {
     let mut fixture = Fixture::new(5);
     let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
     let options = BucketOptions {
         mode: Some(Mode::Strong),
+        n: Some(n),
         ..BucketOptions::default()
     };
     catalogue
@@ -108,15 +109,50 @@ fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
             .config()
             .defining(catalogue.to_bytes().into(), String::new()),
     );
-    let (cluster, bucket) = (
-        &fixture.node.shared.cluster,
-        catalogue.find("strong").unwrap(),
-    );
-    let mut keys = (0..1_000).map(|number| number.to_string());
-    let is_elsewhere = |key: &String| {
-        !cluster.belongs_here(&cluster.record_key(&bucket, &key.clone().into(), &[]))
+    fixture
+}
+
+/// Returns a strong key of which the node is no owner, and whose owners in both rings meet a condition.
+fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
+    let cluster = &fixture.node.shared.cluster;
+    let bucket = cluster.catalogue.find("strong").unwrap();
+    let is_wanted = |key: &String| {
+        let address = cluster.record_key(&bucket, &key.clone().into(), &[]);
+        !cluster.belongs_here(&address) && meets(&cluster.holders(&address))
     };
-    let key = keys.find(is_elsewhere).unwrap();
+    (0..1_000)
+        .map(|number| number.to_string())
+        .find(is_wanted)
+        .unwrap()
+}
+
+#[test]
+fn a_strong_write_that_its_last_owner_gives_up_waits_a_little_for_the_next_ring() {
+    for switches in [true, false] {
+        let mut fixture = with_strong(1);
+        let change = moving(&fixture.config(), &[1, 2, 3, 4]);
+        fixture.adopt(&change);
+        let key = strong_key(&fixture, |owners| owners[0] == node(5));
+        let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
+        let first = forwarded(&mut fixture).remove(0);
+        refuse(&mut fixture, &first, ErrorCode::UnknownOutcome);
+        assert!(fixture.reply(put).is_none());
+        if switches {
+            fixture.adopt(&change.switched(|_| NodeUuid::ANY));
+            fixture.pass(1);
+            let next = forwarded(&mut fixture).remove(0);
+            assert!(next.to != first.to && next.write.retry);
+        } else {
+            fixture.pass(600);
+            assert_eq!(fixture.code(put), "unknown_outcome");
+        }
+    }
+}
+
+#[test]
+fn a_strong_write_that_its_proposer_gives_up_is_retried_at_another_owner() {
+    let mut fixture = with_strong(3);
+    let key = strong_key(&fixture, |_| true);
     let put = fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
     let first = forwarded(&mut fixture).remove(0);
     refuse(&mut fixture, &first, ErrorCode::UnknownOutcome);
