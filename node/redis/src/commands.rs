@@ -13,6 +13,8 @@ pub(crate) mod sets;
 pub(crate) mod sorted;
 pub(crate) mod strings;
 
+use std::{fmt::Debug, sync::Arc};
+
 use bytes::Bytes;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
@@ -26,11 +28,19 @@ pub(crate) type Rest<'a> = &'a [Bytes];
 pub(crate) type Replied = Result<Reply, Reply>;
 pub(crate) type Apply = fn(&mut KeyState, Rest<'_>, &mut Env) -> Replied;
 
+/// The end of the time that a server gives to scripts and transactions.
+pub trait Deadline: Debug + Send + Sync {
+    /// True from the moment when the time is over. A script asks at every step, so this must be cheap.
+    fn has_passed(&self) -> bool;
+}
+
 /// The time and the random numbers that commands may use.
 #[derive(Debug)]
 pub struct Env {
     /// The cluster's time in unix milliseconds. None while the node does not know it.
     pub time_ms: Option<u64>,
+    /// A script or transaction that has not ended by then is undone, and runs again later.
+    pub deadline: Option<Arc<dyn Deadline>>,
     rng: Pcg64Mcg,
 }
 
@@ -48,8 +58,14 @@ impl Env {
     pub fn new(seed: u64) -> Self {
         Self {
             time_ms: None,
+            deadline: None,
             rng: Pcg64Mcg::seed_from_u64(seed),
         }
+    }
+
+    /// True if there is a deadline, and it has passed.
+    pub(crate) fn is_late(&self) -> bool {
+        self.deadline.as_deref().is_some_and(Deadline::has_passed)
     }
 
     /// Returns the cluster's time, or an error reply while the node does not know it.

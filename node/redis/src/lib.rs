@@ -25,4 +25,4 @@ pub mod resp;
 pub mod script;
 pub mod value;
 
-pub use self::commands::{Env, ScanOptions, no_time};
+pub use self::commands::{Deadline, Env, ScanOptions, no_time};

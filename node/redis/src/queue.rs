@@ -8,6 +8,9 @@
 //! The queue skips the read where it can: after its own last write, before a command that replaces
 //! the value, and for increments, which the key's replicas add up themselves.
 //!
+//! A script or transaction that lacks time or memory is undone, and put off until the server has what it
+//! needs.
+//!
 //! In buckets that are not strong, a write replaces what was read, and two nodes may write at the
 //! same time. Then the bucket's mode decides what is kept.
 
@@ -22,7 +25,7 @@ use quorate_wire::{
 use crate::{
     command::{KeyCommand, Shortcut},
     commands::Env,
-    resp::Reply,
+    resp::{ARGUMENT_BYTES_MAX, Reply},
     value::{KeyState, Value},
 };
 
@@ -54,6 +57,15 @@ pub struct Submission<W> {
     pub steps: Vec<KeyCommand>,
     /// For a transaction after `WATCH`: the version that the key must still have.
     pub watched: Option<u64>,
+}
+
+/// Why a script or transaction was undone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lack {
+    /// The [deadline](Env::deadline) has passed.
+    Time,
+    /// There is no room for replies of this many bytes.
+    Memory(usize),
 }
 
 /// What to do next for a key.
@@ -103,6 +115,10 @@ pub struct KeyQueue<W> {
     singly: usize,
     /// The size in bytes of the last value that this queue wrote.
     written: usize,
+    /// Takes the memory for a recipient's replies. Returns false if there is no room.
+    hold: fn(&mut W, usize) -> bool,
+    /// Why the submission that is being read for was put off.
+    lack: Option<Lack>,
 }
 
 impl<W> KeyQueue<W> {
@@ -120,7 +136,25 @@ impl<W> KeyQueue<W> {
             first_loss_ms: None,
             singly: 0,
             written: 0,
+            hold: |_, _| true,
+            lack: None,
         }
+    }
+
+    /// Makes the queue ask `hold` whether a recipient may have replies of so many bytes. The queue asks after
+    /// each run of a script or transaction.
+    #[must_use]
+    pub fn holding(self, hold: fn(&mut W, usize) -> bool) -> Self {
+        Self { hold, ..self }
+    }
+
+    /// Returns the recipient and the lack of a submission that the last [`advance`](Self::advance) has put
+    /// off. The queue's request is then a read for that submission alone, and an error in answer fails it.
+    pub fn put_off(&mut self) -> Option<(&mut W, Lack)> {
+        let (Some(lack), QueuePhase::Reading(jobs)) = (self.lack.take(), &mut self.phase) else {
+            return None;
+        };
+        Some((&mut jobs.first_mut()?.waiter, lack))
     }
 
     /// Queues a command or transaction. If no request to the node is in progress, the caller must
@@ -296,7 +330,7 @@ impl<W> KeyQueue<W> {
         }
         let mut answers = Vec::with_capacity(jobs.len());
         let mut bytes = 0;
-        for job in &jobs {
+        for job in &mut jobs {
             if bytes > REPLIES_BYTES_MAX {
                 break;
             }
@@ -305,10 +339,34 @@ impl<W> KeyQueue<W> {
                 answers.push(Ok(None));
                 continue;
             }
-            answers.push(run(&job.steps, &mut entry, env, &mut bytes));
+            let hold = |size| {
+                bytes += size;
+                (self.hold)(&mut job.waiter, size)
+            };
+            let ran = if is_open_ended(&job.steps) {
+                attempt(&job.steps, &mut entry, env, hold)
+            } else {
+                let replies = job.steps.iter().map(|step| step.run(&mut entry, env));
+                let replies: Vec<_> = replies.collect();
+                bytes += replies.iter().map(Reply::bytes).sum::<usize>();
+                Ok(Ok(Some(replies)))
+            };
+            match ran {
+                Ok(replies) => answers.push(replies),
+                Err(lack) => {
+                    // A later submission may lack only what the earlier ones have used.
+                    self.lack = answers.is_empty().then_some(lack);
+                    break;
+                }
+            }
         }
-        for job in jobs.drain(answers.len()..).rev() {
+        let is_put_off = answers.is_empty() && !jobs.is_empty();
+        for job in jobs.drain(answers.len() + usize::from(is_put_off)..).rev() {
             self.waiting.push_front(job);
+        }
+        if is_put_off {
+            // The wait may be long, so the value is read again after it.
+            return Some(self.read(jobs));
         }
         if !entry.changed {
             if !was_read {
@@ -432,27 +490,50 @@ impl<W> KeyQueue<W> {
     }
 }
 
-/// Applies a command or transaction, and adds the size of its replies to `bytes`. A transaction whose replies
-/// are too large changes nothing.
-fn run(steps: &[KeyCommand], entry: &mut KeyState, env: &mut Env, bytes: &mut usize) -> Replies {
-    let may_undo = steps.len() > 1 && steps.iter().any(|step| step.writes);
-    let before = may_undo.then(|| entry.clone());
-    let (mut replies, limit) = (Vec::with_capacity(steps.len()), *bytes + REPLIES_BYTES_MAX);
+/// True for a transaction, a script, or another command whose size says nothing about its cost.
+fn is_open_ended(steps: &[KeyCommand]) -> bool {
+    steps.len() > 1 || steps.iter().any(|step| step.bytes >= ARGUMENT_BYTES_MAX)
+}
+
+/// Applies a script or transaction, and asks `hold` for the memory of its replies. A transaction whose
+/// replies are too large changes nothing.
+///
+/// # Errors
+///
+/// If the deadline of `env` passes, or `hold` returns false. `entry` is then as it was.
+pub fn attempt(
+    steps: &[KeyCommand],
+    entry: &mut KeyState,
+    env: &mut Env,
+    hold: impl FnOnce(usize) -> bool,
+) -> Result<Replies, Lack> {
+    let before = steps.iter().any(|step| step.writes).then(|| entry.clone());
+    let (mut replies, mut bytes) = (Vec::with_capacity(steps.len()), 0);
+    let is_too_large = |bytes| steps.len() > 1 && bytes > REPLIES_BYTES_MAX;
     for step in steps {
-        if *bytes > limit {
-            if let Some(before) = before {
-                *entry = before;
-            }
-            let most = REPLIES_BYTES_MAX >> 20;
-            return Err(Reply::error(&format!(
-                "the replies of the transaction take over {most} MiB; nothing was applied"
-            )));
+        if env.is_late() || is_too_large(bytes) {
+            break;
         }
         let reply = step.run(entry, env);
-        *bytes += reply.bytes();
+        bytes += reply.bytes();
         replies.push(reply);
     }
-    Ok(Some(replies))
+    let undone = if env.is_late() {
+        Err(Lack::Time)
+    } else if is_too_large(bytes) {
+        let most = REPLIES_BYTES_MAX >> 20;
+        Ok(Err(Reply::error(&format!(
+            "the replies of the transaction take over {most} MiB; nothing was applied"
+        ))))
+    } else if hold(bytes) {
+        return Ok(Ok(Some(replies)));
+    } else {
+        Err(Lack::Memory(bytes))
+    };
+    if let Some(before) = before {
+        *entry = before;
+    }
+    undone
 }
 
 /// Returns true if the submission's first command works whatever the key's value is.

@@ -18,7 +18,11 @@ use bytes::Bytes;
 
 pub use self::meter::MEMORY;
 use self::{access::Access, machine::Ending, meter::Meter};
-use crate::{commands::Env, resp::Reply, value::KeyState};
+use crate::{
+    commands::{Deadline, Env},
+    resp::Reply,
+    value::KeyState,
+};
 
 /// The maximum size of a script's source, in bytes. The compiler has no other limit on its time and memory.
 pub const SOURCE_BYTES_MAX: usize = 64 << 10;
@@ -146,7 +150,7 @@ impl Call {
     }
 
     /// Like [`run`](Self::run), but also stops the script once `is_late` returns true. It is asked at every
-    /// step, and must be cheap.
+    /// step, and must be cheap. Both stop at the deadline of `env`.
     ///
     /// A server needs this against hostile scripts. Lua does not report the cost of its operators, so a
     /// comparison of two huge strings counts as little as one of two numbers.
@@ -162,6 +166,8 @@ impl Call {
         let mut own_env = Env::new(env.random());
         own_env.time_ms = env.time_ms;
         let access = Access::new(self.keys.first(), entry, own_env, self.writes());
+        let deadline = env.deadline.clone();
+        let is_late = move || is_late() || deadline.as_deref().is_some_and(Deadline::has_passed);
         let meter = Meter::new(self.script.bytecode.len(), Box::new(is_late));
         let Ending {
             result,

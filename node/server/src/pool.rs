@@ -43,7 +43,7 @@ impl BytePool {
         Self::within(max, None)
     }
 
-    /// Returns a pool for one connection, which may use one of this many `parts` of this pool.
+    /// Returns a pool for one connection or purpose, which may use one of this many `parts` of this pool.
     pub(super) fn part(self: &Arc<Self>, parts: usize) -> Arc<Self> {
         Self::within(self.max / parts, Some(self.clone()))
     }
@@ -75,6 +75,11 @@ impl BytePool {
     pub(super) fn is_exhausted(&self) -> bool {
         let pool = self.whole.as_deref().unwrap_or(self);
         2 * pool.max <= pool.used()
+    }
+
+    /// True if a task waits for bytes.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.turn.try_lock().is_err()
     }
 
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
@@ -119,6 +124,17 @@ impl ByteLease {
         for pool in self.pool.with_whole() {
             pool.used.fetch_add(bytes, Ordering::Relaxed);
         }
+    }
+
+    /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
+    pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
+        let is_small = self.bytes + bytes <= SMALL_BYTES && !self.pool.is_exhausted();
+        let has_room = |pool: &BytePool| pool.used() < pool.max + self.bytes;
+        let may_grow = is_small || self.pool.with_whole().all(has_room);
+        if may_grow {
+            self.grow(bytes);
+        }
+        may_grow
     }
 
     /// Returns the same data. The lease ends when the last slice of that data is dropped.
@@ -178,6 +194,16 @@ mod tests {
         drop(lease);
         assert!(granted(second).is_some());
         assert_eq!(pool.used(), 0);
+    }
+
+    #[test]
+    fn only_one_lease_grows_beyond_a_part() {
+        let part = BytePool::new(16 * SMALL_BYTES).part(4);
+        let [mut large, mut small] = [0; 2].map(|bytes| part.charge(bytes));
+        assert!((0..8).all(|_| large.try_grow(SMALL_BYTES)));
+        assert!(small.try_grow(SMALL_BYTES) && !small.try_grow(1) && !part.is_awaited());
+        let mut waiting = pin!(part.reserve(1));
+        assert!(granted(waiting.as_mut()).is_none() && part.is_awaited());
     }
 
     #[test]

@@ -9,6 +9,7 @@ import contextlib
 import pathlib
 import re
 import resource
+import select
 import socket
 import sys
 import time
@@ -83,18 +84,6 @@ def wait_until(condition):
         time.sleep(0.05)
 
 
-def patiently(client):
-    """Returns a client that asks again if the memory for answers stayed full, and so nothing was applied."""
-
-    def call(*words):
-        end = time.monotonic() + PATIENCE_SECONDS
-        while isinstance(reply := client(*words), Error) and reply.startswith("TRYAGAIN limit answer_bytes"):
-            assert time.monotonic() < end, reply
-        return reply
-
-    return call
-
-
 def together(count, work, polite):
     """Runs `work(client, number)` on many connections, and returns the results. Meanwhile `polite` counts."""
 
@@ -130,6 +119,25 @@ def endless_and_greedy_scripts(polite):
     together(3 * len(scripts), attack, polite)
 
 
+def slow_scripts_let_quick_ones_pass(polite):
+    # Lua cannot count the work of a comparison, so only the limit of time ends this script.
+    slow = "local s = string.rep('x', 4e6) local a, b = s .. 'a', s .. 'b' while a < b do end"
+    quick = "return redis.call('INCR', KEYS[1])"
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(Redis()) for _ in range(12)]
+        for number, client in enumerate(clients):
+            client.send("EVAL", slow, *([1, f"slow{number}"] if number % 2 else [0]))
+        for count in range(1, 6):
+            expect(polite("EVAL", quick, 1, "quick"), count)
+        # If the scripts ran in the order of their arrival, all slow ones would have ended by now.
+        ended, _, _ = select.select([client.socket for client in clients], [], [], 0)
+        assert len(ended) < len(clients) - 4, f"quick scripts have waited for {len(ended)} slow ones"
+        for client in clients:
+            expect_error(client.read(), "limit of time")
+    count = "for i = 1, 1e6 do end return redis.call('INCR', KEYS[1])"
+    expect(polite("EVAL", count, 1, "quick"), 6)
+
+
 def subscriber_that_never_reads(polite):
     with Redis() as deaf, Redis() as reader:
         deaf("SUBSCRIBE", "flood"), reader("SUBSCRIBE", "flood")
@@ -140,7 +148,7 @@ def subscriber_that_never_reads(polite):
         deaf.replies.read()  # ends, because the node has closed the connection
 
 
-def as_many_blocked_clients_as_fit(polite):
+def ten_thousand_blocked_clients(polite):
     _, files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files, files))
     wait_until(lambda: polite.info("connected_clients") == 1)
@@ -150,9 +158,15 @@ def as_many_blocked_clients_as_fit(polite):
         for number in range(CONNECTIONS_MAX - 1):
             clients.append(stack.enter_context(Redis()))
             clients[-1].send("BLPOP", f"own{number}", "shared", 0)
-        with socket.create_connection((URL.hostname, URL.port), PATIENCE_SECONDS) as extra:
-            expect(extra.recv(100), b"-ERR max number of clients reached\r\n")
+        for _ in range(10_000 - len(clients)):
+            with socket.create_connection((URL.hostname, URL.port), PATIENCE_SECONDS) as extra:
+                extra.sendall(encode("AUTH", URL.password) + encode("BLPOP", "shared", 0))
+                expect(extra.recv(100), b"-ERR max number of clients reached\r\n")
+        expect(polite.info("rejected_connections"), 10_000 - len(clients))
         wait_until(lambda: polite.info("blocked_clients") == len(clients))
+        # The node waits for a key 30 s at a time. Its clients must not notice that.
+        time.sleep(35)
+        expect(polite.info("blocked_clients"), len(clients))
         expect(polite("RPUSH", "own7", "mine"), 1)
         expect(clients.pop(7).read(), [b"own7", b"mine"])
         stay, leave = clients[:200], clients[200:]
@@ -239,6 +253,31 @@ def huge_replies_of_small_values_that_nobody_reads(polite):
             expect(polite("GET", "polite"), b"0")
 
 
+def huge_replies_of_scripts_and_transactions_that_nobody_reads(polite):
+    script = "redis.call('INCR', KEYS[1]) return string.rep('x', 15e6)"
+    expect(polite("SADD", "set", *range(20_000)), 20_000)
+    # The elements of each reply take memory of their own.
+    transaction = encode("MULTI") + encode("SMEMBERS", "set") * 15 + encode("EXEC")
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(Redis()) for _ in range(60)]
+        for number, client in enumerate(clients):
+            client.send("EVAL", script, 1, f"ran{number}")
+        for number, client in enumerate(clients):
+            if client.replies.peek(1).startswith(b"-"):
+                expect_error(client.read(), "TRYAGAIN limit answer_bytes.*nothing was applied")
+                expect(polite("GET", f"ran{number}"), None)
+            else:
+                expect(polite("GET", f"ran{number}"), b"1")
+            expect(polite("EVAL", "return redis.call('GET', KEYS[1])", 1, "polite"), b"0")
+        for client in [stack.enter_context(Redis()) for _ in range(10 if BRIEF else 60)]:
+            client.socket.sendall(transaction)
+            expect([client.read() for _ in range(16)], ["OK"] + ["QUEUED"] * 15)
+            client.replies.peek(1)
+            expect(polite("GET", "polite"), b"0")
+        # The node closes the connections that hold its memory, as soon as another client needs that.
+        wait_until(lambda: polite("EVAL", script, 1, "polite") == b"x" * 15_000_000)
+
+
 def huge_listing(polite):
     with Redis() as client:
         client("SELECT", 1)
@@ -252,20 +291,21 @@ def huge_listing(polite):
         client("SELECT", 1)
         expect_error(client("KEYS", "*"), "reply would take over|answer_bytes")
 
-    # These listings can fill the memory for answers for longer than a request waits for it.
-    together(20, work, patiently(polite))
+    together(20, work, polite)
 
 
 TRIALS = [
     endless_and_greedy_scripts,
+    slow_scripts_let_quick_ones_pass,
     subscriber_that_never_reads,
-    as_many_blocked_clients_as_fit,
+    ten_thousand_blocked_clients,
     pipeline_larger_than_the_node_keeps,
     many_keys_in_one_command,
     many_keys_on_many_connections,
     huge_commands_on_many_connections,
     huge_replies,
     huge_replies_of_small_values_that_nobody_reads,
+    huge_replies_of_scripts_and_transactions_that_nobody_reads,
     huge_listing,
 ]
 

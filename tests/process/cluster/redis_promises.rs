@@ -176,15 +176,19 @@ fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_
 #[test]
 fn a_node_that_is_not_ready_still_selects_a_database() {
     let dev = Dev::start();
-    (1..=3).for_each(|number| dev.node("kill", number));
+    (2..=3).for_each(|number| dev.node("kill", number));
     // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.
-    thread::scope(|scope| {
-        scope.spawn(|| dev.run(&words("dev node start 1")));
-        let (selected, client) = wait_until("the node answers", || {
+    // On a slow machine the client may miss that time, and then the node starts again.
+    wait_until("a client meets the node while it loads", || {
+        dev.node("kill", 1);
+        thread::scope(|scope| {
+            scope.spawn(|| dev.run(&words("dev node start 1")));
             let mut redis = Redis::open(&dev, 1);
-            redis.try_ask("SELECT 1").zip(redis.try_ask("CLIENT INFO"))
-        });
-        assert_eq!(selected, "+OK");
-        assert!(client.to_string().contains(" db=1"), "{client}");
+            assert_eq!(redis.try_ask("SELECT 1")?, "+OK");
+            let client = redis.try_ask("CLIENT INFO")?;
+            assert!(client.to_string().contains(" db=1"), "{client}");
+            // A node that still loads after `SELECT` was loading during it.
+            begins(&redis.try_ask("GET key")?, "-LOADING").then_some(())
+        })
     });
 }

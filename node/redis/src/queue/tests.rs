@@ -1,11 +1,17 @@
 //! Tests of the Redis command queues of two nodes that share one key of a strong bucket.
 
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
 use bytes::BytesMut;
 use proptest::prelude::*;
 use quorate_wire::Version;
 
 use super::*;
 use crate::{
+    Deadline,
     command::{Scope, find},
     resp::Encoder,
 };
@@ -447,4 +453,77 @@ fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
     );
     assert!(done[1..].iter().all(|(_, replies)| replies.is_ok()));
     assert_eq!((register.value, register.version), (None, 0));
+}
+
+/// A deadline that a step can make pass.
+#[derive(Debug, Default)]
+struct Alarm(AtomicBool);
+
+impl Deadline for Alarm {
+    fn has_passed(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+/// Runs the queue until it is idle or puts a submission off. Returns who is done, and the read that is next.
+fn until_put_off(
+    queue: &mut KeyQueue<usize>,
+    register: &mut Register,
+    mut answer: Option<Response>,
+    alarm: Option<&Arc<Alarm>>,
+) -> (Vec<(usize, Replies)>, Option<(Lack, Request)>) {
+    let (mut env, mut done) = (Env::new(1), Vec::new());
+    loop {
+        env.deadline = alarm.map(|alarm| {
+            alarm.0.store(false, Ordering::Relaxed);
+            alarm.clone() as _
+        });
+        let turn = queue.advance(answer, &mut env);
+        done.extend(turn.done);
+        match (turn.ask, queue.put_off()) {
+            (None, _) => return (done, None),
+            (Some(read), Some((_, lack))) => return (done, Some((lack, read))),
+            (Some(request), None) => answer = Some(register.answer(&request)),
+        }
+    }
+}
+
+#[test]
+fn a_slow_transaction_is_undone_and_keeps_its_place() {
+    let (alarm, mut register) = (Arc::new(Alarm::default()), Register::default());
+    let (mut slow, ringing) = (job(1, "append k b"), alarm.clone());
+    slow.steps.push(KeyCommand::custom(false, 0, move |_, _| {
+        ringing.0.store(true, Ordering::Relaxed);
+        Reply::OK
+    }));
+    let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
+    for job in [job(0, "append k a"), slow, job(2, "append k c")] {
+        queue.push(job);
+    }
+    let (done, put_off) = until_put_off(&mut queue, &mut register, None, Some(&alarm));
+    let (lack, read) = put_off.unwrap();
+    assert_eq!((done.len(), lack), (1, Lack::Time));
+    assert_eq!(register.value, Some("a".into()));
+
+    let answer = Some(register.answer(&read));
+    let (done, _) = until_put_off(&mut queue, &mut register, answer, None);
+    assert!(done.iter().map(|(waiter, _)| *waiter).eq([1, 2]));
+    assert_eq!(register.value, Some("abc".into()));
+}
+
+#[test]
+fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
+    let (mut greedy, mut register) = (job(0, "append k lost"), Register::default());
+    greedy.steps.extend(job(0, "get k").steps);
+    let queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
+    let mut queue = queue.holding(|_, _| false);
+    queue.push(greedy);
+    queue.push(job(1, "append k kept"));
+    let (_, put_off) = until_put_off(&mut queue, &mut register, None, None);
+    assert_eq!(put_off.unwrap().0, Lack::Memory(2 * size_of::<Reply>() + 4));
+
+    let refusal = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "full"));
+    let (done, _) = until_put_off(&mut queue, &mut register, Some(refusal), None);
+    assert_eq!(done[0], (0, Err(Reply::Error("TRYAGAIN full".to_owned()))));
+    assert_eq!(register.value, Some("kept".into()));
 }

@@ -8,6 +8,8 @@ use quorate_wire::frame::VALUE_BYTES_MAX;
 
 /// Longer strings are skipped. One string may pack a whole collection, less tightly than a record does.
 const STRING_BYTES_MAX: u64 = 4 * VALUE_BYTES_MAX as u64;
+/// LZF turns three bytes into 264 at most.
+const EXPANSION_MAX: u64 = 88;
 
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
 
@@ -179,10 +181,15 @@ impl<R: BufRead> Input<R> {
 
     fn compressed(&mut self) -> Result<Option<Bytes>, Damage> {
         let (stored, length) = (self.number()?, self.number()?);
+        let invalid = Damage::Invalid("a compressed string");
+        // Otherwise a damaged length would pass for a value that is only too large.
+        if length > stored.saturating_mul(EXPANSION_MAX) {
+            return Err(invalid);
+        }
         let Some(stored) = self.bytes(stored)?.filter(|_| length <= STRING_BYTES_MAX) else {
             return Ok(None);
         };
-        let string = decompress(&stored, length).ok_or(Damage::Invalid("a compressed string"))?;
+        let string = decompress(&stored, length).ok_or(invalid)?;
         Ok(Some(string.into()))
     }
 }

@@ -35,7 +35,7 @@ pub enum Obstacle {
     TooLarge,
     /// The key is empty or too long.
     KeyLength,
-    /// The key has expired.
+    /// The key has expired, or has no element that is still there.
     Expired,
     /// The key is in another database, which has this number.
     Database(u16),
@@ -83,11 +83,11 @@ impl Target {
         if key.name.is_empty() || key.name.len() > KEY_BYTES_MAX {
             return Ok(Some(Obstacle::KeyLength));
         }
-        let mut obstacle = None;
+        let (mut obstacle, mut is_live) = (None, false);
         let mut whole = WholeValue::default();
         reader.elements(&mut |element| {
             let added = match element {
-                Element::Field(_, _, expires_at_ms) if self.has_passed(expires_at_ms) => Ok(()),
+                Element::Field(_, _, expires_at_ms) if self.has_passed(expires_at_ms) => return,
                 Element::Field(name, value, expires_at_ms) if self.is_sorted => self
                     .item(key, [FIELD, &name], value, expires_at_ms)
                     .map(&mut write),
@@ -107,8 +107,11 @@ impl Target {
                 | Element::Array
                 | Element::Module => whole.add(element, self.value_bytes_max),
             };
-            obstacle = obstacle.or_else(|| added.err());
+            (obstacle, is_live) = (obstacle.or_else(|| added.err()), true);
         })?;
+        if !is_live {
+            return Ok(Some(Obstacle::Expired));
+        }
         if let (None, Some(value)) = (obstacle, whole.value) {
             let value = value.encode();
             if value.len() > self.value_bytes_max {

@@ -324,6 +324,10 @@ fn damage_is_named() {
         (snapshot_of(&[b"\0\x01k\xc3\x02\x03\x20\x00"]), "compressed"),
         (snapshot_of(&[b"\0\x01k\xc3\x02\x03\x00a"]), "compressed"),
         (
+            snapshot_of(&[b"\0\x01k\xc3\x02", huge, b"\0a"]),
+            "compressed",
+        ),
+        (
             snapshot_of(&[b"\x05\x01k\x01\x01a", &not_a_number]),
             "score",
         ),
@@ -347,8 +351,20 @@ fn damage_is_named() {
 }
 
 #[test]
-fn a_string_that_claims_to_be_huge_is_not_expanded() {
-    let snapshot = snapshot_of(&[b"\0\x01k\xc3\x02\x81\x7f\xff\xff\xff\xff\xff\xff\xff\x00a"]);
+fn a_hash_whose_fields_have_all_expired_is_named() {
+    let snapshot = snapshot_of(&[b"\x18\x01k", &5_u64.to_le_bytes(), b"\x01\x01\x01f\x01v"]);
+    for target in [PLAIN, SORTED] {
+        let found = convert(&snapshot, target).unwrap();
+        assert_eq!(found.obstacle("k"), Some(Obstacle::Expired));
+    }
+}
+
+#[test]
+fn a_huge_string_is_not_expanded() {
+    // One letter, and references that repeat it 264 times each.
+    let stored = [&b"\0a"[..], &b"\xe0\xff\0".repeat(100_000)].concat();
+    let [before, after] = [300_002_u32, 26_400_001].map(u32::to_be_bytes);
+    let snapshot = snapshot_of(&[b"\0\x01k\xc3\x80", &before, b"\x80", &after, &stored]);
     assert_eq!(
         convert(&snapshot, PLAIN).unwrap().obstacle("k"),
         Some(Obstacle::TooLarge)

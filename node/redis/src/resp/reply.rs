@@ -2,8 +2,8 @@
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-/// The most bytes of a pushed string that are encoded at once. Thousands of connections share a published
-/// message, and must not each hold a copy of all of it.
+/// The most bytes of a string that are encoded at once. A server counts the memory of a value or a published
+/// message, but not that of the copies which thousands of connections would hold.
 const PIECE_BYTES: usize = 32 << 10;
 
 /// An answer to a command.
@@ -114,8 +114,7 @@ pub struct Encoder {
     /// A stack of the parts that are not encoded yet.
     left: Vec<Reply>,
     is_new: bool,
-    is_push: bool,
-    /// What is not encoded yet of a long pushed string.
+    /// What is not encoded yet of a long string.
     rest: Bytes,
 }
 
@@ -124,7 +123,6 @@ impl Encoder {
     #[must_use]
     pub fn new(reply: Reply, version: u8) -> Self {
         Self {
-            is_push: matches!(reply, Reply::Push(_)),
             rest: Bytes::new(),
             left: vec![reply],
             is_new: version == 3,
@@ -159,7 +157,7 @@ impl Encoder {
             Reply::Integer(number) => return line(out, b':', &number.to_string()),
             Reply::Double(number) if is_new => return line(out, b',', &double(number)),
             Reply::Double(number) => return bulk(out, double(number).as_bytes()),
-            Reply::Bulk(bytes) if self.is_push && bytes.len() > PIECE_BYTES => {
+            Reply::Bulk(bytes) if bytes.len() > PIECE_BYTES => {
                 self.rest = bytes;
                 return line(out, b'$', &self.rest.len().to_string());
             }
@@ -219,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_pushed_string_is_encoded_in_pieces() {
+    fn a_long_string_is_encoded_in_pieces() {
         let long = "x".repeat(3 * PIECE_BYTES + 1);
         for (version, mark) in [(2, '*'), (3, '>')] {
             let push = Reply::Push(vec![Reply::text(long.clone()), Reply::Integer(1)]);

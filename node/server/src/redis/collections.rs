@@ -222,7 +222,7 @@ impl RedisSession {
                 items.retain(|item| glob::matches(&pattern, &member(item)));
                 items
             };
-            items = self.front.keys.compute(matching).await;
+            items = self.front.keys.rations.compute(matching).await;
         }
         let mut found = Vec::new();
         for item in &items {

@@ -57,6 +57,7 @@ where
     let writer = ReplyWriter {
         stream: writer,
         answers: front.host.buffers.answers.clone(),
+        large_replies: front.keys.rations.replies.clone(),
         answer_bytes: Arc::new(AtomicUsize::new(ANSWER_BYTES)),
         stalls: stalls.clone(),
     };
@@ -298,7 +299,7 @@ async fn write<S: AsyncWrite>(
         while let Some((version, awaited)) = next {
             let reply = awaited.reply();
             tokio::pin!(reply);
-            let reply = tokio::select! {
+            let (reply, _held) = tokio::select! {
                 biased;
                 reply = &mut reply => reply,
                 () = std::future::ready(()), if !buffer.is_empty() => {
@@ -343,6 +344,8 @@ async fn write<S: AsyncWrite>(
 struct ReplyWriter<S> {
     stream: WriteHalf<S>,
     answers: Arc<BytePool>,
+    /// The part of `answers` for scripts, transactions and `KEYS`.
+    large_replies: Arc<BytePool>,
     /// The estimated size of a reply.
     answer_bytes: Arc<AtomicUsize>,
     stalls: Stalls,
@@ -360,13 +363,18 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         // loses the replies to its writes, so a pool that is merely full is no reason.
         let given_up = async {
             let (since, _stall) = (Instant::now(), self.stalls.begin());
+            let mut unwanted = since;
             while since.elapsed() < WRITE_TIMEOUT {
                 sleep(MEMORY_WAIT / 8).await;
+                if !self.large_replies.is_awaited() {
+                    unwanted = Instant::now();
+                }
                 let is_large = SMALL_BYTES < self.answer_bytes.load(Ordering::Relaxed);
                 if is_large
-                    && timeout(MEMORY_WAIT / 2, self.answers.reserve(0))
-                        .await
-                        .is_err()
+                    && (unwanted.elapsed() > MEMORY_WAIT / 2
+                        || timeout(MEMORY_WAIT / 2, self.answers.reserve(0))
+                            .await
+                            .is_err())
                 {
                     break;
                 }

@@ -14,12 +14,17 @@ use quorate_wire::{
     Condition, ErrorCode, GetReply, GetRequest, KeysRequest, Name, Request, Response, WriteRequest,
     name::{self, KEY_BYTES_MAX},
 };
+use tokio::time::timeout;
 
 use super::{
     keys::{Database, unexpected},
     session::RedisSession,
 };
-use crate::{config::REDIS_DATABASES, pool::ByteLease};
+use crate::{
+    buffers::{MEMORY_WAIT, reserve_in_time},
+    config::REDIS_DATABASES,
+    pool::ByteLease,
+};
 
 /// The maximum number of keys in one page of a listing.
 const PAGE: u32 = 1_000;
@@ -101,10 +106,8 @@ impl RedisSession {
     async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<ScanPage, Reply> {
         self.in_time()?;
         let limit = limit.clamp(PAGE_MIN, PAGE);
-        let _expected = self
-            .front
-            .reserve_reply(limit as usize * KEY_BYTES_MAX)
-            .await?;
+        let expected = reserve_in_time(&self.front.pages, limit as usize * KEY_BYTES_MAX).await;
+        let _expected = expected.ok_or_else(|| self.front.no_room())?;
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
             cursor: cursor(from),
@@ -159,18 +162,25 @@ impl RedisSession {
             keys.retain(|key| glob::matches(&pattern, key));
             keys
         };
-        self.front.keys.compute(matching).await
+        self.front.keys.rations.compute(matching).await
     }
 
     /// Returns all keys of the database that match a glob pattern.
     async fn all(&self, database: &Database, pattern: &[u8]) -> Result<Vec<Bytes>, Reply> {
         let (mut found, mut from) = (Vec::new(), 0);
-        let mut held = self.front.host.buffers.answers.charge(0);
+        // A listing waits for memory only before it has any. Listings that kept their keys while they wait
+        // would block each other. If the wait fails, a small reply still fits.
+        let pool = &self.front.keys.rations.replies;
+        let room = timeout(MEMORY_WAIT, pool.reserve(0)).await;
+        let mut held = room.unwrap_or_else(|_| pool.charge(0));
         loop {
             let page = self.page(database, from, PAGE).await?;
             let keys = self.matching(page.keys, pattern).await;
-            held.grow(held_by(&keys) + keys.len() * size_of::<Reply>());
-            self.front.check_reply(held.bytes())?;
+            let bytes = held_by(&keys) + keys.len() * size_of::<Reply>();
+            self.front.check_reply(held.bytes() + bytes)?;
+            if !held.try_grow(bytes) {
+                return Err(self.front.no_room());
+            }
             // A slice would keep its whole page alive.
             found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
             if page.next == 0 {
@@ -456,6 +466,7 @@ impl RedisSession {
             let united = self
                 .front
                 .keys
+                .rations
                 .compute(move || command::unite(&name, sets, most));
             sets = vec![united.await?];
             self.front.check_reply(sets[0].bytes())?;

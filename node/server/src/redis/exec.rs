@@ -17,6 +17,7 @@ use super::{
     session::RedisSession,
     transaction::{Queued, Transaction, Watch, several_keys},
 };
+use crate::pool::ByteLease;
 
 /// True for an error of the cluster, after which the rest of a batch must not run. Redis goes on after the
 /// error of a single command, such as `WRONGTYPE`.
@@ -77,7 +78,7 @@ impl RedisSession {
             ..
         } = transaction;
         let Some(key) = key.or(watched).filter(|_| !is_batch) else {
-            return self.batch(queued).await.map(PendingReply::Ready);
+            return self.batch(queued).await;
         };
         let database = self.database().await?;
         database.kind.check_plain("multi")?;
@@ -90,7 +91,8 @@ impl RedisSession {
         if queued.iter().all(|one| one.key.is_some()) {
             return Ok(PendingReply::All(receiver));
         }
-        let Some(stepped) = replies(receiver).await? else {
+        let (stepped, held) = replies(receiver).await;
+        let (Some(stepped), Some(mut held)) = (stepped?, held) else {
             return Ok(PendingReply::Ready(Reply::NilArray));
         };
         // The commands without a key follow the step, so a subscriber finds what it has written.
@@ -99,19 +101,20 @@ impl RedisSession {
         for one in queued {
             all.push(match one.key {
                 Some(_) => stepped.next().unwrap_or(Reply::Nil),
-                None => self.alone(one, &mut room).await,
+                None => self.alone(one, &mut room, &mut held).await,
             });
         }
-        Ok(PendingReply::Ready(Reply::Array(all)))
+        Ok(PendingReply::Held(Reply::Array(all), held))
     }
 
     /// Runs the commands one after the other. Neighbours with the same key are still one atomic step.
-    async fn batch(&mut self, queued: Vec<Queued>) -> Result<Reply, Reply> {
+    async fn batch(&mut self, queued: Vec<Queued>) -> Result<PendingReply, Reply> {
         if queued.iter().any(|one| one.key.is_some()) {
             self.database().await?.kind.check_plain("multi")?;
         }
         let (count, mut left) = (queued.len(), queued.into_iter().peekable());
         let (mut all, mut room) = (Vec::new(), self.front.reply_bytes_max());
+        let mut held = self.front.host.buffers.answers.charge(0);
         while let Some(first) = left.next() {
             let before = all.len();
             if let Some(key) = first.key.clone() {
@@ -119,11 +122,13 @@ impl RedisSession {
                 while let Some(next) = left.next_if(|next| next.key.as_ref() == Some(&key)) {
                     group.push(next);
                 }
-                let done = self.group(key, &group, room).await;
+                let done = self.group(key, &group, room, &held).await;
                 all.extend(done.unwrap_or_else(|error| vec![error; group.len()]));
-                room = room.saturating_sub(all[before..].iter().map(Reply::bytes).sum());
+                let bytes = all[before..].iter().map(Reply::bytes).sum();
+                held.grow(bytes);
+                room = room.saturating_sub(bytes);
             } else {
-                all.push(self.alone(first, &mut room).await);
+                all.push(self.alone(first, &mut room, &mut held).await);
             }
             if all[before..].iter().any(is_failure) {
                 break;
@@ -133,11 +138,17 @@ impl RedisSession {
             count,
             Reply::error("not run, because an earlier command of the batch failed"),
         );
-        Ok(Reply::Array(all))
+        Ok(PendingReply::Held(Reply::Array(all), held))
     }
 
-    async fn group(&self, key: Bytes, group: &[Queued], room: usize) -> Result<Vec<Reply>, Reply> {
-        self.may_go_on(room)?;
+    async fn group(
+        &self,
+        key: Bytes,
+        group: &[Queued],
+        room: usize,
+        held: &ByteLease,
+    ) -> Result<Vec<Reply>, Reply> {
+        self.may_go_on(room, held).await?;
         check_key(&key)?;
         let database = self.database().await?;
         let steps = self.steps(&database, group).await;
@@ -145,12 +156,20 @@ impl RedisSession {
             .front
             .keys
             .submit(&database, Name::plain(key), steps, None);
-        Ok(replies(receiver).await?.unwrap_or_default())
+        Ok(replies(receiver).await.0?.unwrap_or_default())
     }
 
-    /// Runs a command that is no step on one key, and takes the size of its reply from `room`.
-    async fn alone(&mut self, Queued { command, words, .. }: Queued, room: &mut usize) -> Reply {
-        let begun = match (self.may_go_on(*room), BlockingPop::named(command.name)) {
+    /// Runs a command that is no step on one key, and moves the size of its reply from `room` to `held`.
+    async fn alone(
+        &mut self,
+        Queued { command, words, .. }: Queued,
+        room: &mut usize,
+        held: &mut ByteLease,
+    ) -> Reply {
+        let begun = match (
+            self.may_go_on(*room, held).await,
+            BlockingPop::named(command.name),
+        ) {
             (Err(error), _) => Err(error),
             (Ok(()), Some(pop)) => self
                 .pop(pop, command.name, &words[1..], false)
@@ -158,17 +177,19 @@ impl RedisSession {
                 .map(PendingReply::Ready),
             (Ok(()), None) => self.begin(command, &words).await,
         };
-        let reply = begun.unwrap_or_else(PendingReply::Ready).reply().await;
+        let (reply, _) = begun.unwrap_or_else(PendingReply::Ready).reply().await;
+        held.grow(reply.bytes());
         *room = room.saturating_sub(reply.bytes());
         reply
     }
 
-    fn may_go_on(&self, room: usize) -> Result<(), Reply> {
+    async fn may_go_on(&self, room: usize, held: &ByteLease) -> Result<(), Reply> {
         if room == 0 {
             return Err(Reply::error(
                 "not run, because the earlier replies of the transaction are too large",
             ));
         }
+        self.front.await_room(held).await?;
         self.in_time()
     }
 

@@ -30,9 +30,16 @@ use crate::{
     buffers::{no_memory, reserve_in_time},
     config::{RedisMulti, RedisPipeline},
     host::Host,
-    pool::{ByteLease, BytePool},
+    pool::{ByteLease, BytePool, SMALL_BYTES},
     token::Tokens,
 };
+
+/// Pages of keys get one of this many parts of the memory for answers.
+const PAGE_PARTS: usize = 8;
+
+/// The most steps in progress of all commands on many keys, beyond the few that each may always have. More
+/// would be no faster, and the requests of other clients would time out behind them.
+const SHARED_STEPS_MAX: usize = 512;
 
 /// The settings of the Redis interface.
 pub(crate) struct RedisSettings {
@@ -64,6 +71,10 @@ pub(crate) struct Front {
     pub(super) lines: Lines,
     /// The memory for the input of stalled connections.
     pub(super) ahead: Arc<BytePool>,
+    /// A permit for each further step of a command on many keys.
+    pub(super) steps: Semaphore,
+    /// The memory for the pages of keys that listings are fetching.
+    pub(super) pages: Arc<BytePool>,
     pub(super) multi: RedisMulti,
     pub(super) pipeline: RedisPipeline,
     sessions: AtomicU64,
@@ -95,6 +106,8 @@ impl Front {
             scripts: Scripts::new(),
             lines: Lines::default(),
             ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
+            steps: Semaphore::new(SHARED_STEPS_MAX),
+            pages: host.buffers.answers.part(PAGE_PARTS),
             multi,
             pipeline,
             keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
@@ -128,10 +141,20 @@ impl Front {
         self.host.buffers.answers.max() / 2
     }
 
-    /// Takes `bytes` of the memory for answers. A large reply waits while that is full, and then fails.
-    pub(super) async fn reserve_reply(&self, bytes: usize) -> Result<ByteLease, Reply> {
-        let lease = reserve_in_time(&self.host.buffers.answers, bytes).await;
-        lease.ok_or_else(|| reply_of(&no_memory(Limit::AnswerBytes, &self.host.metrics)))
+    /// Lets a reply that is put together from many requests grow further. A large one waits while the memory
+    /// for answers is full, and then fails.
+    pub(super) async fn await_room(&self, held: &ByteLease) -> Result<(), Reply> {
+        let answers = &self.host.buffers.answers;
+        if SMALL_BYTES < held.bytes() && answers.is_full() {
+            let room = reserve_in_time(answers, held.bytes()).await;
+            room.ok_or_else(|| self.no_room())?;
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a reply that finds no memory.
+    pub(super) fn no_room(&self) -> Reply {
+        reply_of(&no_memory(Limit::AnswerBytes, &self.host.metrics))
     }
 
     /// Fails if a reply that is put together from many requests has become too large.

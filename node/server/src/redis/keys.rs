@@ -13,8 +13,9 @@ use quorate_redis::{
     Env,
     command::KeyCommand,
     plan::BucketKind,
-    queue::{KeyQueue, Replies, Submission, TIMEOUT_MS, reply_of},
+    queue::{KeyQueue, Submission, TIMEOUT_MS, attempt, reply_of},
     resp::Reply,
+    value::KeyState,
 };
 use quorate_wire::{
     BucketChange, BucketInfo, BucketOptions, BucketRequest, ErrorBody, ErrorCode, Limit, Mode,
@@ -22,18 +23,19 @@ use quorate_wire::{
 };
 use tokio::{
     sync::{Semaphore, oneshot},
-    task::spawn_blocking,
     time::{Instant, timeout},
 };
 use tokio_util::task::TaskTracker;
 
-use super::turns::{Attempt, Turns};
-use crate::{buffers::no_memory, host::Host};
+use super::{
+    outbox::{Outcome, only},
+    rations::{Rations, brief, hold},
+    turns::{Attempt, Turns},
+};
+use crate::{buffers::no_memory, host::Host, pool::ByteLease};
 
 /// How long a bucket's settings are cached.
 const FRESH: Duration = Duration::from_secs(5);
-/// The maximum number of threads that apply expensive Redis commands at a time.
-const THREADS_MAX: usize = 4;
 
 /// A Redis database, and the bucket that stores its keys.
 #[derive(Debug)]
@@ -56,7 +58,12 @@ impl Database {
 }
 
 type BucketAndKey = (Arc<str>, Name);
-type ReplySender = oneshot::Sender<Replies>;
+
+/// Where the replies to a submission go, and the memory that is counted for them.
+struct ReplySender {
+    sender: oneshot::Sender<Outcome>,
+    held: ByteLease,
+}
 
 /// Returns the error for a response that does not fit its request.
 pub(super) fn unexpected() -> Reply {
@@ -69,7 +76,7 @@ pub(super) struct KeyQueues {
     tasks: TaskTracker,
     /// The name of the bucket behind each Redis database.
     names: Vec<String>,
-    threads: Semaphore,
+    pub(super) rations: Rations,
     /// A permit for each request in progress. Redis clients wait for one, because they do not retry a
     /// refusal. They get half of the node's requests, so other clients are not refused because of them.
     requests: Semaphore,
@@ -93,10 +100,10 @@ impl KeyQueues {
         Self {
             requests: Semaphore::new(host.buffers.budget.limits().requests_max / 2),
             turns: Turns::new(move |note| relay.tell_peers(note.encode())),
+            rations: Rations::new(host.clone()),
             host,
             tasks,
             names,
-            threads: Semaphore::new(THREADS_MAX),
             inner: Mutex::new(QueueTable {
                 arrived: HashMap::new(),
                 databases: BTreeMap::new(),
@@ -157,10 +164,10 @@ impl KeyQueues {
         name: Name,
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
-    ) -> oneshot::Receiver<Replies> {
-        let (waiter, answers) = oneshot::channel();
+    ) -> oneshot::Receiver<Outcome> {
+        let ((sender, answers), held) = (oneshot::channel(), self.rations.replies.charge(0));
         let job = Submission {
-            waiter,
+            waiter: ReplySender { sender, held },
             steps,
             watched,
         };
@@ -170,7 +177,8 @@ impl KeyQueues {
             hash_map::Entry::Vacant(vacant) => {
                 let place = vacant.key().clone();
                 let bucket = database.bucket.clone();
-                let queue = KeyQueue::new(bucket, place.1.clone(), database.kind.mode);
+                let queue = KeyQueue::new(bucket, place.1.clone(), database.kind.mode)
+                    .holding(|waiter: &mut ReplySender, bytes| hold(&mut waiter.held, bytes));
                 vacant.insert(vec![job]);
                 self.tasks.spawn(self.clone().carry_out(place, queue));
             }
@@ -178,28 +186,44 @@ impl KeyQueues {
         answers
     }
 
-    /// Runs expensive work on a blocking thread. On a thread that serves requests, the work could delay
-    /// heartbeats, and peers would consider the node dead.
-    pub(super) async fn compute<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
-        let _thread = self.threads.acquire().await;
-        spawn_blocking(work)
-            .await
-            .expect("a panic ends the process")
+    /// Runs a script that has no key, and so no queue. Returns its reply, and the memory of that.
+    pub(super) async fn run_keyless(&self, step: KeyCommand) -> Result<(Reply, ByteLease), Reply> {
+        let (mut held, mut slow) = (self.rations.replies.charge(0), None);
+        loop {
+            let (steps, is_brief) = ([step.clone()], slow.is_none());
+            let mut env = Env::new(self.random());
+            env.time_ms = self.host.time_ms();
+            let run = move || {
+                env.deadline = is_brief.then(brief);
+                let room = |bytes| hold(&mut held, bytes);
+                (
+                    attempt(&steps, &mut KeyState::default(), &mut env, room),
+                    held,
+                )
+            };
+            let ran;
+            (ran, held) = self.rations.compute(run).await;
+            let supplied = match ran {
+                Ok(replies) => return Ok((only(replies), held)),
+                Err(lack) => self.rations.supply(lack, &mut held, slow).await,
+            };
+            slow = supplied.map_err(|error| reply_of(&error))?;
+        }
     }
 
     /// Runs the queued Redis commands of one key until none is left.
     async fn carry_out(self: Arc<Self>, place: BucketAndKey, mut queue: KeyQueue<ReplySender>) {
         let (mut env, mut answer) = (Env::new(self.random()), None);
         let mut line = self.turns.line(&place.0, &place.1, env.random());
+        let mut slow = None;
         while let Some(jobs) = self.take(&place, answer.is_none()) {
             for job in jobs {
                 queue.push(job);
             }
             let (is_light, keys) = (queue.is_light(answer.as_ref()), self.clone());
+            let is_brief = !is_light && slow.is_none();
             let advance = move || {
+                env.deadline = is_brief.then(brief);
                 env.time_ms = keys.host.time_ms();
                 (queue.advance(answer, &mut env), queue, env)
             };
@@ -207,14 +231,24 @@ impl KeyQueues {
             (turn, queue, env) = if is_light {
                 advance()
             } else {
-                self.compute(advance).await
+                self.rations.compute(advance).await
             };
             if !turn.done.is_empty() {
                 line.leave();
             }
-            for (waiter, answers) in turn.done {
+            for (ReplySender { sender, held }, answers) in turn.done {
                 // Ignore a send error: the Redis client has disconnected.
-                drop(waiter.send(answers));
+                drop(sender.send((answers, Some(held))));
+            }
+            // A permit lasts for one run.
+            if let (had, Some((waiter, lack))) = (slow.take(), queue.put_off()) {
+                match self.rations.supply(lack, &mut waiter.held, had).await {
+                    Ok(permit) => slow = permit,
+                    Err(error) => {
+                        answer = Some(Response::Error(error));
+                        continue;
+                    }
+                }
             }
             answer = match turn.ask {
                 Some(mut request) => {

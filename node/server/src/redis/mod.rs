@@ -14,6 +14,7 @@
 //! | `order` | which pipelined commands may run at the same time |
 //! | `transaction`, `exec` | what `MULTI` may queue, and how `EXEC` runs it |
 //! | `scripts` | the compiled scripts, and their time limit |
+//! | `rations` | the threads and the memory that scripts and transactions may take |
 //! | `pops`, `waiting` | blocking pops, and the lines of their clients |
 //! | `keys` | runs one queue for each key in use, and sends its requests to the node |
 //! | `front` | the limits and tokens that all connections share |
@@ -49,6 +50,7 @@ mod order;
 mod outbox;
 mod pops;
 mod pubsub;
+mod rations;
 mod scripts;
 mod session;
 mod standing;
@@ -58,7 +60,7 @@ mod transaction;
 mod turns;
 mod waiting;
 
-use std::{sync::Arc, time::Duration};
+use std::{io::Write as _, sync::Arc, time::Duration};
 
 use quorate_wire::Limit;
 use tokio::{
@@ -91,8 +93,11 @@ pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
         let Some(permit) = permit(&front).await else {
             front.host.metrics.refused(Limit::RedisConnections);
             front.stats.count_rejected();
+            // Not `try_write`, which writes nothing until the runtime has polled the new socket.
             let refusal = b"-ERR max number of clients reached\r\n";
-            let _ = stream.try_write(refusal);
+            let _ = stream
+                .into_std()
+                .and_then(|mut socket| socket.write_all(refusal));
             continue;
         };
         front.stats.count_connection();

@@ -9,30 +9,42 @@ use quorate_redis::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::pool::ByteLease;
+
 /// The maximum number of commands of one connection that wait for their replies.
 const PIPELINE_MAX: usize = 256;
 
 /// The error that tells the caller to close the connection.
 pub(super) struct Over;
 
+/// The replies to the commands of one submission, and their memory if it is counted.
+pub(super) type Outcome = (Replies, Option<ByteLease>);
+
 /// The reply to a command, or the channel on which it will arrive.
 pub(super) enum PendingReply {
     Ready(Reply),
+    /// A complete reply, and its memory.
+    Held(Reply, ByteLease),
     /// The reply of a command with one step, and its form if the command could have had several.
-    One(oneshot::Receiver<Replies>, Option<Joined>),
+    One(oneshot::Receiver<Outcome>, Option<Joined>),
     /// The replies of an `EXEC`.
-    All(oneshot::Receiver<Replies>),
+    All(oneshot::Receiver<Outcome>),
 }
 
 /// Waits for the replies to the commands of one submission.
-pub(super) async fn replies(receiver: oneshot::Receiver<Replies>) -> Replies {
+pub(super) async fn replies(receiver: oneshot::Receiver<Outcome>) -> Outcome {
     let gone = || Reply::Error("UNKNOWN the node stops".to_owned());
-    receiver.await.unwrap_or_else(|_| Err(gone()))
+    receiver.await.unwrap_or_else(|_| (Err(gone()), None))
 }
 
 /// Waits for the reply to a single Redis command that was queued for its key.
-pub(super) async fn one(receiver: oneshot::Receiver<Replies>) -> Reply {
-    match replies(receiver).await {
+pub(super) async fn one(receiver: oneshot::Receiver<Outcome>) -> Reply {
+    only(replies(receiver).await.0)
+}
+
+/// Returns the reply to a submission of one command.
+pub(super) fn only(replies: Replies) -> Reply {
+    match replies {
         Ok(replies) => replies
             .and_then(|mut replies| replies.pop())
             .unwrap_or(Reply::Nil),
@@ -41,14 +53,21 @@ pub(super) async fn one(receiver: oneshot::Receiver<Replies>) -> Reply {
 }
 
 impl PendingReply {
-    pub(super) async fn reply(self) -> Reply {
+    /// Waits for the reply. Its memory counts until the caller drops the lease.
+    pub(super) async fn reply(self) -> (Reply, Option<ByteLease>) {
         match self {
-            Self::Ready(reply) => reply,
-            Self::One(receiver, None) => one(receiver).await,
-            Self::One(receiver, Some(joined)) => join(vec![one(receiver).await], joined, false),
+            Self::Ready(reply) => (reply, None),
+            Self::Held(reply, held) => (reply, Some(held)),
+            Self::One(receiver, joined) => {
+                let (replies, held) = replies(receiver).await;
+                match joined {
+                    Some(joined) => (join(vec![only(replies)], joined, false), held),
+                    None => (only(replies), held),
+                }
+            }
             Self::All(receiver) => match replies(receiver).await {
-                Ok(replies) => replies.map_or(Reply::NilArray, Reply::Array),
-                Err(error) => error,
+                (Ok(replies), held) => (replies.map_or(Reply::NilArray, Reply::Array), held),
+                (Err(error), _) => (error, None),
             },
         }
     }

@@ -11,24 +11,33 @@ use std::{
 use bytes::Bytes;
 use lru::LruCache;
 use quorate_redis::{
+    Deadline,
     command::KeyCommand,
     resp::{ARGUMENT_BYTES_MAX, Reply},
     script::{Call, Script, sha_of},
 };
 
-use super::keys::KeyQueues;
+use super::{keys::KeyQueues, rations::BRIEF};
 
 /// The most bytes of compiled scripts. Those that were used longest ago give way.
 const CACHE_BYTES: usize = 8 << 20;
 /// The longest time for a script, and for all slow scripts of one pipeline together. The engine's own limits
 /// stop nearly every script earlier; this one is for work that they cannot count.
 const TIME_MAX: Duration = Duration::from_secs(2);
-/// A script that takes longer is slow.
-const SLOW: Duration = Duration::from_millis(20);
 
 /// The time that the slow scripts of one connection have taken since it last had none in progress.
 #[derive(Clone, Default)]
 pub(super) struct SlowTime(Arc<AtomicU64>);
+
+/// The deadline of a script that must wait for a slow thread at once.
+#[derive(Debug)]
+struct Passed;
+
+impl Deadline for Passed {
+    fn has_passed(&self) -> bool {
+        true
+    }
+}
 
 impl SlowTime {
     pub(super) fn is_zero(&self) -> bool {
@@ -47,10 +56,15 @@ impl SlowTime {
                     "TRYAGAIN earlier scripts of this client took too long; nothing was applied";
                 return Reply::Error(message.to_owned());
             }
+            // A pipeline of slow scripts must not take the brief time once for each of them.
+            if left < TIME_MAX && env.deadline.is_some() {
+                env.deadline = Some(Arc::new(Passed));
+                return Reply::Nil;
+            }
             let began = Instant::now();
             let reply = call.run_until(entry, env, move || began.elapsed() > left);
             let took = began.elapsed();
-            if took > SLOW {
+            if took > BRIEF && env.deadline.as_deref().is_none_or(Deadline::has_passed) {
                 spent_ms.fetch_add(
                     u64::try_from(took.as_millis()).unwrap_or(0),
                     Ordering::Relaxed,
@@ -104,7 +118,7 @@ impl Scripts {
             return Ok(script);
         }
         let source = source.clone();
-        let script = Arc::new(keys.compute(|| Script::compile(source)).await?);
+        let script = Arc::new(keys.rations.compute(|| Script::compile(source)).await?);
         let mut cache = self.cache();
         if cache
             .by_sha

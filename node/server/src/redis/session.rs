@@ -6,12 +6,10 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_core::message::{Principal, Role};
 use quorate_redis::{
-    Env,
     blocking::BlockingPop,
     command::{CommandSpec, Joined, KeyCommand, Scope, find, join},
     plan::{Plan, Steps, check_key},
     resp::{Reply, Words},
-    value::KeyState,
 };
 use quorate_wire::Name;
 use tokio::time::Instant;
@@ -31,13 +29,14 @@ use super::{
 use crate::{
     buffers::TINY_BYTES,
     config::{REDIS_DATABASES, RedisPipeline},
-    pool::SMALL_BYTES,
 };
 
 /// The interval at which a session checks that its bearer token is still valid.
 const CHECKED_FOR: Duration = Duration::from_secs(10);
 /// The most steps of one command that are in progress at a time.
 const STEPS_MAX: usize = 256;
+/// So many of them need no permit from the node, so no command waits for another.
+const OWN_STEPS: usize = 8;
 /// The memory of a command or step in progress, in addition to its words.
 pub(super) const COMMAND_BYTES: usize = 1 << 10;
 /// After this time, a command that needs many requests starts no further one.
@@ -290,10 +289,8 @@ impl RedisSession {
     async fn eval(&self, name: &str, rest: &[Bytes]) -> Result<PendingReply, Reply> {
         let (keys, (key, step)) = (&self.front.keys, self.script(name, rest).await?);
         let Some(key) = key else {
-            let mut env = Env::new(keys.random());
-            env.time_ms = self.front.host.time_ms();
-            let run = move || step.run(&mut KeyState::default(), &mut env);
-            return Ok(PendingReply::Ready(keys.compute(run).await));
+            let (reply, held) = keys.run_keyless(step).await?;
+            return Ok(PendingReply::Held(reply, held));
         };
         check_key(&key)?;
         let database = self.database().await?;
@@ -320,18 +317,22 @@ impl RedisSession {
     /// step after an error, or when time or memory is used up. The replies then contain an error.
     pub(super) async fn run(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
         let (mut replies, mut receivers) = (Vec::new(), VecDeque::new());
-        let (mut bytes, mut has_failed) = (0, false);
+        let (mut bytes, mut has_failed, mut permits) = (0, false, Vec::new());
         // The memory of the tiny values. Larger ones are counted one by one.
-        let answers = &self.front.host.buffers.answers;
-        let mut held = answers.charge(0);
+        let mut held = self.front.host.buffers.answers.charge(0);
         loop {
             let width = (self.front.window() / COMMAND_BYTES).min(STEPS_MAX);
-            while !has_failed
-                && receivers.len() < width
-                && let Some((name, step)) = steps.next()
-            {
+            while !has_failed && receivers.len() < width && steps.len() > 0 {
+                if receivers.len() >= OWN_STEPS + permits.len() {
+                    let Ok(permit) = self.front.steps.try_acquire() else {
+                        break;
+                    };
+                    permits.push(permit);
+                }
+                let (name, step) = steps.next().expect("a step is left");
                 receivers.push_back(self.front.keys.submit(database, name, vec![step], None));
             }
+            permits.truncate(receivers.len().saturating_sub(OWN_STEPS));
             let Some(oldest) = receivers.pop_front() else {
                 if let Some(Reply::Bulk(last)) = replies
                     .iter_mut()
@@ -351,9 +352,7 @@ impl RedisSession {
                 && value.len() <= TINY_BYTES
             {
                 held.grow(value.len());
-                if SMALL_BYTES < held.bytes() && answers.is_full() {
-                    go_on = go_on.and(self.front.reserve_reply(held.bytes()).await.map(drop));
-                }
+                go_on = go_on.and(self.front.await_room(&held).await);
             }
             let go_on = go_on.and_then(|()| {
                 if steps.len() == 0 {

@@ -115,6 +115,7 @@ impl Place<'_> {
                     return Ok(self);
                 }
                 Ok(Response::Got(got)) => unless = got.context,
+                Ok(Response::Unchanged) => {}
                 Ok(_) => return Err(unexpected()),
                 Err(error) if is_passing(error.code) => sleep(RETRY_AFTER).await,
                 Err(error) => return Err(reply_of(&error)),
