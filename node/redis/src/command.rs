@@ -514,6 +514,11 @@ impl KeyCommand {
             KeyAction::Listed(apply, rest) => apply(entry, rest, env),
             KeyAction::Custom(function) => Ok(function(entry, env)),
         };
+        // The node would add this expiry too, but only after the later commands of the same write.
+        if entry.changed && entry.value.is_some() && entry.expires_at_ms.is_none() {
+            let times = env.time_ms.zip(env.ttl_ms);
+            entry.expires_at_ms = times.map(|(now_ms, ttl_ms)| now_ms.saturating_add(ttl_ms));
+        }
         match replied {
             Ok(reply) if self.is_listed => Reply::Array(vec![reply]),
             Ok(reply) | Err(reply) => reply,

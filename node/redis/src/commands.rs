@@ -39,6 +39,8 @@ pub trait Deadline: Debug + Send + Sync {
 pub struct Env {
     /// The cluster's time in unix milliseconds. None while the node does not know it.
     pub time_ms: Option<u64>,
+    /// The bucket's time to live for values without an expiry, in milliseconds.
+    pub ttl_ms: Option<u64>,
     /// A script or transaction that has not ended by then is undone, and runs again later.
     pub deadline: Option<Arc<dyn Deadline>>,
     rng: Pcg64Mcg,
@@ -58,6 +60,7 @@ impl Env {
     pub fn new(seed: u64) -> Self {
         Self {
             time_ms: None,
+            ttl_ms: None,
             deadline: None,
             rng: Pcg64Mcg::seed_from_u64(seed),
         }
@@ -141,7 +144,10 @@ pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
 
 pub(crate) fn parse_float(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok()?;
-    text.parse().ok().filter(|number: &f64| !number.is_nan())
+    // Digits stand for a finite number, so `1e400` is out of range.
+    let is_infinity = |number: &f64| number.is_infinite() && !text.contains(char::is_numeric);
+    let number = text.parse().ok();
+    number.filter(|number: &f64| number.is_finite() || is_infinity(number))
 }
 
 /// Adds decimal numbers without the errors of binary fractions. `not_a_number` is the error if the

@@ -164,7 +164,7 @@ impl Call {
             return Reply::error("Can not execute a script with write flag using *_ro command.");
         }
         let mut own_env = Env::new(env.random());
-        own_env.time_ms = env.time_ms;
+        (own_env.time_ms, own_env.ttl_ms) = (env.time_ms, env.ttl_ms);
         let access = Access::new(self.keys.first(), entry, own_env, self.writes());
         let deadline = env.deadline.clone();
         let is_late = move || is_late() || deadline.as_deref().is_some_and(Deadline::has_passed);

@@ -111,6 +111,15 @@ impl KeyState {
         }
     }
 
+    /// Sets the expiry of a key that exists. A time that has passed deletes the key.
+    pub(crate) fn expire(&mut self, at_ms: Option<u64>, now_ms: Option<u64>) {
+        self.changed |= self.expires_at_ms != at_ms;
+        self.expires_at_ms = at_ms;
+        if at_ms.zip(now_ms).is_some_and(|(at, now)| at <= now) {
+            self.delete();
+        }
+    }
+
     /// Deletes the key. Returns true if it existed.
     pub(crate) fn delete(&mut self) -> bool {
         let existed = self.value.take().is_some();

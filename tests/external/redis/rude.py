@@ -193,6 +193,20 @@ def pipeline_larger_than_the_node_keeps(polite):
     expect(sums, list(range(1, int(polite("GET", "flooded")) + 1)))
 
 
+def uploads_that_stall(polite):
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(Redis()) for _ in range(6)]
+        for client in clients:
+            client.socket.sendall(encode("SET", "stalled", MIB * 4)[:100_000])
+        # One of them must go, because the others wait for its memory.
+        ended, _, _ = select.select([client.socket for client in clients], [], [], PATIENCE_SECONDS)
+        expect(polite("SET", "large", MIB), "OK")
+        for client in clients:
+            if client.socket in ended:
+                expect_error(client.read(), "TRYAGAIN.*paused")
+    expect(polite("EXISTS", "stalled"), 0)
+
+
 def many_keys_in_one_command(polite):
     keys = range(20_000 if BRIEF else 100_000)
     expect(polite("MSET", *(word for key in keys for word in (key, "v"))), "OK")
@@ -300,6 +314,7 @@ TRIALS = [
     subscriber_that_never_reads,
     ten_thousand_blocked_clients,
     pipeline_larger_than_the_node_keeps,
+    uploads_that_stall,
     many_keys_in_one_command,
     many_keys_on_many_connections,
     huge_commands_on_many_connections,

@@ -94,6 +94,8 @@ fn a_database_is_created_only_by_an_admin_and_has_three_replicas_on_one_node() {
     dev.refused(2, "unknown_bucket", &["bucket", "show", "redis"]);
     assert_eq!(ask("admin", "GET k"), "$-1");
     assert_eq!(ask("write", "SET k v"), "+OK");
+    assert!(ask("read", "SCRIPT FLUSH").starts_with("-NOPERM"));
+    assert_eq!(ask("write", "SCRIPT FLUSH"), "+OK");
     assert!(ask("write", "COPY k k DB 1").starts_with("-NOPERM"));
     for bucket in ["default", "redis"] {
         assert_eq!(dev.ok(&["bucket", "show", bucket]).json["n"], 3);

@@ -192,3 +192,39 @@ fn a_node_that_is_not_ready_still_selects_a_database() {
         })
     });
 }
+
+#[test]
+fn a_blocking_pop_takes_nothing_for_a_client_that_left_before_its_first_attempt() {
+    let dev = Dev::of(1);
+    let (mut gone, mut other) = (Redis::ready(&dev, 1), Redis::ready(&dev, 1));
+    assert_eq!(other.ask("RPUSH jobs job"), 1);
+    // The first pop holds up the second until the node has seen that the client is gone.
+    let commands = ["BLPOP empty 0", "BLPOP jobs 0", "SET done 1"];
+    let commands = commands.map(|command| encode(command.split(' ')));
+    gone.write(&commands.concat()).unwrap();
+    drop(gone);
+    wait_until("the last command runs", || other.ask("EXISTS done") == 1);
+    assert_eq!(other.ask("LLEN jobs"), 1);
+}
+
+#[test]
+fn a_client_may_send_a_pipeline_and_close_without_reading() {
+    let dev = Dev::of(1);
+    let (mut gone, mut other) = (Redis::ready(&dev, 1), Redis::ready(&dev, 1));
+    let commands = (0..100).map(|number| encode(["SET", &number.to_string(), "v"]));
+    gone.write(&commands.collect::<String>()).unwrap();
+    drop(gone);
+    wait_until("all commands run", || other.ask("DBSIZE") == 100);
+}
+
+#[test]
+fn the_next_command_of_a_write_sees_the_ttl_of_the_bucket() {
+    let dev = Dev::of(1);
+    dev.insist(&words("bucket create redis --mode strong --ttl 1h"));
+    let mut redis = Redis::ready(&dev, 1);
+    let limiter = "MULTI, INCR calls, EXPIRE calls 10 NX, TTL calls, EXEC";
+    assert_eq!(last_of(&mut redis, limiter), json!([1, 0, 3600]));
+    let script = "redis.call('SET', KEYS[1], 1) return redis.call('TTL', KEYS[1])";
+    redis.write(&encode(["EVAL", script, "1", "key"])).unwrap();
+    assert_eq!(redis.read(), 3600);
+}

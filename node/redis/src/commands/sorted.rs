@@ -17,16 +17,12 @@ use crate::{
 type Scores = BTreeMap<Bytes, f64>;
 type Ordered = Vec<(Bytes, f64)>;
 
-fn compare(a: &(Bytes, f64), b: &(Bytes, f64)) -> Ordering {
-    a.1.total_cmp(&b.1).then_with(|| a.0.cmp(&b.0))
-}
-
 fn ordered(members: Scores) -> Ordered {
     let mut all: Ordered = members.into_iter().collect();
     // -0 and 0 are the same score.
     all.sort_by(|a, b| {
         let score = a.1.partial_cmp(&b.1).unwrap_or(Ordering::Equal);
-        score.then_with(|| compare(a, b))
+        score.then_with(|| a.0.cmp(&b.0))
     });
     all
 }

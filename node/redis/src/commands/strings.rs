@@ -80,7 +80,10 @@ pub(crate) fn set(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replie
     }
     let kept = entry.expires_at_ms.filter(|_| keeps);
     replace(entry, &rest[0]);
-    entry.expires_at_ms = expiry.at_ms().or(kept);
+    entry.expires_at_ms = kept;
+    if expiry.is_given() {
+        entry.expire(expiry.at_ms(), env.time_ms);
+    }
     Ok(before.unwrap_or(Reply::OK))
 }
 
@@ -145,8 +148,7 @@ pub(crate) fn getex(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Repl
     }
     let value = Reply::maybe(string(entry)?);
     if entry.value.is_some() && (expiry.is_given() || persists) {
-        entry.changed |= entry.expires_at_ms != expiry.at_ms();
-        entry.expires_at_ms = expiry.at_ms();
+        entry.expire(expiry.at_ms(), env.time_ms);
     }
     Ok(value)
 }

@@ -527,3 +527,26 @@ fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
     assert_eq!(done[0], (0, Err(Reply::Error("TRYAGAIN full".to_owned()))));
     assert_eq!(register.value, Some("kept".into()));
 }
+
+/// Returns the last reply to commands that share a write.
+fn last_of(commands: &[&str]) -> Reply {
+    let (mut answers, _) = together(&mut Register::default(), commands);
+    answers.pop().unwrap().unwrap().unwrap().remove(0)
+}
+
+#[test]
+fn an_expiry_in_the_past_ends_a_key_before_the_next_command() {
+    assert_eq!(last_of(&["set k 5 pxat 1000", "incr k"]), Reply::Integer(1));
+    assert_eq!(last_of(&["set k 5 pxat 1001", "incr k"]), Reply::Integer(6));
+    assert_eq!(last_of(&["set k v", "getex k pxat 1", "get k"]), Reply::Nil);
+}
+
+#[test]
+fn a_score_has_one_zero_and_does_not_overflow() {
+    assert_eq!(
+        last_of(&["zadd k 0 a -0 b", "zrank k a"]),
+        Reply::Integer(0)
+    );
+    assert_eq!(last_of(&["zadd k -inf a"]), Reply::Integer(1));
+    assert!(matches!(last_of(&["zadd k 1e400 a"]), Reply::Error(_)));
+}

@@ -64,7 +64,7 @@ impl Converter<'_> {
         }
         self.allowance.take(0, self.meter)?;
         let whole = value.as_integer().map(|whole| whole.to_string());
-        let text = whole.or_else(|| number(value).map(|number| general(number, 17)));
+        let text = whole.or_else(|| number(value).map(|number| double(number).to_lowercase()));
         Ok(text.map(Bytes::from))
     }
 

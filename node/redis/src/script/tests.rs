@@ -146,7 +146,7 @@ fn replies_become_values() {
 fn numbers_are_written_as_in_redis() {
     replies(
         r"
-        return redis.call('echo', 0.1) => 0.10000000000000001
+        return redis.call('echo', 19.99) => 19.99
         return redis.call('echo', 1e15 + 1) => 1000000000000001
         return redis.call('echo', 1e18) => 1000000000000000000
         return redis.call('echo', 1e100) => 1e+100

@@ -168,7 +168,8 @@ fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
             if SETTINGS.iter().any(is_so) || ENCODINGS.iter().any(|part| name.contains(part)) {
                 return Ok(Reply::OK);
             }
-            let message = format!("'{name}' cannot be set by clients: see node.toml");
+            let message =
+                format!("'{name}' cannot be set: a node has only the settings of node.toml");
             Err(Reply::error(&message))
         }
         (b"resetstat", []) => Ok(Reply::OK),

@@ -54,14 +54,15 @@ where
 {
     let (reader, writer) = split(stream);
     let ((outbox, outgoing), stalls) = (Outbox::new(), Stalls::default());
+    let session = RedisSession::new(front.clone(), outbox, stalls.clone());
     let writer = ReplyWriter {
         stream: writer,
         answers: front.host.buffers.answers.clone(),
         large_replies: front.keys.rations.replies.clone(),
         answer_bytes: Arc::new(AtomicUsize::new(ANSWER_BYTES)),
         stalls: stalls.clone(),
+        left: session.left.clone(),
     };
-    let session = RedisSession::new(front.clone(), outbox, stalls.clone());
     let mut input = Input::new(
         reader,
         front.ahead.clone(),
@@ -175,7 +176,7 @@ impl Conversation {
                     Err(InputEnd::Overflowed) => return Some(overflow(&front)),
                 },
                 message = self.session.subscriber.message() => self.session.answer(message).await.ok()?,
-                () = stalled(self.since) => return None,
+                farewell = stalled(&front, self.since) => return farewell,
             }
         }
     }
@@ -265,14 +266,24 @@ async fn make_room(
 }
 
 /// Waits until a client that has held much memory `since` then is silent or slow for too long. Never
-/// returns for other clients.
-async fn stalled(since: Option<Instant>) {
-    match since {
-        Some(since) => {
-            sleep(STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()))).await;
+/// returns for other clients. A silent client must go before others are refused; it gets an error.
+async fn stalled(front: &Front, since: Option<Instant>) -> Option<Reply> {
+    let Some(since) = since else {
+        return pending().await;
+    };
+    let pool = &front.host.buffers.requests;
+    let wanted = async {
+        sleep(MEMORY_WAIT / 2).await;
+        while !(pool.is_full() && pool.is_awaited()) {
+            sleep(MEMORY_WAIT / 8).await;
         }
-        None => pending().await,
-    }
+    };
+    let patience = STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()));
+    timeout(patience, wanted).await.ok()?;
+    front.host.metrics.refused(Limit::RequestBytesInFlight);
+    let message = "TRYAGAIN a large command or transaction paused while other clients needed its memory; \
+                   nothing of it was applied";
+    Some(Reply::Error(message.to_owned()))
 }
 
 /// Waits until a new connection evicts this unauthenticated one. Never returns after authentication.
@@ -349,10 +360,12 @@ struct ReplyWriter<S> {
     /// The estimated size of a reply.
     answer_bytes: Arc<AtomicUsize>,
     stalls: Stalls,
+    /// Cancelled when a write fails.
+    left: CancellationToken,
 }
 
 impl<S: AsyncWrite> ReplyWriter<S> {
-    /// Sends the buffer to the client and clears it. Returns false if the client is gone or does not read.
+    /// Sends the buffer to the client and clears it. Returns false if the client does not read.
     async fn send(&mut self, buffer: &mut BytesMut) -> bool {
         let written = async {
             self.stream.write_all(buffer).await?;
@@ -380,12 +393,17 @@ impl<S: AsyncWrite> ReplyWriter<S> {
                 }
             }
         };
-        let is_written = tokio::select! {
+        let written = tokio::select! {
             biased;
-            written = written => written.is_ok(),
-            () = given_up => false,
+            written = written => written,
+            () = given_up => return false,
         };
+        // A client may send commands and close without reading. Those still run, so only their replies are
+        // dropped. The connection ends with its input.
+        if written.is_err() {
+            self.left.cancel();
+        }
         buffer.clear();
-        is_written
+        true
     }
 }

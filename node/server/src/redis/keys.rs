@@ -42,14 +42,14 @@ const FRESH: Duration = Duration::from_secs(5);
 pub(super) struct Database {
     pub(super) bucket: String,
     pub(super) kind: BucketKind,
-    /// True if the bucket has a default time to live.
-    pub(super) has_ttl: bool,
+    /// The bucket's default time to live, in milliseconds.
+    ttl_ms: Option<u64>,
 }
 
 impl Database {
     /// Refuses a command that cannot keep its promise because of the bucket's time to live.
     pub(super) fn check_expiry(&self, name: &str) -> Result<(), Reply> {
-        if self.has_ttl && name == "persist" {
+        if self.ttl_ms.is_some() && name == "persist" {
             let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
             return Err(Reply::error(&message));
         }
@@ -63,6 +63,8 @@ type BucketAndKey = (Arc<str>, Name);
 struct ReplySender {
     sender: oneshot::Sender<Outcome>,
     held: ByteLease,
+    /// The time to live that the bucket had at the submission. A busy queue outlives a change of it.
+    ttl_ms: Option<u64>,
 }
 
 /// Returns the error for a response that does not fit its request.
@@ -167,7 +169,11 @@ impl KeyQueues {
     ) -> oneshot::Receiver<Outcome> {
         let ((sender, answers), held) = (oneshot::channel(), self.rations.replies.charge(0));
         let job = Submission {
-            waiter: ReplySender { sender, held },
+            waiter: ReplySender {
+                sender,
+                held,
+                ttl_ms: database.ttl_ms,
+            },
             steps,
             watched,
         };
@@ -218,6 +224,7 @@ impl KeyQueues {
         let mut slow = None;
         while let Some(jobs) = self.take(&place, answer.is_none()) {
             for job in jobs {
+                env.ttl_ms = job.waiter.ttl_ms;
                 queue.push(job);
             }
             let (is_light, keys) = (queue.is_light(answer.as_ref()), self.clone());
@@ -236,7 +243,7 @@ impl KeyQueues {
             if !turn.done.is_empty() {
                 line.leave();
             }
-            for (ReplySender { sender, held }, answers) in turn.done {
+            for (ReplySender { sender, held, .. }, answers) in turn.done {
                 // Ignore a send error: the Redis client has disconnected.
                 drop(sender.send((answers, Some(held))));
             }
@@ -324,7 +331,7 @@ impl KeyQueues {
                 mode: info.mode,
                 is_sorted: info.sorted,
             },
-            has_ttl: info.ttl_ms != 0,
+            ttl_ms: Some(info.ttl_ms).filter(|ttl_ms| *ttl_ms > 0),
         });
         let entry = (Instant::now(), database.clone());
         self.inner().databases.insert(number, entry);

@@ -4,9 +4,11 @@ use std::{future::pending, pin::pin, sync::atomic::Ordering, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use quorate_redis::{blocking::BlockingPop, plan::check_key, queue::reply_of, resp::Reply};
+use quorate_redis::{
+    blocking::BlockingPop, command::KeyCommand, plan::check_key, queue::reply_of, resp::Reply,
+};
 use quorate_wire::{Limit, Name};
-use tokio::time::sleep;
+use tokio::{task::yield_now, time::sleep};
 
 use super::{keys::Database, outbox::one, session::RedisSession};
 use crate::buffers::no_memory;
@@ -31,25 +33,43 @@ impl RedisSession {
         keys.iter().try_for_each(|key| check_key(key))?;
         let database = self.database().await?;
         database.kind.check_plain(name)?;
+        // Even the first attempt may take long, so the connection must notice from now on that its client
+        // leaves. It gets a turn to see whether that has happened already.
+        let _stall = may_wait.then(|| self.stalls.begin());
+        yield_now().await;
         for key in keys {
             self.in_time()?;
-            if let Some(reply) = self.attempt(&database, pop, key).await {
+            if let Some(reply) = self.attempt(&database, pop, key, may_wait).await {
                 return Ok(reply);
             }
         }
         if !may_wait {
             return Ok(Reply::NilArray);
         }
-        let (_stall, blocked) = (self.stalls.begin(), &self.front.stats.blocked);
+        let blocked = &self.front.stats.blocked;
         blocked.fetch_add(1, Ordering::Relaxed);
         let reply = self.wait_and_pop(&database, pop, name, keys, wait).await;
         blocked.fetch_sub(1, Ordering::Relaxed);
         reply
     }
 
-    /// Returns the element or an error, or `None` if the key is empty.
-    async fn attempt(&self, database: &Database, pop: BlockingPop, key: &Bytes) -> Option<Reply> {
-        let (name, step) = (Name::plain(key.clone()), pop.attempt(key.clone()));
+    /// Returns the element or an error, or `None` if the key is empty. A pop that `may_wait` takes nothing
+    /// for a client that has left by the time when the key has been read.
+    async fn attempt(
+        &self,
+        database: &Database,
+        pop: BlockingPop,
+        key: &Bytes,
+        may_wait: bool,
+    ) -> Option<Reply> {
+        let (name, take) = (Name::plain(key.clone()), pop.attempt(key.clone()));
+        let left = self.left.clone();
+        let step = KeyCommand::custom(true, key.len(), move |entry, env| {
+            if may_wait && left.is_cancelled() {
+                return Reply::NilArray;
+            }
+            take.run(entry, env)
+        });
         let reply = one(self.front.keys.submit(database, name, vec![step], None)).await;
         (reply != Reply::NilArray).then_some(reply)
     }
@@ -89,7 +109,7 @@ impl RedisSession {
                 () = &mut over => return Ok(Reply::NilArray),
                 Some(place) = places.next() => place?,
             };
-            let is_stuck = match self.attempt(database, pop, place.key()).await {
+            let is_stuck = match self.attempt(database, pop, place.key(), true).await {
                 // As in Redis, a value of another type does not end the waiting.
                 Some(Reply::Error(error)) if error.starts_with("WRONGTYPE") => true,
                 Some(reply) => return Ok(reply),

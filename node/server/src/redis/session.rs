@@ -105,6 +105,12 @@ impl RedisSession {
         self.user.is_some()
     }
 
+    fn only_reads(&self) -> bool {
+        self.user
+            .as_ref()
+            .is_some_and(|user| user.role == Role::Read)
+    }
+
     /// Queues a reply behind those of all earlier commands.
     pub(super) async fn answer(&mut self, reply: Reply) -> Result<(), Over> {
         self.outbox
@@ -437,6 +443,9 @@ impl RedisSession {
                 front.channels.publish(&front.host, name, rest).await
             }
             "pubsub" => front.channels.describe(rest).await,
+            "script" if rest[0].eq_ignore_ascii_case(b"flush") && self.only_reads() => Err(error(
+                "NOPERM the token only permits reading, and SCRIPT FLUSH concerns all clients",
+            )),
             "script" => front.scripts.answer(&front.keys, rest).await,
             "ping" if self.who.version == 2 && self.subscriber.is_subscribed() => {
                 Subscriber::pong(rest)
