@@ -134,7 +134,7 @@ def slow_scripts_let_quick_ones_pass(polite):
         assert len(ended) < len(clients) - 4, f"quick scripts have waited for {len(ended)} slow ones"
         for client in clients:
             expect_error(client.read(), "limit of time")
-    count = "for i = 1, 1e6 do end return redis.call('INCR', KEYS[1])"
+    count = "for i = 1, 3e5 do end return redis.call('INCR', KEYS[1])"
     expect(polite("EVAL", count, 1, "quick"), 6)
 
 

@@ -465,13 +465,15 @@ impl Deadline for Alarm {
     }
 }
 
+type Done = Vec<(usize, Replies)>;
+
 /// Runs the queue until it is idle or puts a submission off. Returns who is done, and the read that is next.
 fn until_put_off(
     queue: &mut KeyQueue<usize>,
     register: &mut Register,
     mut answer: Option<Response>,
     alarm: Option<&Arc<Alarm>>,
-) -> (Vec<(usize, Replies)>, Option<(Lack, Request)>) {
+) -> (Done, Option<(Lack, Request)>) {
     let (mut env, mut done) = (Env::new(1), Vec::new());
     loop {
         env.deadline = alarm.map(|alarm| {
