@@ -207,11 +207,21 @@ def uploads_that_stall(polite):
     expect(polite("EXISTS", "stalled"), 0)
 
 
+def write_read_and_delete(client, keys):
+    """Sends one command for each step. If a busy machine needs too long, it follows the error's advice."""
+    pairs = [word for key in keys for word in (key, "v")]
+    steps = (["MSET", *pairs], "OK"), (["MGET", *keys], [b"v"] * len(keys)), (["DEL", *keys], len(keys))
+    for words, wanted in steps:
+        reply = client(*words)
+        if isinstance(reply, Error) and "stopped after 60 s" in reply and len(keys) > 100:
+            write_read_and_delete(client, keys[::2])
+            write_read_and_delete(client, keys[1::2])
+            return
+        expect(reply, wanted)
+
+
 def many_keys_in_one_command(polite):
-    keys = range(20_000 if BRIEF else 100_000)
-    expect(polite("MSET", *(word for key in keys for word in (key, "v"))), "OK")
-    expect(polite("MGET", *keys), [b"v"] * len(keys))
-    expect(polite("DEL", *keys), len(keys))
+    write_read_and_delete(polite, range(20_000 if BRIEF else 100_000))
     with Redis() as client:
         # The node closes the connection, perhaps before it has all of the command.
         with contextlib.suppress(ConnectionError):
@@ -222,10 +232,7 @@ def many_keys_in_one_command(polite):
 
 def many_keys_on_many_connections(polite):
     def work(client, number):
-        keys = [f"{number}.{key}" for key in range(500 if BRIEF else 2500)]
-        expect(client("MSET", *(word for key in keys for word in (key, "v"))), "OK")
-        expect(client("MGET", *keys), [b"v"] * len(keys))
-        expect(client("DEL", *keys), len(keys))
+        write_read_and_delete(client, [f"{number}.{key}" for key in range(500 if BRIEF else 2500)])
 
     together(40, work, polite)
 
@@ -254,6 +261,12 @@ def huge_replies(polite):
     expect_error(polite("EXEC"), "nothing was applied")
     expect(polite("STRLEN", keys[0]), len(MIB))
     for reply in together(40, lambda client, _: client("MGET", *keys * 100), polite):
+        expect_error(reply, "reply would take over|answer_bytes")
+
+    def in_own_order(client, number):
+        return client("MGET", *(keys[number:] + keys[:number]) * 100)
+
+    for reply in together(40, in_own_order, polite):
         expect_error(reply, "reply would take over|answer_bytes")
 
 

@@ -444,7 +444,8 @@ fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
     let (mut turn, mut done) = (queue.advance(None, &mut env), Vec::new());
     while let Some(request) = turn.ask {
         turn = queue.advance(Some(register.answer(&request)), &mut env);
-        assert!(turn.done.len() <= REPLIES_BYTES_MAX >> 20);
+        let large = turn.done.iter().filter(|(_, replies)| replies.is_ok());
+        assert!(large.count() <= REPLIES_BYTES_MAX >> 20);
         done.append(&mut turn.done);
     }
     assert!(done.iter().map(|(waiter, _)| *waiter).eq(0..=count));

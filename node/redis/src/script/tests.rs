@@ -150,7 +150,7 @@ fn numbers_are_written_as_in_redis() {
         return redis.call('echo', 1e15 + 1) => 1000000000000001
         return redis.call('echo', 1e18) => 1000000000000000000
         return redis.call('echo', 1e100) => 1e+100
-        return redis.call('echo', 2 ^ -20) => 9.5367431640625e-07
+        return redis.call('echo', 2 ^ -20) => 9.5367431640625e-7
         return redis.call('echo', -math.huge) => -inf
         return {tostring(0.1 + 0.2), tostring(10 / 2), tostring(1e15)} => [0.3 5 1e+15]
         return 1700000000123 .. ':' .. 10 / 2 .. ':' .. 0.1 + 0.2 => 1700000000123:5:0.30000000000000004

@@ -73,6 +73,8 @@ pub(crate) struct Front {
     pub(super) ahead: Arc<BytePool>,
     /// A permit for each further step of a command on many keys.
     pub(super) steps: Semaphore,
+    /// Counts the values that unfinished commands on many keys have read. Their memory is counted elsewhere.
+    pub(super) gathered: Arc<BytePool>,
     /// The memory for the pages of keys that listings are fetching.
     pub(super) pages: Arc<BytePool>,
     pub(super) multi: RedisMulti,
@@ -107,6 +109,7 @@ impl Front {
             lines: Lines::default(),
             ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
             steps: Semaphore::new(SHARED_STEPS_MAX),
+            gathered: BytePool::new(host.buffers.answers.max() / 2),
             pages: host.buffers.answers.part(PAGE_PARTS),
             multi,
             pipeline,
@@ -148,6 +151,18 @@ impl Front {
         if SMALL_BYTES < held.bytes() && answers.is_full() {
             let room = reserve_in_time(answers, held.bytes()).await;
             room.ok_or_else(|| self.no_room())?;
+        }
+        Ok(())
+    }
+
+    /// Adds a value to what a command has `gathered`. Fails if the memory for answers is full, and other such
+    /// commands hold half of it. They would all wait for each other, and every other request with them.
+    pub(super) fn gather(&self, gathered: &mut ByteLease, bytes: usize) -> Result<(), Reply> {
+        if !gathered.try_grow(bytes) {
+            gathered.grow(bytes);
+            if SMALL_BYTES < gathered.bytes() && self.host.buffers.answers.is_full() {
+                return Err(self.no_room());
+            }
         }
         Ok(())
     }

@@ -326,6 +326,7 @@ impl RedisSession {
         let (mut bytes, mut has_failed, mut permits) = (0, false, Vec::new());
         // The memory of the tiny values. Larger ones are counted one by one.
         let mut held = self.front.host.buffers.answers.charge(0);
+        let mut gathered = self.front.gathered.charge(0);
         loop {
             let width = (self.front.window() / COMMAND_BYTES).min(STEPS_MAX);
             while !has_failed && receivers.len() < width && steps.len() > 0 {
@@ -353,12 +354,12 @@ impl RedisSession {
             bytes += reply.bytes() - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
             let mut go_on = self.front.check_reply(bytes);
-            if !has_failed
-                && let Reply::Bulk(value) = &reply
-                && value.len() <= TINY_BYTES
-            {
-                held.grow(value.len());
-                go_on = go_on.and(self.front.await_room(&held).await);
+            if !has_failed && let Reply::Bulk(value) = &reply {
+                go_on = go_on.and_then(|()| self.front.gather(&mut gathered, value.len()));
+                if go_on.is_ok() && value.len() <= TINY_BYTES {
+                    held.grow(value.len());
+                    go_on = self.front.await_room(&held).await;
+                }
             }
             let go_on = go_on.and_then(|()| {
                 if steps.len() == 0 {
@@ -373,6 +374,11 @@ impl RedisSession {
             if !has_failed && let Err(error) = go_on {
                 has_failed = true;
                 replies.push(error);
+            }
+            // Only reads return values. A failed read frees them at once, and need not wait for its steps.
+            if has_failed && gathered.bytes() > 0 {
+                replies.retain(|reply| matches!(reply, Reply::Error(_)));
+                return replies;
             }
         }
     }
