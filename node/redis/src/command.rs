@@ -392,7 +392,7 @@ pub fn unite(name: &str, sets: Vec<Reply>, most: usize) -> Result<Reply, Reply> 
 pub struct KeyCommand {
     action: KeyAction,
     /// True if the command may write.
-    pub(crate) writes: bool,
+    pub writes: bool,
     /// The command's effect, if it can be carried out without reading the key first.
     pub(crate) known: Shortcut,
     /// An estimate of the bytes that this command has to process, not counting the key's stored value.

@@ -10,7 +10,10 @@ use std::sync::{
 use quorate_core::message::Principal;
 use quorate_redis::{queue::reply_of, resp::Reply};
 use quorate_wire::Limit;
-use tokio::sync::{Semaphore, watch};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::sleep,
+};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{
     sync::{CancellationToken, WaitForCancellationFutureOwned},
@@ -27,7 +30,7 @@ use super::{
     waiting::Lines,
 };
 use crate::{
-    buffers::{no_memory, reserve_in_time},
+    buffers::{MEMORY_WAIT, no_memory, reserve_in_time},
     config::{RedisMulti, RedisPipeline},
     host::Host,
     pool::{ByteLease, BytePool, SMALL_BYTES},
@@ -73,8 +76,6 @@ pub(crate) struct Front {
     pub(super) ahead: Arc<BytePool>,
     /// A permit for each further step of a command on many keys.
     pub(super) steps: Semaphore,
-    /// Counts the values that unfinished commands on many keys have read. Their memory is counted elsewhere.
-    pub(super) gathered: Arc<BytePool>,
     /// The memory for the pages of keys that listings are fetching.
     pub(super) pages: Arc<BytePool>,
     pub(super) multi: RedisMulti,
@@ -109,7 +110,6 @@ impl Front {
             lines: Lines::default(),
             ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
             steps: Semaphore::new(SHARED_STEPS_MAX),
-            gathered: BytePool::new(host.buffers.answers.max() / 2),
             pages: host.buffers.answers.part(PAGE_PARTS),
             multi,
             pipeline,
@@ -155,16 +155,16 @@ impl Front {
         Ok(())
     }
 
-    /// Adds a value to what a command has `gathered`. Fails if the memory for answers is full, and other such
-    /// commands hold half of it. They would all wait for each other, and every other request with them.
-    pub(super) fn gather(&self, gathered: &mut ByteLease, bytes: usize) -> Result<(), Reply> {
-        if !gathered.try_grow(bytes) {
-            gathered.grow(bytes);
-            if SMALL_BYTES < gathered.bytes() && self.host.buffers.answers.is_full() {
-                return Err(self.no_room());
+    /// Completes once some time has passed, the memory for answers is full, and the caller `holds` some.
+    /// Commands that keep values while they wait for more block each other, and every other request. So they
+    /// give up before those others are refused.
+    pub(super) async fn jammed(&self, holds: impl Fn() -> bool) {
+        loop {
+            sleep(MEMORY_WAIT / 4).await;
+            if self.host.buffers.answers.is_full() && holds() {
+                return;
             }
         }
-        Ok(())
     }
 
     /// Returns the error for a reply that finds no memory.

@@ -29,6 +29,7 @@ use super::{
 use crate::{
     buffers::TINY_BYTES,
     config::{REDIS_DATABASES, RedisPipeline},
+    pool::SMALL_BYTES,
 };
 
 /// The interval at which a session checks that its bearer token is still valid.
@@ -324,9 +325,9 @@ impl RedisSession {
     pub(super) async fn run(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
         let (mut replies, mut receivers) = (Vec::new(), VecDeque::new());
         let (mut bytes, mut has_failed, mut permits) = (0, false, Vec::new());
+        let mut writes = false;
         // The memory of the tiny values. Larger ones are counted one by one.
         let mut held = self.front.host.buffers.answers.charge(0);
-        let mut gathered = self.front.gathered.charge(0);
         loop {
             let width = (self.front.window() / COMMAND_BYTES).min(STEPS_MAX);
             while !has_failed && receivers.len() < width && steps.len() > 0 {
@@ -337,6 +338,7 @@ impl RedisSession {
                     permits.push(permit);
                 }
                 let (name, step) = steps.next().expect("a step is left");
+                writes |= step.writes;
                 receivers.push_back(self.front.keys.submit(database, name, vec![step], None));
             }
             permits.truncate(receivers.len().saturating_sub(OWN_STEPS));
@@ -349,17 +351,22 @@ impl RedisSession {
                 }
                 return replies;
             };
-            let reply = one(oldest).await;
+            let holds = || SMALL_BYTES < bytes || receivers.iter().any(|later| !later.is_empty());
+            let reply = tokio::select! {
+                biased;
+                reply = one(oldest) => reply,
+                () = self.front.jammed(holds), if !writes => self.front.no_room(),
+            };
             // The reply's own size is bounded by that of the command, which is counted already.
             bytes += reply.bytes() - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
             let mut go_on = self.front.check_reply(bytes);
-            if !has_failed && let Reply::Bulk(value) = &reply {
-                go_on = go_on.and_then(|()| self.front.gather(&mut gathered, value.len()));
-                if go_on.is_ok() && value.len() <= TINY_BYTES {
-                    held.grow(value.len());
-                    go_on = self.front.await_room(&held).await;
-                }
+            if !has_failed
+                && let Reply::Bulk(value) = &reply
+                && value.len() <= TINY_BYTES
+            {
+                held.grow(value.len());
+                go_on = go_on.and(self.front.await_room(&held).await);
             }
             let go_on = go_on.and_then(|()| {
                 if steps.len() == 0 {
@@ -368,17 +375,14 @@ impl RedisSession {
                     self.in_time()
                 }
             });
-            // A reply that nobody will see must not hold memory.
-            let is_needed = !has_failed || !matches!(reply, Reply::Bulk(_));
-            replies.extend(is_needed.then_some(reply));
+            replies.push(reply);
             if !has_failed && let Err(error) = go_on {
                 has_failed = true;
                 replies.push(error);
             }
-            // Only reads return values. A failed read frees them at once, and need not wait for its steps.
-            if has_failed && gathered.bytes() > 0 {
-                replies.retain(|reply| matches!(reply, Reply::Error(_)));
-                return replies;
+            // A failed read frees its values at once, and need not wait for its other steps.
+            if has_failed && !writes {
+                return Vec::from_iter(replies.pop());
             }
         }
     }
