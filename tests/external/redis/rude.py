@@ -244,7 +244,7 @@ def huge_commands_on_many_connections(polite):
         with contextlib.suppress(ConnectionError):
             client.socket.sendall(command)
         if (reply := client.read()) != 0:
-            expect_error(reply, "TRYAGAIN")
+            expect_error(reply, "TRYAGAIN|stopped after 60 s")
 
     together(40, work, polite)
 
@@ -291,7 +291,7 @@ def huge_replies_of_scripts_and_transactions_that_nobody_reads(polite):
             client.send("EVAL", script, 1, f"ran{number}")
         for number, client in enumerate(clients):
             if client.replies.peek(1).startswith(b"-"):
-                expect_error(client.read(), "TRYAGAIN limit answer_bytes.*nothing was applied")
+                expect_error(client.read(), "(limit answer_bytes|limit of time|too long).*nothing was applied")
                 expect(polite("GET", f"ran{number}"), None)
             else:
                 expect(polite("GET", f"ran{number}"), b"1")

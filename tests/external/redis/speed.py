@@ -13,6 +13,7 @@ import urllib.parse
 import cluster
 
 ROUNDS = 3
+ROUND_SECONDS = 2
 CLIENTS = 50
 MESSAGES = 2000
 # A fixed window: count the call, start the window at the first one, and tell how long it still lasts.
@@ -34,11 +35,12 @@ def rate(keys, requests, *command):
     return float(list(csv.DictReader(lines.splitlines()))[0]["rps"])
 
 
-def limiter(keys, requests):
+def limiter(keys):
     sha = output("redis-cli", "SCRIPT", "LOAD", LIMITER).strip()
     commands = ["INCR", "count:__rand_int__"], ["EVALSHA", sha, 1, "limit:__rand_int__", 60_000]
-    # The first round warms up.
-    rounds = [[rate(keys, requests, *command) for command in commands] for _ in range(1 + ROUNDS)][1:]
+    # A short run warms up, and tells how many requests fill a round.
+    runs = [(max(CLIENTS, int(ROUND_SECONDS * rate(keys, 2000, *command))), *command) for command in commands]
+    rounds = [[rate(keys, *run) for run in runs] for _ in range(ROUNDS)]
     incr, script = map(statistics.median, zip(*rounds))
     ratios = sorted(script / incr for incr, script in rounds)
     print(
@@ -81,5 +83,5 @@ def publishing():
 while output("redis-cli", "SET", "ready", 1).strip() != "OK":
     time.sleep(0.1)
 publishing()
-limiter(keys=1000, requests=10_000)
-limiter(keys=1, requests=30_000)
+limiter(keys=1000)
+limiter(keys=1)

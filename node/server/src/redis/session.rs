@@ -37,7 +37,7 @@ const CHECKED_FOR: Duration = Duration::from_secs(10);
 /// The most steps of one command that are in progress at a time.
 const STEPS_MAX: usize = 256;
 /// So many of them need no permit from the node, so no command waits for another.
-const OWN_STEPS: usize = 8;
+const OWN_STEPS: usize = 4;
 /// The memory of a command or step in progress, in addition to its words.
 pub(super) const COMMAND_BYTES: usize = 1 << 10;
 /// After this time, a command that needs many requests starts no further one.
