@@ -176,15 +176,55 @@ fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_
 #[test]
 fn a_node_that_is_not_ready_still_selects_a_database() {
     let dev = Dev::start();
-    (1..=3).for_each(|number| dev.node("kill", number));
+    (2..=3).for_each(|number| dev.node("kill", number));
     // Alone, a node waits some time for the others before it calls itself ready. `dev node start` waits too.
-    thread::scope(|scope| {
-        scope.spawn(|| dev.run(&words("dev node start 1")));
-        let (selected, client) = wait_until("the node answers", || {
+    // On a slow machine the client may miss that time, and then the node starts again.
+    wait_until("a client meets the node while it loads", || {
+        dev.node("kill", 1);
+        thread::scope(|scope| {
+            scope.spawn(|| dev.run(&words("dev node start 1")));
             let mut redis = Redis::open(&dev, 1);
-            redis.try_ask("SELECT 1").zip(redis.try_ask("CLIENT INFO"))
-        });
-        assert_eq!(selected, "+OK");
-        assert!(client.to_string().contains(" db=1"), "{client}");
+            assert_eq!(redis.try_ask("SELECT 1")?, "+OK");
+            let client = redis.try_ask("CLIENT INFO")?;
+            assert!(client.to_string().contains(" db=1"), "{client}");
+            // A node that still loads after `SELECT` was loading during it.
+            begins(&redis.try_ask("GET key")?, "-LOADING").then_some(())
+        })
     });
+}
+
+#[test]
+fn a_blocking_pop_takes_nothing_for_a_client_that_left_before_its_first_attempt() {
+    let dev = Dev::of(1);
+    let (mut gone, mut other) = (Redis::ready(&dev, 1), Redis::ready(&dev, 1));
+    assert_eq!(other.ask("RPUSH jobs job"), 1);
+    // The first pop holds up the second until the node has seen that the client is gone.
+    let commands = ["BLPOP empty 0", "BLPOP jobs 0", "SET done 1"];
+    let commands = commands.map(|command| encode(command.split(' ')));
+    gone.write(&commands.concat()).unwrap();
+    drop(gone);
+    wait_until("the last command runs", || other.ask("EXISTS done") == 1);
+    assert_eq!(other.ask("LLEN jobs"), 1);
+}
+
+#[test]
+fn a_client_may_send_a_pipeline_and_close_without_reading() {
+    let dev = Dev::of(1);
+    let (mut gone, mut other) = (Redis::ready(&dev, 1), Redis::ready(&dev, 1));
+    let commands = (0..100).map(|number| encode(["SET", &number.to_string(), "v"]));
+    gone.write(&commands.collect::<String>()).unwrap();
+    drop(gone);
+    wait_until("all commands run", || other.ask("DBSIZE") == 100);
+}
+
+#[test]
+fn the_next_command_of_a_write_sees_the_ttl_of_the_bucket() {
+    let dev = Dev::of(1);
+    dev.insist(&words("bucket create redis --mode strong --ttl 1h"));
+    let mut redis = Redis::ready(&dev, 1);
+    let limiter = "MULTI, INCR calls, EXPIRE calls 10 NX, TTL calls, EXEC";
+    assert_eq!(last_of(&mut redis, limiter), json!([1, 0, 3600]));
+    let script = "redis.call('SET', KEYS[1], 1) return redis.call('TTL', KEYS[1])";
+    redis.write(&encode(["EVAL", script, "1", "key"])).unwrap();
+    assert_eq!(redis.read(), 3600);
 }

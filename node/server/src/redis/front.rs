@@ -10,7 +10,10 @@ use std::sync::{
 use quorate_core::message::Principal;
 use quorate_redis::{queue::reply_of, resp::Reply};
 use quorate_wire::Limit;
-use tokio::sync::{Semaphore, watch};
+use tokio::{
+    sync::{Semaphore, watch},
+    time::sleep,
+};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::{
     sync::{CancellationToken, WaitForCancellationFutureOwned},
@@ -27,12 +30,19 @@ use super::{
     waiting::Lines,
 };
 use crate::{
-    buffers::{no_memory, reserve_in_time},
+    buffers::{MEMORY_WAIT, no_memory, reserve_in_time},
     config::{RedisMulti, RedisPipeline},
     host::Host,
-    pool::{ByteLease, BytePool},
+    pool::{ByteLease, BytePool, SMALL_BYTES},
     token::Tokens,
 };
+
+/// Pages of keys get one of this many parts of the memory for answers.
+const PAGE_PARTS: usize = 8;
+
+/// The most steps in progress of all commands on many keys, beyond the few that each may always have. More
+/// would be no faster, and the requests of other clients would time out behind them.
+const SHARED_STEPS_MAX: usize = 256;
 
 /// The settings of the Redis interface.
 pub(crate) struct RedisSettings {
@@ -64,6 +74,10 @@ pub(crate) struct Front {
     pub(super) lines: Lines,
     /// The memory for the input of stalled connections.
     pub(super) ahead: Arc<BytePool>,
+    /// A permit for each further step of a command on many keys.
+    pub(super) steps: Semaphore,
+    /// The memory for the pages of keys that listings are fetching.
+    pub(super) pages: Arc<BytePool>,
     pub(super) multi: RedisMulti,
     pub(super) pipeline: RedisPipeline,
     sessions: AtomicU64,
@@ -95,6 +109,8 @@ impl Front {
             scripts: Scripts::new(),
             lines: Lines::default(),
             ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
+            steps: Semaphore::new(SHARED_STEPS_MAX),
+            pages: host.buffers.answers.part(PAGE_PARTS),
             multi,
             pipeline,
             keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
@@ -128,10 +144,32 @@ impl Front {
         self.host.buffers.answers.max() / 2
     }
 
-    /// Takes `bytes` of the memory for answers. A large reply waits while that is full, and then fails.
-    pub(super) async fn reserve_reply(&self, bytes: usize) -> Result<ByteLease, Reply> {
-        let lease = reserve_in_time(&self.host.buffers.answers, bytes).await;
-        lease.ok_or_else(|| reply_of(&no_memory(Limit::AnswerBytes, &self.host.metrics)))
+    /// Lets a reply that is put together from many requests grow further. A large one waits while the memory
+    /// for answers is full, and then fails.
+    pub(super) async fn await_room(&self, held: &ByteLease) -> Result<(), Reply> {
+        let answers = &self.host.buffers.answers;
+        if SMALL_BYTES < held.bytes() && answers.is_full() {
+            let room = reserve_in_time(answers, held.bytes()).await;
+            room.ok_or_else(|| self.no_room())?;
+        }
+        Ok(())
+    }
+
+    /// Completes once some time has passed, the memory for answers is full, and the caller `holds` some.
+    /// Commands that keep values while they wait for more block each other, and every other request. So they
+    /// give up before those others are refused.
+    pub(super) async fn jammed(&self, holds: impl Fn() -> bool) {
+        loop {
+            sleep(MEMORY_WAIT / 4).await;
+            if self.host.buffers.answers.is_full() && holds() {
+                return;
+            }
+        }
+    }
+
+    /// Returns the error for a reply that finds no memory.
+    pub(super) fn no_room(&self) -> Reply {
+        reply_of(&no_memory(Limit::AnswerBytes, &self.host.metrics))
     }
 
     /// Fails if a reply that is put together from many requests has become too large.
