@@ -117,6 +117,7 @@ fn options(members: usize) -> Options {
             node: node(1),
             uuid: OWN,
             boot: 1,
+            starts: 1,
             lease_start: 1,
             lease_end: 1 << 20,
             rebuilding: false,

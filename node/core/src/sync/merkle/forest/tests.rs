@@ -101,6 +101,7 @@ impl ForestFixture {
             node: NodeId::new(1),
             uuid: NodeUuid::new(7),
             boot: 1,
+            starts: 1,
             lease_start: 1,
             lease_end: 1_000,
             rebuilding: false,
