@@ -109,20 +109,40 @@ impl Cut {
     /// Wraps the node's UDP socket so that it drops the packets that would cross a simulated network
     /// partition.
     pub(super) fn around(self, socket: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
-        Arc::new(CutSocket { socket, cut: self })
+        self.divert(socket, |_| {})
+    }
+
+    /// Wraps the node's UDP socket so that it gives the packets for another side to `across`.
+    pub(super) fn divert(
+        self,
+        socket: Arc<dyn AsyncUdpSocket>,
+        across: impl Fn(&Transmit<'_>) + Send + Sync + 'static,
+    ) -> Arc<dyn AsyncUdpSocket> {
+        Arc::new(CutSocket {
+            socket,
+            cut: self,
+            across,
+        })
     }
 }
 
-/// A socket that drops the packets that would cross a simulated network partition, and reports them as sent.
-#[derive(Debug)]
-struct CutSocket {
+/// A socket that gives the packets for another side to `across`, and reports them as sent.
+struct CutSocket<F> {
     socket: Arc<dyn AsyncUdpSocket>,
     cut: Cut,
+    across: F,
 }
 
-impl AsyncUdpSocket for CutSocket {
+impl<F> fmt::Debug for CutSocket<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cut.fmt(f)
+    }
+}
+
+impl<F: Fn(&Transmit<'_>) + Send + Sync + 'static> AsyncUdpSocket for CutSocket<F> {
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
         if self.cut.separates(transmit.destination) {
+            (self.across)(transmit);
             return Ok(());
         }
         self.socket.try_send(transmit)

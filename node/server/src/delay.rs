@@ -4,17 +4,13 @@
 //! back the packets that it sends to another site. Clients are in no site, and see no delay.
 
 use std::{
-    io::{self, IoSliceMut},
     net::{IpAddr, SocketAddr},
-    pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
-    time::Duration,
 };
 
 use quinn::{
-    AsyncUdpSocket, UdpPoller,
-    udp::{EcnCodepoint, RecvMeta, Transmit},
+    AsyncUdpSocket,
+    udp::{EcnCodepoint, Transmit},
 };
 use tokio::{
     sync::mpsc,
@@ -40,11 +36,18 @@ pub(super) fn around(
     let (held, due) = mpsc::channel(HELD_MAX);
     // The task ends when the wrapper is dropped, and its queue is empty.
     tokio::spawn(release(due, socket.clone()));
-    Arc::new(DelaySocket {
-        socket,
-        sites,
-        delay: delay.each_way.0,
-        held,
+    let delay = delay.each_way.0;
+    sites.divert(socket, move |transmit| {
+        if let Ok(room) = held.try_reserve() {
+            room.send(HeldSend {
+                due: Instant::now() + delay,
+                destination: transmit.destination,
+                ecn: transmit.ecn,
+                contents: transmit.contents.to_vec(),
+                segment_size: transmit.segment_size,
+                src_ip: transmit.src_ip,
+            });
+        }
     })
 }
 
@@ -73,62 +76,5 @@ async fn release(mut held: mpsc::Receiver<HeldSend>, socket: Arc<dyn AsyncUdpSoc
             segment_size: send.segment_size,
             src_ip: send.src_ip,
         });
-    }
-}
-
-/// A socket that holds back the packets to other sites, and reports them as sent.
-#[derive(Debug)]
-struct DelaySocket {
-    socket: Arc<dyn AsyncUdpSocket>,
-    sites: Cut,
-    delay: Duration,
-    held: mpsc::Sender<HeldSend>,
-}
-
-impl AsyncUdpSocket for DelaySocket {
-    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if !self.sites.separates(transmit.destination) {
-            return self.socket.try_send(transmit);
-        }
-        if let Ok(room) = self.held.try_reserve() {
-            room.send(HeldSend {
-                due: Instant::now() + self.delay,
-                destination: transmit.destination,
-                ecn: transmit.ecn,
-                contents: transmit.contents.to_vec(),
-                segment_size: transmit.segment_size,
-                src_ip: transmit.src_ip,
-            });
-        }
-        Ok(())
-    }
-
-    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        self.socket.clone().create_io_poller()
-    }
-
-    fn poll_recv(
-        &self,
-        cx: &mut Context<'_>,
-        buffers: &mut [IoSliceMut<'_>],
-        meta: &mut [RecvMeta],
-    ) -> Poll<io::Result<usize>> {
-        self.socket.poll_recv(cx, buffers, meta)
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
-    }
-
-    fn max_transmit_segments(&self) -> usize {
-        self.socket.max_transmit_segments()
-    }
-
-    fn max_receive_segments(&self) -> usize {
-        self.socket.max_receive_segments()
-    }
-
-    fn may_fragment(&self) -> bool {
-        self.socket.may_fragment()
     }
 }
