@@ -11,7 +11,7 @@
 use std::{
     fmt::Write as _,
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::atomic::{AtomicU32, Ordering},
 };
@@ -31,12 +31,19 @@ pub(crate) struct Lan {
     dir: TempDir,
     /// The prefix of the names of the cluster's network namespaces.
     name: String,
+    /// The nodes that have been started.
     nodes: Vec<Child>,
 }
 
 impl Lan {
     /// Starts a cluster, and waits until all nodes are up.
     pub(crate) fn of(nodes: usize) -> Self {
+        Self::in_sites(&vec!["main"; nodes], nodes)
+    }
+
+    /// Prepares a node for each entry of `sites`. Starts the first `founders` as a cluster, and waits until
+    /// they are up. The others wait for [`Self::add`].
+    pub(crate) fn in_sites(sites: &[&str], founders: usize) -> Self {
         static LANS: AtomicU32 = AtomicU32::new(0);
         let number = LANS.fetch_add(1, Ordering::Relaxed);
         remove_orphans();
@@ -45,25 +52,48 @@ impl Lan {
             name: format!("{PREFIX}{}-{number}", std::process::id()),
             nodes: Vec::new(),
         };
-        if let Err(problem) = lan.lay_cables(nodes) {
+        if let Err(problem) = lan.lay_cables(sites.len()) {
             panic!("this test needs root and `ip` (Debian: apt-get install iproute2): {problem}");
         }
-        lan.furnish(nodes);
-        for number in 1..=nodes {
-            let child = lan
-                .within(number)
-                .args(["serve", "--config", &format!("node{number}/node.toml")])
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(fs::File::create(lan.log(number)).expect("a log"))
-                .spawn();
-            lan.nodes.push(child.expect("the quorate binary runs"));
-        }
-        let all: Vec<usize> = (1..=nodes).collect();
-        for number in 1..=nodes {
-            lan.wait_until_up(number, &all);
-        }
+        lan.furnish(sites, founders);
+        lan.add(founders);
+        lan.wait_until_all_are_up();
         lan
+    }
+
+    /// Starts the next `count` nodes.
+    pub(crate) fn add(&mut self, count: usize) {
+        for _ in 0..count {
+            self.nodes.push(self.serve(self.nodes.len() + 1));
+        }
+    }
+
+    /// Kills all nodes, and then starts them again.
+    pub(crate) fn restart_all(&mut self) {
+        self.kill_all();
+        for number in 1..=self.nodes.len() {
+            self.nodes[number - 1] = self.serve(number);
+        }
+    }
+
+    fn kill_all(&mut self) {
+        for child in &mut self.nodes {
+            // Ignore errors: the node may have exited already, and then its log says why.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+    }
+
+    fn serve(&self, number: usize) -> Child {
+        let mut options = fs::File::options();
+        let log = options.create(true).append(true).open(self.log(number));
+        self.within(number)
+            .args(["serve", "--config", &format!("node{number}/node.toml")])
+            .stdin(Stdio::null())
+            .stdout(Stdio::null())
+            .stderr(log.expect("a log"))
+            .spawn()
+            .expect("the quorate binary runs")
     }
 
     /// Stops all packets between `side` and the other nodes.
@@ -153,6 +183,19 @@ impl Lan {
         });
     }
 
+    /// Waits until each node sees all nodes as up.
+    pub(crate) fn wait_until_all_are_up(&self) {
+        let all: Vec<usize> = (1..=self.nodes.len()).collect();
+        for number in &all {
+            self.wait_until_up(*number, &all);
+        }
+    }
+
+    /// Returns the directory with all files of node `number`.
+    pub(crate) fn dir(&self, number: usize) -> PathBuf {
+        self.dir.path().join(format!("node{number}"))
+    }
+
     fn switch(&self) -> String {
         format!("{}-switch", self.name)
     }
@@ -161,8 +204,8 @@ impl Lan {
         format!("{}-n{number}", self.name)
     }
 
-    fn log(&self, number: usize) -> std::path::PathBuf {
-        self.dir.path().join(format!("node{number}/node.log"))
+    fn log(&self, number: usize) -> PathBuf {
+        self.dir(number).join("node.log")
     }
 
     /// Returns a `quorate` command that runs in the namespace of node `number`.
@@ -199,29 +242,39 @@ impl Lan {
     }
 
     /// Creates certificates and configuration files, as an operator does.
-    fn furnish(&self, nodes: usize) {
+    fn furnish(&self, sites: &[&str], founders: usize) {
         let at = self.dir.path();
         let make = |args: &[&str]| run_in(at, args).result().expect("the certificate is made");
         make(&["tls", "ca", "--out", "ca"]);
         let client = "tls client --ca ca --role admin --out me";
         make(&words(client));
         let (mut members, mut addresses) = (String::new(), Vec::new());
-        for number in 1..=nodes {
+        if founders < sites.len() {
+            // A transfer rests after each partition, and on a busy machine it rests long.
+            members.push_str("[cluster]\npartitions = 16\n");
+        }
+        for (number, site) in (1..=founders).zip(sites) {
             let address = address(number);
             let _ = writeln!(
                 members,
-                "[[members]]\nname = \"n{number}\"\naddress = \"{address}\""
+                "[[members]]\nname = \"n{number}\"\naddress = \"{address}\"\nsite = \"{site}\""
             );
             addresses.push(format!("\"{address}\""));
         }
-        for number in 1..=nodes {
+        let join = format!("join = [{}]", addresses.join(", "));
+        for (number, site) in (1..).zip(sites) {
+            let (join, members) = if number <= founders {
+                ("", &*members)
+            } else {
+                (&*join, "")
+            };
             let host = format!("10.77.0.{number}");
             let (name, out) = (format!("n{number}"), format!("node{number}/tls"));
             let node = ["tls", "node", "--ca", "ca", "--host", &host];
             make(&[&node[..], &["--name", &name, "--out", &out]].concat());
             let text = format!(
-                "name = \"{name}\"\nlisten = \"{}\"\n[tls]\nca = \"tls/ca.pem\"\n\
-                 cert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\
+                "name = \"{name}\"\nlisten = \"{}\"\nsite = \"{site}\"\n{join}\n\
+                 [tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\
                  cluster_key = \"tls/cluster.key\"\n{members}",
                 address(number)
             );
@@ -237,11 +290,7 @@ impl Lan {
 
 impl Drop for Lan {
     fn drop(&mut self) {
-        for child in &mut self.nodes {
-            // Ignore errors: the node may have exited already, and then its log says why.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.kill_all();
         if std::thread::panicking() {
             for number in 1..=self.nodes.len() {
                 print_log_tail(&self.log(number));

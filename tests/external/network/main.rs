@@ -1,7 +1,8 @@
 //! A network that is split in two and joined again, with real processes in network namespaces. Both
-//! sides write and read, and both try to change the ring.
+//! sides write and read, and both try to change the ring. `sites` has the tests with several sites.
 
 mod lan;
+mod sites;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -187,9 +188,7 @@ fn both_sides_of_a_cut_network_read_and_write() {
     written.extend(serve_all(&lan, reach, &old, "whole"));
 
     lan.heal();
-    for number in 1..=5 {
-        lan.wait_until_up(number, &[1, 2, 3, 4, 5]);
-    }
+    lan.wait_until_all_are_up();
     lan.ok(1, &["cluster", "wait-converged", "--timeout", "120s"]);
     for key in written {
         let got = shell.ask(&format!("get default {key} --r 3 --pr 3 --timeout 60s"));

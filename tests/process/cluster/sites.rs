@@ -1,9 +1,9 @@
 //! Clusters with several sites, and changes of a bucket's replicas.
 
-use std::{fs, path::Path};
+use std::fs;
 
 use quorate_client::{Client, ConnectError};
-use quorate_harness::{Dev, wait_until, words};
+use quorate_harness::{Dev, files_with, wait_until, words};
 use serde_json::{Value, json};
 
 use super::writing;
@@ -47,18 +47,6 @@ fn is_bad(dev: &Dev, line: &str, said: &str) {
         .json
         .to_string();
     assert!(error.contains(said), "{line}: {error}");
-}
-
-/// True if a file below `dir` contains `marker`.
-fn contains(dir: &Path, marker: &str) -> bool {
-    fs::read_dir(dir).unwrap().flatten().any(|entry| {
-        if entry.path().is_dir() {
-            return contains(&entry.path(), marker);
-        }
-        // A compaction may have removed the file meanwhile.
-        let bytes = fs::read(entry.path()).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).contains(marker)
-    })
 }
 
 #[test]
@@ -169,7 +157,8 @@ fn a_bucket_stays_in_the_sites_of_its_placement() {
     dev.node("start", 3);
     dev.insist(&words("cluster wait-converged --timeout 2m"));
     assert!(in_site(&dev, "us", "get people k0 --value").contains(MARKER));
-    let found = [1, 4, 5].map(|number| contains(&dev.path(&format!("node{number}")), MARKER));
+    let found =
+        [1, 4, 5].map(|number| !files_with(&dev.path(&format!("node{number}")), MARKER).is_empty());
     assert_eq!(found, [true, false, false]);
     let check = dev.refused(6, "conflict", &words("cluster check --down-site eu"));
     assert!(

@@ -3,7 +3,7 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     process::{Child, ChildStdout, Command, Output, Stdio},
 };
 
@@ -117,6 +117,21 @@ pub fn copy_dir(from: &Path, to: &Path) {
     }
     let status = Command::new("cp").arg("-r").args([from, to]).status();
     assert!(status.unwrap().success(), "{} is copied", from.display());
+}
+
+/// Returns the files below `dir` that contain `text`.
+pub fn files_with(dir: &Path, text: &str) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    // A compaction may remove a file at any time.
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if path.is_dir() {
+            found.extend(files_with(&path, text));
+        } else if String::from_utf8_lossy(&fs::read(&path).unwrap_or_default()).contains(text) {
+            found.push(path);
+        }
+    }
+    found
 }
 
 /// A running program that reads lines and prints lines of JSON, such as `quorate shell`. Dropping it

@@ -18,7 +18,9 @@ mod ports;
 mod programs;
 mod wait;
 
-pub use command::{Dialogue, Ended, bash, copy_dir, ended, quorate_in, run_in, signal, words};
+pub use command::{
+    Dialogue, Ended, bash, copy_dir, ended, files_with, quorate_in, run_in, signal, words,
+};
 pub use dev::{Dev, print_log_tail};
 pub use ports::Ports;
 pub use programs::{example, quorate, quorate_bench, workspace};
