@@ -116,6 +116,8 @@ pub(crate) struct ProposeOp {
     above: Option<Round>,
     /// The growing pause after a lost Paxos round.
     after_loss: Resend,
+    /// True if the writes that the local replica applies follow a phase 1 that has asked other sites.
+    has_far_promises: bool,
     /// The write generation (a counter that tombstone collection raises) when the key's state was read.
     generation: u64,
     /// A counter in the id of every message; not the Paxos round. It rises with each phase, so that
@@ -141,6 +143,7 @@ impl ProposeOp {
             known: None,
             above: None,
             after_loss: Resend::new(PAUSE).at_most(PAUSE_MAX),
+            has_far_promises: false,
             generation: 0,
             round: 0,
             resend: Resend::new(Duration::ZERO),
@@ -160,6 +163,8 @@ impl ProposeOp {
     /// Asks the local replica to apply all waiting writes. After phase 1, they apply to the newest state
     /// among the promises, given in `prepared`. Otherwise they apply to the replica's own state.
     fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, Container, u64)>) {
+        let is_abroad = |node| cx.cluster.is_abroad(node);
+        self.has_far_promises = prepared.is_some() && self.quorum.voters().any(is_abroad);
         let writes = std::mem::take(&mut self.waiting);
         let proposal = Proposal {
             commands: writes.iter().map(|write| write.command.clone()).collect(),
@@ -605,6 +610,11 @@ impl Operation for ProposeOp {
                     write.arrived_after(&known);
                 }
                 self.known = Some(known);
+                if self.has_far_promises {
+                    // A neighbour has outbid this node while the promises travelled. If both began again at
+                    // once, each would always do that to the other.
+                    return self.rest(cx);
+                }
                 self.prepare(cx, above)
             }
             Notice::Local(Done::Strong(Agreed::Voted(voted))) => {
