@@ -11,7 +11,10 @@ pub mod shrink;
 pub mod soak;
 pub mod without;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_wire::{KeysRequest, Request};
@@ -125,6 +128,7 @@ impl World {
             self.run_until(self.now + SECOND / 4);
         }
         self.discard_dead_disks();
+        self.forget_dead_spares();
         let mut rounds = 0;
         loop {
             if self.broken.is_some() {
@@ -238,7 +242,7 @@ impl World {
             }
             self.run_until(self.now + SECOND / 10);
         }
-        merkle::endless(&self.processes[busy[0]].name, self.now)
+        merkle::endless(&self.processes[busy[0]], self.now)
     }
 
     /// Ends all faults.
@@ -246,6 +250,9 @@ impl World {
         self.faulty = false;
         self.network.heal();
         self.workload.calm_down();
+        // The last requests must succeed, and some cross a long link several times.
+        self.options.workload.timeout += 10 * Duration::from_nanos(self.options.sites.delay);
+        self.workload.set_timeout(self.options.workload.timeout);
         self.strong.calm_down();
         for node in 0..self.processes.len() {
             self.resume_reads(node);

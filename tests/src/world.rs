@@ -462,6 +462,11 @@ impl World {
     /// Sends an operator's request to some node.
     pub fn ask_ring(&mut self, request: Request) {
         let target = self.operator.target();
+        self.ask_node(target, request);
+    }
+
+    /// Sends an operator's request to the node with this index.
+    pub(crate) fn ask_node(&mut self, target: usize, request: Request) {
         let client = self.options.workload.clients;
         let attempt =
             self.workload

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use bytes::Bytes;
-use quorate_ring::Token;
+use quorate_ring::{Phase, Token};
 use quorate_wire::{
     BucketChange, BucketOptions, ErrorCode, FeedPart, FeedReply, FeedRequest, GetRequest, Name,
     Request, Response, Version, WaitRequest, Watched,
@@ -40,6 +40,8 @@ pub(crate) struct Consumer {
     pub(crate) began: (u64, u32),
     /// True if a node has missed the first page of that snapshot.
     pub(crate) had_silent: bool,
+    /// True if that snapshot began while new owners were receiving their records.
+    pub(crate) began_in_move: bool,
     /// True if the last page was current.
     is_current: bool,
     is_asking: bool,
@@ -222,6 +224,7 @@ impl World {
         let consumer = &mut all[number];
         if consumer.request.cursor.is_empty() {
             consumer.began = (self.rings.newest().retired(None), starts);
+            consumer.began_in_move = self.rings.newest().phase == Phase::Moving;
             consumer.rows.values_mut().for_each(|row| row.is_old = true);
         }
         (consumer.is_asking, consumer.is_current) = (true, false);

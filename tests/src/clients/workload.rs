@@ -6,7 +6,7 @@
 //! misbehave: they send contexts that are damaged, forged or of another key, or use an operation id
 //! twice.
 
-use std::{collections::BTreeMap, rc::Rc};
+use std::{collections::BTreeMap, rc::Rc, time::Duration};
 
 use bytes::Bytes;
 use quorate_core::storage::trie::leaf_of;
@@ -280,6 +280,11 @@ impl Workload {
         self.options.forged = 0;
         self.options.huge = 0;
         self.options.cancelled = 0;
+    }
+
+    /// Sets the timeout of all further requests.
+    pub const fn set_timeout(&mut self, timeout: Duration) {
+        self.options.timeout = timeout;
     }
 
     /// Returns how long a client waits for an answer before it gives up, in nanoseconds.

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use quorate_ring::{ClusterConfig, Phase, Ring};
 use quorate_store::memory::Image;
+use quorate_wire::{RingRequest, StagedChange};
 
 use crate::{
     faults::nemesis::Fault,
@@ -128,6 +129,24 @@ impl World {
         };
         self.ask_ring(request);
         true
+    }
+
+    /// Tells each survivor to forget the nodes of a lost site that had no place in the ring. Such a node may
+    /// hold hints, so garbage collection waits for it until then.
+    pub(crate) fn forget_dead_spares(&mut self) {
+        if self.borders.lost.is_none() {
+            return;
+        }
+        let dead = self.node_loss.dead.clone();
+        for target in (0..self.processes.len()).filter(|node| !dead.contains(node)) {
+            for &node in &dead {
+                let node = self.processes[node].name.clone();
+                self.ask_node(
+                    target,
+                    RingRequest::Stage(StagedChange::Remove { node }).within(1_000),
+                );
+            }
+        }
     }
 
     /// Discards the disks of the dead nodes, so that the final checks of the oracles ignore them.

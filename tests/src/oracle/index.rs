@@ -155,7 +155,10 @@ impl World {
         }
         let mut others = asked.reads.iter().filter(|read| !hits.contains(&read.key));
         match others.find(|read| self.is_owed(asked, page, &self.as_answered(read))) {
-            Some(read) => broken(format!("key {} is missed", read.key)),
+            Some(read) => {
+                let owed: Vec<_> = self.owed_values(&self.as_answered(read)).collect();
+                broken(format!("key {} is missed, with {owed:?}", read.key))
+            }
             None => Ok(()),
         }
     }

@@ -84,8 +84,12 @@ pub fn astray(node: &str, leaves: u64, at: u64) -> Ruling {
 }
 
 /// Reports that a comparison of Merkle trees does not end.
-pub fn endless(node: &str, at: u64) -> Ruling {
-    let detail = format!("{node} has been comparing for too long");
+pub fn endless(process: &Process, at: u64) -> Ruling {
+    let levels: Vec<Level> = process.levels().into_iter().filter(is_ours).collect();
+    let detail = format!(
+        "{} has been comparing for too long: {levels:?}",
+        process.name
+    );
     Err(Broken::new(PROMISE, at, detail))
 }
 

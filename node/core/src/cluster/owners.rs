@@ -222,10 +222,15 @@ impl Cluster {
 
     /// True if the bucket has replicas in this node's site, in the old or the new ring.
     pub(crate) fn is_in_this_site(&self, bucket: BucketId) -> bool {
+        self.is_in_site(bucket, self.site())
+    }
+
+    /// True if the bucket has replicas in `site`, in the old or the new ring.
+    pub(crate) fn is_in_site(&self, bucket: BucketId, site: &str) -> bool {
         let mut rings = [&self.ring].into_iter().chain(&self.other);
         let placement = self.catalogue.placement(bucket);
         placement.is_some_and(|placement| {
-            rings.any(|ring| ring.counts(placement).any(|(site, _)| site == self.site()))
+            rings.any(|ring| ring.counts(placement).any(|(name, _)| name == site))
         })
     }
 

@@ -55,7 +55,7 @@ pub(super) struct FeedCursor {
     starts: u32,
     /// True if joining nodes may have received records before the feed was on. Their logs lack those.
     has_unlogged_copies: bool,
-    /// The site whose logs the cursor follows. `None` for a strong bucket, which follows all.
+    /// The site whose logs the cursor follows. `None` for a strong bucket: it follows each site that has it.
     site: Option<String>,
     epoch: RingEpoch,
     /// The count of retired directories at which a write, or all entries of a tombstone, may be gone.
@@ -204,10 +204,9 @@ impl FeedCursor {
                 "the cursor follows site {site}, which does not serve the bucket here"
             )));
         }
-        if site
-            .and_then(|site| config.history.get(site))
-            .is_some_and(|history| self.epoch < history.vacated)
-        {
+        let mut followed = (config.history.iter())
+            .filter(|(name, _)| site.is_none_or(|site| site == name.as_str()));
+        if followed.any(|(_, history)| self.epoch < history.vacated) {
             return Err(resync("a placement has left the site since"));
         }
         // The bucket may have fewer replicas now.
@@ -222,12 +221,14 @@ impl FeedCursor {
         Ok(())
     }
 
-    /// Returns the members whose logs the cursor follows.
+    /// Returns the members whose logs the cursor follows. A site without the bucket keeps no log of it.
     pub(super) fn voters(&self, cluster: &Cluster) -> impl Iterator<Item = Voter> {
         let is_followed = |voter: &Voter| {
-            self.site
-                .as_ref()
-                .is_none_or(|site| site == cluster.site_of(voter.node))
+            let site = cluster.site_of(voter.node);
+            (self.site.as_ref()).map_or_else(
+                || cluster.is_in_site(self.interest.bucket, site),
+                |followed| followed == site,
+            )
         };
         cluster.config.voters.iter().copied().filter(is_followed)
     }

@@ -251,7 +251,7 @@ impl FeedOp {
             return self.fail(
                 cx,
                 resync(&format!(
-                    "{} was silent when the snapshot began",
+                    "{} was silent or still joining when the snapshot began",
                     cx.cluster.name(from)
                 )),
             );

@@ -77,7 +77,17 @@ impl World {
         let is_prompt = options.delivers_in_time()
             && options.strong.late == 0
             && options.sites.delay < 20_000_000;
-        let Some(since) = began.checked_sub(SETTLED).filter(|_| is_prompt) else {
+        // A node outside the ring becomes known through the member list, which one peer a second receives.
+        let is_member = self
+            .rings
+            .newest()
+            .directory(self.processes[node].id)
+            .is_some();
+        let unknown = u64::from(!is_member) * self.processes.len() as u64 * 1_000_000_000;
+        let Some(since) = began
+            .checked_sub(SETTLED.max(unknown))
+            .filter(|_| is_prompt)
+        else {
             return false;
         };
         let healthy = self.voters_around(node, since);
