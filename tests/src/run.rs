@@ -148,6 +148,7 @@ impl World {
                 Some(_) => {}
             }
         }
+        self.run_until(self.now.max(self.network.held_until()));
         // Read every key, because anti-entropy may not see a damaged record: only a read of its key detects
         // the damage.
         self.read_everything();
@@ -231,12 +232,13 @@ impl World {
         Ok(())
     }
 
-    /// Waits until each node has had a moment with no comparison of Merkle trees in progress.
-    /// Comparisons never stop, but each one is short.
+    /// Waits until the comparisons of Merkle trees that are in progress have ended. Each one is short, but
+    /// over long links a node may always have another.
     fn finish_comparing(&mut self) -> Ruling {
+        let begun: Vec<_> = self.processes.iter().map(merkle::comparisons).collect();
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
         for _ in 0..200 {
-            busy.retain(|&node| merkle::is_comparing(&self.processes[node]));
+            busy.retain(|&node| merkle::is_comparing(&self.processes[node], &begun[node]));
             if busy.is_empty() || self.broken.is_some() {
                 return Ok(());
             }

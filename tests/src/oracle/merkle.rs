@@ -97,11 +97,20 @@ fn is_ours(level: &Level) -> bool {
     level.name.starts_with("tree_")
 }
 
-/// Returns whether the node is comparing Merkle trees with another node.
+/// Returns the ids of the comparisons of Merkle trees that the node leads.
 #[must_use]
-pub fn is_comparing(process: &Process) -> bool {
+pub fn comparisons(process: &Process) -> Vec<u64> {
+    let node = process.machine.as_ref();
+    node.map(|node| node.view().comparisons())
+        .unwrap_or_default()
+}
+
+/// Returns whether one of the comparisons `begun` goes on, or the node works for another node's.
+#[must_use]
+pub fn is_comparing(process: &Process, begun: &[u64]) -> bool {
     let mut levels = process.levels().into_iter();
-    levels.any(|level| is_ours(&level) && level.value != 0)
+    levels.any(|level| is_ours(&level) && level.name != "tree_sessions" && level.value != 0)
+        || comparisons(process).iter().any(|id| begun.contains(id))
 }
 
 /// Returns the sizes of a node's tables and queues, except those that are never empty for long: Merkle

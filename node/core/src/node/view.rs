@@ -254,6 +254,12 @@ impl<'a> View<'a> {
             .pairs(self.shared.cluster.me, self.shared.cluster.now.mono)
     }
 
+    /// Returns the ids of the comparisons of Merkle trees that this node leads now.
+    #[must_use]
+    pub fn comparisons(self) -> Vec<u64> {
+        self.sync.comparisons().collect()
+    }
+
     /// Returns the bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
     #[must_use]
     pub fn logs(self) -> (usize, Option<u64>) {

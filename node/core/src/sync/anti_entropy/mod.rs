@@ -747,6 +747,11 @@ impl AntiEntropy {
         self.scrub.progress(now, self.forest.reached_millionths())
     }
 
+    /// Returns the ids of the sessions in progress.
+    pub(crate) fn comparisons(&self) -> impl Iterator<Item = u64> {
+        self.sessions.keys().copied()
+    }
+
     /// Returns the name, current size and size limit of each of anti-entropy's in-memory collections.
     pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
         vec![
