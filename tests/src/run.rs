@@ -148,7 +148,6 @@ impl World {
                 Some(_) => {}
             }
         }
-        self.run_until(self.now.max(self.network.held_until()));
         // Read every key, because anti-entropy may not see a damaged record: only a read of its key detects
         // the damage.
         self.read_everything();
@@ -252,8 +251,8 @@ impl World {
         self.faulty = false;
         self.network.heal();
         self.workload.calm_down();
-        // The last requests must succeed, and some cross a long link several times.
-        self.options.workload.timeout += 10 * Duration::from_nanos(self.options.sites.delay);
+        // The last requests must succeed, and a read begins again when a tombstone near its key is collected.
+        self.options.workload.timeout += 40 * Duration::from_nanos(self.options.sites.delay);
         self.workload.set_timeout(self.options.workload.timeout);
         self.strong.calm_down();
         for node in 0..self.processes.len() {

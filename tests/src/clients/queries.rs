@@ -98,8 +98,6 @@ impl World {
         let of_index = data.collections == 0 || has_index && self.queries.rng.chance(500_000);
         let mut request = self.some_query(of_index);
         request.r = *self.queries.rng.pick(&[None, None, None, Some(1), Some(3)]);
-        // The oracle knows only that two majorities meet, if n changes.
-        request.r = request.r.filter(|_| !self.options.sites.changes_n);
         self.send_query(request);
         let pause = 1 + self.queries.rng.exponential(INTERVAL);
         self.queue.plan(self.now + pause, Event::Query);

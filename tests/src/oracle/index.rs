@@ -16,7 +16,7 @@ use super::{
     session::{MOOT, Read},
 };
 use crate::{
-    clients::history::{OpIndex, place},
+    clients::history::{OpIndex, Reuse, place},
     world::World,
 };
 
@@ -184,7 +184,9 @@ impl World {
             let outranks = |other: &OpIndex| {
                 *other != op && least.is_some() && least <= history.op(*other).stamps.iter().max()
             };
+            // A client that sends another value under the same id may have replaced the first.
             !history.op(op).may_hide()
+                && history.op(op).reuse != Reuse::Minted
                 && !history.was_seen(op)
                 && !history.dots[place(read.key)].values().any(outranks)
         };

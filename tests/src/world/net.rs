@@ -203,13 +203,6 @@ impl Network {
         (!link.cut && link.burden == 1).then_some(link.clogged_until.max(link.held_until))
     }
 
-    /// Returns when the last message arrives that a mended link still holds back.
-    #[must_use]
-    pub fn held_until(&self) -> u64 {
-        let links = self.links.iter();
-        links.map(|link| link.held_until).max().unwrap_or(0)
-    }
-
     /// Slows the links from and to this node by a factor. All other links get their usual speed.
     pub fn slow(&mut self, node: Option<usize>, times: u64) {
         let nodes = self.nodes;

@@ -586,6 +586,9 @@ impl Operation for WriteOp {
                 self.after_slow_read(cx, spawn)
             }
             Notice::Local(Done::Refused(refusal)) => {
+                if let Refusal::Limit(limit) = refusal {
+                    cx.out.event(Event::Refused { limit });
+                }
                 if matches!(self.phase, WritePhase::Replicating { .. }) {
                     // The local disk refused after the state had been sent: other replicas may
                     // still store it.

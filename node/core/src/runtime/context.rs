@@ -386,8 +386,10 @@ impl Cx<'_> {
         if !self.cluster.is_abroad(node) {
             return limit;
         }
-        // Few answers from another site are timed, but gossip knows how far away it is.
+        // Few answers from another site are timed, but gossip knows how far away it is. A link that was
+        // stalled seems seconds long.
         let travel = self.cluster.gossip.round_trip(node);
+        let travel = travel.min(self.limits.replica_limit_max);
         limit.max(travel + travel / 4 + self.limits.replica_limit_min)
     }
 

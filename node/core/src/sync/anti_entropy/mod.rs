@@ -334,6 +334,10 @@ impl AntiEntropy {
         pair.behind = tally.behind;
         if let SessionStatus::Failed(why) = outcome {
             pair.trouble = why;
+            // A busy peer takes a part each time. Backing off further would only prolong the repair.
+            if tally.moved_keys > 0 {
+                pair.after_failure.reset();
+            }
             let wait = pair.after_failure.double();
             pair.next = now + wait.min(interval) + jitter / 4;
         } else {

@@ -806,6 +806,7 @@ impl Session {
 
 fn patience(cx: &Cx<'_>, peer: NodeId, tries: u32) -> Duration {
     // The timeout is generous: the peer fsyncs pushed records before it answers, and other batches
-    // may be queued first.
-    (cx.patience(peer) * 8).max(Duration::from_millis(500)) * (tries + 1)
+    // may be queued first. But a lost question holds up the repair of this pair for all that time.
+    let first = (cx.patience(peer) * 8).clamp(Duration::from_millis(500), Duration::from_secs(4));
+    first * (tries + 1)
 }
