@@ -146,6 +146,27 @@ fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_cut() {
 }
 
 #[test]
+fn a_write_to_all_sites_in_a_cut_is_told_which_site_to_do_without() {
+    let mut story = world();
+    story.world.cut_site(0, true, true);
+    story.wait(10_000);
+    let put = Request::Put(WriteRequest {
+        bucket: "default".to_owned(),
+        key: "far".into(),
+        value: Some(Bytes::new()),
+        op_id: vec![7; 16].into(),
+        sites: Some(Sites::All),
+        timeout_ms: 3_000,
+        ..WriteRequest::default()
+    });
+    let answer = story.ask(EU, put, 3_000);
+    assert!(
+        matches!(&answer, Some(Response::Error(error)) if error.message.ends_with("do without us")),
+        "{answer:?}"
+    );
+}
+
+#[test]
 fn each_site_works_alone_after_all_its_nodes_have_restarted() {
     for (lww, strong_counts, agrees) in [(false, "eu=3", true), (true, "eu=3,us=2", false)] {
         let mut options = options("eu=3,us=3", strong_counts);
@@ -509,4 +530,28 @@ fn a_site_that_is_lost_during_a_ring_change_can_be_given_up() {
         story.world.lose_site(1);
         story.end();
     }
+}
+
+#[test]
+fn the_feed_of_a_strong_bucket_waits_for_no_site_that_lacks_the_bucket() {
+    let mut options = options("eu=3,us=3", "eu=3");
+    options.data.feed_ms = 3_600_000;
+    options.strong.clients = 1;
+    let mut story = Story::with(options);
+    story.wait(2_000);
+    assert_eq!(put(&mut story, EU, STRONG_BUCKET, None).0, None);
+    story.wait(200);
+    let request = FeedRequest {
+        bucket: STRONG_BUCKET.to_owned(),
+        limit: 100,
+        timeout_ms: 3_000,
+        ..FeedRequest::default()
+    };
+    let Some(Response::Changes(page)) = story.ask(EU, Request::Feed(request), 3_000) else {
+        panic!("no page");
+    };
+    assert!(
+        page.current && page.silent.is_empty() && page.changes.len() == 1,
+        "{page:?}"
+    );
 }

@@ -114,6 +114,8 @@ pub struct World {
     pub deleted: BTreeSet<u32>,
     /// The numbers of garbage-collected records (under `true`) and of compacted clocks (under `false`).
     pub collected: BTreeMap<bool, u64>,
+    /// When a node last collected a record, of any bucket.
+    pub collected_at: u64,
     /// For each garbage-collected key: a vector clock that covers the discarded versions, which must never
     /// come back.
     pub dead_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
@@ -241,6 +243,7 @@ impl World {
             rotted: BTreeSet::new(),
             deleted: BTreeSet::new(),
             collected: BTreeMap::new(),
+            collected_at: 0,
             dead_clocks: BTreeMap::new(),
             displaced: BTreeSet::new(),
             touched: BTreeSet::new(),

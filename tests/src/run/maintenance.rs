@@ -204,7 +204,7 @@ impl World {
     /// If `verify` finds a problem, or does not look at every record.
     pub(crate) fn verify_everything(&mut self) -> Ruling {
         let limit = self.now + maintenance::PASS_MAX;
-        let (before, collected) = (self.records_stored(), self.collected.values().sum());
+        let (before, began) = (self.records_stored(), self.now);
         let (mut after, mut records) = (Bytes::new(), 0);
         while self.broken.is_none() {
             if limit < self.now {
@@ -245,8 +245,8 @@ impl World {
         let now = self.records_stored();
         let stored = now.min(before)..=now.max(before);
         if self.broken.is_none() && !stored.contains(&records) {
-            // A tombstone may also have left and come back meanwhile. Then only another pass can tell.
-            if self.collected.values().sum::<u64>() > collected {
+            // Records may have been both collected and created meanwhile. Then only another pass can tell.
+            if self.collected_at >= began {
                 return self.verify_everything();
             }
             let detail = format!("verify has looked at {records} records of {stored:?}");

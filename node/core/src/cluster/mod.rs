@@ -30,7 +30,7 @@ use crate::{
         limits::Limits,
         outbox::Outbox,
     },
-    storage::{RecordKey, gap::Gap},
+    storage::{BucketId, RecordKey, gap::Gap},
     versions::ContextKey,
 };
 
@@ -389,7 +389,13 @@ impl Cluster {
 
     /// Returns the error for a request that reaches too few owners. `what` is the name of the
     /// quorum option that cannot be met, such as "r".
-    pub(crate) fn unavailable(&self, what: &str, needed: usize, replicas: &[NodeId]) -> ErrorBody {
+    pub(crate) fn unavailable(
+        &self,
+        bucket: BucketId,
+        what: &str,
+        needed: usize,
+        replicas: &[NodeId],
+    ) -> ErrorBody {
         let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
         let up = replicas.len() - down.len();
         let outcome = match what {
@@ -397,7 +403,7 @@ impl Cluster {
             _ => "; nothing was applied",
         };
         let all = replicas.len();
-        let fewer = if replicas.iter().all(|node| self.is_abroad(*node)) && up == 0 && all > 0 {
+        let fewer = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
             format!("; the bucket has no replicas in site {}", self.site())
         } else if let Some(site) = self.silent_site(replicas) {
             format!(", or ask for fewer sites, to do without {site}")
@@ -406,8 +412,16 @@ impl Cluster {
         } else {
             String::new()
         };
+        // A coordinator alone, or the sum of several sites' quorums, is not what the caller has set.
+        let is_one_site =
+            (replicas.iter()).all(|node| self.site_of(*node) == self.site_of(replicas[0]));
+        let needed = if needed > 1 && is_one_site {
+            format!("{what}={needed}")
+        } else {
+            needed.to_string()
+        };
         let message = format!(
-            "{} reaches {up} of {all} replicas, {what}={needed} needed (out of reach: \
+            "{} reaches {up} of {all} replicas, {needed} needed (out of reach: \
              {}){outcome}. {}{fewer}",
             self.name(self.me),
             down.join(", "),

@@ -37,10 +37,12 @@ impl SiteScope {
             Some(Sites::All) => Ok(u8::MAX),
             Some(Sites::Count(count)) if (1..=all).contains(&count.into()) => Ok(count),
             Some(Sites::Count(count)) => {
-                let message = format!(
-                    "sites is 1 to {all} for bucket {:?}, not {count}",
-                    bucket.name
-                );
+                let range = if all > 1 {
+                    format!("1 to {all}")
+                } else {
+                    "1".to_owned()
+                };
+                let message = format!("sites is {range} for bucket {:?}, not {count}", bucket.name);
                 Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
             }
         }

@@ -167,7 +167,12 @@ impl QueryOp {
         let may_count = |node| self.counts(node) || cx.cluster.reaches(node);
         match self.quorums.iter().find(|quorum| !quorum.is_met(may_count)) {
             Some(_) if self.plan.bucket.is_strong() => Err(self.unanswered(cx)),
-            Some(short) => Err(cx.cluster.unavailable("r", short.needed(), short.owners())),
+            Some(short) => Err(cx.cluster.unavailable(
+                self.plan.bucket.id,
+                "r",
+                short.needed(),
+                short.owners(),
+            )),
             None => Ok(()),
         }
     }

@@ -69,7 +69,7 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
         let kinds = [
             ("all keys of", gone),
             ("the majority of the strong keys of", stopped),
-            ("after restarts elsewhere, the strong keys of", fragile),
+            ("(once other nodes restart) the strong keys of", fragile),
             ("its newest writes to", newest),
         ];
         let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());

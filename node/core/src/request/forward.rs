@@ -150,7 +150,10 @@ impl ForwardOp {
             let message = "the disk of the only replica is full; nothing was applied";
             return Err(ErrorBody::overloaded(Limit::DiskFull, message));
         }
-        Err(cx.cluster.unavailable("w", 1, &self.coordinators.owners))
+        let Coordinators {
+            address, owners, ..
+        } = &self.coordinators;
+        Err(cx.cluster.unavailable(address.bucket, "w", 1, owners))
     }
 
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the

@@ -237,9 +237,12 @@ impl ReadOp {
         op.known = cx.replica.known(&op.address).filter(|_| !op.is_recovery());
         cx.peers.hedging.read();
         if !op.ask_first(cx) {
-            return Err(cx
-                .cluster
-                .unavailable("r", op.quorum.needed(), op.quorum.owners()));
+            return Err(cx.cluster.unavailable(
+                op.address.bucket,
+                "r",
+                op.quorum.needed(),
+                op.quorum.owners(),
+            ));
         }
         op.probe_slow_replica(cx);
         Ok(op)

@@ -335,9 +335,12 @@ impl WriteOp {
     /// reach.
     fn ask_first(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
         let Some(read) = self.ask(cx) else {
-            let error = cx
-                .cluster
-                .unavailable("w", self.quorum.needed(), self.quorum.owners());
+            let error = cx.cluster.unavailable(
+                self.write.address.bucket,
+                "w",
+                self.quorum.needed(),
+                self.quorum.owners(),
+            );
             return self.fail(cx, error);
         };
         spawn.push(read);

@@ -100,7 +100,11 @@ fn propose(
         return Err(no_time());
     }
     if !cx.may_vote(&write.address) {
-        let message = "this node does not vote yet, since it was started or rebuilt just now";
+        let message = format!(
+            "{} does not vote yet: after a start, a majority of all members must accept it, and after a \
+             lost disk it must be rebuilt. Nothing was applied; see `quorate cluster status`",
+            cx.cluster.name(cx.cluster.me)
+        );
         return Err(ErrorBody::new(ErrorCode::Unavailable, message));
     }
     let adds_data = matches!(

@@ -26,6 +26,7 @@ impl World {
         else {
             return;
         };
+        self.collected_at = self.now;
         if key.bucket != self.layout.bucket {
             // Skip strong keys: for them, the linearizability check detects a wrong garbage collection.
             return;

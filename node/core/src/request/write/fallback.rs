@@ -50,7 +50,9 @@ pub(super) fn check_reach(
         return Ok(());
     };
     let option = if short.of_primaries { "pw" } else { "w" };
-    Err(cx.cluster.unavailable(option, short.needed, short.owners))
+    Err(cx
+        .cluster
+        .unavailable(write.address.bucket, option, short.needed, short.owners))
 }
 
 /// Returns the message that asks a fallback to keep a record for `owner`.
