@@ -324,6 +324,35 @@ fn lose_a_site(phase: Phase) {
 }
 
 #[test]
+fn a_site_is_given_up_again_if_another_node_dies_during_that_change() {
+    let mut options = options_of(&[5, 3], "eu=3,us=3", "eu=3,us=2");
+    options.strong.clients = 1;
+    let mut story = Story::with(options);
+    let give_up = |story: &mut Story, dead: &[usize]| {
+        stage_placement(story, PLACEMENT, "eu=3");
+        stage_placement(story, STRONG_PLACEMENT, "eu=3");
+        let removals: Vec<_> = dead.iter().map(|node| (Stage::Remove, *node)).collect();
+        story.stage(EU, &removals)
+    };
+    (5..8).for_each(|node| story.world.crash(node, None));
+    story.wait(15_000);
+    let digest = give_up(&mut story, &[5, 6, 7]);
+    story.start_ring(EU, commit(&digest));
+    while story.config().phase != Phase::Moving {
+        story.wait(1);
+    }
+    story.world.crash(4, None);
+    story.wait(15_000);
+    assert_eq!(story.config().phase, Phase::Moving);
+    let (digest, force) = (give_up(&mut story, &[4]), Some("simulated".to_owned()));
+    story
+        .ring(EU, RingRequest::Commit { digest, force })
+        .expect("a forced commit");
+    story.wait_until_settled();
+    assert_eq!(story.config().ring.members().len(), 4);
+}
+
+#[test]
 fn a_feed_follows_its_own_site_also_in_a_cut() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.data.feed_ms = 3_600_000;

@@ -139,7 +139,7 @@ impl RingChange {
         if cx.cluster.config.phase != Phase::Stable && !gives_up(cx, change) {
             return Err(under_way(cx));
         }
-        let mut next = self.staged.clone();
+        let (mut next, mut without_dead) = (self.staged.clone(), self.staged.clone());
         // Committing will abort a running ring change that is still moving data. Stage the removal
         // of the members that it declared dead again, so that they stay removed.
         let (config, old) = (&cx.cluster.config, &cx.cluster.ring);
@@ -147,9 +147,14 @@ impl RingChange {
             next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
         }
         for change in changes {
+            without_dead.stage(cx.cluster.me, change.clone());
             if !next.stage(cx.cluster.me, change) {
                 return Err(invalid("too much is staged"));
             }
+        }
+        // A whole site can go only when every placement has left it, and those are staged one by one.
+        if matches!(change, StagedChange::Placement { .. }) && plan(cx, &next).is_err() {
+            next = without_dead;
         }
         // A change that makes no valid plan is refused now, not at the commit.
         plan(cx, &next).map_err(|error| invalid(error.to_string()))?;
