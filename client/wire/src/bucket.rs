@@ -37,6 +37,7 @@ words! {
 
 /// A secondary index of a bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct IndexInfo {
     /// Name of the index, unique in its bucket.
     pub name: String,
@@ -108,6 +109,7 @@ impl BucketChange {
 
 /// Settings of a bucket. An absent setting gets its default in `Create`, and is unchanged by `Set`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct BucketOptions {
     /// The number of replicas of each key, while the ring has one site. Only a ring change alters it.
@@ -158,6 +160,7 @@ pub struct BucketPlacement {
 
 /// The settings of a bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct BucketInfo {
     /// Name of the bucket.
     pub name: String,
@@ -165,6 +168,7 @@ pub struct BucketInfo {
     pub n: u8,
     /// Where the replicas are. Absent if the bucket has had only an n since its creation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(skip))]
     pub placed: Option<BucketPlacement>,
     /// The number of replicas that a read waits for.
     pub r: u8,

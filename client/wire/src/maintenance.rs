@@ -82,6 +82,7 @@ pub enum MaintenanceReply {
 
 /// The anti-entropy state of two replicas, as reported by `node`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct PairStatus {
     /// Name of the node that starts the comparisons.

@@ -172,6 +172,7 @@ pub struct ReplicaReport {
 
 /// A replica's Paxos state for a strong key.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct AgreementReport {
     /// The key's version in this copy.
     pub version: u64,
@@ -186,6 +187,7 @@ pub struct AgreementReport {
 
 /// A Paxos round (ballot) for one key of a strong bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct RoundReport {
     /// The ring epoch in which the round began.
     pub epoch: u64,
@@ -352,6 +354,7 @@ pub struct NodeStatus {
 
 /// How far a node and its partners in another site may differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct SiteLag {
     /// The other site.
     pub site: String,
@@ -372,6 +375,7 @@ impl KeyItem {
 
 /// An index that a node has not built yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct IndexBuild {
     /// Name of the bucket.
     pub bucket: String,

@@ -103,6 +103,7 @@ pub enum StagedChange {
 
 /// One replica of a partition that a planned ring change moves to another node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PlanMove {
     /// The partition.
     pub partition: u32,
@@ -170,6 +171,7 @@ pub struct RingPlan {
 
 /// The progress of one member in a ring change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct TransferRow {
     /// Name of the member.
     pub node: String,

@@ -68,8 +68,11 @@ pub struct NodeConfig {
     pub redis_pipeline: RedisPipeline,
     /// The certificate shown to Redis clients, instead of the node's own. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub redis_tls: Option<RedisTls>,
-    /// Host names that HTTP requests may use for this node, in addition to IP addresses and
+    pub redis_tls: Option<CertificateFiles>,
+    /// The certificate shown to HTTPS clients, instead of the node's own. Reloaded at SIGHUP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub http_tls: Option<CertificateFiles>,
+    /// Host names that requests without TLS may use for this node, in addition to IP addresses and
     /// `localhost`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub http_allowed_hosts: Vec<String>,
@@ -215,7 +218,7 @@ pub struct TlsFiles {
 /// The files of a TLS certificate and its key. Any certificate authority may have issued it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct RedisTls {
+pub struct CertificateFiles {
     /// The certificate, followed by its intermediates.
     pub cert: PathBuf,
     /// The certificate's private key.
@@ -346,7 +349,9 @@ impl NodeConfig {
         ] {
             *path = dir.join(&*path);
         }
-        if let Some(RedisTls { cert, key }) = &mut config.redis_tls {
+        for CertificateFiles { cert, key } in
+            config.redis_tls.iter_mut().chain(&mut config.http_tls)
+        {
             (*cert, *key) = (dir.join(&*cert), dir.join(&*key));
         }
         config.dev_cut_file = config.dev_cut_file.map(|file| dir.join(file));

@@ -17,7 +17,7 @@ use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
 use tokio_rustls::TlsAcceptor;
 
 use super::error::ServeError;
-use crate::config::{NodeConfig, ParseError};
+use crate::config::{CertificateFiles, NodeConfig, ParseError};
 
 const CLUSTER_KEY_BYTES: usize = 32;
 
@@ -72,22 +72,37 @@ pub(super) fn credentials(config: &NodeConfig) -> Result<Credentials, ServeError
     Ok(credentials)
 }
 
-/// Loads the TLS certificate that the node shows to Redis clients.
-pub(super) fn redis_tls(config: &NodeConfig) -> Result<TlsAcceptor, ServeError> {
-    let (cert, key) = match &config.redis_tls {
-        Some(other) => (&other.cert, &other.key),
-        None => (&config.tls.cert, &config.tls.key),
-    };
+/// The certificates that the node shows to clients which have none themselves.
+pub(crate) struct PublicTls {
+    pub(crate) redis: TlsAcceptor,
+    pub(crate) http: TlsAcceptor,
+}
+
+impl PublicTls {
+    pub(super) fn load(config: &NodeConfig) -> Result<Self, ServeError> {
+        Ok(Self {
+            redis: acceptor(config, "redis_tls", config.redis_tls.as_ref())?,
+            http: acceptor(config, "http_tls", config.http_tls.as_ref())?,
+        })
+    }
+}
+
+/// Loads the certificate that `setting` names, or else the node's own.
+fn acceptor(
+    config: &NodeConfig,
+    setting: &str,
+    other: Option<&CertificateFiles>,
+) -> Result<TlsAcceptor, ServeError> {
+    let (cert, key) = other.map_or((&config.tls.cert, &config.tls.key), |other| {
+        (&other.cert, &other.key)
+    });
     let tls = open_server_config(cert, key).map_err(|error| {
-        ServeError::io(
-            cert,
-            io::Error::other(format!("for Redis clients: {error}")),
-        )
+        ServeError::io(cert, io::Error::other(format!("for {setting}: {error}")))
     })?;
     let own = CertificateDer::from_pem_file(cert).ok();
     let end = own.and_then(|own| Identity::expiry(&own).ok());
-    if config.redis_tls.is_some() && end < Some(UnixTime::now().as_secs()) {
-        tracing::error!(file = %cert.display(), "the certificate in redis_tls has expired");
+    if other.is_some() && end < Some(UnixTime::now().as_secs()) {
+        tracing::error!(file = %cert.display(), "the certificate in {setting} has expired");
     }
     Ok(Arc::new(tls).into())
 }

@@ -76,7 +76,6 @@ use tokio::{
     task::{JoinHandle, spawn_blocking},
     time::{Instant, interval, sleep, sleep_until, timeout},
 };
-use tokio_rustls::TlsAcceptor;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
@@ -238,7 +237,7 @@ struct Server {
     endpoint: Endpoint,
     http: tokio::net::TcpListener,
     redis: Option<(tokio::net::TcpListener, redis::RedisSettings)>,
-    redis_tls: watch::Sender<TlsAcceptor>,
+    public_tls: watch::Sender<files::PublicTls>,
     tokens: Tokens,
     /// The host names under which HTTP requests may address this node.
     names: Vec<String>,
@@ -273,7 +272,7 @@ async fn live(
                 name: config.name.clone(),
                 host: host.clone(),
                 endpoint: endpoint.clone(),
-                redis_tls: server.redis_tls.clone(),
+                public_tls: server.public_tls.clone(),
                 tokens: server.tokens.clone(),
             };
             tasks.spawn(reload.run(ended.clone()));
@@ -359,7 +358,7 @@ fn assemble(
 ) -> Result<Server, ServeError> {
     let endpoint = endpoint(config, &booted, sockets.quic)?;
     let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
-    let (redis_tls, tls) = watch::channel(files::redis_tls(config)?);
+    let (public_tls, tls) = watch::channel(files::PublicTls::load(config)?);
     let redis = match sockets.redis {
         Some(listener) => {
             let bound = listener.local_addr().map_err(ServeError::Start)?;
@@ -420,7 +419,7 @@ fn assemble(
         endpoint,
         http,
         redis,
-        redis_tls,
+        public_tls,
         tokens: Tokens::new(booted.tokens, &config.revoked_tokens),
         names: config.http_allowed_hosts.clone(),
         links: made,
@@ -469,7 +468,7 @@ impl Server {
             tasks.clone(),
             ended.clone(),
         );
-        tasks.spawn(http::serve(web, self.http));
+        tasks.spawn(http::serve(web, self.http, self.public_tls.subscribe()));
         tasks.spawn(surroundings_ticker(
             host.clone(),
             self.record,

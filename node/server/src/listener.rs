@@ -8,6 +8,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
+/// The first byte of a TLS handshake. No Redis command and no HTTP request begins with this byte.
+pub(super) const TLS_HANDSHAKE: u8 = 0x16;
+pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// The most unsent bytes that the system takes for a connection. By default it takes megabytes, and then no
 /// more for so long that a client that reads slowly looks like one that has stopped.
 #[cfg(target_os = "linux")]

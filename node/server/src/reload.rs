@@ -12,13 +12,12 @@ use tokio::{
     sync::watch,
     time::interval,
 };
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::{
     accept::server_config,
     error::ServeError,
-    files::{LoadError, credentials, load_config, redis_tls},
+    files::{LoadError, PublicTls, credentials, load_config},
     host::Host,
     token::Tokens,
 };
@@ -30,7 +29,7 @@ pub(super) struct Reload {
     pub(super) name: String,
     pub(super) host: Arc<Host>,
     pub(super) endpoint: Endpoint,
-    pub(super) redis_tls: watch::Sender<TlsAcceptor>,
+    pub(super) public_tls: watch::Sender<PublicTls>,
     pub(super) tokens: Tokens,
 }
 
@@ -74,9 +73,9 @@ impl Reload {
             return Err(Unusable::OtherCluster);
         }
         let server = server_config(&credentials, self.host.buffers.budget)?;
-        let redis = redis_tls(&config)?;
+        let public = PublicTls::load(&config)?;
         self.host.renew(Arc::new(credentials))?;
-        self.redis_tls.send_replace(redis);
+        self.public_tls.send_replace(public);
         self.endpoint.set_server_config(Some(server));
         self.tokens.revoke(&config.revoked_tokens);
         Ok(())

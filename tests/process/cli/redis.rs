@@ -4,30 +4,13 @@ use std::{
     fs,
     io::{self, BufRead as _, BufReader, Write as _},
     net::TcpStream,
-    os::unix::fs::PermissionsExt as _,
     sync::Arc,
 };
 
 use quorate_harness::{Dev, signal, wait_until};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned, crypto::ring};
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
-/// Gives the first node a new certificate for Redis clients. Returns a TLS client configuration that
-/// trusts only that certificate.
-fn certify(dev: &Dev) -> Arc<ClientConfig> {
-    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
-    let key = dev.path("node1/redis.key");
-    fs::write(dev.path("node1/redis.pem"), made.cert.pem()).unwrap();
-    fs::write(&key, made.signing_key.serialize_pem()).unwrap();
-    fs::set_permissions(key, fs::Permissions::from_mode(0o600)).unwrap();
-    let mut roots = RootCertStore::empty();
-    roots.add(made.cert.der().clone()).unwrap();
-    let builder = ClientConfig::builder_with_provider(ring::default_provider().into());
-    let builder = builder.with_safe_default_protocol_versions().unwrap();
-    builder
-        .with_root_certificates(roots)
-        .with_no_client_auth()
-        .into()
-}
+use crate::http::tls::certify;
 
 /// Sends a command to the first node, and returns the first line of the answer.
 fn ask(dev: &Dev, client: &Arc<ClientConfig>, command: &str) -> io::Result<String> {
@@ -44,7 +27,7 @@ fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed
     let dev = Dev::start();
     dev.ok(&["bucket", "create", "redis-2026"]);
     dev.ok(&["put", "redis-2026", "k", "v"]);
-    let old = certify(&dev);
+    let old = certify(&dev, "redis");
     let file = dev.path("node1/node.toml");
     let settings =
         "redis_buckets = ['default']\nredis_tls = { cert = 'redis.pem', key = 'redis.key' }";
@@ -66,7 +49,7 @@ fn redis_clients_get_the_configured_bucket_and_a_certificate_that_can_be_renewed
         "it is no database"
     );
 
-    let new = certify(&dev);
+    let new = certify(&dev, "redis");
     ask(&dev, &new, "PING").unwrap_err();
     signal(dev.pid(1).unwrap(), "HUP");
     wait_until("the node uses the new certificate", || {

@@ -132,7 +132,7 @@ impl HttpClient {
                 answer.body.resize(length, 0);
                 reader.read_exact(&mut answer.body).unwrap();
             }
-            None if answer.status == 304 => {}
+            None if matches!(answer.status, 204 | 304) => {}
             None => panic!("an answer without a length: {answer:?}"),
         }
         drop(reader);

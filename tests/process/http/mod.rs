@@ -1,10 +1,12 @@
 //! The HTTP interface of real nodes: data, JSON, metrics and events.
 
 pub(crate) mod ask;
+mod buckets;
 mod busy;
 mod feed;
 mod hanging_reads;
 mod items;
+pub(crate) mod tls;
 
 use ask::{HttpClient, HttpResponse};
 use quorate_harness::{Dev, signal, wait_until};

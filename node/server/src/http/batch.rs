@@ -18,6 +18,7 @@ use quorate_core::message::Principal;
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, Limit, Name, Update, WriteRequest,
 };
+use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -48,14 +49,14 @@ const UNDER_WAY_MAX: usize = 32;
 /// smallest memory for answers, so a client that does not read leaves room for others.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct BatchBody {
+pub(super) struct BatchBody {
     operations: Vec<BatchOperation>,
     timeout: Option<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 enum BatchVerb {
     Get,
@@ -69,7 +70,7 @@ enum BatchVerb {
     Add,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct BatchOperation {
     op: BatchVerb,

@@ -11,6 +11,7 @@ use quorate_ring::Ring;
 use quorate_wire::{
     BucketInfo, BucketRequest, ExplainRequest, MaintenanceReply, MaintenanceRequest, RingRequest,
 };
+use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -38,14 +39,15 @@ async fn ask(
     web.ask(request, &web.principal(headers)?).await
 }
 
+#[derive(Serialize, JsonSchema)]
+pub(super) struct StatusBody<'a> {
+    #[serde(flatten)]
+    status: StatusView<'a>,
+    answered_by: &'a str,
+}
+
 /// `/v1/status`: the output of `cluster status`, and the name of this node.
 pub(super) async fn status(State(web): WebState, headers: HeaderMap) -> JsonResult {
-    #[derive(Serialize)]
-    struct StatusBody<'a> {
-        #[serde(flatten)]
-        status: StatusView<'a>,
-        answered_by: &'a str,
-    }
     let quorate_wire::Response::Status(reply) =
         ask(&web, &headers, quorate_wire::Request::Status).await?
     else {
@@ -72,16 +74,17 @@ pub(super) async fn sync(State(web): WebState, headers: HeaderMap) -> JsonResult
     Ok(Json(view::json(SyncView::new(&reply))))
 }
 
+#[derive(Serialize, JsonSchema)]
+pub(super) struct RingBody<'a> {
+    #[serde(flatten)]
+    ring: RingView<'a>,
+    n: u8,
+    moving: Vec<MovingView>,
+}
+
 /// `/v1/ring`: the output of `ring show`, the most replicas of any bucket in this site, and the partitions
 /// that move.
 pub(super) async fn ring(State(web): WebState, headers: HeaderMap) -> JsonResult {
-    #[derive(Serialize)]
-    struct Shown<'a> {
-        #[serde(flatten)]
-        ring: RingView<'a>,
-        n: u8,
-        moving: Vec<MovingView>,
-    }
     let quorate_wire::Response::Ring(reply) =
         ask(&web, &headers, quorate_wire::Request::Ring).await?
     else {
@@ -99,7 +102,7 @@ pub(super) async fn ring(State(web): WebState, headers: HeaderMap) -> JsonResult
         .flat_map(|placement| ring.counts(*placement));
     let here = counts.filter(|(site, _)| *site == web.host.site);
     let n = here.map(|(_, count)| count).max().unwrap_or(1);
-    Ok(Json(view::json(Shown {
+    Ok(Json(view::json(RingBody {
         ring: RingView::new(&ring, reply.state),
         n,
         moving: moving(&web.host.config(), &placements),
@@ -138,14 +141,15 @@ pub(super) async fn explain(State(web): WebState, request: Request) -> JsonResul
     Ok(Json(view::json(explained)))
 }
 
+#[derive(Serialize, JsonSchema)]
+pub(super) struct TransfersBody<'a> {
+    #[serde(flatten)]
+    transfers: TransfersView<'a>,
+    staged: &'a [String],
+}
+
 /// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
 pub(super) async fn transfers(State(web): WebState, headers: HeaderMap) -> JsonResult {
-    #[derive(Serialize)]
-    struct TransfersBody<'a> {
-        #[serde(flatten)]
-        transfers: TransfersView<'a>,
-        staged: &'a [String],
-    }
     let request = RingRequest::Transfers.within(TIMEOUT_MS);
     let quorate_wire::Response::RingChange(answer) = ask(&web, &headers, request).await? else {
         return Err(HttpError::odd());

@@ -15,6 +15,7 @@ use quorate_core::message::Principal;
 use quorate_wire::{
     ErrorBody, ErrorCode, GetReply, GetRequest, KeysReply, KeysRequest, Version, Watched,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 
@@ -42,17 +43,24 @@ const BYTES: &str = "application/octet-stream";
 /// The size of a page, unless the request has a `limit`.
 pub(super) const PAGE_LIMIT: u32 = 100;
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct GetQuery {
-    /// [`KeyPath`] parses it, because it need not be UTF-8.
+pub(super) struct GetQuery {
+    /// The item's sort key, in a sorted bucket.
+    // `KeyPath` parses it, because it need not be UTF-8.
+    #[schemars(with = "String")]
     #[serde(default, rename = "sort")]
     _sort: IgnoredAny,
+    /// The number of replicas that must answer.
     r: Option<u8>,
+    /// How many of them must be primaries.
     pr: Option<u8>,
+    /// In how many sites the quorum must be met: a number, or `all`.
     sites: Option<String>,
+    /// How long to wait for a change since `If-None-Match`, or else for a value.
     #[serde(default)]
     wait: String,
+    /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
 }
 
@@ -198,15 +206,20 @@ fn multipart(web: &Web, versions: &[Version]) -> Response {
         .into_response()
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct KeysQuery {
-    /// Accepted but ignored here. `bytes_of` parses the key prefix separately, because it need not be UTF-8.
+pub(super) struct KeysQuery {
+    /// What the keys begin with.
+    // `bytes_of` parses it, because it need not be UTF-8.
+    #[schemars(with = "String")]
     #[serde(default, rename = "prefix")]
     _prefix: IgnoredAny,
+    /// The cursor of the previous page.
     #[serde(default)]
     cursor: String,
+    /// The most keys in the page; 100 by default.
     limit: Option<u32>,
+    /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
 }
 
@@ -237,13 +250,15 @@ pub(super) fn cursor_of(text: &str) -> Result<Bytes, HttpError> {
     Ok(cursor.as_bytes().clone())
 }
 
+/// A page of keys. Only a cursor of `null` means the end.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct KeysPage<'a> {
+    bucket: &'a str,
+    items: Vec<NameView<'a>>,
+    cursor: Option<String>,
+}
+
 fn page(bucket: &str, reply: &KeysReply) -> Value {
-    #[derive(Serialize)]
-    struct KeysPage<'a> {
-        bucket: &'a str,
-        items: Vec<NameView<'a>>,
-        cursor: Option<String>,
-    }
     let items = reply
         .items
         .iter()

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http_body_util::channel::{Channel, Sender};
 use quorate_client::Cursor;
 use quorate_wire::{FeedReply, FeedRequest, feed::WAIT_MS_MAX};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -34,21 +35,29 @@ const SNAPSHOT: &str = "snapshot";
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The parameters of a page. An empty one counts as missing.
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-struct FeedParameters {
+pub(super) struct FeedParameters {
+    /// The cursor of the previous page.
     cursor: String,
+    /// `now` to begin without a snapshot.
     from: String,
+    /// This consumer's part of the keys, such as `1/4`.
     part: String,
+    /// The most changes in the page: 100 by default, 1,000 at most.
+    #[schemars(with = "u32")]
     limit: String,
+    /// How long to wait for a change; at most 5 s count.
     wait: String,
+    /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
     /// The bearer token of a browser's `EventSource`, which cannot send headers.
     token: Option<String>,
 }
 
-#[derive(Serialize)]
-struct FeedView<'a> {
+/// A page of changes.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct FeedView<'a> {
     changes: Vec<ItemView<'a>>,
     cursor: String,
     snapshot_ends: bool,

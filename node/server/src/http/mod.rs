@@ -3,20 +3,23 @@
 //! Health and metrics need no token. Data and everything about the cluster need a bearer token,
 //! even on loopback, because the machine may have other users. These requests, and those for the
 //! dashboard, are refused if their `Host` is a name that is not allowed. Otherwise a malicious page
-//! could point its own name at this node, and read from it through somebody's browser.
+//! could point its own name at this node, and read from it through somebody's browser. With TLS, the
+//! browser checks the name itself.
 //!
 //! This module limits the number and size of requests. The node decides what they mean, and treats them
-//! like any other client's requests. HTTP is not encrypted: keep it on loopback, or behind a proxy.
+//! like any other client's requests. The port serves HTTP and HTTPS alike.
 
 mod accept;
 mod access;
 mod batch;
+mod buckets;
 mod cluster;
 mod connections;
 mod data;
 mod events;
 mod feed;
 mod headers;
+mod openapi;
 mod page;
 mod query;
 mod refusal;
@@ -34,13 +37,16 @@ use axum::{
     http::{HeaderName, HeaderValue, Method, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
-    routing::{get, post},
+    routing::{get, post, put},
 };
 use quorate_wire::Limit;
-use tokio::net::TcpListener;
+use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::web::Web;
-use self::{connections::Activity, refusal::HttpError, target::KeyPath, web::WebState};
+use self::{
+    connections::Activity, refusal::HttpError, server::Transport, target::KeyPath, web::WebState,
+};
+use crate::files::PublicTls;
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The content security policy: only files from this node are used, no text becomes markup, and no
@@ -51,9 +57,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       trusted-types 'none'";
 
 /// Accepts connections until the node stops.
-pub(super) async fn serve(web: Web, listener: TcpListener) {
+pub(super) async fn serve(web: Web, listener: TcpListener, tls: watch::Receiver<PublicTls>) {
     let web = Arc::new(web);
-    server::serve(web.clone(), router(web), listener).await;
+    server::serve(web.clone(), router(web), listener, tls).await;
 }
 
 fn router(web: Arc<Web>) -> Router {
@@ -61,7 +67,8 @@ fn router(web: Arc<Web>) -> Router {
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/ready", get(ready))
         .route("/health/quorum", get(quorum))
-        .route("/metrics", get(metrics));
+        .route("/metrics", get(metrics))
+        .route("/openapi.json", get(openapi::document));
     page::routes(Router::new())
         .route("/kv/_batch", post(batch::run).fallback(kv))
         .route("/kv/{*path}", axum::routing::any(kv))
@@ -74,6 +81,19 @@ fn router(web: Arc<Web>) -> Router {
         .route("/v1/transfers", get(cluster::transfers))
         .route("/v1/repair", get(cluster::sync))
         .route("/v1/buckets", get(cluster::buckets))
+        .route(
+            "/v1/buckets/{bucket}",
+            get(buckets::show)
+                .put(buckets::put)
+                .delete(buckets::remove)
+                .fallback(|| async { not_allowed("GET, HEAD, PUT, DELETE") }),
+        )
+        .route(
+            "/v1/buckets/{bucket}/indexes/{index}",
+            put(buckets::put_index)
+                .delete(buckets::remove_index)
+                .fallback(|| async { not_allowed("PUT, DELETE") }),
+        )
         .route("/v1/explain/{*path}", get(cluster::explain))
         .route("/v1/events", get(events::recent))
         .route("/events", get(events::stream))
@@ -162,6 +182,7 @@ fn not_allowed(allowed: &str) -> HttpError {
 async fn guard(
     State(web): WebState,
     Extension(activity): Extension<Arc<Activity>>,
+    Extension(transport): Extension<Transport>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -169,7 +190,7 @@ async fn guard(
         web.host.metrics.refused(Limit::HttpConnections);
         return HttpError::overloaded(Limit::HttpConnections).into_response();
     }
-    if !access::is_for_us(&request, &web.names) {
+    if transport == Transport::Plain && !access::is_for_us(&request, &web.names) {
         let message = "this host name is not allowed: use the node's address, or add the name to \
             http_allowed_hosts in node.toml";
         return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();

@@ -10,6 +10,7 @@ use axum::{
 use bytes::Bytes;
 use quorate_client::Cursor;
 use quorate_wire::{QueryRequest, Range, Source, Watched};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use super::{
@@ -23,27 +24,45 @@ use crate::view::{self, data::ItemView};
 
 /// The parameters of a query. An empty one counts as missing. The bounds need not be UTF-8, so [`range`]
 /// parses them.
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
-struct Parameters {
+pub(super) struct Parameters {
+    /// The only sort key or term.
+    #[schemars(with = "String")]
     #[serde(rename = "eq")]
     _eq: IgnoredAny,
+    /// What the sort keys or terms begin with.
+    #[schemars(with = "String")]
     #[serde(rename = "prefix")]
     _prefix: IgnoredAny,
+    /// The lower bound, included.
+    #[schemars(with = "String")]
     #[serde(rename = "from")]
     _from: IgnoredAny,
+    /// The upper bound, excluded.
+    #[schemars(with = "String")]
     #[serde(rename = "to")]
     _to: IgnoredAny,
+    /// True for descending order.
+    #[schemars(with = "bool")]
     reverse: String,
+    /// The most items in the page: 100 by default, 1,000 at most.
+    #[schemars(with = "u32")]
     limit: String,
+    /// The cursor of the previous page.
     cursor: String,
+    /// The number of replicas that must answer.
+    #[schemars(with = "u8")]
     r: String,
+    /// Of a collection: how long to wait for a change since `If-None-Match`, or else for an item.
     wait: String,
+    /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
 }
 
-#[derive(Serialize)]
-struct PageView<'a> {
+/// A page of items. Only a cursor of `null` means the end.
+#[derive(Serialize, JsonSchema)]
+pub(super) struct PageView<'a> {
     items: Vec<ItemView<'a>>,
     cursor: Option<String>,
     examined: u32,

@@ -3,7 +3,7 @@
 //! A connection is closed if it sends nothing, sends too slowly, or does not read its answer. If
 //! there are too many connections, a new one replaces an idle one.
 
-use std::{sync::Arc, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 
 use axum::Router;
 use hyper::{
@@ -19,16 +19,22 @@ use hyper_util::{
 use quorate_wire::Limit;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
-    net::TcpListener,
+    net::{TcpListener, TcpStream},
+    sync::watch,
+    time::timeout,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_util::{either::Either, sync::CancellationToken};
 
 use super::{
     connections::{ConnectionSlot, Connections},
     stall::Impatient,
     web::Web,
 };
-use crate::listener::accept;
+use crate::{
+    files::PublicTls,
+    listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE, accept},
+};
 
 /// How long a keep-alive connection may wait for the next request's headers. This is longer than load
 /// balancers keep idle connections (60 to 600 s), so that they close first, and never send a request
@@ -42,7 +48,12 @@ const HEADER_BYTES_MAX: usize = 32 << 10;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Accepts connections until the node stops.
-pub(super) async fn serve(web: Arc<Web>, router: Router, listener: TcpListener) {
+pub(super) async fn serve(
+    web: Arc<Web>,
+    router: Router,
+    listener: TcpListener,
+    tls: watch::Receiver<PublicTls>,
+) {
     let connections = Connections::default();
     let make_room = || connections.make_room();
     while let Some(stream) = accept(&listener, &web.stop, make_room).await {
@@ -51,13 +62,52 @@ pub(super) async fn serve(web: Arc<Web>, router: Router, listener: TcpListener) 
             continue;
         };
         let (router, stop) = (router.clone(), web.stop.clone());
-        web.tasks
-            .spawn(async move { Box::pin(connection(stream, router, stop, &place)).await });
+        let tls = tls.borrow().http.clone();
+        web.tasks.spawn(async move {
+            let greeted = tokio::select! {
+                biased;
+                () = place.activity.evicted() => return,
+                () = stop.cancelled() => return,
+                greeted = Box::pin(greet(stream, tls)) => greeted,
+            };
+            match greeted {
+                Ok(Either::Left(plain)) => {
+                    Box::pin(connection(plain, Transport::Plain, router, stop, &place)).await
+                }
+                Ok(Either::Right(tls)) => {
+                    Box::pin(connection(tls, Transport::Tls, router, stop, &place)).await
+                }
+                Err(error) => tracing::debug!(%error, "http connection refused"),
+            }
+        });
     }
+}
+
+/// How a request has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Transport {
+    Plain,
+    Tls,
+}
+
+/// Detects from the first byte whether a client uses TLS, and then completes the handshake.
+async fn greet(
+    stream: TcpStream,
+    tls: TlsAcceptor,
+) -> io::Result<Either<TcpStream, TlsStream<TcpStream>>> {
+    let mut first = [0];
+    timeout(HEADERS_TIMEOUT, stream.peek(&mut first)).await??;
+    if first != [TLS_HANDSHAKE] {
+        return Ok(Either::Left(stream));
+    }
+    Ok(Either::Right(
+        timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??,
+    ))
 }
 
 async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
     stream: S,
+    transport: Transport,
     router: Router,
     stop: CancellationToken,
     place: &ConnectionSlot,
@@ -74,6 +124,7 @@ async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
     let service = service_fn(|mut request: Request<Incoming>| {
         let busy = activity.begin();
         request.extensions_mut().insert(activity.clone());
+        request.extensions_mut().insert(transport);
         let answer = router.call(request);
         async move {
             let answer = answer.await;

@@ -17,6 +17,7 @@ use http_body_util::BodyExt as _;
 use quorate_client::{Context, OpId};
 use quorate_core::message::Principal;
 use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Name, Update, WriteRequest, frame};
+use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
 use tokio::{task::yield_now, time::timeout};
 
@@ -42,31 +43,41 @@ const BODY_BYTES_MAX: usize = frame::VALUE_BYTES_MAX;
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-#[derive(Deserialize)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct WriteQuery {
-    /// [`KeyPath`] parses it, because it need not be UTF-8.
+pub(super) struct WriteQuery {
+    /// The item's sort key, in a sorted bucket.
+    // `KeyPath` parses it, because it need not be UTF-8.
+    #[schemars(with = "String")]
     #[serde(default, rename = "sort")]
     _sort: IgnoredAny,
     /// True if an earlier attempt with this operation id may have been applied.
     #[serde(default)]
     retry: bool,
+    /// The number of nodes that must have the write on disk.
     w: Option<u8>,
+    /// How many of them must be primaries.
     pw: Option<u8>,
+    /// In how many sites the quorum must be met: a number, or `all`.
     sites: Option<String>,
+    /// Whether fallbacks may replace primaries that are down.
     sloppy: Option<bool>,
+    /// The time to live, such as `30m`; `0` means no expiry.
     ttl: Option<String>,
+    /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
+    /// True if a delete without a context must not read the key first.
     #[serde(default)]
     blind: bool,
     op: Option<UpdateName>,
     /// The amount that an increment adds.
     by: Option<i64>,
+    /// In a strong bucket: the version that the key must have; 0 means no value.
     if_version: Option<u64>,
 }
 
 /// The values of the parameter `op`.
-#[derive(Clone, Copy, Deserialize)]
+#[derive(Clone, Copy, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 enum UpdateName {
     Increment,

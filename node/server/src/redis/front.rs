@@ -14,7 +14,6 @@ use tokio::{
     sync::{Semaphore, watch},
     time::sleep,
 };
-use tokio_rustls::TlsAcceptor;
 use tokio_util::{
     sync::{CancellationToken, WaitForCancellationFutureOwned},
     task::TaskTracker,
@@ -32,6 +31,7 @@ use super::{
 use crate::{
     buffers::{MEMORY_WAIT, no_memory, reserve_in_time},
     config::{RedisMulti, RedisPipeline},
+    files::PublicTls,
     host::Host,
     pool::{ByteLease, BytePool, SMALL_BYTES},
     token::Tokens,
@@ -47,7 +47,7 @@ const SHARED_STEPS_MAX: usize = 256;
 /// The settings of the Redis interface.
 pub(crate) struct RedisSettings {
     /// The TLS acceptor for Redis clients. A reload of the certificates replaces it.
-    pub(crate) tls: watch::Receiver<TlsAcceptor>,
+    pub(crate) tls: watch::Receiver<PublicTls>,
     /// The name of the bucket behind each Redis database.
     pub(crate) buckets: Vec<String>,
     pub(crate) seed: u64,
@@ -62,7 +62,7 @@ pub(crate) struct Front {
     pub(super) keys: Arc<KeyQueues>,
     pub(super) channels: Arc<Channels>,
     tokens: Tokens,
-    pub(super) tls: watch::Receiver<TlsAcceptor>,
+    pub(super) tls: watch::Receiver<PublicTls>,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
     pub(super) connections: Arc<Semaphore>,

@@ -74,10 +74,8 @@ pub(super) use self::{
     front::{Front, RedisSettings},
     standing::OwnAddress,
 };
+use crate::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE};
 
-/// The first byte of a TLS handshake. No Redis command begins with this byte.
-const TLS_HANDSHAKE: u8 = 0x16;
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// At the connection limit: how long a new connection waits for an evicted, unauthenticated one to close.
 const REPLACED_WITHIN: Duration = Duration::from_secs(1);
 
@@ -136,7 +134,7 @@ async fn greet(front: &Arc<Front>, stream: TcpStream, stranger: Stranger) {
     };
     match peeked {
         Ok(1) if first == [TLS_HANDSHAKE] => {
-            let handshake = front.tls.borrow().accept(stream);
+            let handshake = front.tls.borrow().redis.accept(stream);
             let shaken = tokio::select! {
                 biased;
                 () = stranger.replaced.cancelled() => return,

@@ -6,12 +6,14 @@ use quorate_ring::{Phase, SiteCounts};
 use quorate_wire::{
     BucketInfo, ClusterStatus, IndexBuild, NodeState, NodeStatus, PairStatus, RepairReport, SiteLag,
 };
+use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
+use serde_json::Value;
 
 use crate::text::rfc3339;
 
 /// The answer to `cluster status`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct StatusView<'a> {
     cluster: ClusterView<'a>,
     nodes: Vec<NodeView<'a>>,
@@ -19,11 +21,12 @@ pub struct StatusView<'a> {
     sites: Vec<SiteView<'a>>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct ClusterView<'a> {
     name: &'a str,
     id: &'a str,
     epoch: u64,
+    #[schemars(with = "String")]
     ring_state: Phase,
     hints: u64,
     corrupt: u64,
@@ -53,7 +56,7 @@ impl<'a> StatusView<'a> {
 }
 
 /// One site, and how far it may be behind the others.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct SiteView<'a> {
     /// The name of the site.
     pub name: &'a str,
@@ -108,7 +111,7 @@ fn lag(nodes: &[NodeStatus], site: &str, other: &str) -> Option<SiteLag> {
     })
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct NodeView<'a> {
     name: &'a str,
     id: &'a str,
@@ -145,7 +148,7 @@ struct NodeView<'a> {
     oldest_pair: Option<OldestPair<'a>>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct OldestPair<'a> {
     peer: &'a str,
     seconds: u64,
@@ -197,10 +200,11 @@ impl<'a> NodeView<'a> {
 }
 
 /// The answer to `bucket list`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct BucketsView<'a> {
     /// All buckets, with their settings.
     #[serde(serialize_with = "bucket_views")]
+    #[schemars(with = "Vec<BucketView<'a>>")]
     pub buckets: &'a [BucketInfo],
 }
 
@@ -209,13 +213,14 @@ fn bucket_views<S: Serializer>(buckets: &[BucketInfo], to: S) -> Result<S::Ok, S
 }
 
 /// The settings of one bucket.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct BucketView<'a> {
     #[serde(flatten)]
     settings: BucketInfo,
     #[serde(skip_serializing_if = "Option::is_none")]
     placement: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<Value>")]
     sites: Option<&'a SiteCounts>,
 }
 
@@ -235,7 +240,7 @@ impl<'a> BucketView<'a> {
 }
 
 /// Whether all replicas agree: the answer to `repair` and `cluster wait-converged`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct SyncView<'a> {
     converged: bool,
     reasons: &'a [String],

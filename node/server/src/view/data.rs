@@ -7,12 +7,13 @@ use quorate_client::Context;
 use quorate_wire::{
     AgreementReport, Explanation, FoundItem, GetReply, Name, Source, Version, WriteReply,
 };
+use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::text::{hex, rfc3339};
 
 /// A key: the field `key` if it is UTF-8, else `key_base64`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 enum KeyView<'a> {
     #[serde(rename = "key")]
     Text(&'a str),
@@ -30,7 +31,7 @@ impl<'a> KeyView<'a> {
 }
 
 /// A sort key: the field `sort` if it is UTF-8, else `sort_base64`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 enum SortView<'a> {
     #[serde(rename = "sort")]
     Text(&'a str),
@@ -45,7 +46,7 @@ impl<'a> SortView<'a> {
 }
 
 /// A key, and its sort key unless that is empty.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct NameView<'a> {
     #[serde(flatten)]
     key: KeyView<'a>,
@@ -69,7 +70,7 @@ impl<'a> NameView<'a> {
 }
 
 /// A value: the field `value` if it is UTF-8, else `value_base64`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub enum ValueView<'a> {
     /// A value that is valid UTF-8.
     #[serde(rename = "value")]
@@ -90,7 +91,7 @@ impl<'a> ValueView<'a> {
 }
 
 /// The fields that name a key in its bucket.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct BucketKeyView<'a> {
     bucket: &'a str,
     #[serde(flatten)]
@@ -108,7 +109,7 @@ impl<'a> BucketKeyView<'a> {
 }
 
 /// One version of a key.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct VersionView<'a> {
     dot: &'a str,
     written_at: String,
@@ -139,7 +140,7 @@ impl<'a> VersionView<'a> {
     }
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct Replicas {
     asked: u8,
     answered: u8,
@@ -153,7 +154,7 @@ const fn is_none(count: &u8) -> bool {
 }
 
 /// The answer to a read.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct ReadView<'a> {
     #[serde(flatten)]
     key: BucketKeyView<'a>,
@@ -188,7 +189,7 @@ impl<'a> ReadView<'a> {
 }
 
 /// An item of a collection, or a hit in an index.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct ItemView<'a> {
     #[serde(flatten)]
     key: Option<KeyView<'a>>,
@@ -220,7 +221,7 @@ impl<'a> ItemView<'a> {
 }
 
 /// The answer to a write.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct WriteView<'a> {
     #[serde(flatten)]
     key: BucketKeyView<'a>,
@@ -264,7 +265,7 @@ fn clock(entries: &[(String, u64)]) -> ClockView<'_> {
     entries.collect()
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct ReplicaView<'a> {
     node: &'a str,
     role: &'a str,
@@ -275,7 +276,7 @@ struct ReplicaView<'a> {
     agreement: Option<&'a AgreementReport>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct HintView<'a> {
     holder: &'a str,
     owner: &'a str,
@@ -284,7 +285,7 @@ struct HintView<'a> {
 }
 
 /// The answer to `explain`: where a key lives, and what each replica holds.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct ExplainView<'a> {
     #[serde(flatten)]
     key: BucketKeyView<'a>,

@@ -4,14 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, SiteCounts, Token};
 use quorate_wire::{PlanMove, RingPlan, RingStatus, TransferRow};
+use schemars::JsonSchema;
 use serde::Serialize;
+use serde_json::Value;
 
 /// The answer to `ring show`: the replicas of every partition.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct RingView<'a> {
     /// The ring's epoch, which rises with every step of a change.
     pub epoch: u64,
     /// The phase of the current ring change.
+    #[schemars(with = "String")]
     pub state: Phase,
     /// All partitions, in order.
     pub partitions: Vec<ReplicasView>,
@@ -21,11 +24,12 @@ pub struct RingView<'a> {
     home: Option<&'a str>,
     /// The replicas in each site, by the name of the placement.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    #[schemars(with = "BTreeMap<String, Value>")]
     pub placements: BTreeMap<&'a str, &'a SiteCounts>,
 }
 
 /// One partition with its preference list.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct ReplicasView {
     /// The partition's number.
     pub partition: u32,
@@ -33,7 +37,7 @@ pub struct ReplicasView {
     pub replicas: Vec<String>,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct MemberView<'a> {
     name: &'a str,
     address: &'a str,
@@ -72,7 +76,7 @@ impl<'a> RingView<'a> {
 }
 
 /// One partition, or the partition of one key, with its owners and the fallbacks.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct PartitionView {
     /// The partition's number.
     pub partition: u32,
@@ -117,7 +121,7 @@ fn name(ring: &Ring, node: NodeId) -> String {
 }
 
 /// A partition whose owners change: the nodes that give it up, and the nodes that receive it.
-#[derive(Debug, PartialEq, Eq, Serialize)]
+#[derive(Debug, PartialEq, Eq, Serialize, JsonSchema)]
 pub struct MovingView {
     partition: u32,
     from: Vec<String>,
@@ -170,7 +174,7 @@ fn owners(ring: &Ring, partition: u32, count: u32, placement: Placement) -> BTre
 }
 
 /// The answer to `ring plan`: the effects and the cost of the staged changes.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct PlanView<'a> {
     epoch: u64,
     staged: &'a [String],
@@ -189,7 +193,7 @@ pub struct PlanView<'a> {
     commit: &'a str,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 struct PlanNodeView<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -241,9 +245,10 @@ pub fn fraction(ppm: u64) -> f64 {
 }
 
 /// The answer to `ring transfers`: the progress of each member.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Serialize, JsonSchema)]
 pub struct TransfersView<'a> {
     epoch: u64,
+    #[schemars(with = "String")]
     state: Phase,
     note: &'a str,
     transfers: &'a [TransferRow],

@@ -1,0 +1,154 @@
+//! Shows, creates, changes and drops a bucket and its indexes: `/v1/buckets/NAME`.
+//!
+//! A `PUT` may be repeated, so an application can declare its buckets each time it starts.
+
+use axum::{
+    Json,
+    extract::{Path, Request, State, rejection::PathRejection},
+    http::{HeaderMap, StatusCode},
+    response::{IntoResponse as _, Response},
+};
+use quorate_core::message::Principal;
+use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, TermKind};
+use schemars::JsonSchema;
+use serde::{Deserialize, de::DeserializeOwned};
+
+use super::{
+    refusal::HttpError,
+    web::{Web, WebState},
+    write::receive,
+};
+use crate::view::{self, cluster::BucketView};
+
+/// A change needs a majority of the members, and may wait for another change.
+const TIMEOUT_MS: u32 = 10_000;
+
+type Names<T> = Result<Path<T>, PathRejection>;
+
+/// What an index holds.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct IndexBody {
+    /// The JSON pointer (RFC 6901) to the indexed field, such as `/address/city`.
+    pointer: String,
+    #[serde(default)]
+    kind: TermKind,
+}
+
+pub(super) async fn show(
+    State(web): WebState,
+    name: Names<String>,
+    headers: HeaderMap,
+) -> Result<Response, HttpError> {
+    let principal = web.principal(&headers)?;
+    let bucket = ask(&web, &principal, BucketRequest::Show { name: names(name)? }).await?;
+    Ok(answer(StatusCode::OK, bucket))
+}
+
+/// Creates the bucket, or changes the given settings if it exists.
+pub(super) async fn put(
+    State(web): WebState,
+    name: Names<String>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let (principal, name) = (web.principal(request.headers())?, names(name)?);
+    let options: BucketOptions = body(&web, request).await?;
+    let create = BucketChange::Create(options.clone()).of(&name);
+    match ask(&web, &principal, create).await {
+        Ok(bucket) => Ok(answer(StatusCode::CREATED, bucket)),
+        Err(error) if error.is_conflict() => {
+            match ask(&web, &principal, BucketChange::Set(options).of(name)).await {
+                // Then the conflict had another cause.
+                Err(absent) if absent.is_not_found() => Err(error),
+                changed => Ok(answer(StatusCode::OK, changed?)),
+            }
+        }
+        Err(error) => Err(error),
+    }
+}
+
+pub(super) async fn remove(
+    State(web): WebState,
+    name: Names<String>,
+    headers: HeaderMap,
+) -> Result<StatusCode, HttpError> {
+    let principal = web.principal(&headers)?;
+    let request = BucketChange::Drop.of(names(name)?).within(TIMEOUT_MS);
+    web.ask(request, &principal).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Creates the index, unless the same one exists.
+pub(super) async fn put_index(
+    State(web): WebState,
+    path: Names<(String, String)>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let (principal, (bucket, name)) = (web.principal(request.headers())?, names(path)?);
+    let IndexBody { pointer, kind } = body(&web, request).await?;
+    let index = IndexInfo {
+        name,
+        pointer,
+        kind,
+        id: 0,
+    };
+    let create = BucketChange::CreateIndex(index.clone()).of(&bucket);
+    let error = match ask(&web, &principal, create).await {
+        Ok(bucket) => return Ok(answer(StatusCode::CREATED, bucket)),
+        Err(error) if error.is_conflict() => error,
+        Err(error) => return Err(error),
+    };
+    let bucket = ask(&web, &principal, BucketRequest::Show { name: bucket }).await?;
+    let is_same = |other: &IndexInfo| {
+        IndexInfo {
+            id: 0,
+            ..other.clone()
+        } == index
+    };
+    if bucket.indexes.iter().any(is_same) {
+        Ok(answer(StatusCode::OK, bucket))
+    } else {
+        Err(error)
+    }
+}
+
+pub(super) async fn remove_index(
+    State(web): WebState,
+    path: Names<(String, String)>,
+    headers: HeaderMap,
+) -> Result<StatusCode, HttpError> {
+    let (principal, (bucket, name)) = (web.principal(&headers)?, names(path)?);
+    ask(&web, &principal, BucketChange::DropIndex(name).of(bucket)).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn names<T>(path: Names<T>) -> Result<T, HttpError> {
+    path.map(|path| path.0)
+        .map_err(|error| HttpError::bad(error.body_text()))
+}
+
+/// Reads a JSON body. An empty one counts as `{}`.
+async fn body<T: DeserializeOwned>(web: &Web, request: Request) -> Result<T, HttpError> {
+    let (body, _held) = receive(web, request).await?;
+    let json = if body.is_empty() { b"{}" } else { &body[..] };
+    serde_json::from_slice(json)
+        .map_err(|error| HttpError::bad(format!("the body is wrong: {error}")))
+}
+
+async fn ask(
+    web: &Web,
+    principal: &Principal,
+    request: BucketRequest,
+) -> Result<BucketInfo, HttpError> {
+    let quorate_wire::Response::Bucket(bucket) =
+        web.ask(request.within(TIMEOUT_MS), principal).await?
+    else {
+        return Err(HttpError::odd());
+    };
+    Ok(bucket)
+}
+
+fn answer(status: StatusCode, bucket: BucketInfo) -> Response {
+    let shown = BucketInfo { id: None, ..bucket };
+    (status, Json(view::json(BucketView::new(&shown)))).into_response()
+}

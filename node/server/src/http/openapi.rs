@@ -1,0 +1,461 @@
+//! Describes the HTTP interface in OpenAPI 3.1: `/openapi.json`.
+//!
+//! Parameters and bodies come from the types that the handlers read and write, so they cannot differ from
+//! the code. This file adds what no type says: paths, headers and statuses.
+
+use std::sync::LazyLock;
+
+use axum::{http::header, response::IntoResponse};
+use quorate_wire::BucketOptions;
+use schemars::{JsonSchema, SchemaGenerator, generate::SchemaSettings};
+use serde_json::{Map, Value, json};
+
+use super::{
+    METRICS_TYPE,
+    batch::BatchBody,
+    buckets::IndexBody,
+    cluster::{RingBody, StatusBody, TransfersBody},
+    data::{GetQuery, KeysPage, KeysQuery},
+    feed::{FeedParameters, FeedView},
+    query::{PageView, Parameters},
+    write::WriteQuery,
+};
+use crate::view::{
+    cluster::{BucketView, BucketsView, SyncView},
+    data::{ExplainView, ReadView, WriteView},
+    ring::PlanView,
+};
+
+const JSON: &str = "application/json";
+const TEXT: &str = "text/plain";
+const EVENTS: &str = "text/event-stream";
+const KEY: &str = "/kv/{bucket}/{key}";
+
+pub(super) async fn document() -> impl IntoResponse {
+    static TEXT: LazyLock<String> = LazyLock::new(|| describe().to_string());
+    ([(header::CONTENT_TYPE, JSON)], TEXT.as_str())
+}
+
+fn describe() -> Value {
+    let settings = SchemaSettings::draft2020_12().with(|settings| {
+        settings.definitions_path = "/components/schemas".into();
+    });
+    let mut api = Api {
+        paths: Map::new(),
+        answers: settings.for_serialize().into_generator(),
+    };
+    keys(&mut api);
+    pages(&mut api);
+    buckets(&mut api);
+    cluster(&mut api);
+    let mut schemas = api.answers.take_definitions(true);
+    let text = json!({ "type": "string" });
+    let error = json!({
+        "type": "object",
+        "required": ["code", "message"],
+        "properties": {
+            "code": text, "message": text, "limit": text, "stored_on": { "type": "array", "items": text },
+        },
+    });
+    schemas.insert("Error".to_owned(), object("error", &error));
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "Quorate",
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "Every node takes every request. An error has applied nothing, unless its code \
+                is `unknown_outcome`: then repeat the write with the same `X-Quorate-Op-Id`.",
+        },
+        "security": [{ "token": [] }],
+        "paths": api.paths,
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": { "token": { "type": "http", "scheme": "bearer" } },
+        },
+    })
+}
+
+fn keys(api: &mut Api) {
+    let (read, error) = (api.answers.subschema_for::<ReadView<'_>>(), error());
+    api.add("get", KEY, "get", "Reads a key")
+        .query::<GetQuery>()
+        .header("If-None-Match", "The `ETag` of an earlier answer")
+        .header(
+            "X-Quorate-Context",
+            "A context that the answer must be at least as new as",
+        )
+        .header("X-Quorate-Expect", "`one` to get 412 instead of siblings")
+        .answer(
+            200,
+            "The value; as JSON if `Accept` prefers that",
+            "*/*",
+            json!({}),
+        )
+        .with_context()
+        .json::<ReadView<'_>>(300, "The key has siblings")
+        .answer(300, "The key has siblings", "multipart/mixed", json!({}))
+        .with_context()
+        .empty(304, "Nothing has changed")
+        .answer(
+            404,
+            "The key or the bucket does not exist",
+            JSON,
+            json!({ "anyOf": [read, error] }),
+        )
+        .json::<ReadView<'_>>(412, "The key has siblings, and one value was expected");
+    for (method, id, summary) in [
+        ("put", "put", "Writes a value"),
+        ("post", "update", "Applies `op` to a value"),
+        ("delete", "delete", "Deletes a key"),
+    ] {
+        let write = api
+            .add(method, KEY, id, summary)
+            .query::<WriteQuery>()
+            .header(
+                "X-Quorate-Context",
+                "The write replaces the values that this context has seen",
+            )
+            .header(
+                "If-Match",
+                "A context in quotes: fails with 412 if the key has changed since",
+            )
+            .header("If-None-Match", "`*` fails with 412 if the key exists")
+            .header(
+                "X-Quorate-Op-Id",
+                "A UUID of version 7. The same id twice is applied once",
+            )
+            .json::<WriteView<'_>>(200, "The write is on disk")
+            .with_context()
+            .errors(&[408, 409, 412, 413]);
+        if method != "delete" {
+            let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
+            write.json["requestBody"] = json!({ "content": { "application/octet-stream": bytes } });
+        }
+    }
+    let result = json!({
+        "description": "The JSON of the single request, and its status",
+        "type": "object", "required": ["status"], "properties": { "status": { "type": "integer" } },
+    });
+    let results = object("results", &json!({ "type": "array", "items": result }));
+    api.add(
+        "post",
+        "/kv/_batch",
+        "batch",
+        "Runs up to 1,000 independent reads and writes",
+    )
+    .body::<BatchBody>()
+    .answer(
+        200,
+        "The results, in the order of the operations",
+        JSON,
+        results,
+    );
+}
+
+fn pages(api: &mut Api) {
+    api.add("get", "/kv/{bucket}", "keys", "Lists keys")
+        .query::<KeysQuery>()
+        .json::<KeysPage<'_>>(200, "A page");
+    api.add(
+        "get",
+        "/items/{bucket}/{key}",
+        "items",
+        "Reads a range of a collection",
+    )
+    .query::<Parameters>()
+    .header("If-None-Match", "The `ETag` of an earlier answer")
+    .json::<PageView<'_>>(200, "A page")
+    .empty(304, "Nothing has changed");
+    api.add(
+        "get",
+        "/index/{bucket}/{index}",
+        "find",
+        "Finds keys in an index",
+    )
+    .query::<Parameters>()
+    .json::<PageView<'_>>(200, "A page");
+    api.add(
+        "get",
+        "/feed/{bucket}",
+        "feed",
+        "Follows the changes of a bucket",
+    )
+    .query::<FeedParameters>()
+    .json::<FeedView<'_>>(200, "A page")
+    .answer(
+        200,
+        "A page, or a stream if `Accept` asks for one",
+        EVENTS,
+        json!({}),
+    )
+    .errors(&[410]);
+}
+
+fn buckets(api: &mut Api) {
+    const BUCKET: &str = "/v1/buckets/{bucket}";
+    const INDEX: &str = "/v1/buckets/{bucket}/indexes/{index}";
+    api.add("get", "/v1/buckets", "buckets", "Lists the buckets")
+        .json::<BucketsView<'_>>(200, "All buckets");
+    api.add("get", BUCKET, "bucket", "Shows a bucket")
+        .json::<BucketView<'_>>(200, "Its settings");
+    api.add(
+        "put",
+        BUCKET,
+        "put_bucket",
+        "Creates a bucket, or changes its settings (role `admin`)",
+    )
+    .body::<BucketOptions>()
+    .json::<BucketView<'_>>(200, "The bucket existed")
+    .json::<BucketView<'_>>(201, "The bucket is new")
+    .errors(&[409]);
+    api.add(
+        "delete",
+        BUCKET,
+        "drop_bucket",
+        "Drops a bucket and all its keys (role `admin`)",
+    )
+    .empty(204, "The bucket is gone")
+    .errors(&[409]);
+    api.add("put", INDEX, "put_index", "Creates an index (role `admin`)")
+        .body::<IndexBody>()
+        .json::<BucketView<'_>>(200, "The same index existed")
+        .json::<BucketView<'_>>(201, "The nodes begin to build the index")
+        .errors(&[409]);
+    api.add(
+        "delete",
+        INDEX,
+        "drop_index",
+        "Drops an index (role `admin`)",
+    )
+    .empty(204, "The index is gone")
+    .errors(&[409]);
+}
+
+fn cluster(api: &mut Api) {
+    api.add("get", "/v1/status", "status", "Shows the nodes")
+        .json::<StatusBody<'_>>(200, "As `quorate cluster status`");
+    api.add("get", "/v1/ring", "ring", "Shows the ring")
+        .json::<RingBody<'_>>(200, "As `quorate ring show`");
+    api.add(
+        "get",
+        "/v1/plan",
+        "plan",
+        "Shows the staged change of the ring",
+    )
+    .json::<PlanView<'_>>(200, "As `quorate ring plan`")
+    .errors(&[409]);
+    api.add(
+        "get",
+        "/v1/transfers",
+        "transfers",
+        "Shows the change in progress",
+    )
+    .json::<TransfersBody<'_>>(200, "As `quorate ring transfers`");
+    api.add(
+        "get",
+        "/v1/repair",
+        "repair",
+        "Shows how far the replicas agree",
+    )
+    .json::<SyncView<'_>>(200, "As `quorate cluster wait-converged`");
+    api.add(
+        "get",
+        "/v1/explain/{bucket}/{key}",
+        "explain",
+        "Shows what each replica of a key holds",
+    )
+    .json::<ExplainView<'_>>(200, "As `quorate explain`");
+    let events = object(
+        "events",
+        &json!({ "type": "array", "items": { "type": "object" } }),
+    );
+    api.add("get", "/v1/events", "events", "Lists the latest events")
+        .answer(200, "The oldest comes first", JSON, events);
+    api.add("get", "/events", "event_stream", "Streams the events")
+        .answer(200, "Server-sent events", EVENTS, json!({}));
+    for (path, id, summary, kind) in [
+        ("/health/live", "live", "The process runs", TEXT),
+        ("/health/ready", "ready", "The node serves requests", TEXT),
+        (
+            "/health/quorum",
+            "quorum",
+            "The node is ready, and reaches a majority",
+            TEXT,
+        ),
+        (
+            "/metrics",
+            "metrics",
+            "The metrics, for Prometheus",
+            METRICS_TYPE,
+        ),
+        ("/openapi.json", "openapi", "This document", JSON),
+    ] {
+        let open = api.add("get", path, id, summary);
+        (open.json["security"], open.json["responses"]) = (json!([]), json!({}));
+        let open = open.answer(200, summary, kind, json!({}));
+        if matches!(id, "ready" | "quorum") {
+            open.answer(503, "It does not", TEXT, json!({}));
+        }
+    }
+}
+
+/// The paths so far, and the schemas that their answers refer to.
+struct Api {
+    paths: Map<String, Value>,
+    answers: SchemaGenerator,
+}
+
+/// One method on one path, while it is being described.
+struct Operation<'a> {
+    json: &'a mut Value,
+    answers: &'a mut SchemaGenerator,
+    /// The status of the answer that was described last.
+    last: u16,
+}
+
+impl Api {
+    fn add(&mut self, method: &str, path: &str, id: &str, summary: &str) -> Operation<'_> {
+        let names = path
+            .split('/')
+            .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        let text = json!({ "type": "string", "minLength": 1 });
+        let parameters: Vec<_> = names
+            .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": text }))
+            .collect();
+        let json = &mut self.paths.entry(path).or_insert(Value::Null)[method];
+        *json = json!({ "operationId": id, "summary": summary, "parameters": parameters });
+        let operation = Operation {
+            json,
+            answers: &mut self.answers,
+            last: 0,
+        };
+        operation.errors(&[400, 401, 403, 404, 503])
+    }
+}
+
+impl Operation<'_> {
+    fn parameter(&mut self, parameter: Value) {
+        if let Some(all) = self.json["parameters"].as_array_mut() {
+            all.push(parameter);
+        }
+    }
+
+    /// Adds each field of `T` as a query parameter.
+    fn query<T: JsonSchema>(mut self) -> Self {
+        for (name, schema) in inlined::<T>()["properties"]
+            .as_object()
+            .into_iter()
+            .flatten()
+        {
+            // A URL has no null, and the default of a field says nothing of what the node does without it.
+            let mut schema = schema.get("anyOf").map_or(schema, |any| &any[0]).clone();
+            if schema["type"].is_array() {
+                schema["type"] = schema["type"][0].clone();
+            }
+            if let Some(fields) = schema.as_object_mut() {
+                fields.retain(|field, value| field != "default" && !value.is_null());
+            }
+            if let Some(words) = schema.get_mut("enum").and_then(Value::as_array_mut) {
+                words.retain(|word| !word.is_null());
+            }
+            self.parameter(json!({ "name": name, "in": "query", "schema": schema }));
+        }
+        self
+    }
+
+    fn header(mut self, name: &str, about: &str) -> Self {
+        let schema = json!({ "type": "string" });
+        self.parameter(
+            json!({ "name": name, "in": "header", "description": about, "schema": schema }),
+        );
+        self
+    }
+
+    fn body<T: JsonSchema>(self) -> Self {
+        self.json["requestBody"] = json!({ "content": { JSON: { "schema": inlined::<T>() } } });
+        self.errors(&[408, 413])
+    }
+
+    fn empty(mut self, status: u16, about: &str) -> Self {
+        self.json["responses"][status.to_string()]["description"] = about.into();
+        self.last = status;
+        self
+    }
+
+    fn answer(self, status: u16, about: &str, kind: &str, schema: Value) -> Self {
+        self.json["responses"][status.to_string()]["content"][kind]["schema"] = schema;
+        self.empty(status, about)
+    }
+
+    fn json<T: JsonSchema>(self, status: u16, about: &str) -> Self {
+        let schema = self.answers.subschema_for::<T>();
+        self.answer(status, about, JSON, schema.into())
+    }
+
+    /// Adds the headers of a key's state to the last answer.
+    fn with_context(self) -> Self {
+        let header = |about, kind| json!({ "description": about, "schema": { "type": kind } });
+        self.json["responses"][self.last.to_string()]["headers"] = json!({
+            "X-Quorate-Context": header("Send it with the next write of this key", "string"),
+            "ETag": header("The context, in quotes", "string"),
+            "X-Quorate-Siblings": header("The number of values", "integer"),
+            "X-Quorate-Version": header("The version of a strong key", "integer"),
+        });
+        self
+    }
+
+    fn errors(self, statuses: &[u16]) -> Self {
+        statuses.iter().fold(self, |operation, &status| {
+            let about = match status {
+                400 => "The request is wrong",
+                401 => "The token is missing or invalid",
+                403 => "The role or the host name is not permitted",
+                404 => "The key, the bucket or the index does not exist",
+                408 => "The body took too long",
+                409 => "The request conflicts with the present state",
+                410 => "The consumer must begin again",
+                412 => "The condition does not hold",
+                413 => "The body is too large",
+                _ => "Too few replicas answered, or the node is overloaded",
+            };
+            operation.answer(status, about, JSON, error())
+        })
+    }
+}
+
+/// Returns the schema of what a handler reads, without references.
+fn inlined<T: JsonSchema>() -> Value {
+    let settings = SchemaSettings::draft2020_12().with(|settings| {
+        (settings.inline_subschemas, settings.meta_schema) = (true, None);
+    });
+    settings.into_generator().into_root_schema_for::<T>().into()
+}
+
+fn object(field: &str, schema: &Value) -> Value {
+    json!({ "type": "object", "required": [field], "properties": { field: schema } })
+}
+
+fn error() -> Value {
+    json!({ "$ref": "#/components/schemas/Error" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_route_is_described() {
+        let (document, router) = (describe(), include_str!("mod.rs"));
+        let paths = document["paths"].as_object().unwrap();
+        let routes = router.split(".route(").skip(1);
+        let routes: Vec<_> = routes.filter_map(|rest| rest.split('"').nth(1)).collect();
+        assert!(routes.len() > 15, "{routes:?}");
+        for route in routes {
+            let is_it = |path: &String| match route.strip_suffix("{*path}") {
+                Some(prefix) => path.starts_with(prefix),
+                None => path == route,
+            };
+            assert!(paths.keys().any(is_it), "{route}");
+        }
+    }
+}
