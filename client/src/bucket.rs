@@ -261,6 +261,18 @@ impl Bucket {
         put.applied_as(quorate_wire::Update::Add)
     }
 
+    /// Gives a key's value a new time to live, without sending the value: the bucket's, or what
+    /// [`ttl`](Put::ttl) or [`never_expires`](Put::never_expires) says. Fails with
+    /// [`NotFound`](crate::ErrorCode::NotFound) if there is no value.
+    ///
+    /// In a strong bucket this is atomic. With siblings it writes the value again, so it outlives a
+    /// concurrent put or delete, and different siblings must be merged first. Other buckets refuse it.
+    pub fn renew(&self, key: impl AsRef<[u8]>) -> Put {
+        // A session must not add its context, which would be a condition.
+        let put = self.put(key, Bytes::new()).context(None);
+        put.applied_as(quorate_wire::Update::Renew)
+    }
+
     /// Removes a member from a set: [deletes](Self::delete) its item. With siblings, a concurrent add wins.
     pub fn remove(&self, key: impl AsRef<[u8]>, member: impl AsRef<[u8]>) -> Delete {
         self.delete(key).sort(member)

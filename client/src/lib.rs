@@ -132,7 +132,7 @@ pub mod tools;
 pub mod transport;
 
 pub use bytes::Bytes;
-pub use quorate_wire::{ErrorCode, Limit, Sites};
+pub use quorate_wire::{BadContentType, ContentType, ErrorCode, Limit, Sites};
 
 pub use crate::{
     bucket::Bucket,

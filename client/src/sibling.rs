@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use quorate_wire::{ErrorBody, ErrorCode, Version};
+use quorate_wire::{ContentType, ErrorBody, ErrorCode, Version};
 use serde::de::DeserializeOwned;
 
 use crate::{
@@ -17,6 +17,8 @@ use crate::{
 pub struct Sibling {
     /// The bytes that were written.
     pub value: Bytes,
+    /// The value's media type, if its writer gave one.
+    pub content_type: Option<ContentType>,
     /// When the value was written, to the millisecond, by its coordinator's clock. Clocks differ, so the
     /// later time need not be the later write.
     pub written_at: SystemTime,
@@ -32,6 +34,7 @@ impl Sibling {
         let time = |ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms);
         (!version.tombstone).then(|| Self {
             value: version.value.unwrap_or_default(),
+            content_type: version.content_type,
             written_at: time(version.written_at_ms),
             expires_at: version.expires_at_ms.map(time),
             op_id: OpId::from_bytes(version.op_id[..].try_into().unwrap_or_default()),

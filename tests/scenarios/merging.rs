@@ -31,7 +31,7 @@ fn write(update: Update, op: u8, resent: bool) -> WriteRequest {
     let value = match update {
         Update::Increment => "1",
         Update::Set => r#"{"term":"same"}"#,
-        Update::Add | Update::Append | Update::Read | Update::Expire => "",
+        Update::Add | Update::Append | Update::Read | Update::Expire | Update::Renew => "",
     };
     WriteRequest {
         bucket: "merged".to_owned(),

@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, GetReply, Request, Response, Sites, Update, WriteReply, WriteRequest,
+    Condition, ContentType, GetReply, Request, Response, Sites, Update, WriteReply, WriteRequest,
 };
 use tokio::time::Instant;
 
@@ -128,6 +128,12 @@ impl Put {
 
     pub(crate) const fn applied_as(mut self, update: Update) -> Self {
         self.request.update = update;
+        self
+    }
+
+    /// Stores a media type with the value, or with `None` no type. Reads return it, also over HTTP.
+    pub fn content_type(mut self, content_type: impl Into<Option<ContentType>>) -> Self {
+        self.request.content_type = content_type.into();
         self
     }
 

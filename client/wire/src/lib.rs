@@ -6,6 +6,7 @@
 
 pub mod bucket;
 pub mod codec;
+mod content_type;
 pub mod error;
 pub mod feed;
 pub mod frame;
@@ -27,6 +28,7 @@ pub use bucket::{
     TermKind,
 };
 pub use codec::{DecodeError, decode_body};
+pub use content_type::{BadContentType, ContentType};
 pub use error::{ErrorBody, ErrorCode};
 pub use feed::{FeedPart, FeedReply, FeedRequest};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};

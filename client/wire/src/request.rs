@@ -120,6 +120,10 @@ pub enum Update {
     /// Deletes the value if it has expired. Used between nodes only.
     #[serde(rename = "expire")]
     Expire,
+    /// Gives the stored value the request's ttl; the request's `value` is empty. In strong buckets and
+    /// those with siblings.
+    #[serde(rename = "renew")]
+    Renew,
 }
 
 /// Write a value, or a tombstone when `value` is absent.
@@ -136,6 +140,9 @@ pub struct WriteRequest {
     /// The value; absent only in a delete.
     #[serde(default)]
     pub value: Option<Bytes>,
+    /// The value's media type. Only a write that sets a value may have one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<crate::ContentType>,
     /// The opaque causal context from an earlier answer; absent in a blind write.
     #[serde(default)]
     pub context: Option<Bytes>,

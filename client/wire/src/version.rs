@@ -22,4 +22,7 @@ pub struct Version {
     /// When the value expires, in unix milliseconds by the cluster's time. Absent if it does not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<u64>,
+    /// The value's media type, if its writer gave one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub content_type: Option<crate::ContentType>,
 }

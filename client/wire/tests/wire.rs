@@ -49,6 +49,7 @@ fn version() -> Version {
         written_at_ms: 5,
         op_id: bytes("0123456789abcdef"),
         expires_at_ms: None,
+        content_type: None,
     }
 }
 
@@ -680,6 +681,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                     sites: None,
                     sort: Bytes::new(),
                     resent: false,
+                    content_type: ttl_ms.map(|n| format!("text/x-{n}").parse().unwrap()),
                     bucket,
                     key,
                     value,
@@ -723,6 +725,8 @@ fn any_got() -> impl Strategy<Value = GetReply> {
                         written_at_ms,
                         op_id: Bytes::new(),
                         expires_at_ms: tombstone.then_some(written_at_ms),
+                        content_type: (written_at_ms % 2 == 0)
+                            .then(|| "image/png".parse().unwrap()),
                     })
                     .collect(),
                 context,

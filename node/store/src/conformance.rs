@@ -313,6 +313,7 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
         stamp: None,
         repeated: false,
         now_ms: 1,
+        content_type: None,
     };
     let mut minter = Minter::new(quorate_ring::NodeUuid::new(1), 1, 9);
     let Coordinated::Minted { container, .. } = coordinate(None, &mut minter, write) else {

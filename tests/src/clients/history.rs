@@ -23,6 +23,16 @@ use crate::oracle::session::Established;
 pub struct OpIndex(pub u32);
 
 impl OpIndex {
+    /// The content type of this write's value. Every third has one.
+    #[must_use]
+    pub fn content_type(self) -> Option<quorate_wire::ContentType> {
+        let text = self
+            .at()
+            .is_multiple_of(3)
+            .then(|| format!("x/{}", self.at()));
+        text.and_then(|text| text.parse().ok())
+    }
+
     /// Returns the index into [`History::ops`].
     #[must_use]
     pub fn at(self) -> usize {

@@ -34,6 +34,12 @@ pub fn recognise(
     if op.delete != version.tombstone && !expired {
         return Err(broken(&format!("{index:?} is not of that kind")));
     }
+    if !version.tombstone
+        && op.reuse != Reuse::Minted
+        && version.content_type != index.content_type()
+    {
+        return Err(broken(&format!("{index:?} wrote another content type")));
+    }
     match &version.value {
         Some(_) if op.delete => Err(broken("a tombstone with a value")),
         Some(_) if version.value != op.value && op.reuse != Reuse::Minted => {

@@ -417,6 +417,7 @@ impl GcSearch {
                 stamp: None,
                 repeated: false,
                 now_ms: 0,
+                content_type: None,
             };
             let Coordinated::Minted {
                 container, rule, ..

@@ -407,6 +407,7 @@ fn request(write: usize, context: Context) -> VersionWrite {
         stamp: None,
         repeated: false,
         now_ms: 0,
+        content_type: None,
     }
 }
 

@@ -11,6 +11,7 @@ use super::{
     held::{Held, hold},
     job::{ActiveKey, Caller, Done, Effect, Intent, Refusal, Waits},
     location::Location,
+    renew,
 };
 use crate::{
     storage::format,
@@ -41,7 +42,7 @@ impl Replica {
         &mut self,
         entry: &mut ActiveKey,
         location: &Location,
-        intent: Intent,
+        mut intent: Intent,
     ) -> Result<(Done, Waits), Refusal> {
         let suspect = entry.latest.is_suspect();
         let merged = match (&entry.latest, &intent.base) {
@@ -62,6 +63,10 @@ impl Replica {
             None => (None, false),
         };
         let seen = local.as_deref();
+        let is_renewal = intent.effect == Effect::Renew;
+        if is_renewal {
+            renew::complete(seen, &mut intent)?;
+        }
         let is_member = intent.effect == Effect::Member;
         let others = seen
             .filter(|_| is_member)
@@ -80,7 +85,7 @@ impl Replica {
         named.push(intent.write.op);
         let coordinated = match intent.effect {
             Effect::Count(counting) => self.count(seen, &intent.write, counting)?,
-            Effect::Version | Effect::Member => {
+            Effect::Version | Effect::Member | Effect::Renew => {
                 coordinate(rest.as_ref().or(others), &mut self.minter, intent.write)
             }
         };
@@ -90,7 +95,8 @@ impl Replica {
                 mut container,
                 rule,
             } => {
-                if replaces_members {
+                // Each attempt of a renewal, too, may replace other versions.
+                if replaces_members || is_renewal {
                     container.set_apart(dot);
                 }
                 // The owners are unlikely to include what a fallback holds.

@@ -150,6 +150,8 @@ pub(crate) enum Effect {
     Version,
     /// Like `Version`, but also in place of the empty values that the coordinator has.
     Member,
+    /// Writes the key's value again, with the write's expiry.
+    Renew,
     /// Increments a counter, or with `None` deletes what the context has seen of it.
     Count(Option<Counting>),
 }
@@ -293,6 +295,10 @@ pub(crate) enum Refusal {
         bytes_max: usize,
     },
     PreconditionFailed,
+    /// A renewal has found no live value.
+    NoValue,
+    /// A renewal has found different values.
+    ValuesDiffer,
     /// The counter has its maximum of shares or notes.
     CounterFull,
     /// The context of a counter's delete has seen more than this replica.

@@ -27,6 +27,7 @@ mod job;
 mod location;
 pub(crate) mod naming;
 mod ownership;
+mod renew;
 mod strong;
 mod vote;
 mod withdraw;

@@ -7,8 +7,8 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, GetRequest, Mode, Update, WriteRequest, name::SORT_BYTES_MAX,
-    request::SEEN_MAX,
+    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Mode, Update, WriteRequest,
+    name::SORT_BYTES_MAX, request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
@@ -52,6 +52,7 @@ pub(crate) struct EventualWrite {
     pub(crate) context: Context,
     /// The value to write; none for a delete.
     pub(crate) value: Option<Bytes>,
+    pub(crate) content_type: Option<ContentType>,
     pub(crate) effect: Effect,
     /// True if an earlier attempt may have been applied, and not only the operation id be old.
     pub(crate) is_resent: bool,
@@ -103,6 +104,18 @@ pub(crate) fn validate(
         }
         if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
             return Err(invalid("the member of a set has the empty value"));
+        }
+    }
+    if request.content_type.is_some() && (request.update != Update::Set || request.value.is_none())
+    {
+        return Err(invalid("only a put has a content type"));
+    }
+    if request.update == Update::Renew {
+        if request.value.as_ref().is_none_or(|value| !value.is_empty()) {
+            return Err(invalid("a renewal takes no value"));
+        }
+        if request.condition == Condition::IfAbsent || request.if_version == Some(0) {
+            return Err(invalid("a key without a value cannot be renewed"));
         }
     }
     let id = request.op_id[..].try_into();
@@ -168,9 +181,14 @@ fn eventual(
         // advisory, so a retry that drops or adds it is still the same request.
         request_hash: request_hash(request, Condition::None),
         value: request.value.clone(),
+        content_type: request.content_type.clone(),
         effect,
         is_resent: request.resent,
         precondition: match request.condition {
+            // A renewal replaces what it finds, so its context can only be a condition.
+            Condition::None if effect == Effect::Renew && request.context.is_some() => {
+                Precondition::Match
+            }
             Condition::None => Precondition::None,
             Condition::IfMatch => Precondition::Match,
             Condition::IfAbsent => Precondition::Absent,
@@ -204,6 +222,12 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
         Update::Increment if !is_counter => refuse(
             "is not strong and has no counters: an increment needs the mode counter or strong",
         ),
+        // A renewal writes the old value again. With a newer timestamp, it would erase a racing put.
+        Update::Renew if parts.bucket.is_lww() => refuse(
+            "keeps the last write, so a renewal could undo a put: put the value again with a ttl",
+        ),
+        Update::Renew if is_counter => refuse("has counters, which only an increment renews"),
+        Update::Renew => Ok(Effect::Renew),
         Update::Set if !is_counter => Ok(Effect::Version),
         Update::Add if !is_counter => Ok(Effect::Member),
         _ if has_ttl => refuse("has counters, which take their ttl from the bucket"),
@@ -241,6 +265,7 @@ fn strong(
         Update::Append | Update::Add => {
             apply::Update::Append(value.ok_or_else(|| invalid("append needs a value"))?)
         }
+        Update::Renew => apply::Update::Renew,
         Update::Increment => apply::Update::Increment(amount(value.as_deref())?),
         Update::Read | Update::Expire if is_from_client => {
             return Err(invalid("clients read with a get"));
@@ -257,8 +282,9 @@ fn strong(
         op: parts.op,
         request_hash: request_hash(request, request.condition),
         keeps_expiry: request.ttl_ms.is_none()
-            && !matches!(request.update, Update::Set | Update::Add),
+            && !matches!(request.update, Update::Set | Update::Add | Update::Renew),
         update,
+        content_type: request.content_type.clone(),
         condition,
         expires_at_ms: timing.expires_at_ms,
         // The size of an append's result is known only when the proposer applies the append.
@@ -318,6 +344,11 @@ fn request_hash(request: &WriteRequest, condition: Condition) -> u64 {
     hash.update(&request.if_version.unwrap_or(u64::MAX).to_le_bytes());
     hash.update(&(value.map_or(0, <[u8]>::len) as u64).to_le_bytes());
     hash.update(value.unwrap_or_default());
+    if let Some(content_type) = &request.content_type {
+        hash.update(content_type.as_str().as_bytes());
+        // No type has this byte, so it separates the type from the context.
+        hash.update(&[0]);
+    }
     hash.update(request.context.as_deref().unwrap_or_default());
     hash.digest().max(1)
 }

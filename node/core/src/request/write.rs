@@ -242,7 +242,7 @@ impl WriteOp {
         // A last-write-wins write with a strict majority quorum must first read the highest timestamp
         // of a majority. That makes the later write win even if the nodes' clocks differ.
         let learns_stamp = write.bucket.is_lww() && !write.sloppy && self.quorum.overlaps_itself();
-        write.precondition == Precondition::None && !learns_stamp
+        write.precondition == Precondition::None && !learns_stamp && write.effect != Effect::Renew
     }
 
     /// Asks the local replica to create the new version. `base` is the result of the preceding quorum
@@ -261,7 +261,9 @@ impl WriteOp {
             && base
                 .as_ref()
                 .is_some_and(|base| cx.time_for(base).is_none());
-        let stamp = if self.write.timing.lacks_time || is_undecided {
+        // Nor can a renewal tell a live value from an expired one.
+        let is_blind = self.write.effect == Effect::Renew && cx.cluster_time_ms().is_none();
+        let stamp = if self.write.timing.lacks_time || is_undecided || is_blind {
             Err(Limit::ClocksCompared)
         } else {
             lww.then(|| cx.stamp()).transpose()
@@ -281,13 +283,14 @@ impl WriteOp {
             request_hash: write.request_hash,
             context: write.context.clone(),
             value: write.value.clone(),
+            content_type: write.content_type.clone(),
             written_at_ms: write.timing.issued_ms,
             expires_at_ms: write.timing.expires_at_ms,
             stamp,
             // Each retry costs a counter a note, so there only a known attempt makes one.
             repeated: match write.effect {
                 Effect::Count(_) => write.is_resent,
-                Effect::Version | Effect::Member => write.timing.retry,
+                Effect::Version | Effect::Member | Effect::Renew => write.timing.retry,
             },
             // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
             // forgotten.
@@ -430,6 +433,8 @@ impl WriteOp {
             &container.context_at(cx.cluster_time_ms().unwrap_or(0)),
         );
         let own = *dot;
+        // The context covers a renewed value, which its caller has not sent and may not know.
+        let sent = own.filter(|_| self.write.effect != Effect::Renew);
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = container.siblings().filter(|(dot, sibling)| {
             // Leave expired values out of the write's reply, as a read would.
@@ -438,7 +443,7 @@ impl WriteOp {
         let reply = WriteReply {
             context,
             siblings: siblings
-                .map(|(dot, s)| version(dot, s, Some(dot) != own))
+                .map(|(dot, s)| version(dot, s, Some(dot) != sent))
                 .collect(),
             durable_on: cx.cluster.names(self.durable.iter().copied()),
             stored_on: cx.cluster.names(self.everywhere()),

@@ -22,6 +22,7 @@ mod counter;
 mod strong;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use quorate_wire::ContentType;
 use smallvec::SmallVec;
 
 pub use self::strong::KeyVote;
@@ -56,6 +57,7 @@ const HAS_VALUE: u8 = 1;
 const HAS_EXPIRY: u8 = 2;
 /// The version's value is the next piece.
 const HAS_PIECE: u8 = 4;
+const HAS_CONTENT_TYPE: u8 = 8;
 
 /// A value of this many bytes is a piece if it has siblings, because it will probably outlast a write.
 const SIBLING_PIECE_BYTES: usize = 512;
@@ -264,6 +266,10 @@ fn bytes_likely(container: &Container) -> usize {
         .siblings()
         .map(|(_, sibling)| SIBLING_BYTES + listed(sibling.value.as_ref().map_or(0, Bytes::len)))
         .sum();
+    let types = container
+        .siblings()
+        .filter_map(|(_, sibling)| sibling.content_type.as_ref());
+    let values = values + types.map(|text| 2 + text.as_str().len()).sum::<usize>();
     let forgotten = if container.forgotten_ms() == 0 { 0 } else { 6 };
     let (page, tail) = container.recent_ops().parts();
     let page = if page.is_empty() { 0 } else { page.len() + 16 };
@@ -324,14 +330,22 @@ fn put_sibling(out: &mut BytesMut, container: &Container, dot: Dot, sibling: &Si
     } else {
         0
     };
+    let typed = sibling
+        .content_type
+        .as_ref()
+        .map_or(0, |_| HAS_CONTENT_TYPE);
 
-    out.put_u8(value | expiry);
+    out.put_u8(value | expiry | typed);
     out.put_u64_le(sibling.op.principal);
     out.put_u128_le(sibling.op.id);
     out.put_u64_le(sibling.request_hash);
     codec::put_varint(out, sibling.written_at_ms);
     if let Some(at) = sibling.expires_at_ms {
         codec::put_varint(out, at);
+    }
+    if let Some(content_type) = &sibling.content_type {
+        codec::put_count(out, content_type.as_str().len());
+        out.put_slice(content_type.as_str().as_bytes());
     }
 
     if let Some(bytes) = sibling.value.as_ref().filter(|_| value == HAS_VALUE) {
@@ -456,8 +470,10 @@ fn read_siblings(
         let written_at_ms = reader.varint()?;
         let has_expiry = flags & HAS_EXPIRY != 0;
         let expires_at_ms = has_expiry.then(|| reader.varint()).transpose()?;
+        let is_typed = flags & HAS_CONTENT_TYPE != 0;
+        let content_type = is_typed.then(|| read_content_type(reader)).transpose()?;
 
-        let value = match flags & !HAS_EXPIRY {
+        let value = match flags & !(HAS_EXPIRY | HAS_CONTENT_TYPE) {
             0 => None,
             HAS_VALUE => {
                 let length = reader.count(1)?;
@@ -471,6 +487,7 @@ fn read_siblings(
         }
         let sibling = Sibling {
             value,
+            content_type,
             op,
             request_hash,
             written_at_ms,
@@ -479,6 +496,12 @@ fn read_siblings(
         siblings.push((Dot { actor, n }, sibling));
     }
     Ok(siblings)
+}
+
+fn read_content_type(reader: &mut Reader<'_>) -> Result<ContentType, Malformed> {
+    let length = reader.count(1)?;
+    let text = str::from_utf8(reader.slice(length)?).map_err(|_| Malformed)?;
+    text.parse().map_err(|_| Malformed)
 }
 
 fn read_recent(reader: &mut Reader<'_>) -> Result<Vec<RecentOp>, Malformed> {

@@ -512,6 +512,10 @@ fn refused(why: OpRefusal, key: &str) -> Response {
             ErrorCode::Conflict,
             format!("the sum for key {key} does not fit 64 bits; nothing was applied"),
         ),
+        OpRefusal::NoValue => (
+            ErrorCode::NotFound,
+            format!("key {key} has no value to renew; nothing was applied"),
+        ),
         OpRefusal::TooLarge => (
             ErrorCode::InvalidArgument,
             format!(

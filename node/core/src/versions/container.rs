@@ -20,6 +20,7 @@ mod siblings;
 mod strong;
 
 use bytes::Bytes;
+use quorate_wire::ContentType;
 use smallvec::SmallVec;
 
 pub use self::recent::{RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS, RecentOp};
@@ -39,6 +40,8 @@ use super::{
 pub struct Sibling {
     /// The value; none for a tombstone.
     pub value: Option<Bytes>,
+    /// The value's media type. It stays when the value expires.
+    pub content_type: Option<ContentType>,
     /// The request that wrote the version.
     pub op: OpId,
     /// Hash of the request that wrote the version, to distinguish a retry from a reused operation id.
@@ -76,7 +79,7 @@ impl Sibling {
             } = *sibling;
             (op, request_hash, written_at_ms, expires_at_ms)
         };
-        rest(self) == rest(other)
+        rest(self) == rest(other) && self.content_type == other.content_type
     }
 }
 

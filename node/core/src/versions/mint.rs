@@ -8,6 +8,7 @@
 
 use bytes::Bytes;
 use quorate_ring::NodeUuid;
+use quorate_wire::ContentType;
 
 use super::{
     clock::Clock,
@@ -152,6 +153,8 @@ pub struct VersionWrite {
     pub context: Context,
     /// The new value; none for a delete.
     pub value: Option<Bytes>,
+    /// The new value's media type.
+    pub content_type: Option<ContentType>,
     /// When the client first sent the write, in unix milliseconds. Retries keep it.
     pub written_at_ms: u64,
     /// When the value expires, in unix milliseconds.
@@ -246,6 +249,7 @@ pub fn coordinate_under(
     let dot = fresh.unwrap_or_else(|| next(container.clock(), minter.uuid));
     let sibling = Sibling {
         value: write.value,
+        content_type: write.content_type,
         op: write.op,
         request_hash: write.request_hash,
         written_at_ms: write.written_at_ms,

@@ -158,9 +158,17 @@ pub enum OpRefusal {
     Range = 3,
     /// The new value would exceed the bucket's maximum value size.
     TooLarge = 4,
+    /// The operation is a renewal, but the key has no value.
+    NoValue = 5,
 }
 
 impl OpRefusal {
     /// All reasons for refusing an operation.
-    pub const ALL: [Self; 4] = [Self::Condition, Self::NoNumber, Self::Range, Self::TooLarge];
+    pub const ALL: [Self; 5] = [
+        Self::Condition,
+        Self::NoNumber,
+        Self::Range,
+        Self::TooLarge,
+        Self::NoValue,
+    ];
 }

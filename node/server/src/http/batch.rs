@@ -68,6 +68,8 @@ enum BatchVerb {
     Append,
     /// Adds the member `sort` to a set.
     Add,
+    /// Gives the value a new `ttl`.
+    Renew,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -81,6 +83,7 @@ struct BatchOperation {
     sort_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    content_type: Option<String>,
     context: Option<String>,
     if_match: Option<String>,
     if_version: Option<u64>,
@@ -338,8 +341,11 @@ fn request(
         }
         (BatchVerb::Increment, _) => return Err(invalid("an increment has by, and no value")),
         (_, Some(_)) => return Err(invalid("by is for increments")),
-        (BatchVerb::Add, None) => _ = value.get_or_insert_default(),
+        (BatchVerb::Add | BatchVerb::Renew, None) => _ = value.get_or_insert_default(),
         (_, None) => {}
+    }
+    if operation.content_type.is_some() && operation.op != BatchVerb::Put {
+        return Err(invalid("only a put has a content type"));
     }
     if operation.op == BatchVerb::Get {
         let writes = value.is_some() || conditions > 0 || operation.op_id.is_some();
@@ -409,12 +415,17 @@ fn write(
     let ttl = operation.ttl.as_deref().map(parse_duration);
     let ttl = ttl.transpose().map_err(invalid)?;
     let sites = operation.sites()?;
+    let content_type = operation
+        .content_type
+        .map(quorate_wire::ContentType::try_from)
+        .transpose();
     let sealed = operation.context.or(operation.if_match);
     Ok(WriteRequest {
         bucket: operation.bucket,
         key,
         sort,
         value,
+        content_type: content_type.map_err(|error| invalid(error.to_string()))?,
         context: sealed.as_deref().map(context).transpose()?,
         w: operation.w,
         pw: operation.pw,
@@ -431,6 +442,7 @@ fn write(
             BatchVerb::Increment => Update::Increment,
             BatchVerb::Append => Update::Append,
             BatchVerb::Add => Update::Add,
+            BatchVerb::Renew => Update::Renew,
             BatchVerb::Get | BatchVerb::Put | BatchVerb::Delete => Update::Set,
         },
         if_version: operation.if_version,

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use quorate_client::{Context, Cursor, TextError};
 use quorate_core::message::Principal;
 use quorate_wire::{
-    ErrorBody, ErrorCode, GetReply, GetRequest, KeysReply, KeysRequest, Version, Watched,
+    ContentType, ErrorBody, ErrorCode, GetReply, GetRequest, KeysReply, KeysRequest, Version,
+    Watched,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -163,9 +164,16 @@ pub(super) async fn seen(
     Ok(reply)
 }
 
+fn type_of(version: &Version) -> &str {
+    version
+        .content_type
+        .as_ref()
+        .map_or(BYTES, ContentType::as_str)
+}
+
 fn single(version: &Version) -> Response {
     let value = version.value.clone().unwrap_or_default();
-    let mut response = ([(header::CONTENT_TYPE, BYTES)], value).into_response();
+    let mut response = ([(header::CONTENT_TYPE, type_of(version))], value).into_response();
     let headers = response.headers_mut();
     set(headers, DOT, &version.dot);
     set(headers, WRITTEN_AT, &rfc3339(version.written_at_ms));
@@ -186,8 +194,9 @@ fn multipart(web: &Web, versions: &[Version]) -> Response {
     let mut body = Vec::new();
     for version in versions {
         let head = format!(
-            "--{boundary}\r\nContent-Type: {BYTES}\r\n{DOT}: {}\r\n{WRITTEN_AT}: {}\r\n\
+            "--{boundary}\r\nContent-Type: {}\r\n{DOT}: {}\r\n{WRITTEN_AT}: {}\r\n\
              {OP_ID}: {}\r\n\r\n",
+            type_of(version),
             version.dot,
             rfc3339(version.written_at_ms),
             hex(&version.op_id),

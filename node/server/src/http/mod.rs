@@ -55,6 +55,9 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
                       img-src 'self' data:; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'; \
                       trusted-types 'none'";
+/// The policy for stored values, whose type their writer chooses: a page among them gets an origin of its
+/// own, and runs and loads nothing.
+const VALUE_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(web: Web, listener: TcpListener, tls: watch::Receiver<PublicTls>) {
@@ -200,6 +203,8 @@ async fn guard(
 
 /// Adds security headers to every answer. While the node drains, also closes the connection.
 async fn finish(State(web): WebState, request: Request, next: Next) -> Response {
+    let is_value = request.uri().path().starts_with("/kv/");
+    let policy = if is_value { VALUE_POLICY } else { POLICY };
     let mut response = next.run(request).await;
     web.host.metrics.http_response(response.status().as_u16());
     if web.host.is_draining() {
@@ -209,7 +214,7 @@ async fn finish(State(web): WebState, request: Request, next: Next) -> Response 
         response.headers_mut().insert(header::CONNECTION, close);
     }
     for (name, value) in [
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, policy),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (header::REFERRER_POLICY, "no-referrer"),
         (header::CACHE_CONTROL, "no-store"),

@@ -83,6 +83,7 @@ enum UpdateName {
     Increment,
     Append,
     Add,
+    Renew,
 }
 
 pub(super) async fn put(
@@ -104,11 +105,19 @@ pub(super) async fn put(
         return Err(HttpError::bad("by is what op=increment adds"));
     }
     let mut write = prepare(web, &target, &query, request.headers())?;
+    if query.op.is_none() {
+        let given = text(request.headers(), &header::CONTENT_TYPE)?.filter(|text| !text.is_empty());
+        let parsed = given
+            .map(str::parse::<quorate_wire::ContentType>)
+            .transpose();
+        write.content_type = parsed.map_err(|error| HttpError::bad(error.to_string()))?;
+    }
     // `_held` keeps the body's share of the memory budget reserved until the node has answered.
     let (body, _held) = receive(web, request).await?;
     (write.update, write.value) = match query.op {
         None => (Update::Set, Some(body)),
         Some(UpdateName::Add) => (Update::Add, Some(body)),
+        Some(UpdateName::Renew) => (Update::Renew, Some(body)),
         Some(UpdateName::Append) => (Update::Append, Some(body)),
         Some(UpdateName::Increment) => {
             let by = query.by.unwrap_or(1).to_string();

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, ops::Not};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_client::Context;
 use quorate_wire::{
-    AgreementReport, Explanation, FoundItem, GetReply, Name, Source, Version, WriteReply,
+    AgreementReport, ContentType, Explanation, FoundItem, GetReply, Name, Source, Version,
+    WriteReply,
 };
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -116,6 +117,8 @@ pub struct VersionView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at: Option<String>,
     op_id: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<&'a str>,
     #[serde(flatten)]
     value: Option<ValueView<'a>>,
     #[serde(skip_serializing_if = "Not::not")]
@@ -130,6 +133,7 @@ impl<'a> VersionView<'a> {
             written_at: rfc3339(version.written_at_ms),
             expires_at: version.expires_at_ms.map(rfc3339),
             op_id: hex(&version.op_id),
+            content_type: version.content_type.as_ref().map(ContentType::as_str),
             value: version.value.as_deref().map(ValueView::new),
             tombstone: version.tombstone,
         }

@@ -304,9 +304,9 @@ async fn put(
         Mode::Counter => client
             .bucket(bucket(row))
             .increment(&row.key, amount(value)?),
-        Mode::Siblings | Mode::Lww | Mode::Strong => {
-            client.put(bucket(row), &row.key, value.clone())
-        }
+        Mode::Siblings | Mode::Lww | Mode::Strong => client
+            .put(bucket(row), &row.key, value.clone())
+            .content_type(version.content_type.clone()),
     };
     let mut put = put.sort(&row.sort).op_id(op_id);
     if let Some(ttl) = ttl_ms.filter(|_| mode != Mode::Counter) {

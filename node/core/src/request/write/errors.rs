@@ -104,6 +104,17 @@ impl WriteOp {
                 ErrorCode::Conflict,
                 format!("the precondition does not hold for key {key}; nothing was applied"),
             ),
+            Refusal::NoValue => (
+                ErrorCode::NotFound,
+                format!("key {key} has no value to renew; nothing was applied"),
+            ),
+            Refusal::ValuesDiffer => (
+                ErrorCode::TooManySiblings,
+                format!(
+                    "key {key} has siblings, and only one value can be renewed; nothing was applied. Read \
+                     it, and write the merged value with the context you get"
+                ),
+            ),
             Refusal::CounterFull => (
                 ErrorCode::CounterFull,
                 format!(

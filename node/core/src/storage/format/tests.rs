@@ -87,6 +87,7 @@ fn golden_strong() -> Record {
         anchor: Anchor::Nothing,
         sent_ms: 1_700_000_000_000,
         keeps_expiry: false,
+        content_type: None,
     };
     let commands = [
         command(1, Update::Increment(7), Condition::None),

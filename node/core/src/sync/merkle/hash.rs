@@ -84,6 +84,9 @@ impl Hasher {
             out.put_u64_le(sibling.written_at_ms);
             out.put_u64_le(sibling.expires_at_ms.map_or(0, |at| at.saturating_add(1)));
             out.put_u64_le(container.stamp().map_or(0, Stamp::get));
+            if let Some(content_type) = &sibling.content_type {
+                out.put_slice(content_type.as_str().as_bytes());
+            }
             out.put_u64_le(value.map_or(u64::MAX, |value| value.len() as u64));
             match value {
                 Some(value) if value.len() <= INLINE_MAX => out.put_slice(value),

@@ -39,6 +39,7 @@ impl Container {
             request_hash: 0,
             written_at_ms: counter.touched_ms(),
             expires_at_ms: Some(counter.expires_ms).filter(|at| (1..u64::MAX).contains(at)),
+            content_type: None,
         };
         let n = counter.hash();
         Self {

@@ -201,5 +201,6 @@ impl Container {
 /// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
 fn is_twin(one: &Sibling, other: &Sibling) -> bool {
     let expired = one.is_expired_form() || other.is_expired_form();
-    one.value == other.value || (expired && one.request_hash == other.request_hash)
+    let is_equal = one.value == other.value && one.content_type == other.content_type;
+    is_equal || (expired && one.request_hash == other.request_hash)
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_wire::ContentType;
 
 use super::{Ballot, KnownOp, OpOutcome, OpRefusal, Strong};
 use crate::versions::{
@@ -21,6 +22,8 @@ pub enum Update {
     Increment(i64),
     /// Appends bytes to the value.
     Append(Bytes),
+    /// Changes only when the value expires. Refused if there is no value.
+    Renew,
     /// Deletes an expired value, if the key still has this version number. Ignores this node's wall
     /// clock, because another node has already seen the value expire.
     Expire(u64),
@@ -67,6 +70,8 @@ pub struct StrongCommand {
     pub request_hash: u64,
     /// What the operation does to the value.
     pub update: Update,
+    /// The media type of the value that [`Update::Set`] writes. Other updates keep the type.
+    pub content_type: Option<ContentType>,
     /// The condition under which the operation is applied.
     pub condition: Condition,
     /// When the new value expires, in unix milliseconds.
@@ -139,6 +144,7 @@ impl Strong {
 #[derive(Debug)]
 struct NextState {
     value: Option<Bytes>,
+    content_type: Option<ContentType>,
     op: OpId,
     request_hash: u64,
     written_at_ms: u64,
@@ -167,9 +173,11 @@ impl NextState {
             request_hash: 0,
             written_at_ms: 0,
             expires_at_ms: None,
+            content_type: None,
         });
         Self {
             value: last.value,
+            content_type: last.content_type,
             op: last.op,
             request_hash: last.request_hash,
             written_at_ms: last.written_at_ms,
@@ -182,6 +190,9 @@ impl NextState {
     }
 
     fn write(&mut self, value: Option<Bytes>, expires_at_ms: Option<u64>, now_ms: u64) -> u64 {
+        if value.is_none() {
+            self.content_type = None;
+        }
         self.value = value;
         self.expires_at_ms = expires_at_ms;
         self.written_at_ms = now_ms;
@@ -208,7 +219,7 @@ impl NextState {
                 }
                 return OpAnswer::Read;
             }
-            Update::Set(_) | Update::Increment(_) | Update::Append(_) => {}
+            Update::Set(_) | Update::Increment(_) | Update::Append(_) | Update::Renew => {}
         }
         let (op, request_hash) = (command.op.hash(), short_hash(command.request_hash));
         let mut known = self.strong.ops.iter().chain(&self.applied);
@@ -230,6 +241,9 @@ impl NextState {
                 } else {
                     command.expires_at_ms.filter(|_| value.is_some())
                 };
+                if let Update::Set(_) = command.update {
+                    self.content_type.clone_from(&command.content_type);
+                }
                 let version = self.write(value, expires, now_ms);
                 OpOutcome::Applied { version, number }
             }
@@ -253,6 +267,9 @@ impl NextState {
 
     /// Returns the new value and, for an increment, the sum. `Err` says why the operation is refused.
     fn result(&self, command: &StrongCommand) -> Result<(Option<Bytes>, Option<i64>), OpRefusal> {
+        if command.update == Update::Renew && self.value.is_none() {
+            return Err(OpRefusal::NoValue);
+        }
         let version = self.strong.version;
         let applied = |known: &KnownOp| matches!(known.outcome, OpOutcome::Applied { .. });
         let holds = match command.condition {
@@ -279,7 +296,7 @@ impl NextState {
                 value.put_slice(more);
                 (Some(value.freeze()), None)
             }
-            Update::Read | Update::Expire(_) => (self.value.clone(), None),
+            Update::Renew | Update::Read | Update::Expire(_) => (self.value.clone(), None),
         };
         if value.as_ref().map_or(0, Bytes::len) > command.value_bytes_max {
             return Err(OpRefusal::TooLarge);
@@ -347,6 +364,7 @@ impl NextState {
     fn into_container(self, ballot: Ballot) -> Container {
         let sibling = Sibling {
             value: self.value,
+            content_type: self.content_type,
             op: self.op,
             request_hash: self.request_hash,
             written_at_ms: self.written_at_ms,

@@ -80,6 +80,7 @@ fn increment(id: u128) -> StrongCommand {
         anchor: Anchor::Now,
         sent_ms: 0,
         keeps_expiry: false,
+        content_type: None,
     }
 }
 

@@ -43,6 +43,7 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
         stamp: None,
         repeated: false,
         now_ms: NOW_MS,
+        content_type: None,
     }
 }
 
@@ -96,8 +97,12 @@ pub(crate) fn clock() -> impl Strategy<Value = Clock> {
 fn sibling() -> impl Strategy<Value = Sibling> {
     let value = prop::option::of(prop::collection::vec(any::<u8>(), 0..50).prop_map(Bytes::from));
     let times = (any::<u64>(), prop::option::of(any::<u64>()));
-    (value, op_id(), any::<u64>(), times).prop_map(|(value, op, request_hash, times)| Sibling {
+    let content_type =
+        prop::option::of("[!-~]{1,20}|[a-z]{255}".prop_map(|text| text.parse().unwrap()));
+    let parts = (value, content_type, op_id(), any::<u64>(), times);
+    parts.prop_map(|(value, content_type, op, request_hash, times)| Sibling {
         value,
+        content_type,
         op,
         request_hash,
         written_at_ms: times.0,

@@ -268,6 +268,7 @@ impl RecordWriter {
         let put = self
             .client
             .put(bucket, &record.key.key, sibling.value.clone())
+            .content_type(sibling.content_type.clone())
             .sort(&record.key.sort);
         // Disable the sloppy quorum, because a fallback node does not know which values the key's
         // replicas have.
@@ -449,6 +450,7 @@ fn compare<'a>(got: &GetReply, wanted: &'a [BulkSibling]) -> (Vec<&'a BulkSiblin
         let same = missing.iter().position(|sibling| {
             Some(&sibling.value) == live.value.as_ref()
                 && sibling.expires_at_ms == live.expires_at_ms
+                && sibling.content_type == live.content_type
         });
         match same {
             Some(at) => drop(missing.remove(at)),
@@ -470,6 +472,7 @@ mod tests {
         let sibling = |value: &'static str| BulkSibling {
             value: value.into(),
             expires_at_ms: None,
+            content_type: None,
         };
         let live = |values: &[&'static str]| GetReply {
             siblings: values

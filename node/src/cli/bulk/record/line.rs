@@ -7,12 +7,12 @@
 //!
 //! An item of a sorted bucket also has the field `sort`. Keys, sort keys and values that are not UTF-8 are in
 //! `key_base64`, `sort_base64` and `value_base64`. A line without siblings
-//! stands for a deleted key; incremental backups have such lines.
+//! stands for a deleted key; incremental backups have such lines. A sibling with a media type has `content_type`.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_server::view::data::{NameView, ValueView};
-use quorate_wire::{Name, Version};
+use quorate_wire::{ContentType, Name, Version};
 use serde::{Deserialize, Serialize};
 
 /// A key with all its live values.
@@ -22,11 +22,12 @@ pub(crate) struct BulkRecord {
     pub(crate) siblings: Vec<BulkSibling>,
 }
 
-/// A value, and when it expires.
+/// A value, when it expires, and its media type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BulkSibling {
     pub(crate) value: Bytes,
     pub(crate) expires_at_ms: Option<u64>,
+    pub(crate) content_type: Option<ContentType>,
 }
 
 #[derive(Serialize)]
@@ -42,6 +43,8 @@ struct SiblingView<'a> {
     value: ValueView<'a>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires_at_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<&'a ContentType>,
 }
 
 #[derive(Deserialize)]
@@ -60,6 +63,7 @@ struct SiblingLine {
     value: Option<String>,
     value_base64: Option<String>,
     expires_at_ms: Option<u64>,
+    content_type: Option<ContentType>,
 }
 
 impl BulkRecord {
@@ -69,6 +73,7 @@ impl BulkRecord {
             Some(BulkSibling {
                 value: version.value?,
                 expires_at_ms: version.expires_at_ms,
+                content_type: version.content_type,
             })
         });
         let mut siblings: Vec<BulkSibling> = siblings.collect();
@@ -81,6 +86,7 @@ impl BulkRecord {
     pub(crate) fn to_line(&self) -> Vec<u8> {
         let siblings = self.siblings.iter().map(|sibling| SiblingView {
             value: ValueView::new(&sibling.value),
+            content_type: sibling.content_type.as_ref(),
             expires_at_ms: sibling.expires_at_ms,
         });
         let view = RecordView {
@@ -104,6 +110,7 @@ impl BulkRecord {
         let siblings = parsed.siblings.into_iter().map(|sibling| {
             Ok(BulkSibling {
                 value: bytes("value", sibling.value, sibling.value_base64)?,
+                content_type: sibling.content_type,
                 expires_at_ms: sibling.expires_at_ms,
             })
         });
@@ -154,6 +161,7 @@ mod tests {
     fn a_line_holds_every_byte_of_a_record() {
         let sibling = |value: &'static [u8], expires_at_ms| BulkSibling {
             value: Bytes::from_static(value),
+            content_type: (value == b"\xff").then(|| "image/png".parse().unwrap()),
             expires_at_ms,
         };
         let all_bytes: Vec<u8> = (0..=255).collect();
@@ -163,7 +171,7 @@ mod tests {
                 vec![sibling(b"milk\n", None), sibling(b"\xff", Some(7))],
                 Some(concat!(
                     r#"{"key":"cart","sort":"art","siblings":[{"value":"milk\n"},"#,
-                    r#"{"value_base64":"/w==","expires_at_ms":7}]}"#
+                    r#"{"value_base64":"/w==","expires_at_ms":7,"content_type":"image/png"}]}"#
                 )),
             ),
             (
@@ -194,6 +202,7 @@ mod tests {
             r#"{"key":"","siblings":[]}"#,
             r#"{"key":"k","key_base64":"aw==","siblings":[]}"#,
             r#"{"key":"k","siblings":[{}]}"#,
+            r#"{"key":"k","siblings":[{"value":"v","content_type":"a\nb"}]}"#,
             r#"{"key":"k","siblings":[{"value_base64":"?"}]}"#,
             r#"{"key":"k","siblings":[{"value":"v","ttl":5}]}"#,
         ] {

@@ -25,6 +25,7 @@ fn command(id: u128, update: Update) -> StrongCommand {
         anchor: Anchor::Now,
         sent_ms: 0,
         keeps_expiry: false,
+        content_type: None,
     }
 }
 
