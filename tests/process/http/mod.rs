@@ -7,6 +7,7 @@ mod feed;
 mod hanging_reads;
 mod items;
 pub(crate) mod tls;
+mod values;
 
 use ask::{HttpClient, HttpResponse};
 use quorate_harness::{Dev, signal, wait_until};

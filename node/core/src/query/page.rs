@@ -531,7 +531,14 @@ fn bytes_of(got: &GetReply) -> usize {
         .siblings
         .iter()
         .filter_map(|version| version.value.as_ref());
-    values.map(Bytes::len).sum()
+    let types = got
+        .siblings
+        .iter()
+        .filter_map(|version| version.content_type.as_ref());
+    values
+        .map(Bytes::len)
+        .chain(types.map(|text| text.as_str().len()))
+        .sum()
 }
 
 impl Operation for QueryOp {

@@ -321,6 +321,11 @@ impl ForwardOp {
     }
 }
 
+/// True for the errors with which a strong key refuses an operation because of its state.
+const fn is_condition(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::Conflict | ErrorCode::NotFound)
+}
+
 impl Operation for ForwardOp {
     fn wait(&self) -> Flow {
         Flow::Until(self.again.min(self.deadline))
@@ -353,7 +358,7 @@ impl Operation for ForwardOp {
             return self.wait();
         }
         if self.coordinators.is_strong
-            && matches!(&response, Response::Error(error) if error.code == ErrorCode::Conflict)
+            && matches!(&response, Response::Error(error) if is_condition(error.code))
         {
             // For a strong key, only a retry stores its failed condition as the operation's outcome. So
             // a conflict from the last attempt is final. Ignore a conflict from an earlier attempt,

@@ -33,6 +33,9 @@ pub(crate) fn op(id: u128) -> OpId {
 /// A blind write whose request hash depends on its value.
 pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
     let value = value.map(|text| Bytes::copy_from_slice(text.as_bytes()));
+    // Some values have a type, so that the tests of merges and deltas have both kinds.
+    let typed = value.as_ref().filter(|value| value.len() == 3);
+    let content_type = typed.map(|_| "text/plain".parse().unwrap());
     VersionWrite {
         op: op(id),
         request_hash: value.as_ref().map_or(1, |value| 2 + value.len() as u64),
@@ -43,7 +46,7 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
         stamp: None,
         repeated: false,
         now_ms: NOW_MS,
-        content_type: None,
+        content_type,
     }
 }
 

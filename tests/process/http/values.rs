@@ -1,0 +1,159 @@
+//! What a value has beside its bytes: a content type, and a time to live that can be renewed.
+
+use quorate_harness::{Dev, wait_until, words};
+use serde_json::json;
+
+use super::ask::HttpClient;
+
+const HTML: (&str, &str) = ("Content-Type", "text/html; charset=utf-8");
+
+#[test]
+fn a_value_keeps_its_content_type() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create last --mode lww"));
+    dev.ok(&words("bucket create exact --mode strong"));
+    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let type_of = |path: &str| {
+        other
+            .get(path, &[])
+            .header("content-type")
+            .unwrap()
+            .to_owned()
+    };
+    for path in ["/kv/default/page", "/kv/last/page", "/kv/exact/page"] {
+        assert_eq!(web.put(path, b"<script>", &[HTML]).status, 200);
+        assert_eq!(type_of(path), HTML.1);
+        let got = other.get(path, &[]);
+        assert!(
+            got.header("content-security-policy")
+                .unwrap()
+                .starts_with("sandbox;")
+        );
+        assert_eq!(got.header("x-content-type-options"), Some("nosniff"));
+    }
+    let form = ("Content-Type", "application/x-www-form-urlencoded");
+    assert_eq!(
+        web.ask("POST", "/kv/exact/page?op=append", &[form], b"1")
+            .status,
+        200
+    );
+    assert_eq!(type_of("/kv/exact/page"), HTML.1);
+
+    // Each sibling has its own type, or none.
+    assert_eq!(web.put("/kv/default/page", b"plain", &[]).status, 200);
+    let both = other.get("/kv/default/page", &[]).json();
+    let siblings = both["siblings"].as_array().unwrap();
+    assert_eq!(siblings.len(), 2);
+    for sibling in siblings {
+        let expected = (sibling["value"] != "plain").then(|| json!(HTML.1));
+        assert_eq!(sibling.get("content_type"), expected.as_ref());
+    }
+    let parts = other.get("/kv/default/page", &[("Accept", "multipart/mixed")]);
+    let parts = String::from_utf8(parts.body).unwrap();
+    for kind in [HTML.1, "application/octet-stream"] {
+        assert!(
+            parts.contains(&format!("Content-Type: {kind}\r\n")),
+            "{parts}"
+        );
+    }
+
+    let put = |key, kind| json!({"op": "put", "bucket": "last", "key": key, "value": "v", "content_type": kind});
+    let batch = json!({"operations": [put("good", "image/png"), put("bad", "a\r\nb: c")]});
+    let results = &web.post("/kv/_batch", batch.to_string().as_bytes()).json()["results"];
+    assert_eq!([&results[0]["status"], &results[1]["status"]], [200, 400]);
+    assert_eq!(type_of("/kv/last/good"), "image/png");
+    let long = "x".repeat(256);
+    assert_eq!(
+        web.put("/kv/last/bad", b"v", &[("Content-Type", &long)])
+            .status,
+        400
+    );
+
+    // The type is part of the request that an operation id stands for.
+    let id = ("X-Quorate-Op-Id", "00000000000000000000000000000001");
+    assert_eq!(web.put("/kv/default/once", b"v", &[id, HTML]).status, 200);
+    assert_eq!(
+        web.put("/kv/default/once", b"v", &[id, form]).code(),
+        "op_id_reused"
+    );
+
+    dev.ok(&words("backup saved"));
+    for path in ["/kv/last/page", "/kv/exact/page"] {
+        assert_eq!(web.put(path, b"<script>", &[]).status, 200);
+        assert_eq!(type_of(path), "application/octet-stream");
+    }
+    dev.ok(&words("restore saved --bucket exact --as copy"));
+    assert_eq!(type_of("/kv/copy/page"), HTML.1);
+}
+
+#[test]
+fn a_ttl_is_renewed_without_the_value() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create exact --mode strong"));
+    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    for path in ["/kv/default/session", "/kv/exact/session"] {
+        let renew = |ttl: &str, headers: &[(&str, &str)]| {
+            other.ask("POST", &format!("{path}?op=renew&ttl={ttl}"), headers, b"")
+        };
+        let expiry = || {
+            let got = web.get(path, &[]);
+            assert_eq!((got.status, &got.body[..]), (200, &b"open"[..]));
+            assert_eq!(got.header("content-type"), Some(HTML.1));
+            got.header("x-quorate-expires-at").map(str::to_owned)
+        };
+        let put = || web.put(&format!("{path}?ttl=1h"), b"open", &[HTML]);
+        // A node refuses a ttl until it has compared its clock with the others.
+        wait_until("both nodes know the time", || {
+            let warm = |web: &HttpClient| web.put(&format!("{path}-warm?ttl=1h"), b"", &[]).status;
+            warm(&web) == 200 && warm(&other) == 200 && renew("1h", &[]).status != 503
+        });
+        assert_eq!(renew("1h", &[]).status, 404);
+        let written = put();
+        let first = expiry().unwrap();
+
+        let matching = ("If-Match", written.header("etag").unwrap());
+        let id = ("X-Quorate-Op-Id", "00000000000000000000000000000001");
+        assert_eq!(renew("5h", &[matching, id]).status, 200);
+        assert!(first < expiry().unwrap());
+        assert_eq!(renew("9h", &[matching]).status, 412);
+        assert_eq!(renew("0", &[]).status, 200);
+        assert_eq!(expiry(), None);
+        assert_eq!(renew("5h", &[matching, id]).status, 200);
+        assert_eq!(expiry(), None, "a repeated renewal is applied once");
+        assert_eq!(web.post(&format!("{path}?op=renew"), b"value").status, 400);
+
+        assert_eq!(web.delete(path, &[]).status, 200);
+        assert_eq!(renew("1h", &[]).status, 404);
+        assert_eq!(put().status, 200);
+        assert_eq!(renew("1ms", &[]).status, 200);
+        wait_until("the value has expired", || web.get(path, &[]).status == 404);
+    }
+
+    let version = web.put("/kv/exact/k", b"v", &[]).json()["version"]
+        .as_u64()
+        .unwrap();
+    let at_version = format!("/kv/exact/k?op=renew&ttl=1h&if_version={version}");
+    assert_eq!(web.post(&at_version, b"").status, 200);
+    assert_eq!(web.post(&at_version, b"").status, 412);
+
+    // Equal siblings, as racing renewals leave them, become one. Different ones all stay.
+    for (value, status, siblings) in [(b"a", 200, "1"), (b"a", 200, "1"), (b"b", 409, "2")] {
+        assert_eq!(web.put("/kv/default/k", value, &[]).status, 200);
+        assert_eq!(
+            other.post("/kv/default/k?op=renew&ttl=1h", b"").status,
+            status
+        );
+        assert_eq!(
+            web.get("/kv/default/k", &[]).header("x-quorate-siblings"),
+            Some(siblings)
+        );
+    }
+    for mode in ["lww", "counter"] {
+        dev.ok(&["bucket", "create", mode, "--mode", mode]);
+        assert_eq!(
+            web.post(&format!("/kv/{mode}/k?op=renew&ttl=1h"), b"")
+                .status,
+            400
+        );
+    }
+}
