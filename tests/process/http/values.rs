@@ -57,7 +57,11 @@ fn a_value_keeps_its_content_type() {
         );
     }
 
-    let put = |key, kind| json!({"op": "put", "bucket": "last", "key": key, "value": "v", "content_type": kind});
+    let put = |key, kind| {
+        json!({
+            "op": "put", "bucket": "last", "key": key, "value": "v", "content_type": kind,
+        })
+    };
     let batch = json!({"operations": [put("good", "image/png"), put("bad", "a\r\nb: c")]});
     let results = &web.post("/kv/_batch", batch.to_string().as_bytes()).json()["results"];
     assert_eq!([&results[0]["status"], &results[1]["status"]], [200, 400]);
