@@ -129,7 +129,7 @@ fn keys(api: &mut Api) {
             .errors(&[408, 409, 412, 413]);
         if method != "delete" {
             let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
-            write.json["requestBody"] = json!({ "content": { "application/octet-stream": bytes } });
+            write.json["requestBody"] = json!({ "content": { "application/octet-stream": bytes, "*/*": bytes } });
         }
     }
     let result = json!({

@@ -99,7 +99,7 @@ impl ClusterMetrics {
         let (site_lag, site_behind) = (Family::default(), Family::default());
         registry.register_with_unit(
             "site_lag",
-            "Age of the oldest agreed comparison with each other site; at least the uptime if one has not agreed",
+            "Age of the oldest agreed comparison with each other site; at least the uptime if none agreed",
             Unit::Seconds,
             site_lag.clone(),
         );
