@@ -319,3 +319,19 @@ fn files_are_read_and_an_open_key_is_refused() {
     assert!(matches!(load("none.pem"), Err(TlsError::Read { .. })));
     assert!(matches!(load("node.key"), Err(TlsError::Pem { .. })));
 }
+
+#[test]
+fn a_group_may_read_a_key_only_if_root_has_made_it_read_only() {
+    use quorate_client::tls::is_private;
+
+    assert!(is_private(0o600, 1000) && is_private(0o400, 1000) && is_private(0o440, 0));
+    for (mode, owner) in [
+        (0o440, 1000),
+        (0o444, 0),
+        (0o460, 0),
+        (0o640, 0),
+        (0o604, 0),
+    ] {
+        assert!(!is_private(mode, owner), "{mode:o} of user {owner}");
+    }
+}

@@ -332,17 +332,25 @@ fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
         })
 }
 
+/// Whether a file with this mode and this owner may hold a secret. Nobody but the owner may have access.
+/// The exception is a read-only file of root, which its group may read: so Kubernetes hands a Secret to a
+/// process that is not root, and only root can have chosen that group.
+#[must_use]
+pub const fn is_private(mode: u32, owner: u32) -> bool {
+    let permissions = mode & 0o777;
+    permissions.trailing_zeros() >= 6 || (permissions == 0o440 && owner == 0)
+}
+
 #[cfg(unix)]
 fn refuse_open_key(path: &Path) -> Result<(), TlsError> {
-    use std::os::unix::fs::PermissionsExt;
+    use std::os::unix::fs::MetadataExt as _;
 
     let metadata = fs::metadata(path).map_err(|source| TlsError::Read {
         path: path.to_owned(),
         source,
     })?;
-    let mode = metadata.permissions().mode() & 0o777;
-    let others = mode & 0o077;
-    if others != 0 {
+    let mode = metadata.mode() & 0o777;
+    if !is_private(mode, metadata.uid()) {
         return Err(TlsError::KeyIsOpen {
             path: path.to_owned(),
             mode,

@@ -28,7 +28,7 @@ use super::{
     clock::Clock,
     cut::Cut,
     error::ServeError,
-    files::{cluster_key, credentials, endpoint_keys},
+    files::{ClusterKey, cluster_key, credentials, endpoint_keys},
     join::Joiner,
     process,
     random::random,
@@ -63,7 +63,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         .map_err(|problem| ServeError::config(&problem))?;
     let credentials = credentials(config)?;
     let cluster = credentials.identity().cluster;
-    let secret = cluster_key(&config.tls.cluster_key)?;
+    let ClusterKey { secret, tokens } = cluster_key(&config.tls.cluster_key)?;
     let me = config
         .own_member()
         .map_err(|error| ServeError::config(&error))?;
@@ -125,7 +125,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         me: me.id,
         site: me.site,
         keys,
-        tokens: TokenKey::of(&secret),
+        tokens: TokenKey::of(&tokens),
         record,
     })
 }

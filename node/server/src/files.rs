@@ -3,14 +3,14 @@
 use std::{
     fs::{self, File},
     io::{self, Write as _},
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use quorate_client::{
-    tls::{Credentials, Identity, Role, open_server_config},
+    tls::{Credentials, Identity, Role, is_private, open_server_config},
     transport::EndpointKeys,
 };
 use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
@@ -107,21 +107,43 @@ fn acceptor(
     Ok(Arc::new(tls).into())
 }
 
-/// Reads the cluster's secret: 64 hex digits, in a file that only its owner may read.
-pub(super) fn cluster_key(path: &Path) -> Result<[u8; CLUSTER_KEY_BYTES], ServeError> {
+/// The secrets in `cluster.key`.
+pub(super) struct ClusterKey {
+    /// The first line, which never changes.
+    pub(super) secret: [u8; CLUSTER_KEY_BYTES],
+    /// The secrets of bearer tokens, the newest last: the other lines, or the first if there are none.
+    pub(super) tokens: Vec<[u8; CLUSTER_KEY_BYTES]>,
+}
+
+/// Reads the cluster's secrets: lines of 64 hex digits, in a private file.
+pub(super) fn cluster_key(path: &Path) -> Result<ClusterKey, ServeError> {
     let io = |source| ServeError::io(path, source);
     refuse_open(path)?;
     let text = fs::read_to_string(path).map_err(io)?;
-    let key = HEXLOWER_PERMISSIVE.decode(text.trim().as_bytes()).ok();
-    let invalid = || io::Error::new(io::ErrorKind::InvalidData, "it does not hold 64 hex digits");
-    key.and_then(|key| key.try_into().ok())
-        .ok_or_else(|| io(invalid()))
+    let decode = |line: &str| {
+        HEXLOWER_PERMISSIVE
+            .decode(line.as_bytes())
+            .ok()?
+            .try_into()
+            .ok()
+    };
+    let lines: Option<Vec<[u8; CLUSTER_KEY_BYTES]>> = text.split_whitespace().map(decode).collect();
+    let Some((&secret, tokens)) = lines.as_deref().and_then(<[_]>::split_first) else {
+        let text = "it does not hold 64 hex digits";
+        return Err(io(io::Error::new(io::ErrorKind::InvalidData, text)));
+    };
+    let tokens = if tokens.is_empty() {
+        vec![secret]
+    } else {
+        tokens.to_vec()
+    };
+    Ok(ClusterKey { secret, tokens })
 }
 
 fn refuse_open(path: &Path) -> Result<(), ServeError> {
     let metadata = fs::metadata(path).map_err(|source| ServeError::io(path, source))?;
     let mode = metadata.permissions().mode() & 0o777;
-    if mode.trailing_zeros() >= 6 {
+    if is_private(mode, metadata.uid()) {
         Ok(())
     } else {
         Err(ServeError::KeyIsOpen {
@@ -137,6 +159,10 @@ pub(super) fn endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
     let io = |source| ServeError::io(path, source);
     match fs::read(path) {
         Ok(bytes) => {
+            // Kubernetes opens all files of a volume to the pod's group when it mounts the volume.
+            if fs::metadata(path).map_err(io)?.mode() & 0o777 == 0o660 {
+                fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(io)?;
+            }
             refuse_open(path)?;
             let bytes = bytes.try_into().map_err(|_| {
                 let text = "it has the wrong length; remove it to get new keys";

@@ -563,6 +563,11 @@ impl Host {
         Ok(())
     }
 
+    /// The certificates that new connections use.
+    pub(super) fn credentials(&self) -> Arc<Credentials> {
+        self.dialler.credentials()
+    }
+
     /// When this node's certificates expire.
     pub(super) fn expiry(&self) -> Expiry {
         self.dialler.credentials().expiry()

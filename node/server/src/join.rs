@@ -187,7 +187,7 @@ impl Joiner {
     /// - The node has no connection to any other node, and needs their present addresses.
     /// - No other node connects to this one. They may use an outdated address, which this node
     ///   corrects when it learns of it.
-    pub(super) async fn remind(self, host: Arc<Host>, ended: CancellationToken) {
+    pub(super) async fn remind(mut self, host: Arc<Host>, ended: CancellationToken) {
         let turns = self.through.iter().cycle();
         for address in turns {
             let rest = sleep(REMIND_EVERY);
@@ -197,6 +197,8 @@ impl Joiner {
             if !host.waits_for_place() && host.reaches_anybody() && host.is_reached() {
                 continue;
             }
+            // The certificates may have been reloaded since the start.
+            self.credentials = host.credentials();
             match self.ask(address).await {
                 Ok(welcome) => host.receive_members(&welcome.members),
                 Err(error) => {

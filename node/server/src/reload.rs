@@ -19,7 +19,7 @@ use super::{
     error::ServeError,
     files::{LoadError, PublicTls, credentials, load_config},
     host::Host,
-    token::Tokens,
+    token::{TokenKey, Tokens},
 };
 
 /// Reloads certificates and revoked tokens from the configuration file into the running server.
@@ -72,11 +72,13 @@ impl Reload {
         if credentials.identity().cluster != self.host.cluster {
             return Err(Unusable::OtherCluster);
         }
+        let token_key = TokenKey::load(&config.tls.cluster_key)?;
         let server = server_config(&credentials, self.host.buffers.budget)?;
         let public = PublicTls::load(&config)?;
         self.host.renew(Arc::new(credentials))?;
         self.public_tls.send_replace(public);
         self.endpoint.set_server_config(Some(server));
+        self.tokens.rekey(token_key);
         self.tokens.revoke(&config.revoked_tokens);
         Ok(())
     }

@@ -31,9 +31,10 @@ pub fn token_id(token: &str) -> String {
     hash[..16].to_owned()
 }
 
-/// Creates and checks the tokens of one cluster.
+/// Creates and checks the tokens of one cluster. While the secret of tokens is being replaced, there are two
+/// MAC keys: both are accepted, and the last one creates tokens.
 #[derive(Clone)]
-pub struct TokenKey([u8; 32]);
+pub struct TokenKey(Vec<[u8; 32]>);
 
 /// Why a token is refused. Reveals no more than its holder may know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,14 +51,17 @@ pub enum BadToken {
 }
 
 impl TokenKey {
-    /// Derives the MAC key of bearer tokens from the cluster's secret.
-    pub(super) fn of(secret: &[u8; 32]) -> Self {
-        Self(blake3::derive_key(PURPOSE, secret))
+    /// Derives the MAC keys of bearer tokens from their secrets, of which there is at least one.
+    pub(super) fn of(secrets: &[[u8; 32]]) -> Self {
+        let keys = secrets
+            .iter()
+            .map(|secret| blake3::derive_key(PURPOSE, secret));
+        Self(keys.collect())
     }
 
     /// Derives the MAC key of bearer tokens from the file with the cluster's secret.
     pub fn load(path: &Path) -> Result<Self, ServeError> {
-        Ok(Self::of(&cluster_key(path)?))
+        Ok(Self::of(&cluster_key(path)?.tokens))
     }
 
     /// Creates a token for `principal` that expires at `expires` (Unix seconds), or never.
@@ -65,7 +69,8 @@ impl TokenKey {
         let mut bytes = vec![principal.role as u8];
         bytes.extend(expires.unwrap_or(0).to_le_bytes());
         bytes.extend(principal.name.as_bytes());
-        let mac = blake3::keyed_hash(&self.0, &bytes);
+        let newest = self.0.last().expect("there is at least one key");
+        let mac = blake3::keyed_hash(newest, &bytes);
         bytes.extend(mac.as_bytes());
         format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
     }
@@ -82,7 +87,8 @@ impl TokenKey {
         let (body, mac) = bytes.split_at(body.ok_or(BadToken::Foreign)?);
         let mac: [u8; MAC_BYTES] = mac.try_into().map_err(|_| BadToken::Foreign)?;
         // `blake3::Hash` compares in constant time, so timing does not reveal the MAC.
-        if blake3::keyed_hash(&self.0, body) != blake3::Hash::from_bytes(mac) {
+        let fits = |key| blake3::keyed_hash(key, body) == blake3::Hash::from_bytes(mac);
+        if !self.0.iter().any(fits) {
             return Err(BadToken::Foreign);
         }
         let (head, name) = body.split_at_checked(HEAD_BYTES).ok_or(BadToken::Foreign)?;
@@ -101,17 +107,17 @@ impl TokenKey {
     }
 }
 
-/// Checks tokens against the cluster's key and this node's list of revoked tokens. Clones share the list.
+/// Checks tokens against the cluster's key and this node's list of revoked tokens. Clones share both.
 #[derive(Clone)]
 pub(super) struct Tokens {
-    key: TokenKey,
+    key: Arc<RwLock<TokenKey>>,
     revoked: Arc<RwLock<BTreeSet<String>>>,
 }
 
 impl Tokens {
     pub(super) fn new(key: TokenKey, revoked_ids: &[String]) -> Self {
         let tokens = Self {
-            key,
+            key: Arc::new(RwLock::new(key)),
             revoked: Arc::default(),
         };
         tokens.revoke(revoked_ids);
@@ -120,7 +126,8 @@ impl Tokens {
 
     /// Returns the principal of a token that is valid at `now` (Unix seconds).
     pub(super) fn principal(&self, token: &str, now: u64) -> Result<Principal, BadToken> {
-        let principal = self.key.open(token, now)?;
+        let key = self.key.read().expect("a panic ends the process");
+        let principal = key.open(token, now)?;
         // Check revocation only after the MAC, so that a forged token learns nothing about the
         // revocation list.
         let revoked = self.revoked.read().expect("a panic ends the process");
@@ -128,6 +135,11 @@ impl Tokens {
             return Err(BadToken::Revoked);
         }
         Ok(principal)
+    }
+
+    /// Replaces the key.
+    pub(super) fn rekey(&self, key: TokenKey) {
+        *self.key.write().expect("a panic ends the process") = key;
     }
 
     /// Replaces the list of revoked tokens.
@@ -150,18 +162,18 @@ mod tests {
 
     #[test]
     fn a_token_says_who_may_do_what() {
-        let key = TokenKey::of(&[7; 32]);
+        let key = TokenKey::of(&[[7; 32]]);
         let token = key.seal(&principal(), None);
         assert_eq!(key.open(&token, u64::MAX), Ok(principal()));
         assert_eq!(
-            TokenKey::of(&[8; 32]).open(&token, 0),
+            TokenKey::of(&[[8; 32]]).open(&token, 0),
             Err(BadToken::Foreign)
         );
     }
 
     #[test]
     fn a_token_ends_when_it_says() {
-        let key = TokenKey::of(&[7; 32]);
+        let key = TokenKey::of(&[[7; 32]]);
         let token = key.seal(&principal(), Some(100));
         assert_eq!(key.open(&token, 99), Ok(principal()));
         assert_eq!(key.open(&token, 100), Err(BadToken::Expired));
@@ -169,7 +181,7 @@ mod tests {
 
     #[test]
     fn a_changed_token_is_no_token() {
-        let key = TokenKey::of(&[7; 32]);
+        let key = TokenKey::of(&[[7; 32]]);
         let token = key.seal(&principal(), Some(100));
         let bytes = URL_SAFE_NO_PAD.decode(&token[PREFIX.len()..]).unwrap();
         for at in 0..bytes.len() {

@@ -100,6 +100,10 @@ fn run(cli: Cli) -> Result<u8, Failure> {
             ..
         } => return tls.run(format).map(|()| 0),
         Cli {
+            command: Command::Node(NodeCommand::Init(init)),
+            ..
+        } => return init.run(format).map(|()| 0),
+        Cli {
             command: Command::Tool(ToolCommand::Manual(manual)),
             ..
         } => return manual.run(&mut Out::stdout(format)).map(|()| 0),

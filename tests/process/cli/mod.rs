@@ -8,6 +8,7 @@ mod disks;
 mod feed;
 mod hardship;
 mod import;
+mod init;
 mod joining;
 mod maintenance;
 mod manual;

@@ -143,7 +143,7 @@ struct Killer<'a>(&'a Path);
 
 impl Drop for Killer<'_> {
     fn drop(&mut self) {
-        bash(self.0, "kill -9 $(cat n?/pid)").output().unwrap();
+        bash(self.0, "kill -9 $(cat pids)").output().unwrap();
     }
 }
 
@@ -155,11 +155,14 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
     // Map the ports in the documentation to this test's reserved ports. Only the last digit is kept, because
     // reserved ports count up from a multiple of ten.
     let place = |command: &str| {
-        let quic = format!("127.0.0.1:{}", ports.quic(1).port() / 10);
         let http = format!("127.0.0.1:{}", ports.http(1).port() / 10);
-        command
-            .replace("127.0.0.1:750", &quic)
-            .replace("127.0.0.1:850", &http)
+        (1..=3).fold(command.replace("127.0.0.1:850", &http), |command, digit| {
+            let (quic, http) = (ports.quic(digit + 1), ports.http(digit + 1).port());
+            command.replace(
+                &format!("127.0.0.1:750{digit}"),
+                &format!("{quic},http={http}"),
+            )
+        })
     };
     let set_up = story(OPERATIONS, "A cluster of your own");
     act(dir.path(), None, &set_up, place);

@@ -1,7 +1,12 @@
-//! The commands that set up and run nodes: `tls`, `serve` and `dev`.
+//! The commands that set up and run nodes: `init`, `tls`, `serve` and `dev`.
 
 mod dev;
+mod init;
+mod pki;
+mod rotate;
+mod secret;
 mod serve;
+mod texts;
 mod tls;
 
 use self::dev::options::Dev;
@@ -9,6 +14,12 @@ use crate::cli::help::examples::examples;
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum NodeCommand {
+    /// Make the files of a new cluster: certificates, configurations and a client's profile.
+    #[command(after_help = examples(&[
+        "init 10.0.0.1 10.0.0.2 10.0.0.3",
+        "init db1.example.org,zone=a db2.example.org,zone=b db3.example.org,zone=c",
+    ]))]
+    Init(init::InitArgs),
     /// Run a node.
     #[command(after_help = examples(&["serve --config node.toml"]))]
     Serve(serve::ServeArgs),

@@ -6,7 +6,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt::Write as _,
     fs::{self, File, TryLockError},
     io,
     path::{Path, PathBuf},
@@ -14,7 +13,7 @@ use std::{
 };
 
 use quorate_ring::{MAIN_SITE, Member, SiteCounts};
-use quorate_server::cut::Sides;
+use quorate_server::{config::MemberConfig, cut::Sides};
 use quorate_wire::ErrorCode;
 
 use super::{
@@ -22,7 +21,14 @@ use super::{
     node::{DevNode, by_site},
     options::DevShape,
 };
-use crate::cli::{failure::Failure, files::replace_file, nodes::tls};
+use crate::cli::{
+    failure::Failure,
+    files::replace_file,
+    nodes::{
+        pki,
+        texts::{self, site_setting},
+    },
+};
 
 const PROFILE: &str = "client.toml";
 const MARKER: &str = ".incomplete";
@@ -47,15 +53,6 @@ fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
         .map(|(site, own)| format!("{site}={}", own.len()));
     let counts = counts.collect::<Vec<_>>().join(",").parse().ok();
     counts.filter(|_| nodes.iter().any(|node| node.site != MAIN_SITE))
-}
-
-/// Returns the line of a configuration that names a site. A cluster without sites needs none.
-fn site_setting(site: &str) -> String {
-    if site == MAIN_SITE {
-        String::new()
-    } else {
-        format!("site = \"{site}\"\n")
-    }
 }
 
 /// Returns the line of a configuration that delays the packets to other sites.
@@ -217,8 +214,8 @@ impl DevDirectory {
     pub(super) fn token(dir: &Path) -> Result<String, Failure> {
         let path = dir.join(TOKEN);
         if !path.exists() {
-            let token = tls::token(&dir.join("ca"), "admin", "dev-admin", None)?;
-            tls::write(&path, &format!("{token}\n"), 0o600)?;
+            let token = pki::token(&dir.join("ca"), "admin", "dev-admin", None)?;
+            pki::write(&path, &format!("{token}\n"), 0o600)?;
         }
         Ok(fs::read_to_string(path)?.trim().to_owned())
     }
@@ -250,7 +247,7 @@ impl DevDirectory {
         }
         shape.ports(shape.nodes())?;
         File::create(&marker)?;
-        tls::ignore(dir, "*")?;
+        pki::ignore(dir, "*")?;
         let layout = Self {
             dir: dir.to_owned(),
         };
@@ -269,17 +266,17 @@ impl DevDirectory {
 
     fn fill(&self, shape: &DevShape) -> Result<(), Failure> {
         let ca = self.dir.join("ca");
-        tls::authority(&ca, "dev", None)?;
+        pki::authority(&ca, "dev", None)?;
         let mut members = String::new();
         for number in 1..=shape.nodes() {
             let port = shape.ports(number)?.quic;
-            let _ = write!(
-                members,
-                "\n[[members]]\nname = \"n{number}\"\naddress = \"127.0.0.1:{port}\"\n\
-                 {}zone = \"{}\"\nweight = 1\n",
-                site_setting(shape.site(number)),
-                shape.zone(number)
-            );
+            members.push_str(&texts::member(&MemberConfig {
+                name: format!("n{number}"),
+                address: format!("127.0.0.1:{port}"),
+                site: shape.site(number).to_owned(),
+                zone: shape.zone(number),
+                weight: 1,
+            }));
         }
         let cluster = format!("\n[cluster]\nname = \"dev\"\npartitions = 256\n{members}");
         for number in 1..=shape.nodes() {
@@ -296,7 +293,7 @@ impl DevDirectory {
                 &cluster,
             )?;
         }
-        tls::client(&ca, "admin", &self.dir.join("client"), "dev-admin", None)?;
+        pki::client(&ca, "admin", &self.dir.join("client"), "dev-admin", None)?;
         self.write_lists()
     }
 
@@ -313,17 +310,15 @@ impl DevDirectory {
         let home = self.dir.join(format!("node{number}"));
         let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
         let ca = self.dir.join("ca");
-        tls::node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
+        pki::node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
         let NodePorts { quic, http, redis } = ports;
-        let cut = network::FILE;
+        let (cut, tls) = (network::FILE, texts::TLS);
         let text = format!(
             "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
              http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\
              data_dir = \"data\"\nzone = \"{zone}\"\n\
              memory = \"512MiB\"\ndrain_grace = \"0s\"\n\
-             dev_cut_file = \"../{cut}\"\n{before}\n[tls]\n\
-             ca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\
-             cluster_key = \"tls/cluster.key\"\n{after}"
+             dev_cut_file = \"../{cut}\"\n{before}{tls}{after}"
         );
         Ok(fs::write(home.join("node.toml"), text)?)
     }
@@ -333,17 +328,7 @@ impl DevDirectory {
     fn write_lists(&self) -> Result<(), Failure> {
         let nodes = DevNode::all(&self.dir)?;
         let sites = by_site(&nodes);
-        let profile = |own: &[&DevNode]| {
-            let addresses: Vec<_> = own
-                .iter()
-                .map(|node| format!("\"{}\"", node.quic))
-                .collect();
-            format!(
-                "nodes = [{}]\nca = \"client/ca.pem\"\ncert = \"client/client.pem\"\n\
-                 key = \"client/client.key\"\n",
-                addresses.join(", ")
-            )
-        };
+        let profile = |own: &[&DevNode]| texts::profile(own.iter().map(|node| node.quic));
         if nodes[0].delay.is_some() {
             let addresses = sites
                 .iter()

@@ -1,0 +1,331 @@
+//! `quorate init`: writes all files of a new cluster into one directory.
+//!
+//! Every `node.toml` lists all nodes as founders, so the nodes need no further command. All arguments are
+//! checked before the first file is written, and a directory that is not empty is refused.
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
+};
+
+use quorate_ring::MAIN_SITE;
+use quorate_server::config::{MemberConfig, NodeConfig};
+use rustls::pki_types::ServerName;
+use serde_json::json;
+
+use super::{pki, texts};
+use crate::cli::{
+    failure::Failure,
+    terminal::output::{OutputFormat, line},
+};
+
+const PORT: u16 = 7400;
+/// By default, a node's HTTP port is this much higher than its QUIC port.
+const HTTP_ABOVE: u16 = 1_000;
+const PROFILE: &str = "client.toml";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct InitArgs {
+    /// The nodes, each as HOST or HOST:PORT, and then any of ,name=N ,zone=Z ,site=S ,weight=W ,http=PORT.
+    ///
+    /// The port is 7400 if not given, and the HTTP port is 1000 higher. A node is named after the first part
+    /// of its host name, or n1, n2, ... if it has only an address.
+    #[arg(value_name = "NODE", required = true)]
+    founders: Vec<String>,
+    /// Directory to write to. It must be new or empty.
+    #[arg(long, default_value = "cluster")]
+    out: PathBuf,
+    /// Name of the cluster, for display only.
+    #[arg(long, default_value = "quorate")]
+    cluster_name: String,
+    /// A further host name or address of every node, such as a load balancer's; may be given several times.
+    #[arg(long, value_name = "HOST")]
+    alias: Vec<String>,
+    /// Where a node keeps its data, on its own machine. A relative path starts at its node.toml.
+    #[arg(long, value_name = "DIR", default_value = "data")]
+    data_dir: String,
+    /// Partitions of the cluster: a power of two.
+    #[arg(long, default_value_t = 256)]
+    partitions: u32,
+}
+
+/// One node of the new cluster.
+#[derive(Debug)]
+struct Founder {
+    member: MemberConfig,
+    host: String,
+    listen: SocketAddr,
+    http_port: u16,
+}
+
+impl Founder {
+    /// Parses the argument that describes node `number`.
+    fn parse(text: &str, number: usize) -> Result<Self, String> {
+        let mut parts = text.split(',');
+        let (host, port) = host_and_port(parts.next().unwrap_or_default())?;
+        let ip = host.parse::<IpAddr>().ok();
+        // A host name may stand for an address that the machine does not have, so listen on all.
+        let listen = SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port);
+        let (name, address) = if ip.is_some() {
+            (format!("n{number}"), listen.to_string())
+        } else {
+            let first = host.split('.').next().unwrap_or_default();
+            (first.to_owned(), format!("{host}:{port}"))
+        };
+        let mut member = MemberConfig {
+            name,
+            address,
+            site: MAIN_SITE.to_owned(),
+            zone: "default".to_owned(),
+            weight: 1,
+        };
+        let mut http_port = port.checked_add(HTTP_ABOVE);
+        for part in parts {
+            match part.split_once('=') {
+                Some(("name", name)) => name.clone_into(&mut member.name),
+                Some(("zone", zone)) => zone.clone_into(&mut member.zone),
+                Some(("site", site)) => site.clone_into(&mut member.site),
+                Some(("weight", weight)) => {
+                    member.weight = weight
+                        .parse()
+                        .map_err(|_| format!("{weight:?} is no weight"))?;
+                }
+                Some(("http", port)) => http_port = Some(parse_port(port)?),
+                _ => {
+                    return Err(format!(
+                        "{part:?} is none of name=, zone=, site=, weight= and http="
+                    ));
+                }
+            }
+        }
+        member.member().map_err(|error| error.to_string())?;
+        pki::check_name(&member.name).map_err(|failure| failure.message)?;
+        // The name is also that of the node's directory.
+        let name = Path::new(&member.name);
+        let is_profile = name.extension().is_some_and(|end| end == "toml");
+        if is_profile || member.name.starts_with('.') || ["ca", "client"].contains(&&*member.name) {
+            return Err(format!(
+                "a node cannot be named {:?}: add ,name=NAME",
+                member.name
+            ));
+        }
+        Ok(Self {
+            member,
+            host: host.to_owned(),
+            listen,
+            http_port: http_port.ok_or("there is no port for HTTP: add ,http=PORT")?,
+        })
+    }
+}
+
+fn host_and_port(text: &str) -> Result<(&str, u16), String> {
+    let (host, port) = match text.rsplit_once(':') {
+        Some((host, port)) if text.parse::<IpAddr>().is_err() && !text.ends_with(']') => {
+            (host, parse_port(port)?)
+        }
+        _ => (text, PORT),
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    check_host(host)?;
+    Ok((host, port))
+}
+
+fn parse_port(text: &str) -> Result<u16, String> {
+    let port = text.parse().ok().filter(|port| *port > 0);
+    port.ok_or_else(|| format!("{text:?} is no port"))
+}
+
+fn check_host(host: &str) -> Result<(), String> {
+    let is_any = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+    if is_any || ServerName::try_from(host).is_err() {
+        return Err(format!("{host:?} is not the name or address of a host"));
+    }
+    Ok(())
+}
+
+impl InitArgs {
+    pub(crate) fn run(self, format: OutputFormat) -> Result<(), Failure> {
+        let founders = self.check();
+        let founders =
+            founders.map_err(|why| Failure::usage(format!("{why}. Nothing was written")))?;
+        self.write(&founders).map_err(|mut failure| {
+            let out = self.out.display();
+            failure.advice = Some(format!("{out} is incomplete: remove it, and try again"));
+            failure
+        })?;
+        self.tell(&founders, format)
+    }
+
+    /// Checks the arguments and the directory, and returns the nodes.
+    fn check(&self) -> Result<Vec<Founder>, String> {
+        pki::check_name(&self.cluster_name).map_err(|failure| failure.message)?;
+        self.alias.iter().try_for_each(|host| check_host(host))?;
+        let mut founders: Vec<Founder> = Vec::new();
+        for (number, text) in (1..).zip(&self.founders) {
+            let new = Founder::parse(text, number).map_err(|why| format!("{text}: {why}"))?;
+            let MemberConfig { name, address, .. } = &new.member;
+            if founders.iter().any(|old| old.member.address == *address) {
+                return Err(format!("two nodes have the address {address}"));
+            }
+            if founders.iter().any(|old| old.member.name == *name) {
+                return Err(format!("two nodes are named {name}: add ,name=NAME to one"));
+            }
+            founders.push(new);
+        }
+        for founder in &founders {
+            let config = NodeConfig::parse(&self.config(founder, &founders), &self.out);
+            let config = config.map_err(|error| error.to_string())?;
+            config.validate().map_err(|problems| problems.to_string())?;
+        }
+        let out = self.out.display();
+        match fs::read_dir(&self.out).map(|mut entries| entries.next()) {
+            Ok(Some(_)) => Err(format!(
+                "{out} is not empty, and may hold the keys of a cluster: use another --out"
+            )),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(format!("{out}: {error}")),
+            Ok(None) | Err(_) => Ok(founders),
+        }
+    }
+
+    /// Returns the host names and addresses under which a node is reached.
+    fn hosts(&self, founder: &Founder) -> Vec<String> {
+        [&founder.host]
+            .into_iter()
+            .chain(&self.alias)
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the `node.toml` of one node.
+    fn config(&self, founder: &Founder, all: &[Founder]) -> String {
+        let (name, listen) = (&founder.member.name, founder.listen);
+        let http = SocketAddr::new(listen.ip(), founder.http_port);
+        let hosts = self.hosts(founder).into_iter();
+        let names = texts::list(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
+        let data_dir = toml::Value::from(self.data_dir.as_str());
+        let members: String = all
+            .iter()
+            .map(|other| texts::member(&other.member))
+            .collect();
+        format!(
+            "name = \"{name}\"\nlisten = \"{listen}\"\nhttp = \"{http}\"\nhttp_allowed_hosts = {names}\n\
+             data_dir = {data_dir}\n{}\n\
+             # The rest says how the cluster was founded. It is the same on all founders, and stays as it\n\
+             # is when the cluster changes.\n[cluster]\nname = \"{}\"\npartitions = {}\n{members}",
+            texts::TLS,
+            self.cluster_name,
+            self.partitions,
+        )
+    }
+
+    fn write(&self, founders: &[Founder]) -> Result<(), Failure> {
+        let ca = self.out.join("ca");
+        pki::authority(&ca, &self.cluster_name, None)?;
+        for founder in founders {
+            let name = &founder.member.name;
+            let home = self.out.join(name);
+            pki::node(&ca, &self.hosts(founder), &home.join("tls"), name, None)?;
+            pki::write(
+                &home.join("node.toml"),
+                &self.config(founder, founders),
+                0o644,
+            )?;
+        }
+        pki::client(&ca, "admin", &self.out.join("client"), "admin", None)?;
+        // The nodes of a profile must be in one site.
+        let profile = |site: &str| {
+            let own = founders.iter().filter(|node| node.member.site == site);
+            texts::profile(own.map(|node| &node.member.address))
+        };
+        let sites: BTreeSet<_> = founders.iter().map(|node| &node.member.site).collect();
+        for site in sites.iter().filter(|_| sites.len() > 1) {
+            let text = format!("{}site = \"{site}\"\n", profile(site));
+            pki::write(&self.out.join(format!("client-{site}.toml")), &text, 0o644)?;
+        }
+        pki::write(
+            &self.out.join(PROFILE),
+            &profile(&founders[0].member.site),
+            0o644,
+        )
+    }
+
+    fn tell(&self, founders: &[Founder], format: OutputFormat) -> Result<(), Failure> {
+        let (ca, profile) = (self.out.join("ca"), self.out.join(PROFILE));
+        if format == OutputFormat::Json {
+            let node = |Founder { member, .. }: &Founder| {
+                let dir = self.out.join(&member.name);
+                json!({
+                    "name": member.name, "address": member.address, "site": member.site,
+                    "zone": member.zone, "dir": dir.to_string_lossy(),
+                })
+            };
+            let nodes: Vec<_> = founders.iter().map(node).collect();
+            let (ca, profile) = (ca.to_string_lossy(), profile.to_string_lossy());
+            return line(&json!({ "ca": ca, "profile": profile, "nodes": nodes }).to_string());
+        }
+        line("Copy each directory to its host, and run `quorate serve --config node.toml` in it:")?;
+        for Founder { member, .. } in founders {
+            let home = self.out.join(&member.name);
+            line(&format!("  {}  {}", home.display(), member.address))?;
+        }
+        line(&format!(
+            "Then try `quorate --profile {} status`.",
+            profile.display()
+        ))?;
+        line(&format!(
+            "{} signs certificates and tokens: keep it safe, and on no node.",
+            ca.display()
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_a_host_with_an_optional_port_and_settings() {
+        for (text, name, address, listen, http_port) in [
+            ("10.0.0.1", "n2", "10.0.0.1:7400", "10.0.0.1:7400", 8400),
+            ("fd00::1", "n2", "[fd00::1]:7400", "[fd00::1]:7400", 8400),
+            (
+                "[fd00::1]:70,http=80",
+                "n2",
+                "[fd00::1]:70",
+                "[fd00::1]:70",
+                80,
+            ),
+            (
+                "db.example:7500",
+                "db",
+                "db.example:7500",
+                "0.0.0.0:7500",
+                8500,
+            ),
+            ("db,zone=a,name=x", "x", "db:7400", "0.0.0.0:7400", 8400),
+        ] {
+            let node = Founder::parse(text, 2).unwrap();
+            assert_eq!((&*node.member.name, &*node.member.address), (name, address));
+            assert_eq!(
+                (&*node.listen.to_string(), node.http_port),
+                (listen, http_port)
+            );
+        }
+        for text in [
+            "",
+            "0.0.0.0",
+            "http://db",
+            "db:0",
+            "db:65000",
+            "db,rack=1",
+            "db,zone=\"",
+            "ca.example",
+            "db,name=..",
+            "db,weight=0",
+        ] {
+            assert!(Founder::parse(text, 1).is_err(), "{text}");
+        }
+    }
+}

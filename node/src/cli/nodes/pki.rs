@@ -1,0 +1,539 @@
+//! The files of the cluster's authority, and of the certificates of nodes and clients.
+//!
+//! Everything is stored in ordinary files. Private keys and the cluster's secret are readable by
+//! their owner only, and ignored by git. An existing file is never overwritten, except by `tls
+//! renew` and `tls rotate`.
+
+use std::{
+    fmt::Display,
+    fs::{self, OpenOptions},
+    io::{self, Write as _},
+    net::IpAddr,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use quorate_client::tls::{Identity, Role};
+use quorate_core::message::{self, Principal};
+use quorate_server::{
+    text::{hex, rfc3339},
+    token::TokenKey,
+};
+use quorate_wire::ErrorCode;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData as _, SanType, date_time_ymd,
+};
+use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use serde_json::json;
+use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
+
+use crate::cli::{
+    failure::Failure,
+    files::replace_file,
+    terminal::output::{OutputFormat, line, note},
+};
+
+const AUTHORITY_EXPIRES: Duration = Duration::from_hours(24 * 365 * 10);
+const EXPIRES: Duration = Duration::from_hours(24 * 365 * 5);
+
+/// The files that were written, and the expiry of the certificate among them.
+pub(crate) struct IssuedFiles {
+    files: Vec<&'static str>,
+    /// When the issued certificate expires, in Unix seconds.
+    expires: u64,
+}
+
+impl IssuedFiles {
+    pub(super) fn tell(&self, out: &Path, format: OutputFormat) -> Result<(), Failure> {
+        let Self { files, expires } = self;
+        let expires = rfc3339(expires * 1_000);
+        match format {
+            OutputFormat::Json => {
+                let json = json!({ "out": out, "files": files, "expires": expires });
+                line(&json.to_string())
+            }
+            OutputFormat::Table => {
+                let (files, out) = (files.join(", "), out.display());
+                line(&format!("wrote {files} to {out}; expires {expires}"))
+            }
+        }
+    }
+}
+
+/// A certificate authority, loaded from a directory that `tls ca` has created.
+pub(super) struct Authority {
+    dir: PathBuf,
+    cluster: u128,
+    pub(super) name: String,
+    issuer: Issuer<'static, KeyPair>,
+    /// The certificate of the key that signs.
+    pub(super) own: Anchor,
+    /// The other certificate in `ca.pem`, while the authority is being replaced.
+    pub(super) other: Option<Anchor>,
+    /// The expiry of the authority's certificate, in Unix seconds.
+    expires: u64,
+    pub(super) secret: String,
+}
+
+/// The certificate of an authority.
+pub(super) struct Anchor {
+    pub(super) pem: String,
+    der: CertificateDer<'static>,
+    /// The common name, by which other certificates name their issuer.
+    pub(super) subject: String,
+    public_key: Vec<u8>,
+}
+
+impl Anchor {
+    /// Reads all certificates of a `ca.pem`.
+    pub(super) fn all(file: &Path) -> Result<Vec<Self>, Failure> {
+        let bad = |why: &dyn Display| Failure::usage(format!("{}: {why}", file.display()));
+        let text = fs::read_to_string(file).map_err(|error| bad(&error))?;
+        let blocks = text.split_inclusive("-----END CERTIFICATE-----");
+        let blocks = blocks.map(str::trim).filter(|pem| !pem.is_empty());
+        let parse = |pem: &str| {
+            let der =
+                CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| bad(&error))?;
+            let (_, parsed) = X509Certificate::from_der(&der).map_err(|error| bad(&error))?;
+            Ok(Self {
+                pem: format!("{pem}\n"),
+                subject: common_name(parsed.subject()),
+                public_key: parsed.public_key().raw.to_vec(),
+                der: der.clone(),
+            })
+        };
+        blocks.map(parse).collect()
+    }
+
+    pub(super) fn is_of(&self, key: &KeyPair) -> bool {
+        self.public_key == key.subject_public_key_info()
+    }
+}
+
+fn common_name(name: &X509Name<'_>) -> String {
+    let first = name.iter_common_name().next();
+    let text = first.and_then(|name| name.as_str().ok());
+    text.unwrap_or_default().to_owned()
+}
+
+/// The certificate in a directory that `tls node` or `tls client` wrote.
+pub(super) struct Held {
+    /// `node.pem` or `client.pem`.
+    file: &'static str,
+    pub(super) identity: Identity,
+    /// The common name of the authority that signed the certificate.
+    pub(super) issuer: String,
+    hosts: Vec<String>,
+    key: KeyPair,
+}
+
+impl Held {
+    pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
+        let mut files = ["node.pem", "client.pem"].into_iter();
+        let Some(file) = files.find(|file| dir.join(file).exists()) else {
+            let dir = dir.display();
+            return Err(Failure::usage(format!(
+                "{dir} has neither node.pem nor client.pem: `quorate tls node` and `tls client` make \
+                 them"
+            )));
+        };
+        let path = dir.join(file);
+        let bad = |why: &dyn Display| Failure::usage(format!("{}: {why}", path.display()));
+        let der = CertificateDer::from_pem_file(&path).map_err(|error| bad(&error))?;
+        let (_, parsed) = X509Certificate::from_der(&der).map_err(|error| bad(&error))?;
+        Ok(Self {
+            file,
+            identity: Identity::of(&der).map_err(|error| bad(&error))?,
+            issuer: common_name(parsed.issuer()),
+            hosts: hosts(&parsed),
+            key: read_key(&path.with_extension("key"))?,
+        })
+    }
+}
+
+pub(super) fn read_key(file: &Path) -> Result<KeyPair, Failure> {
+    let bad = |why: &dyn Display| Failure::usage(format!("{}: {why}", file.display()));
+    let text = fs::read_to_string(file).map_err(|error| bad(&error))?;
+    KeyPair::from_pem(&text).map_err(|error| bad(&error))
+}
+
+/// Creates a new authority.
+pub(crate) fn authority(
+    out: &Path,
+    name: &str,
+    expires: Option<Duration>,
+) -> Result<IssuedFiles, Failure> {
+    let mut random = [0_u8; 48];
+    fill(&mut random)?;
+    let (id, secret) = random.split_at(16);
+    let key = KeyPair::generate().map_err(internal)?;
+    let (certificate, expires) = self_signed(&format!("Quorate cluster {name}"), &key, expires)?;
+    make_private(out)?;
+    let toml = format!("id = \"{}\"\nname = {:?}\n", hex(id), name);
+    write(&out.join("cluster.toml"), &toml, 0o644)?;
+    write(&out.join("ca.pem"), &certificate, 0o644)?;
+    write(&out.join("ca.key"), &key.serialize_pem(), 0o600)?;
+    write(
+        &out.join("cluster.key"),
+        &format!("{}\n", hex(secret)),
+        0o600,
+    )?;
+    let files = vec!["cluster.toml", "ca.pem", "ca.key", "cluster.key"];
+    Ok(IssuedFiles { files, expires })
+}
+
+/// Creates an authority's certificate, and returns it with its expiry in Unix seconds.
+pub(super) fn self_signed(
+    subject: &str,
+    key: &KeyPair,
+    expires: Option<Duration>,
+) -> Result<(String, u64), Failure> {
+    let expires = end(expires.unwrap_or(AUTHORITY_EXPIRES))?;
+    let mut params = CertificateParams::default();
+    params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(expires);
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    params.distinguished_name.push(DnType::CommonName, subject);
+    let certificate = params.self_signed(key).map_err(internal)?;
+    Ok((certificate.pem(), expires))
+}
+
+/// Returns the Unix time, in seconds, at which `expires` will have passed.
+fn end(expires: Duration) -> Result<u64, Failure> {
+    // Limit the validity to 1,000 years, because certificates store the year with four digits.
+    let most = Duration::from_hours(24 * 365 * 1_000);
+    if expires > most {
+        return Err(Failure::usage(
+            "a certificate is valid for a thousand years at most",
+        ));
+    }
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    let now = now.map_err(|_| Failure::usage("the clock is before 1970"))?;
+    Ok((now + expires).as_secs())
+}
+
+impl Authority {
+    pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
+        let read = |name: &str| {
+            let path = dir.join(name);
+            let text = fs::read_to_string(&path);
+            text.map_err(|error| {
+                let path = path.display();
+                Failure::usage(format!(
+                    "{path}: {error}; `quorate tls ca` makes an authority"
+                ))
+            })
+        };
+        let bad = |what: &str| Failure::usage(format!("{}: {what}", dir.display()));
+        let about: toml::Table =
+            toml::from_str(&read("cluster.toml")?).map_err(|error| bad(&error.to_string()))?;
+        let text = |field: &str| about.get(field).and_then(toml::Value::as_str);
+        let cluster = text("id").and_then(|id| u128::from_str_radix(id, 16).ok());
+        let cluster = cluster.ok_or_else(|| bad("cluster.toml has no cluster id"))?;
+        let key = KeyPair::from_pem(&read("ca.key")?).map_err(|error| bad(&error.to_string()))?;
+        let mut anchors = Anchor::all(&dir.join("ca.pem"))?;
+        let own = anchors.iter().position(|anchor| anchor.is_of(&key));
+        let own = anchors.remove(own.ok_or_else(|| bad("ca.pem has no certificate for ca.key"))?);
+        let issuer = Issuer::from_ca_cert_pem(&own.pem, key);
+        Ok(Self {
+            dir: dir.to_owned(),
+            cluster,
+            name: text("name").unwrap_or_default().to_owned(),
+            issuer: issuer.map_err(|error| bad(&error.to_string()))?,
+            expires: Identity::expiry(&own.der).map_err(|error| bad(&error.to_string()))?,
+            own,
+            other: anchors.pop(),
+            secret: read("cluster.key")?,
+        })
+    }
+
+    /// Returns the text of `ca.pem`: the certificates that nodes and clients trust.
+    fn trusted(&self) -> String {
+        let anchors = [&self.own].into_iter().chain(&self.other);
+        anchors.map(|anchor| anchor.pem.as_str()).collect()
+    }
+
+    /// Loads the certificate in `dir`, and checks that it belongs to this cluster.
+    pub(super) fn held(&self, dir: &Path) -> Result<Held, Failure> {
+        let held = Held::load(dir)?;
+        if held.identity.cluster != self.cluster {
+            let path = dir.join(held.file);
+            let message = format!("{}: the certificate is of another cluster", path.display());
+            return Err(Failure::usage(message));
+        }
+        Ok(held)
+    }
+
+    /// Issues a certificate for a key, and returns it with its expiry in Unix seconds.
+    fn issue(
+        &self,
+        identity: &Identity,
+        hosts: &[String],
+        key: &KeyPair,
+        expires: Option<Duration>,
+    ) -> Result<(String, u64), Failure> {
+        let ends = rfc3339(self.expires * 1_000);
+        let renew = format!("quorate tls renew --ca {}", self.dir.display());
+        if self.expires <= end(Duration::ZERO)? {
+            return Err(Failure::usage(format!(
+                "the authority's certificate expired at {ends}, so nothing was written. Renew it \
+                 first: {renew}"
+            )));
+        }
+        let wanted = end(expires.unwrap_or(EXPIRES))?;
+        if wanted > self.expires {
+            note(&format!(
+                "the certificate ends early, with the authority's at {ends}. For a longer one, \
+                 renew that first: {renew}"
+            ));
+        }
+        let expires = wanted.min(self.expires);
+        let mut params = CertificateParams::new(hosts.to_vec()).map_err(usage)?;
+        params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(expires);
+        let uri = identity.to_uri().try_into().map_err(usage)?;
+        params.subject_alt_names.push(SanType::URI(uri));
+        params
+            .distinguished_name
+            .push(DnType::CommonName, identity.name.clone());
+        // RFC 5280 requires this extension, and Python's TLS library refuses a certificate without it.
+        params.use_authority_key_identifier_extension = true;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+        if identity.role == Role::Node {
+            params
+                .extended_key_usages
+                .push(ExtendedKeyUsagePurpose::ServerAuth);
+        }
+        let certificate = params.signed_by(key, &self.issuer).map_err(internal)?;
+        Ok((certificate.pem(), expires))
+    }
+}
+
+/// Creates a node's certificate.
+pub(crate) fn node(
+    ca: &Path,
+    hosts: &[String],
+    out: &Path,
+    name: &str,
+    expires: Option<Duration>,
+) -> Result<IssuedFiles, Failure> {
+    let authority = Authority::load(ca)?;
+    let identity = identity(authority.cluster, Role::Node, name)?;
+    let key = KeyPair::generate().map_err(internal)?;
+    let (certificate, expires) = authority.issue(&identity, hosts, &key, expires)?;
+    make_private(out)?;
+    write(&out.join("ca.pem"), &authority.trusted(), 0o644)?;
+    write(&out.join("node.pem"), &certificate, 0o644)?;
+    write(&out.join("node.key"), &key.serialize_pem(), 0o600)?;
+    write(&out.join("cluster.key"), &authority.secret, 0o600)?;
+    let files = vec!["ca.pem", "node.pem", "node.key", "cluster.key"];
+    Ok(IssuedFiles { files, expires })
+}
+
+/// Creates a client's certificate.
+pub(crate) fn client(
+    ca: &Path,
+    role: &str,
+    out: &Path,
+    name: &str,
+    expires: Option<Duration>,
+) -> Result<IssuedFiles, Failure> {
+    let authority = Authority::load(ca)?;
+    let role = match role {
+        "read" => Role::Read,
+        "write" => Role::Write,
+        "admin" => Role::Admin,
+        other => return Err(no_role(other)),
+    };
+    let identity = identity(authority.cluster, role, name)?;
+    let key = KeyPair::generate().map_err(internal)?;
+    let (certificate, expires) = authority.issue(&identity, &[], &key, expires)?;
+    make_private(out)?;
+    write(&out.join("ca.pem"), &authority.trusted(), 0o644)?;
+    write(&out.join("client.pem"), &certificate, 0o644)?;
+    write(&out.join("client.key"), &key.serialize_pem(), 0o600)?;
+    let files = vec!["ca.pem", "client.pem", "client.key"];
+    Ok(IssuedFiles { files, expires })
+}
+
+/// Renews the certificates in these directories, or the authority's own certificate if none is given.
+pub(super) fn renew(
+    ca: &Path,
+    dirs: &[PathBuf],
+    expires: Option<Duration>,
+    format: OutputFormat,
+) -> Result<(), Failure> {
+    let mut authority = Authority::load(ca)?;
+    if dirs.is_empty() {
+        let (certificate, expires) =
+            self_signed(&authority.own.subject, authority.issuer.key(), expires)?;
+        authority.own.pem = certificate;
+        replace_file(&ca.join("ca.pem"), authority.trusted().as_bytes(), 0o644)?;
+        note(
+            "nodes and clients keep their copies of the old one until you renew their directories",
+        );
+        let files = vec!["ca.pem"];
+        return IssuedFiles { files, expires }.tell(ca, format);
+    }
+    for dir in dirs {
+        let held = authority.held(dir)?;
+        let (certificate, expires) =
+            authority.issue(&held.identity, &held.hosts, &held.key, expires)?;
+        replace_file(&dir.join("ca.pem"), authority.trusted().as_bytes(), 0o644)?;
+        replace_file(&dir.join(held.file), certificate.as_bytes(), 0o644)?;
+        let mut files = vec!["ca.pem", held.file];
+        let secret = dir.join("cluster.key");
+        if fs::read_to_string(&secret).is_ok_and(|old| old != authority.secret) {
+            replace_file(&secret, authority.secret.as_bytes(), 0o600)?;
+            files.push("cluster.key");
+        }
+        IssuedFiles { files, expires }.tell(dir, format)?;
+    }
+    Ok(())
+}
+
+/// The host names and IP addresses in a certificate.
+fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let names = certificate.subject_alternative_name().ok().flatten();
+    let names = names.iter().flat_map(|names| &names.value.general_names);
+    let host = |name: &GeneralName<'_>| {
+        if let GeneralName::DNSName(name) = name {
+            return Some((*name).to_owned());
+        }
+        let GeneralName::IPAddress(bytes) = name else {
+            return None;
+        };
+        let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+        let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+        Some(address.ok()?.to_string())
+    };
+    names.filter_map(host).collect()
+}
+
+fn no_role(word: &str) -> Failure {
+    Failure::usage(format!("a role is read, write or admin, not {word:?}"))
+}
+
+/// Creates a bearer token that expires at `expires` (Unix seconds), or never.
+pub(crate) fn token(
+    ca: &Path,
+    role: &str,
+    name: &str,
+    expires: Option<u64>,
+) -> Result<String, Failure> {
+    check_name(name)?;
+    let role = match role {
+        "read" => message::Role::Read,
+        "write" => message::Role::Write,
+        "admin" => message::Role::Admin,
+        other => return Err(no_role(other)),
+    };
+    let key = TokenKey::load(&ca.join("cluster.key"));
+    let key = key.map_err(|error| Failure::usage(error.to_string()))?;
+    let name = name.to_owned();
+    Ok(key.seal(&Principal { name, role }, expires))
+}
+
+fn identity(cluster: u128, role: Role, name: &str) -> Result<Identity, Failure> {
+    check_name(name)?;
+    Ok(Identity {
+        cluster,
+        role,
+        name: name.to_owned(),
+    })
+}
+
+pub(super) fn check_name(name: &str) -> Result<(), Failure> {
+    let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'_' | b'-');
+    if name.is_empty() || name.len() > quorate_ring::NAME_BYTES_MAX || !name.bytes().all(good) {
+        return Err(Failure::usage(format!(
+            "a name is 1 to {} letters, digits, '.', '_' or '-', not {name:?}",
+            quorate_ring::NAME_BYTES_MAX
+        )));
+    }
+    Ok(())
+}
+
+/// Creates a directory for private keys, and makes git ignore it. An existing directory may be a whole
+/// repository, so git ignores only the keys and certificates in it.
+fn make_private(dir: &Path) -> Result<(), Failure> {
+    let fresh = !dir.exists();
+    fs::create_dir_all(dir)?;
+    ignore(dir, if fresh { "*" } else { "/*.key\n/*.pem" })
+}
+
+/// Writes `rules` to a `.gitignore` in the directory, unless that file exists already.
+pub(crate) fn ignore(dir: &Path, rules: &str) -> Result<(), Failure> {
+    match fs::File::create_new(dir.join(".gitignore")) {
+        Ok(mut file) => Ok(writeln!(file, "{rules}")?),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Writes a new file, and fails if the file exists already.
+pub(crate) fn write(path: &Path, text: &str, mode: u32) -> Result<(), Failure> {
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create_new(true).mode(mode).open(path);
+    let mut file = file.map_err(|error| Failure::usage(format!("{}: {error}", path.display())))?;
+    Ok(file.write_all(text.as_bytes())?)
+}
+
+pub(super) fn fill(bytes: &mut [u8]) -> Result<(), Failure> {
+    use std::io::Read as _;
+    Ok(fs::File::open("/dev/urandom")?.read_exact(bytes)?)
+}
+
+pub(super) fn internal(error: rcgen::Error) -> Failure {
+    Failure::new(ErrorCode::Internal, error.to_string())
+}
+
+fn usage(error: rcgen::Error) -> Failure {
+    Failure::usage(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use x509_parser::extensions::ParsedExtension;
+
+    use super::*;
+
+    /// The key identifiers of a certificate: of its own key, and of its issuer's key.
+    fn key_ids(file: &Path) -> [Option<Vec<u8>>; 2] {
+        let der = CertificateDer::from_pem_file(file).unwrap();
+        let (_, parsed) = X509Certificate::from_der(&der).unwrap();
+        let (mut own, mut issuer) = (None, None);
+        for extension in parsed.extensions() {
+            let extension = extension.parsed_extension();
+            if let ParsedExtension::SubjectKeyIdentifier(id) = extension {
+                own = Some(id.0.to_vec());
+            } else if let ParsedExtension::AuthorityKeyIdentifier(id) = extension {
+                issuer = id.key_identifier.as_ref().map(|id| id.0.to_vec());
+            }
+        }
+        [own, issuer]
+    }
+
+    #[test]
+    fn certificates_name_the_key_of_their_authority_and_need_one_that_is_valid() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ca, dirs) = (dir.path().join("ca"), [dir.path().join("n1")]);
+        authority(&ca, "test", None).unwrap();
+        node(&ca, &["localhost".to_owned()], &dirs[0], "n1", None).unwrap();
+        let certificate = dirs[0].join("node.pem");
+        let before = fs::read(&certificate).unwrap();
+
+        renew(&ca, &[], Some(Duration::ZERO), OutputFormat::Json).unwrap();
+        let [own, _] = key_ids(&ca.join("ca.pem"));
+        let [_, issuer] = key_ids(&certificate);
+        assert!(own.is_some() && own == issuer);
+        let refused = renew(&ca, &dirs, None, OutputFormat::Json).unwrap_err();
+        assert!(refused.message.contains("Renew it first"), "{refused}");
+        assert_eq!(fs::read(&certificate).unwrap(), before);
+
+        renew(&ca, &[], None, OutputFormat::Json).unwrap();
+        renew(&ca, &dirs, None, OutputFormat::Json).unwrap();
+    }
+}

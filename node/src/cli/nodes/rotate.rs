@@ -1,0 +1,199 @@
+//! `quorate tls rotate`: replaces the authority of a running cluster.
+//!
+//! Everybody trusts the new authority before anybody shows a certificate of it, and everybody has such a
+//! certificate before anybody stops trusting the old one. So any two parties accept each other, as long as
+//! they are at most one step apart. The cluster's id is in `cluster.toml`, and stays.
+//!
+//! | after | `ca.pem` | `ca.key` | `next.key` |
+//! |---|---|---|---|
+//! | `trust` | old and new | old | new |
+//! | `sign` | old and new | new | |
+//! | `retire` | new | new | |
+//!
+//! A step that was interrupted can be repeated.
+
+use std::{
+    fs::{self, File},
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use quorate_server::text::{hex, parse_duration};
+use rcgen::KeyPair;
+
+use super::pki::{self, Anchor, Authority};
+use crate::cli::{
+    failure::Failure,
+    files::replace_file,
+    help::examples::examples,
+    terminal::output::{OutputFormat, note},
+};
+
+const NEXT_KEY: &str = "next.key";
+const SPREAD: &str =
+    "copy the files to all nodes and clients, send SIGHUP to the nodes, restart the clients";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Rotate {
+    /// Step 1: make a new authority, and trust it beside the old one.
+    #[command(after_help = examples(&["tls rotate trust --ca pki n1/tls n2/tls n3/tls client"]))]
+    Trust {
+        #[command(flatten)]
+        holders: Holders,
+        /// Also replace the secret of bearer tokens. The tokens made so far end with step 3.
+        #[arg(long)]
+        tokens: bool,
+    },
+    /// Step 2: sign the certificates with the new authority.
+    #[command(after_help = examples(&["tls rotate sign --ca pki n1/tls n2/tls n3/tls client"]))]
+    Sign(Holders),
+    /// Step 3: stop trusting the old authority.
+    #[command(after_help = examples(&["tls rotate retire --ca pki n1/tls n2/tls n3/tls client"]))]
+    Retire(Holders),
+}
+
+/// An authority, and the directories with its certificates.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Holders {
+    /// Directory of the certificate authority.
+    #[arg(long)]
+    ca: PathBuf,
+    /// The directories with the certificates of all nodes and clients.
+    #[arg(required = true)]
+    dirs: Vec<PathBuf>,
+    /// How long their certificates are valid from now on; five years if not given.
+    #[arg(long, value_parser = parse_duration)]
+    expires: Option<Duration>,
+}
+
+impl Rotate {
+    pub(super) fn run(self, format: OutputFormat) -> Result<(), Failure> {
+        let (Self::Trust { holders, .. } | Self::Sign(holders) | Self::Retire(holders)) = &self;
+        let authority = Authority::load(&holders.ca)?;
+        for dir in &holders.dirs {
+            authority.held(dir)?;
+        }
+        let then = match self {
+            Self::Trust { tokens, .. } => {
+                holders.trust(&authority)?;
+                if tokens {
+                    add_token_secret(&holders.ca, &authority)?;
+                }
+                ", and then run `quorate tls rotate sign`"
+            }
+            Self::Sign(_) => {
+                holders.sign(&authority)?;
+                ", and then run `quorate tls rotate retire`"
+            }
+            Self::Retire(_) => {
+                holders.retire(&authority)?;
+                ""
+            }
+        };
+        pki::renew(&holders.ca, &holders.dirs, holders.expires, format)?;
+        note(&format!("now {SPREAD}{then}"));
+        Ok(())
+    }
+}
+
+impl Holders {
+    fn trust(&self, authority: &Authority) -> Result<(), Failure> {
+        let next = self.ca.join(NEXT_KEY);
+        match (&authority.other, next.exists()) {
+            (Some(_), true) => return Ok(()),
+            (Some(_), false) => {
+                return Err(too_early("the last replacement is not finished", "retire"));
+            }
+            // A key without a certificate is left from an interrupted step, and nobody trusts it.
+            (None, _) => {}
+        }
+        let key = KeyPair::generate().map_err(pki::internal)?;
+        // Some TLS libraries tell authorities apart by their names only.
+        let mut suffix = [0; 4];
+        pki::fill(&mut suffix)?;
+        let subject = format!("Quorate cluster {} {}", authority.name, hex(&suffix));
+        let (certificate, _) = pki::self_signed(&subject, &key, None)?;
+        // The key comes first: two certificates without it mean that `sign` is done.
+        replace_file(&next, key.serialize_pem().as_bytes(), 0o600)?;
+        let both = format!("{}{certificate}", authority.own.pem);
+        Ok(replace_file(
+            &self.ca.join("ca.pem"),
+            both.as_bytes(),
+            0o644,
+        )?)
+    }
+
+    fn sign(&self, authority: &Authority) -> Result<(), Failure> {
+        if authority.other.is_none() {
+            return Err(too_early("there is no new authority", "trust"));
+        }
+        let next = self.ca.join(NEXT_KEY);
+        if !next.exists() {
+            return Ok(());
+        }
+        let key = pki::read_key(&next)?;
+        for dir in &self.dirs {
+            if !Anchor::all(&dir.join("ca.pem"))?
+                .iter()
+                .any(|anchor| anchor.is_of(&key))
+            {
+                let why = format!("{} does not trust the new authority", dir.display());
+                return Err(too_early(&why, "trust"));
+            }
+        }
+        fs::rename(next, self.ca.join("ca.key"))?;
+        Ok(File::open(&self.ca)?.sync_all()?)
+    }
+
+    fn retire(&self, authority: &Authority) -> Result<(), Failure> {
+        if self.ca.join(NEXT_KEY).exists() {
+            return Err(too_early("the old authority still signs", "sign"));
+        }
+        for dir in &self.dirs {
+            if authority.held(dir)?.issuer != authority.own.subject {
+                let why = format!("{} has a certificate of the old authority", dir.display());
+                return Err(too_early(&why, "sign"));
+            }
+        }
+        if let [first, _old, new] = secrets(authority)[..] {
+            write_secrets(&self.ca, &[first, new])?;
+        }
+        Ok(replace_file(
+            &self.ca.join("ca.pem"),
+            authority.own.pem.as_bytes(),
+            0o644,
+        )?)
+    }
+}
+
+fn too_early(why: &str, step: &str) -> Failure {
+    Failure::usage(format!(
+        "{why}, so nothing was changed: run `quorate tls rotate {step}` first"
+    ))
+}
+
+/// Returns the lines of `cluster.key`. The first authenticates contexts, and never changes. The others
+/// authenticate tokens; without any, the first does that too.
+fn secrets(authority: &Authority) -> Vec<&str> {
+    authority.secret.split_whitespace().collect()
+}
+
+fn write_secrets(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
+    let text = lines.join("\n") + "\n";
+    Ok(replace_file(
+        &ca.join("cluster.key"),
+        text.as_bytes(),
+        0o600,
+    )?)
+}
+
+/// Adds a new secret for tokens behind the present one, unless there are two already.
+fn add_token_secret(ca: &Path, authority: &Authority) -> Result<(), Failure> {
+    let mut new = [0; 32];
+    pki::fill(&mut new)?;
+    match secrets(authority)[..] {
+        [first] => write_secrets(ca, &[first, first, &hex(&new)]),
+        [first, old] => write_secrets(ca, &[first, old, &hex(&new)]),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,309 @@
+//! A cluster from `quorate init`: its files, its founding, and the replacement of its authority.
+
+use std::{
+    fs::{self, File},
+    io::{Read as _, Write as _},
+    net::TcpStream,
+    path::PathBuf,
+    process::{Child, Stdio},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst},
+    thread,
+};
+
+use quorate_harness::{
+    Ended, Ports, copy_dir, print_log_tail, quorate_in, run_in, signal, wait_until, words,
+};
+use quorate_server::load_config;
+use tempfile::TempDir;
+
+const HOLDERS: &str = "--ca cluster/ca cluster/n1/tls cluster/n2/tls cluster/n3/tls cluster/client";
+
+/// Three nodes from `quorate init`. Dropping this kills them.
+struct Founded {
+    dir: TempDir,
+    ports: Ports,
+    nodes: Vec<Child>,
+}
+
+impl Founded {
+    fn start() -> Self {
+        let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
+        let node = |number| format!("{},http={}", ports.quic(number), ports.http(number).port());
+        let init = format!("init --partitions 16 {}", [1, 2, 3].map(node).join(" "));
+        let mut cluster = Self {
+            dir,
+            ports,
+            nodes: Vec::new(),
+        };
+        cluster.ok(&init);
+        cluster.serve();
+        cluster
+    }
+
+    /// Starts all nodes, and waits until a write reaches all three through each of them.
+    fn serve(&mut self) {
+        for number in 1..=3 {
+            let mut command = quorate_in(self.dir.path());
+            command.args(words(&format!(
+                "serve --config cluster/n{number}/node.toml"
+            )));
+            let log = File::create(self.log(number)).unwrap();
+            self.nodes
+                .push(command.stdin(Stdio::null()).stderr(log).spawn().unwrap());
+        }
+        for number in 1..=3 {
+            let node = self.ports.quic(number);
+            let put = format!("--node {node} --pin put default probe v --w 3 --op-id {number:032}");
+            wait_until("a write reaches all nodes", || {
+                self.ask("cluster", &put).result()
+            });
+        }
+    }
+
+    fn kill(&mut self) {
+        for mut node in self.nodes.drain(..) {
+            // Ignore errors: the node may have exited already.
+            let _ = node.kill();
+            let _ = node.wait();
+        }
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn log(&self, number: u16) -> PathBuf {
+        self.path(&format!("n{number}.log"))
+    }
+
+    fn ok(&self, line: &str) -> Ended {
+        let ended = run_in(self.dir.path(), &words(line));
+        assert_eq!(ended.exit, 0, "{line}: {}", ended.json);
+        ended
+    }
+
+    /// Runs a command with the profile in the directory `client`.
+    fn ask(&self, client: &str, line: &str) -> Ended {
+        let line = format!("--profile {client}/client.toml --timeout 60s {line}");
+        run_in(self.dir.path(), &words(&line))
+    }
+
+    /// Copies the client's present files into a directory of their own.
+    fn hand_out(&self, client: &str) {
+        fs::create_dir(self.path(client)).unwrap();
+        copy_dir(
+            &self.path("cluster/client"),
+            &self.path(client).join("client"),
+        );
+        fs::copy(
+            self.path("cluster/client.toml"),
+            self.path(client).join("client.toml"),
+        )
+        .unwrap();
+    }
+
+    fn reload(&self, number: u16) {
+        let reloads = || {
+            fs::read_to_string(self.log(number))
+                .unwrap()
+                .matches("were reloaded")
+                .count()
+        };
+        let before = reloads();
+        signal(self.nodes[usize::from(number) - 1].id(), "HUP");
+        wait_until("the node has reloaded", || reloads() > before);
+    }
+
+    fn token(&self) -> String {
+        let made = self.ok("tls token --ca cluster/ca --role admin");
+        made.json["token"].as_str().unwrap().to_owned()
+    }
+
+    /// Returns the HTTP status with which each node answers the holder of a token.
+    fn statuses(&self, token: &str) -> [u16; 3] {
+        [1, 2, 3].map(|number| {
+            let mut stream = TcpStream::connect(self.ports.http(number)).unwrap();
+            let head = "GET /v1/buckets HTTP/1.1\r\nHost: localhost\r\nConnection: close";
+            let request = format!("{head}\r\nAuthorization: Bearer {token}\r\n\r\n");
+            stream.write_all(request.as_bytes()).unwrap();
+            let mut answer = String::new();
+            stream.read_to_string(&mut answer).unwrap();
+            words(&answer)[1].parse().unwrap()
+        })
+    }
+}
+
+impl Drop for Founded {
+    fn drop(&mut self) {
+        self.kill();
+        if thread::panicking() {
+            (1..=3).for_each(|number| print_log_tail(&self.log(number)));
+        }
+    }
+}
+
+/// Sets a flag when it is dropped, also by a failed assertion.
+struct Done<'a>(&'a AtomicBool);
+
+impl Drop for Done<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
+    }
+}
+
+/// Takes one step of `tls rotate` under load. The load comes from `client`, which is one step behind. Each of
+/// its writes makes new connections, and must succeed. Returns the keys that it wrote.
+fn rotate(cluster: &Founded, step: &str, client: &str) -> Vec<String> {
+    let (done, written) = (AtomicBool::new(false), AtomicUsize::new(0));
+    thread::scope(|scope| {
+        let load = scope.spawn(|| {
+            let mut keys = Vec::new();
+            while !done.load(SeqCst) {
+                let (key, node) = (format!("{client}-{}", keys.len()), keys.len() % 3 + 1);
+                let node = cluster.ports.quic(node.try_into().unwrap());
+                let put = cluster.ask(client, &format!("--node {node} --pin put default {key} v"));
+                assert_eq!(put.exit, 0, "{key}: {}", put.json);
+                keys.push(key);
+                written.fetch_add(1, SeqCst);
+            }
+            keys
+        });
+        let done = Done(&done);
+        cluster.ok(&format!("tls rotate {step} {HOLDERS}"));
+        for number in 1..=3 {
+            cluster.reload(number);
+            let enough = written.load(SeqCst) + 4;
+            wait_until("each node has taken a write", || {
+                written.load(SeqCst) >= enough || load.is_finished()
+            });
+        }
+        drop(done);
+        load.join().unwrap()
+    })
+}
+
+#[test]
+fn the_authority_and_the_secret_of_tokens_are_replaced_under_load() {
+    let mut cluster = Founded::start();
+    let old_token = cluster.token();
+    let before = cluster.ask("cluster", "put default cart milk");
+
+    cluster.hand_out("old");
+    let mut keys = rotate(&cluster, "trust --tokens", "old");
+    let new_token = cluster.token();
+    cluster.hand_out("trusting");
+    keys.extend(rotate(&cluster, "sign", "trusting"));
+    assert_eq!(cluster.statuses(&old_token), [200; 3]);
+    assert_eq!(cluster.statuses(&new_token), [200; 3]);
+    cluster.hand_out("signed");
+    keys.extend(rotate(&cluster, "retire", "signed"));
+
+    // The client "trusting" accepts the nodes, but its own certificate is of the old authority.
+    for client in ["old", "trusting"] {
+        let refused = cluster.ask(client, "get default cart");
+        assert_eq!(refused.code(), "denied", "{client}: {}", refused.json);
+    }
+    assert_eq!(cluster.statuses(&old_token), [401; 3]);
+    assert_eq!(cluster.statuses(&new_token), [200; 3]);
+
+    // The data directories, the new files and a context from before still fit each other.
+    cluster.kill();
+    cluster.serve();
+    let replace = format!("put default cart tea --w 3 --context {}", before.context());
+    assert_eq!(cluster.ask("cluster", &replace).values(), ["tea"]);
+    let listed = cluster.ask("cluster", "keys default").json;
+    for key in keys {
+        assert!(
+            listed.as_str().unwrap().contains(&format!("\"{key}\"")),
+            "{key}"
+        );
+    }
+}
+
+#[test]
+fn the_steps_of_a_replacement_keep_their_order_and_can_be_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |line: &str| run_in(dir.path(), &words(line));
+    let read = |file: &str| fs::read_to_string(dir.path().join("cluster").join(file)).unwrap();
+    assert_eq!(run("init 10.0.0.1 10.0.0.2 10.0.0.3").exit, 0);
+    let secret = read("n1/tls/cluster.key");
+    let some = "--ca cluster/ca cluster/n1/tls";
+    for _ in 0..2 {
+        let old = read("ca/ca.pem");
+        for (step, holders, missing) in [
+            ("sign", HOLDERS, Some("trust")),
+            ("trust", some, None),
+            ("retire", HOLDERS, Some("sign")),
+            ("sign", HOLDERS, Some("trust")),
+            ("trust", HOLDERS, None),
+            ("sign", some, None),
+            ("trust", HOLDERS, Some("retire")),
+            ("retire", HOLDERS, Some("sign")),
+            ("sign", HOLDERS, None),
+            ("retire", some, None),
+            ("retire", HOLDERS, None),
+        ] {
+            let Ended { exit, json } = run(&format!("tls rotate {step} {holders}"));
+            assert_eq!(exit, missing.map_or(0, |_| 2), "{step}: {json}");
+            let advice = missing.map(|step| format!("rotate {step}` first"));
+            assert!(
+                advice.is_none_or(|advice| json.to_string().contains(&advice)),
+                "{json}"
+            );
+        }
+        let new = read("n3/tls/ca.pem");
+        assert!(new != old && new == read("ca/ca.pem") && new.matches("BEGIN").count() == 1);
+    }
+    assert_eq!(read("n1/tls/cluster.key"), secret, "tokens stay valid");
+}
+
+#[test]
+fn init_writes_sites_zones_and_names_and_overwrites_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |line: &str| run_in(dir.path(), &words(line));
+    let read = |file: &str| fs::read_to_string(dir.path().join("cluster").join(file)).unwrap();
+    for bad in [
+        "a a",
+        "a.eu a.us",
+        "a b,zone=",
+        "a --partitions 100",
+        "a --alias http://db",
+    ] {
+        assert_eq!(
+            run(&format!("init {bad}")).code(),
+            "invalid_argument",
+            "{bad}"
+        );
+        assert!(!dir.path().join("cluster").exists(), "{bad}");
+    }
+
+    let init =
+        "init a.example,site=eu,zone=x 10.0.0.2,site=us --alias db.example --data-dir /srv/db";
+    assert_eq!(run(init).json["nodes"][1]["dir"], "cluster/n2");
+    let config = load_config(&dir.path().join("cluster/a/node.toml")).unwrap();
+    let own = config.own_member().unwrap();
+    assert_eq!(
+        [own.address, own.site, own.zone],
+        ["a.example:7400", "eu", "x"]
+    );
+    assert_eq!(config.http_allowed_hosts, ["a.example", "db.example"]);
+    assert_eq!(config.data_dir.to_str(), Some("/srv/db"));
+    assert!(read("client.toml").starts_with("nodes = [\"a.example:7400\"]\n"));
+    assert!(read("client-us.toml").starts_with("nodes = [\"10.0.0.2:7400\"]\n"));
+
+    let key = read("ca/ca.key");
+    for again in [
+        init,
+        "init b --out cluster/ca",
+        "init b --out cluster/client.toml",
+    ] {
+        let refused = run(again);
+        assert_eq!(refused.exit, 2);
+        assert!(
+            refused.json.to_string().contains("Nothing was written"),
+            "{}",
+            refused.json
+        );
+    }
+    assert_eq!(read("ca/ca.key"), key);
+}
