@@ -12,6 +12,7 @@ const POSTINST: &str = include_str!("../../node/packaging/debian/postinst");
 const RELEASE: &str = include_str!("../../node/packaging/release");
 const COMPOSE: &str = include_str!("../../node/packaging/compose/compose.yaml");
 const COMPOSE_NODE: &str = include_str!("../../node/packaging/compose/node.toml");
+const CHART: &str = include_str!("../../node/packaging/helm/Chart.yaml");
 const EXAMPLE: &str = include_str!("../../node/packaging/node.toml");
 const MANIFEST: &str = include_str!("../../node/Cargo.toml");
 const OPERATIONS: &str = include_str!("../../node/docs/operations.md");
@@ -155,6 +156,12 @@ fn the_composition_starts_this_release() {
         assert!(COMPOSE.contains(&command), "{command}");
     }
     assert_eq!(node.members.len(), 3);
+}
+
+#[test]
+fn the_chart_installs_this_release() {
+    let version = env!("CARGO_PKG_VERSION");
+    assert!(CHART.contains(&format!("version: {version}\nappVersion: \"{version}\"\n")));
 }
 
 #[test]

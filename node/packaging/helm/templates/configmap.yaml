@@ -1,0 +1,47 @@
+{{- $nodes := include "quorate.nodes" . | fromJsonArray }}
+{{- $founders := slice $nodes 0 (int .Values.founders) }}
+{{- $service := .Release.Name }}
+{{- $svc := printf "%s.%s.svc" $service .Release.Namespace }}
+{{- $hosts := list $service (printf "%s.%s" $service .Release.Namespace) $svc }}
+{{- $hosts = concat $hosts (list (printf "%s.%s" $svc .Values.clusterDomain)) .Values.allowedHosts }}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+data:
+  {{- range $k, $node := $nodes }}
+  {{ .name }}.toml: |
+    name = "{{ .name }}"
+    zone = "{{ .zone | default "default" }}"
+    listen = "{{ $.Values.listenAddress }}:7400"
+    advertise = "{{ .host }}:7400"
+    http = "{{ $.Values.listenAddress }}:8400"
+    {{- if $.Values.redis }}
+    redis = "{{ $.Values.listenAddress }}:6379"
+    {{- end }}
+    http_allowed_hosts = {{ concat $hosts (list .host (printf "%s.%s-nodes" .name $service)) | toJson }}
+    data_dir = "/var/lib/quorate/data"
+    {{- if ge $k (len $founders) }}
+    join = [{{ range $founders }}"{{ .host }}:7400", {{ end }}]
+    {{- end }}
+    {{- $.Values.settings | nindent 4 }}
+    [tls]
+    ca = "../tls/ca.pem"
+    cert = "../tls/{{ .name }}.pem"
+    key = "../tls/{{ .name }}.key"
+    cluster_key = "../tls/cluster.key"
+    {{- if lt $k (len $founders) }}
+
+    [cluster]
+    name = "{{ $.Release.Name }}"
+    partitions = {{ int $.Values.partitions }}
+    {{- range $founders }}
+
+    [[members]]
+    name = "{{ .name }}"
+    address = "{{ .host }}:7400"
+    zone = "{{ .zone | default "default" }}"
+    {{- end }}
+    {{- end }}
+  {{- end }}

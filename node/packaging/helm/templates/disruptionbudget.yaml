@@ -1,0 +1,10 @@
+# One budget for all zones: any two nodes may hold replicas of the same key.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ .Release.Name }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}

@@ -1,0 +1,128 @@
+{{- $sets := dict }}
+{{- range include "quorate.nodes" . | fromJsonArray }}
+{{- $_ := set $sets .set (append (get $sets .set | default list) .) }}
+{{- end }}
+{{- range $name, $nodes := $sets }}
+{{- $zone := (first $nodes).zone }}
+{{- with $ }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+spec:
+  serviceName: {{ .Release.Name }}-nodes
+  replicas: {{ len $nodes }}
+  # The founders start together.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  updateStrategy:
+    # Several StatefulSets would all roll at once, and stop one replica in every zone.
+    type: {{ if gt (len .Values.zones) 1 }}OnDelete{{ else }}RollingUpdate{{ end }}
+  selector:
+    matchLabels:
+      {{- include "quorate.selector" . | nindent 6 }}
+      quorate/set: {{ $name }}
+  template:
+    metadata:
+      labels:
+        {{- include "quorate.labels" . | nindent 8 }}
+        quorate/set: {{ $name }}
+      annotations:
+        # Changed settings replace the pods. A changed number of nodes does not.
+        checksum/settings: {{ pick .Values "settings" "allowedHosts" "listenAddress" | toJson | sha256sum | quote }}
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+    spec:
+      automountServiceAccountToken: false
+      # The variables of Services could be mistaken for options: QUORATE_*.
+      enableServiceLinks: false
+      # A node serves for drain_grace (10 s) more, and then finishes its requests.
+      terminationGracePeriodSeconds: 45
+      imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+      tolerations: {{ toJson .Values.tolerations }}
+      nodeSelector: {{ merge (ternary (dict .Values.zoneLabel $zone) (dict) (ne $zone "")) .Values.nodeSelector | toJson }}
+      affinity:
+        podAntiAffinity:
+          {{- $apart := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
+          {{- $apart = dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $apart }}
+          {{- if .Values.separateMachines }}
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - {{ toJson $apart }}
+          {{- else }}
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - { weight: 100, podAffinityTerm: {{ toJson $apart }} }
+          {{- end }}
+      {{- if not $zone }}
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: {{ .Values.zoneLabel }}
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {{- include "quorate.selector" . | nindent 14 }}
+      {{- end }}
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: { type: RuntimeDefault }
+      containers:
+        - name: quorate
+          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
+          args: [serve, --config, /etc/quorate/config/$(POD_NAME).toml]
+          env:
+            - name: POD_NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+          ports:
+            - { name: quic, containerPort: 7400, protocol: UDP }
+            - { name: http, containerPort: 8400 }
+            {{- if .Values.redis }}
+            - { name: redis, containerPort: 6379 }
+            {{- end }}
+          # A node opens its store before it answers. That may take minutes after a crash.
+          startupProbe:
+            httpGet: { path: /health/live, port: http }
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 900
+          livenessProbe:
+            httpGet: { path: /health/live, port: http }
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: { path: /health/ready, port: http }
+            periodSeconds: 3
+            timeoutSeconds: 3
+            failureThreshold: 2
+          resources: {{ toJson .Values.resources }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: { drop: [ALL] }
+          volumeMounts:
+            - { name: config, mountPath: /etc/quorate/config, readOnly: true }
+            - { name: tls, mountPath: /etc/quorate/tls, readOnly: true }
+            - { name: data, mountPath: /var/lib/quorate }
+      volumes:
+        - name: config
+          configMap: { name: {{ .Release.Name }} }
+        - name: tls
+          secret:
+            secretName: {{ .Values.secretName | default .Release.Name }}
+            defaultMode: 288 # 440 in octal
+  volumeClaimTemplates:
+    - metadata: { name: data }
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ . }}
+        {{- end }}
+        resources:
+          requests: { storage: {{ .Values.storage.size }} }
+{{- end }}
+{{- end }}

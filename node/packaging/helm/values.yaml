@@ -1,0 +1,46 @@
+image:
+  # Where you have pushed the image of a release.
+  repository: quorate
+  # The chart's appVersion if empty.
+  tag: ""
+  pullSecrets: []
+
+# The number of nodes. README.md says how to change it.
+replicas: 3
+
+# These four describe how the cluster was founded. Never change them afterwards.
+# The number of nodes at the first installation.
+founders: 3
+partitions: 256
+# Values of the label zoneLabel, such as [eu-west-1a, eu-west-1b, eu-west-1c]. The nodes go to them in turn.
+zones: []
+zoneLabel: topology.kubernetes.io/zone
+
+# The Secret that `quorate tls secret` has made; the name of the release if empty.
+secretName: ""
+
+storage:
+  size: 20Gi
+  # The default class if empty.
+  className: ""
+
+# A node uses half of the limit of memory, unless `settings` has `memory`. It needs at least 512 MiB.
+resources:
+  requests: { cpu: 500m, memory: 2Gi }
+  limits: { memory: 2Gi }
+
+# Serve Redis clients on port 6379.
+redis: false
+# Host names for HTTP besides those of the Services and the pods, such as that of an Ingress.
+allowedHosts: []
+# More lines for every node.toml, such as: revoked_tokens = ["0123456789abcdef"]
+settings: ""
+
+clusterDomain: cluster.local
+# "[::]" if pods have IPv6 addresses.
+listenAddress: 0.0.0.0
+# Never put two nodes on one machine. Without this, the scheduler only prefers not to.
+separateMachines: true
+nodeSelector: {}
+tolerations: []
+podAnnotations: {}

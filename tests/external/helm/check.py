@@ -1,0 +1,176 @@
+"""Checks the chart's manifests, and then follows its README with the pods of pods.py. Start it with `run`."""
+
+import json
+import os
+import re
+import shutil
+import ssl
+import subprocess
+import tempfile
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import kubernetes_validate
+import yaml
+from pods import Cluster, matches, wait_until
+
+CHART = Path(__file__).resolve().parents[3] / "node/packaging/helm"
+QUORATE = os.environ["QUORATE"]
+ZONES = "zones={a,b,c}"
+# Few partitions and no grace period make the test short.
+SMALL = ["partitions=16", 'settings=drain_grace = "0s"\nmemory = "512MiB"']
+
+
+def output(*command):
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def flags(values):
+    return [word for value in values for word in ["--set", value]]
+
+
+def render(*values):
+    text = output("helm", "template", "orders", CHART, "--namespace", "db", *flags(values))
+    return list(filter(None, yaml.safe_load_all(text)))
+
+
+def check_manifests():
+    everything = [
+        *[ZONES, "replicas=7", "founders=5", "redis=true", "separateMachines=false", "secretName=keys"],
+        *["storage.className=ssd", "nodeSelector.disk=ssd", "podAnnotations.a=b", "allowedHosts={db.example}"],
+    ]
+    for version, values, sizes in [("1.25", [], [3]), ("1.35", everything, [3, 2, 2])]:
+        output("helm", "lint", "--strict", CHART, *flags(values))
+        manifests = render(*values)
+        for manifest in manifests:
+            kubernetes_validate.validate(manifest, version, strict=True)
+        sets = [each["spec"] for each in manifests if each["kind"] == "StatefulSet"]
+        (budget,) = [each["spec"] for each in manifests if each["kind"] == "PodDisruptionBudget"]
+        assert [spec["replicas"] for spec in sets] == sizes
+        for spec in sets:
+            labels = spec["template"]["metadata"]["labels"]
+            assert matches(budget["selector"]["matchLabels"], labels)
+            assert [other for other in sets if matches(other["selector"]["matchLabels"], labels)] == [spec]
+    for wrong in ["replicas=2", "replicaCount=5", "zones={a,a}"]:
+        refused = subprocess.run(["helm", "template", CHART, "--set", wrong], capture_output=True)
+        assert refused.returncode != 0, wrong
+
+
+def follow(block, cluster):
+    """Runs the `quorate` commands of a block of the README. The test's cluster stands in for kubectl."""
+    text = re.findall(r"```sh\n(.*?)```", (CHART / "README.md").read_text(), re.DOTALL)[block]
+    for line in text.replace("\\\n", "").splitlines():
+        command, _, kubectl = line.partition(" | ")
+        if command.startswith("quorate "):
+            said = output("bash", "-c", QUORATE + command.removeprefix("quorate"))
+            if kubectl:
+                kubernetes_validate.validate(json.loads(said), "1.35", strict=True)
+                cluster.apply([json.loads(said)])
+
+
+def quorate(line):
+    """Returns the answer of the command line. Raises an OSError if it fails, so that it can be polled."""
+    command = [QUORATE, "--profile", "cluster/client.toml", "--output", "json", *line.split()]
+    ended = subprocess.run(command, capture_output=True, text=True)
+    if ended.returncode != 0:
+        raise OSError(f"{line}: {ended.stdout}{ended.stderr}")
+    return json.loads(ended.stdout)
+
+
+def check_all_serve(cluster, key):
+    """Waits until each node sees all as up, and reads all three replicas of a key."""
+    for name in cluster.pods:
+        through = f"--node {name}.orders-nodes.db.svc.cluster.local:7400 --pin"
+
+        def all_are_up():
+            states = {node["name"]: node["state"] for node in quorate(f"{through} status")["nodes"]}
+            return states == dict.fromkeys(cluster.pods, "up")
+
+        wait_until(f"{name} sees all nodes", all_are_up)
+        got = wait_until(f"{name} reads {key}", lambda: quorate(f"{through} get default {key} --r 3"))
+        assert {sibling["value"] for sibling in got["siblings"]} == {"tea"}, got
+
+
+def put(key, w):
+    wait_until(f"{key} is written", lambda: quorate(f"put default {key} tea --w {w}"))
+
+
+def check_http():
+    token = quorate("tls token --ca cluster/ca --role read")["token"]
+    authority = ssl.create_default_context(cafile="cluster/ca/ca.pem")
+    handlers = [urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=authority)]
+
+    def status(origin, **headers):
+        headers["Authorization"] = f"Bearer {token}"
+        request = urllib.request.Request(f"{origin}:8400/v1/buckets", headers=headers)
+        try:
+            return urllib.request.build_opener(*handlers).open(request).status
+        except urllib.error.HTTPError as error:
+            return error.code
+
+    pod = "orders-b-0.orders-nodes.db.svc.cluster.local"
+    for origin in ["http://orders", "http://orders.db.svc.cluster.local", "https://orders.db.svc", f"https://{pod}"]:
+        assert status(origin) == 200, origin
+    assert status("http://orders", Host="evil.example") == 403
+
+
+def check_pods(cluster):
+    print("the pods found a cluster", flush=True)
+    follow(0, cluster)
+    cluster.apply(render(ZONES, *SMALL))
+    cluster.reconcile()
+    put("first", w=3)
+    check_all_serve(cluster, "first")
+    zones = {name: pod.spec["nodeSelector"]["topology.kubernetes.io/zone"] for name, pod in cluster.pods.items()}
+    assert {node["name"]: node["zone"] for node in quorate("status")["nodes"]} == zones
+    assert sorted(zones.values()) == ["a", "b", "c"]
+    check_http()
+
+    print("a pod vanishes, and comes back under another address", flush=True)
+    cluster.delete("orders-b-0", gracefully=False)
+    put("meanwhile", w=2)
+    cluster.reconcile()
+    check_all_serve(cluster, "meanwhile")
+
+    print("all pods come back under other addresses", flush=True)
+    for name in list(cluster.pods):
+        cluster.delete(name, gracefully=True)
+    cluster.reconcile()
+    check_all_serve(cluster, "first")
+
+    print("a pod is added", flush=True)
+    follow(1, cluster)
+    cluster.apply(render(ZONES, *SMALL, "replicas=4"))
+    cluster.reconcile()
+    wait_until("the join is staged", lambda: quorate("ring stage join orders-a-1"))
+    quorate(f"--timeout 3m ring commit {quorate('ring plan')['digest']}")
+    quorate("ring wait")
+    check_all_serve(cluster, "first")
+
+    print("a founder loses its volume, after the ring has changed", flush=True)
+    cluster.delete("orders-a-0", gracefully=True)
+    shutil.rmtree(cluster.dir / "volumes/orders-a-0")
+    cluster.reconcile()
+    check_all_serve(cluster, "first")
+
+
+def main():
+    os.umask(0o022)
+    check_manifests()
+    with tempfile.TemporaryDirectory() as directory:
+        os.chdir(directory)
+        os.environ["XDG_STATE_HOME"] = directory
+        cluster = Cluster(Path(directory), "db")
+        try:
+            check_pods(cluster)
+        except BaseException:
+            for log in sorted(cluster.dir.glob("*.log")):
+                print(f"== {log.name}", *log.read_text().splitlines()[-25:], sep="\n")
+            raise
+        finally:
+            cluster.stop()
+    print("the chart works")
+
+
+main()
