@@ -52,8 +52,9 @@ impl Founded {
                 .push(command.stdin(Stdio::null()).stderr(log).spawn().unwrap());
         }
         for number in 1..=3 {
-            let node = self.ports.quic(number);
-            let put = format!("--node {node} --pin put default probe v --w 3 --op-id {number:032}");
+            // Retries repeat one write, and each process gets another.
+            let (node, id) = (self.ports.quic(number), self.pid(number));
+            let put = format!("--node {node} --pin put default probe v --w 3 --op-id {id:032}");
             wait_until("a write reaches all nodes", || {
                 self.ask("cluster", &put).result()
             });
@@ -66,6 +67,10 @@ impl Founded {
             let _ = node.kill();
             let _ = node.wait();
         }
+    }
+
+    fn pid(&self, number: u16) -> u32 {
+        self.nodes[usize::from(number) - 1].id()
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -110,7 +115,7 @@ impl Founded {
                 .count()
         };
         let before = reloads();
-        signal(self.nodes[usize::from(number) - 1].id(), "HUP");
+        signal(self.pid(number), "HUP");
         wait_until("the node has reloaded", || reloads() > before);
     }
 
@@ -210,7 +215,8 @@ fn the_authority_and_the_secret_of_tokens_are_replaced_under_load() {
     cluster.kill();
     cluster.serve();
     let replace = format!("put default cart tea --w 3 --context {}", before.context());
-    assert_eq!(cluster.ask("cluster", &replace).values(), ["tea"]);
+    cluster.ask("cluster", &replace).result().unwrap();
+    assert_eq!(cluster.ask("cluster", "get default cart").values(), ["tea"]);
     let listed = cluster.ask("cluster", "keys default").json;
     for key in keys {
         assert!(
