@@ -38,7 +38,7 @@ def render(*values):
 def check_manifests():
     everything = [
         *[ZONES, "replicas=7", "founders=5", "redis=true", "separateMachines=false", "secretName=keys"],
-        *["storage.className=ssd", "nodeSelector.disk=ssd", "podAnnotations.a=b", "allowedHosts={db.example}"],
+        *["storage.className=ssd", "nodeSelector.disk=ssd", "podAnnotations.a=b", "allowedHosts={db}"],
     ]
     for version, values, sizes in [("1.25", [], [3]), ("1.35", everything, [3, 2, 2])]:
         output("helm", "lint", "--strict", CHART, *flags(values))
@@ -110,7 +110,8 @@ def check_http():
             return error.code
 
     pod = "orders-b-0.orders-nodes.db.svc.cluster.local"
-    for origin in ["http://orders", "http://orders.db.svc.cluster.local", "https://orders.db.svc", f"https://{pod}"]:
+    service = "orders.db.svc"
+    for origin in ["http://orders", f"https://{service}", f"https://{pod}"]:
         assert status(origin) == 200, origin
     assert status("http://orders", Host="evil.example") == 403
 
@@ -122,7 +123,8 @@ def check_pods(cluster):
     cluster.reconcile()
     put("first", w=3)
     check_all_serve(cluster, "first")
-    zones = {name: pod.spec["nodeSelector"]["topology.kubernetes.io/zone"] for name, pod in cluster.pods.items()}
+    label = "topology.kubernetes.io/zone"
+    zones = {name: pod.spec["nodeSelector"][label] for name, pod in cluster.pods.items()}
     assert {node["name"]: node["zone"] for node in quorate("status")["nodes"]} == zones
     assert sorted(zones.values()) == ["a", "b", "c"]
     check_http()

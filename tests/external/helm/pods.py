@@ -137,7 +137,8 @@ class Cluster:
         sh(f"""
             ip netns add {pod.address} && ip link add {cable} type veth peer eth0 netns {pod.address}
             ip link set {cable} master pods up && ip -n {pod.address} link set lo up
-            ip -n {pod.address} address add {pod.address}/24 dev eth0 && ip -n {pod.address} link set eth0 up""")
+            ip -n {pod.address} address add {pod.address}/24 dev eth0
+            ip -n {pod.address} link set eth0 up""")
         root = self.dir / "roots" / pod.address
         (root / "etc").mkdir(parents=True)
         # The image has only the program. A debug build also needs the system's libraries.

@@ -43,7 +43,8 @@ spec:
       terminationGracePeriodSeconds: 45
       imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
       tolerations: {{ toJson .Values.tolerations }}
-      nodeSelector: {{ merge (ternary (dict .Values.zoneLabel $zone) (dict) (ne $zone "")) .Values.nodeSelector | toJson }}
+      {{- $inZone := ternary (dict .Values.zoneLabel $zone) (dict) (ne $zone "") }}
+      nodeSelector: {{ merge $inZone .Values.nodeSelector | toJson }}
       affinity:
         podAntiAffinity:
           {{- $apart := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
