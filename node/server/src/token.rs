@@ -65,6 +65,10 @@ impl TokenKey {
     }
 
     /// Creates a token for `principal` that expires at `expires` (Unix seconds), or never.
+    #[expect(
+        clippy::missing_panics_doc,
+        reason = "a key file without a secret is refused"
+    )]
     pub fn seal(&self, principal: &Principal, expires: Option<u64>) -> String {
         let mut bytes = vec![principal.role as u8];
         bytes.extend(expires.unwrap_or(0).to_le_bytes());

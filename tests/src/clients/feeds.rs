@@ -38,10 +38,8 @@ pub(crate) struct Consumer {
     saved: Bytes,
     /// When the last snapshot began: the count of retired directories, and of the feed's starts.
     pub(crate) began: (u64, u32),
-    /// True if a node has missed the first page of that snapshot.
-    pub(crate) had_silent: bool,
-    /// True if that snapshot began while new owners were receiving their records.
-    pub(crate) began_in_move: bool,
+    /// True if a node has missed the first page of that snapshot, or was still receiving its records then.
+    pub(crate) lacked_a_head: bool,
     /// True if the last page was current.
     is_current: bool,
     is_asking: bool,
@@ -63,7 +61,7 @@ impl Consumer {
 
     fn apply(&mut self, page: &FeedReply) {
         if self.request.cursor.is_empty() {
-            self.had_silent = !page.silent.is_empty();
+            self.lacked_a_head |= !page.silent.is_empty();
         }
         for change in &page.changes {
             let row = MirrorRow {
@@ -224,7 +222,7 @@ impl World {
         let consumer = &mut all[number];
         if consumer.request.cursor.is_empty() {
             consumer.began = (self.rings.newest().retired(None), starts);
-            consumer.began_in_move = self.rings.newest().phase == Phase::Moving;
+            consumer.lacked_a_head = self.rings.newest().phase == Phase::Moving;
             consumer.rows.values_mut().for_each(|row| row.is_old = true);
         }
         (consumer.is_asking, consumer.is_current) = (true, false);

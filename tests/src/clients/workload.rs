@@ -535,7 +535,7 @@ impl Workload {
             sort: self.name(op.key).sort,
             value: op.value.clone(),
             context: context(op),
-            content_type: op.value.as_ref().and(index.content_type()),
+            content_type: op.value.as_ref().and_then(|_| index.content_type()),
             w: (op.w != W_DEFAULT).then_some(op.w),
             pw: (op.pw > 0).then_some(op.pw),
             sloppy: (self.sloppy && !op.sloppy).then_some(false),

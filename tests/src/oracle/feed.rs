@@ -103,7 +103,7 @@ impl World {
             || self.rings.newest().retired(None)
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))
             || self.feed_of(&consumer.request.bucket).1 > starts.min(1)
-            || (consumer.had_silent || consumer.began_in_move) && starts > 0
+            || consumer.lacked_a_head && starts > 0
             || self.borders.has_moved
             || options.extras != Extras::NONE;
         has_reason

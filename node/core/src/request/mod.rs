@@ -34,7 +34,10 @@ pub(crate) fn version(dot: Dot, sibling: &Sibling, with_value: bool) -> Version 
     Version {
         dot: name,
         value: sibling.value.clone().filter(|_| with_value),
-        content_type: sibling.value.as_ref().and(sibling.content_type.clone()),
+        content_type: sibling
+            .value
+            .as_ref()
+            .and_then(|_| sibling.content_type.clone()),
         tombstone: sibling.value.is_none(),
         written_at_ms: sibling.written_at_ms,
         op_id: Bytes::copy_from_slice(&sibling.op.id.to_be_bytes()),

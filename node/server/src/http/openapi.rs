@@ -1,4 +1,4 @@
-//! Describes the HTTP interface in OpenAPI 3.1: `/openapi.json`.
+//! Describes the HTTP interface in `OpenAPI` 3.1: `/openapi.json`.
 //!
 //! Parameters and bodies come from the types that the handlers read and write, so they cannot differ from
 //! the code. This file adds what no type says: paths, headers and statuses.
@@ -129,7 +129,8 @@ fn keys(api: &mut Api) {
             .errors(&[408, 409, 412, 413]);
         if method != "delete" {
             let bytes = json!({ "schema": { "type": "string", "format": "binary" } });
-            write.json["requestBody"] = json!({ "content": { "application/octet-stream": bytes, "*/*": bytes } });
+            write.json["requestBody"] =
+                json!({ "content": { "application/octet-stream": bytes, "*/*": bytes } });
         }
     }
     let result = json!({
@@ -445,9 +446,9 @@ mod tests {
 
     #[test]
     fn every_route_is_described() {
-        let (document, router) = (describe(), include_str!("mod.rs"));
+        let (document, source) = (describe(), include_str!("mod.rs"));
         let paths = document["paths"].as_object().unwrap();
-        let routes = router.split(".route(").skip(1);
+        let routes = source.split(".route(").skip(1);
         let routes: Vec<_> = routes.filter_map(|rest| rest.split('"').nth(1)).collect();
         assert!(routes.len() > 15, "{routes:?}");
         for route in routes {

@@ -72,10 +72,10 @@ pub(super) async fn serve(
             };
             match greeted {
                 Ok(Either::Left(plain)) => {
-                    Box::pin(connection(plain, Transport::Plain, router, stop, &place)).await
+                    Box::pin(connection(plain, Transport::Plain, router, stop, &place)).await;
                 }
                 Ok(Either::Right(tls)) => {
-                    Box::pin(connection(tls, Transport::Tls, router, stop, &place)).await
+                    Box::pin(connection(tls, Transport::Tls, router, stop, &place)).await;
                 }
                 Err(error) => tracing::debug!(%error, "http connection refused"),
             }

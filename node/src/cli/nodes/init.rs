@@ -67,7 +67,7 @@ impl Founder {
         let (host, port) = host_and_port(parts.next().unwrap_or_default())?;
         let ip = host.parse::<IpAddr>().ok();
         // A host name may stand for an address that the machine does not have, so listen on all.
-        let listen = SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), port);
+        let listen = SocketAddr::new(ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)), port);
         let (name, address) = if ip.is_some() {
             (format!("n{number}"), listen.to_string())
         } else {

@@ -110,10 +110,7 @@ impl WriteOp {
             ),
             Refusal::ValuesDiffer => (
                 ErrorCode::TooManySiblings,
-                format!(
-                    "key {key} has siblings, and only one value can be renewed; nothing was applied. Read \
-                     it, and write the merged value with the context you get"
-                ),
+                format!("key {key} has siblings; nothing was renewed. Merge them first"),
             ),
             Refusal::CounterFull => (
                 ErrorCode::CounterFull,
