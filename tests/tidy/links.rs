@@ -13,8 +13,8 @@ fn documents(dir: &Path, found: &mut Vec<PathBuf>) {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() {
-            let is_ours = !name.starts_with('.') && name != "target" && name != "quorate-dev";
-            if is_ours {
+            let is_made = ["target", "quorate-dev", "node_modules"].contains(&name.as_str());
+            if !name.starts_with('.') && !is_made {
                 documents(&path, found);
             }
         } else if path.extension().is_some_and(|extension| extension == "md") {

@@ -1,0 +1,58 @@
+// Errors: what went wrong, and whether a write was applied.
+
+/** The base of all errors of this client. Its message says what happened, and what to do. */
+export class QuorateError extends Error {
+  /** The code of the command line and of HTTP, such as `unknown_bucket`, or one of the client's own. */
+  readonly code: string;
+  /** `"no"`: this call certainly changed nothing. Only an {@link UnknownOutcomeError} says `"maybe"`. */
+  readonly applied: "no" | "maybe" = "no";
+
+  constructor(code: string, message: string, options?: ErrorOptions) {
+    super(message, options);
+    this.name = new.target.name;
+    this.code = code;
+  }
+}
+
+/** The write may have been applied, or may still be. `cause` is the last failure. */
+export class UnknownOutcomeError extends QuorateError {
+  override readonly applied = "maybe";
+  /**
+   * Repeat the call with this as its option `opId`, within 15 minutes, and it is applied once.
+   * Undefined if a repetition cannot help, as after `update`: then read before you write again.
+   */
+  readonly opId: string | undefined;
+
+  constructor(opId: string | undefined, cause: unknown) {
+    const advice = opId ? `repeat it with opId "${opId}"` : "read before you write again";
+    const why = cause instanceof Error ? cause.message : String(cause);
+    // The last attempt's "nothing was applied" does not hold for the earlier ones.
+    const last = why.replace(/(;|, and) nothing was applied/, "");
+    super("unknown_outcome", `the write may have been applied; ${advice}. Last failure: ${last}`, { cause });
+    this.opId = opId;
+  }
+}
+
+/** No node, or too few replicas, could serve the request in time. Try again later. */
+export class UnavailableError extends QuorateError {}
+
+/** A condition does not hold, or the key refuses the write as it is now. */
+export class ConflictError extends QuorateError {}
+
+/** The token is missing or wrong, its role does not suffice, or the node does not know the host name. */
+export class DeniedError extends QuorateError {}
+
+/** There is no such bucket or index, or no value to renew. Reading a missing key is no error. */
+export class NotFoundError extends QuorateError {}
+
+/** The request is wrong, and would fail again. */
+export class InvalidError extends QuorateError {}
+
+/** No TLS connection came about, or a node's certificate is not trusted. Nothing was sent. */
+export class TlsError extends QuorateError {}
+
+/** Something answered that is not a node, for example a proxy with a page of HTML. */
+export class BadAnswerError extends QuorateError {}
+
+/** A lock was not renewed in time, or somebody has changed its key. Another holder may have it. */
+export class LockLostError extends QuorateError {}

@@ -1,0 +1,7 @@
+// The client of Quorate, over HTTP. Everything begins with `Client`.
+
+export { Client } from "./client.js";
+export * from "./errors.js";
+export type { Listing, Page } from "./listing.js";
+export type { Lock } from "./lock.js";
+export type * from "./types.js";

@@ -1,0 +1,61 @@
+// Follows the cursors of a listing. A page may be short or empty: only a missing cursor means the end.
+
+import type { Call, Nodes } from "./nodes.js";
+import type { ListOptions } from "./types.js";
+import type { KeyJson } from "./wire.js";
+
+const PAGE_MAX = 1_000;
+
+export interface Page<T> {
+  items: T[];
+  /** The option `cursor` for the next page. Undefined after the last one. */
+  cursor: string | undefined;
+  /** For `waitItems`. Only pages of a collection have it. */
+  tag: string | undefined;
+}
+
+export interface PageJson {
+  items: KeyJson[];
+  cursor: string | null;
+}
+
+/** The results of a query. Iterate with `for await`; nothing is read before that. */
+export class Listing<T> implements AsyncIterable<T> {
+  readonly #read: (cursor: string | undefined, limit: number) => Promise<Page<T>>;
+  readonly #options: ListOptions;
+
+  constructor(nodes: Nodes, call: Call, options: ListOptions, convert: (json: KeyJson) => T) {
+    this.#options = options;
+    this.#read = async (cursor, limit) => {
+      const query = { ...call.query, cursor, limit: Math.min(limit, PAGE_MAX) };
+      let answer;
+      do answer = await nodes.send<PageJson | undefined>({ ...call, query }, options);
+      while (!answer.json); // A wait has ended without a change.
+      const { json, etag } = answer;
+      return { items: json.items.map(convert), cursor: json.cursor ?? undefined, tag: etag };
+    };
+  }
+
+  /** Reads one page, which may be short or empty although more follow. */
+  page(): Promise<Page<T>> {
+    return this.#read(this.#options.cursor, this.#options.limit ?? PAGE_MAX);
+  }
+
+  /** Reads all results, up to the option `limit`. */
+  async toArray(): Promise<T[]> {
+    const all = [];
+    for await (const item of this) all.push(item);
+    return all;
+  }
+
+  async *[Symbol.asyncIterator](): AsyncGenerator<T, void> {
+    let { cursor, limit: left = Infinity } = this.#options;
+    while (left > 0) {
+      const page = await this.#read(cursor, left);
+      yield* page.items.slice(0, left);
+      if (page.cursor === undefined) return;
+      cursor = page.cursor;
+      left -= page.items.length;
+    }
+  }
+}

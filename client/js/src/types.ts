@@ -1,0 +1,205 @@
+// Options and results. All durations are in milliseconds.
+
+/** A key, sort key or value. Text is sent as UTF-8. */
+export type Bytes = string | Uint8Array;
+
+export interface ClientOptions {
+  /** A bearer token, from `quorate tls token`. */
+  token: string;
+  /** The certificate of the cluster's authority, as PEM. Only it is trusted then. */
+  ca?: Bytes;
+  /**
+   * How long a request may take with all its retries; 10 seconds. A silent node gets a part of that.
+   * Each read and write of an `update` or `delete` is a request, and so is each page.
+   */
+  timeout?: number;
+  /** Replaces the global `fetch`, for a proxy or for tracing. It cannot be combined with `ca`. */
+  fetch?: (url: string, init: RequestInit) => Promise<Response>;
+}
+
+export interface CallOptions {
+  /** Replaces the client's timeout. Time spent waiting for a change does not count. */
+  timeout?: number;
+  /** Ends the call with the signal's reason; or with `UnknownOutcomeError`, if a write was under way. */
+  signal?: AbortSignal;
+}
+
+export interface KeyOptions extends CallOptions {
+  /** The sort key of an item, in a sorted bucket. */
+  sort?: Bytes;
+  /** In how many sites the quorum must be met. */
+  sites?: number | "all";
+}
+
+export interface GetOptions extends KeyOptions {
+  /** How many replicas must answer. */
+  r?: number;
+  /** How many of them must be primaries. */
+  pr?: number;
+}
+
+export interface WriteOptions extends KeyOptions {
+  /** How many nodes must have the write on disk. */
+  w?: number;
+  /** How many of them must be primaries. */
+  pw?: number;
+  /** Whether hints count towards `w`. */
+  sloppy?: boolean;
+  /** The `opId` of an `UnknownOutcomeError`, to repeat that write. All else must be the same. */
+  opId?: string;
+}
+
+/** What a write replaces, or requires. Conditions are exact only in strong buckets. */
+export interface Conditions {
+  /** The context of a read or write. The write replaces the values that it has seen, and keeps others. */
+  context?: string;
+  /** As `context`, but fails with `ConflictError` if the key has changed since. */
+  ifMatch?: string;
+  /** Fails if the key has a value. */
+  ifAbsent?: boolean;
+  /** Fails if a strong key has another version; 0 means no value. */
+  ifVersion?: number;
+}
+
+export interface Expiry {
+  /** How long the value lives; 0 means for ever. By default, the bucket decides. */
+  ttl?: number;
+}
+
+export interface PutOptions extends WriteOptions, Conditions, Expiry {
+  /** The media type, which is kept with the value. */
+  contentType?: string;
+}
+
+export type DeleteOptions = WriteOptions & Omit<Conditions, "ifAbsent">;
+
+export type UpdateOptions = GetOptions & Omit<PutOptions, keyof Conditions | "opId">;
+
+export interface WaitOptions extends GetOptions {
+  /** The context of an earlier answer. Without it, the wait ends when the key has a value. */
+  unless?: string;
+}
+
+export interface ListOptions extends CallOptions {
+  prefix?: Bytes;
+  /** The most results to return; by default all. */
+  limit?: number;
+  /** The cursor of an earlier page. */
+  cursor?: string;
+}
+
+export interface RangeOptions extends ListOptions {
+  /** The lower bound, which is included. */
+  from?: Bytes;
+  /** The upper bound, which is excluded. */
+  to?: Bytes;
+  reverse?: boolean;
+  /** How many replicas must answer. */
+  r?: number;
+}
+
+export interface FindOptions extends Omit<RangeOptions, "prefix" | "from" | "to"> {
+  /** The exact term. */
+  eq?: Bytes | number;
+  prefix?: Bytes;
+  from?: Bytes | number;
+  to?: Bytes | number;
+}
+
+export interface FeedOptions extends CallOptions {
+  /** The saved cursor of the last page that was applied. */
+  cursor?: string;
+  /** Without a cursor, leaves out the snapshot. *Now* is when the first page is read. */
+  fromNow?: boolean;
+  /** Follows only a part of the keys, from `"1/4"` to `"4/4"` for example. */
+  part?: `${number}/${number}`;
+  /** The most changes in a page: 100 by default, at most 1,000. */
+  limit?: number;
+}
+
+export interface LockOptions extends CallOptions {
+  /** How long the lock outlasts a holder that has died: 1 second to 1 day, by default 10 seconds. */
+  lease?: number;
+  /** The key's value while the lock is held, so that a get shows who has it. */
+  holder?: Bytes;
+}
+
+export interface Sibling {
+  value: Buffer;
+  contentType: string | undefined;
+  writtenAt: Date;
+  expiresAt: Date | undefined;
+}
+
+/** The state of a key. */
+export interface Got {
+  /** None if the key is missing or deleted; several after concurrent writes. */
+  values: Buffer[];
+  /** The same values, with what is known about them. */
+  siblings: Sibling[];
+  /** Send it with the next write of the key, to replace these values. Empty if nothing was there. */
+  context: string;
+  /** The version of a strong key. */
+  version: number | undefined;
+}
+
+export interface Name {
+  key: Buffer;
+  /** Empty, unless the bucket is sorted. */
+  sort: Buffer;
+}
+
+/** An item of a collection, a hit in an index, or a change in a feed. */
+export interface Item extends Name, Got {}
+
+export interface Written {
+  /** Covers this write and all of `others`. Merge those before you write with it. */
+  context: string;
+  /** The values of other writers that stand beside this write. */
+  others: Buffer[];
+  /** The new version of a strong key. */
+  version: number | undefined;
+  opId: string;
+}
+
+/** A page of a feed. Handle its fields in this order. */
+export interface FeedPage {
+  /** The feed begins, or had to resync. First discard your saved cursor, then mark your rows as old. */
+  snapshotBegins: boolean;
+  /** Keys with their present values. One without values is deleted. A state may come twice. */
+  changes: Item[];
+  /** Delete the rows that are still old. */
+  snapshotEnds: boolean;
+  /** Save it when the page is applied. */
+  cursor: string;
+  /** The page lacks no write that a majority had acknowledged before the request. */
+  current: boolean;
+  /** The nodes that did not answer. */
+  silent: string[];
+}
+
+export interface BucketSettings {
+  /** Fixed when the bucket is created. */
+  mode?: "siblings" | "lww" | "counter" | "strong";
+  /** Whether keys are collections. Fixed when the bucket is created. */
+  sorted?: boolean;
+  /** How long values live; 0 means for ever. */
+  ttl?: number;
+  /** How long a consumer of the feed may be away; 0 means no feed. */
+  feed?: number;
+  /** This and `n` change only with the ring. */
+  placement?: string;
+  n?: number;
+  r?: number;
+  w?: number;
+  pr?: number;
+  pw?: number;
+  sloppy?: boolean;
+  valueBytesMax?: number;
+  siblingsWarn?: number;
+  siblingsMax?: number;
+}
+
+export interface Bucket extends BucketSettings {
+  name: string;
+}

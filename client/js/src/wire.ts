@@ -1,0 +1,126 @@
+// Translates between JavaScript's values and the URLs and JSON of a node.
+
+import { randomBytes } from "node:crypto";
+import { InvalidError } from "./errors.js";
+import type { Bucket, BucketSettings, Bytes, Got, Item, Name, Written } from "./types.js";
+
+/** Query parameters. Undefined ones are left out. */
+export type Query = Record<string, Bytes | number | bigint | boolean | undefined>;
+
+type BytesJson<Field extends string> = { [F in Field | `${Field}_base64`]?: string };
+
+interface SiblingJson extends BytesJson<"value"> {
+  op_id: string;
+  written_at: string;
+  expires_at?: string;
+  content_type?: string;
+}
+
+export interface KeyJson extends BytesJson<"key" | "sort"> {
+  siblings: SiblingJson[];
+  context?: string;
+  // A number holds any version: the largest ones are times in microseconds, far below 2^53.
+  version?: number;
+}
+
+export interface WrittenJson extends KeyJson {
+  context: string;
+  op_id: string;
+}
+
+export interface FeedJson {
+  changes: KeyJson[];
+  cursor: string;
+  snapshot_ends: boolean;
+  current: boolean;
+  silent: string[];
+}
+
+export const invalid = (message: string) => new InvalidError("invalid_argument", message);
+
+/** Returns a copy, so that each retry sends the same bytes, whatever the caller does with them. */
+export function bytes(given: Bytes): Buffer {
+  if (typeof given === "string" || given instanceof Uint8Array) return Buffer.from(given);
+  throw invalid(`keys and values are strings or Uint8Arrays, not ${typeof given}; encode it first`);
+}
+
+function escape(given: Bytes): string {
+  const hex = (char: string) => `%${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
+  return bytes(given)
+    .toString("latin1")
+    .replace(/[^\w.~-]/g, hex);
+}
+
+/** Slashes are escaped too, so that `fetch` finds no segments to normalise in a key such as `a/../b`. */
+export function pathOf(root: string, ...names: Bytes[]): string {
+  const segments = names.map(escape);
+  // No escape protects these two: the URL standard reads `%2e` as a dot.
+  if (segments.some((segment) => segment === "." || segment === "..")) {
+    throw invalid('fetch cannot send the names "." and ".."; give such keys a prefix');
+  }
+  if (segments.includes("")) throw invalid("a key, and the name of a bucket or index, cannot be empty");
+  return [root, ...segments].join("/");
+}
+
+export function searchOf(query: Query): string {
+  const pairs = Object.entries(query).flatMap(([name, value]) =>
+    value === undefined ? [] : `${name}=${escape(typeof value === "object" ? value : String(value))}`,
+  );
+  return pairs.length > 0 ? `?${pairs.join("&")}` : "";
+}
+
+export function duration(ms: number | undefined): string | undefined {
+  if (ms === undefined) return undefined;
+  if (!Number.isFinite(ms) || ms < 0) throw invalid(`${ms} is not a number of milliseconds`);
+  return `${Math.ceil(ms)}ms`;
+}
+
+/** Returns a UUID of version 7. Its time tells a node that the operation is new. */
+export function newOpId(): string {
+  const id = randomBytes(16);
+  id.writeUIntBE(Date.now(), 0, 6);
+  id[6] = 0x70 | (id.readUInt8(6) & 0x0f);
+  id[8] = 0x80 | (id.readUInt8(8) & 0x3f);
+  return id.toString("hex");
+}
+
+function decode(text: string | undefined, base64: string | undefined): Buffer {
+  return base64 === undefined ? Buffer.from(text ?? "") : Buffer.from(base64, "base64");
+}
+
+export function nameOf(json: KeyJson): Name {
+  return { key: decode(json.key, json.key_base64), sort: decode(json.sort, json.sort_base64) };
+}
+
+export function gotOf(json: KeyJson): Got {
+  const siblings = json.siblings
+    .filter((sibling) => (sibling.value ?? sibling.value_base64) !== undefined)
+    .map((sibling) => ({
+      value: decode(sibling.value, sibling.value_base64),
+      contentType: sibling.content_type,
+      writtenAt: new Date(sibling.written_at),
+      expiresAt: sibling.expires_at === undefined ? undefined : new Date(sibling.expires_at),
+    }));
+  const values = siblings.map((sibling) => sibling.value);
+  return { values, siblings, context: json.context ?? "", version: json.version };
+}
+
+export const itemOf = (json: KeyJson): Item => ({ ...nameOf(json), ...gotOf(json) });
+
+export function writtenOf(json: WrittenJson): Written {
+  const siblings = json.siblings.filter((sibling) => sibling.op_id !== json.op_id);
+  const others = gotOf({ siblings }).values;
+  return { context: json.context, others, version: json.version, opId: json.op_id };
+}
+
+export function settingsJson({ ttl, feed, ...rest }: BucketSettings): string {
+  const snake = (name: string) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
+  const fields = Object.entries(rest).map(([name, value]) => [snake(name), value]);
+  return JSON.stringify({ ...Object.fromEntries(fields), ttl_ms: ttl, feed_ms: feed });
+}
+
+export function bucketOf(json: object): Bucket {
+  const camel = (name: string) => name.replace(/_ms$/, "").replace(/_(.)/g, (_, c) => c.toUpperCase());
+  const fields = Object.entries(json).map(([name, value]) => [camel(name), value]);
+  return { sorted: false, feed: 0, ...Object.fromEntries(fields) };
+}

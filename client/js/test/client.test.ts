@@ -1,0 +1,237 @@
+// Each operation, against three healthy nodes.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { after, before, describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Client, ConflictError, type FeedPage, InvalidError, LockLostError } from "quorate-client";
+import { Cluster, texts } from "./cluster.js";
+
+describe("a client", { timeout: 300_000 }, () => {
+  const cluster = new Cluster();
+  let db: Client;
+  before(async () => {
+    await cluster.start();
+    db = cluster.client();
+    await db.putBucket("strong", { mode: "strong" });
+    await db.putBucket("likes", { mode: "counter" });
+    // Without hints, each read sees all earlier writes.
+    await db.putBucket("sorted", { sorted: true, sloppy: false });
+    await db.putBucket("default", { sloppy: false });
+  });
+  after(() => cluster.stop());
+
+  it("keeps siblings until an update merges them", async () => {
+    assert.deepEqual(await db.get("default", "k"), {
+      values: [],
+      siblings: [],
+      context: "",
+      version: undefined,
+    });
+    await db.put("default", "k", "b", { w: 3 });
+    assert.deepEqual((await db.put("default", "k", "a")).others.map(String), ["b"]);
+    assert.deepEqual(texts(await db.get("default", "k")), ["a", "b"]);
+    const { context } = await db.update("default", "k", (values) => values.map(String).sort().join());
+    assert.deepEqual(texts(await db.get("default", "k")), ["a,b"]);
+    await db.put("default", "k", "", { context });
+    assert.deepEqual(texts(await db.get("default", "k")), [""]);
+    await db.delete("default", "k");
+    assert.deepEqual(texts(await db.get("default", "k")), []);
+  });
+
+  it("replaces and deletes only what a context has seen", async () => {
+    const { context } = await db.get("default", "unseen");
+    await db.put("default", "unseen", "v", { w: 3 });
+    await assert.rejects(db.put("default", "unseen", "w", { ifMatch: context }), ConflictError);
+    await db.delete("default", "unseen", { context });
+    assert.deepEqual(texts(await db.get("default", "unseen")), ["v"]);
+  });
+
+  it("takes any bytes as keys and values, and refuses the keys that fetch would change", async () => {
+    const every = Buffer.from(Array.from({ length: 256 }, (_, byte) => byte));
+    const keys = [every, "a/../b", "./a", "a/.", "...", "%2e", "a\\..\\b", "/", "?#+ &", "grüße"];
+    await db.putBucket("bytes", { sorted: true, sloppy: false });
+    for (const key of keys) await db.put("bytes", key, key, { sort: key, w: 3 });
+    for (const key of keys) {
+      assert.deepEqual((await db.get("bytes", key, { sort: key })).values, [Buffer.from(key)]);
+      const [item] = await db.items("bytes", key, { prefix: key }).toArray();
+      assert.deepEqual([item?.key, item?.sort], [Buffer.from(key), Buffer.from(key)]);
+    }
+    const listed = (await db.keys("bytes").toArray()).map(({ key }) => key).sort(Buffer.compare);
+    assert.deepEqual(listed, keys.map((key) => Buffer.from(key)).sort(Buffer.compare));
+    for (const key of [".", "..", ""]) await assert.rejects(db.put("bytes", key, "v"), InvalidError);
+    await assert.rejects(db.put("bytes", "k", {} as string), InvalidError);
+    await assert.rejects(db.put("bytes", "k", Buffer.alloc(5 << 20)), InvalidError);
+  });
+
+  it("loses no update of a strong key in a race", async () => {
+    const add = () => db.update("strong", "raced", ([value]) => String(Number(value ?? 0) + 1));
+    await Promise.all(Array.from({ length: 8 }, add));
+    assert.equal(await db.counter("strong", "raced"), 8n);
+  });
+
+  it("checks the conditions of strong keys", async () => {
+    const { version } = await db.put("strong", "name", "anna", { ifAbsent: true });
+    const refusal = { name: "ConflictError", applied: "no" };
+    await assert.rejects(db.put("strong", "name", "ben", { ifAbsent: true }), refusal);
+    await db.append("strong", "name", "!");
+    await assert.rejects(db.delete("strong", "name", { ifVersion: version }), refusal);
+    assert.deepEqual(texts(await db.get("strong", "name")), ["anna!"]);
+    await db.delete("strong", "name");
+    assert.deepEqual(texts(await db.get("strong", "name")), []);
+  });
+
+  it("counts with all 64 bits", async () => {
+    for (const bucket of ["likes", "strong"]) {
+      await db.delete(bucket, "big");
+      assert.equal(await db.increment(bucket, "big", 2n ** 62n + 1n), 2n ** 62n + 1n);
+      await db.increment(bucket, "big", -2);
+      assert.equal(await db.counter(bucket, "big"), 2n ** 62n - 1n);
+      await assert.rejects(db.increment(bucket, "big", 2 ** 53), InvalidError);
+      await db.delete(bucket, "big");
+      assert.equal(await db.counter(bucket, "big"), 0n);
+    }
+  });
+
+  it("reads sets in ranges and pages", async () => {
+    for (const member of "abcde") await db.add("sorted", "set", member);
+    await db.remove("sorted", "set", "c");
+    const sorts = (items: { sort: Buffer }[]) => items.map((item) => item.sort).join("");
+    assert.equal(sorts(await db.items("sorted", "set").toArray()), "abde");
+    assert.equal(sorts(await db.items("sorted", "set", { from: "b", to: "e" }).toArray()), "bd");
+    assert.equal(sorts(await db.items("sorted", "set", { reverse: true, limit: 3 }).toArray()), "edb");
+    const { items, cursor } = await db.items("sorted", "set", { limit: 2 }).page();
+    assert.equal(sorts(items), "ab");
+    assert.equal(sorts(await db.items("sorted", "set", { cursor }).toArray()), "de");
+  });
+
+  it("follows cursors beyond the size of a page", async () => {
+    for (const sort of "abcd") await db.put("sorted", "large", Buffer.alloc(600_000, sort), { sort });
+    assert.ok((await db.items("sorted", "large").page()).items.length < 4);
+    assert.equal((await db.items("sorted", "large").toArray()).length, 4);
+  });
+
+  it("manages buckets and indexes, and finds keys", async () => {
+    await db.putBucket("users", { ttl: 3_600_000, siblingsMax: 50, sloppy: false });
+    const users = (await db.buckets()).find((bucket) => bucket.name === "users");
+    assert.deepEqual([users?.ttl, users?.siblingsMax, users?.mode], [3_600_000, 50, "siblings"]);
+    assert.equal((await db.putBucket("users", { ttl: 0, feed: 0 })).ttl, 0);
+    await db.put("users", "anna", JSON.stringify({ email: "a+b@example.org", age: 30 }));
+    await db.put("users", "ben", JSON.stringify({ email: "ben@example.org", age: 9 }));
+    await db.putIndex("users", "email", { pointer: "/email" });
+    await db.putIndex("users", "age", { pointer: "/age", kind: "number" });
+    const found = async (index: string, options: Parameters<Client["find"]>[2]) =>
+      (await db.find("users", index, options).toArray()).map((hit) => String(hit.key));
+    assert.deepEqual(await found("email", { eq: "a+b@example.org" }), ["anna"]);
+    assert.deepEqual(await found("email", { eq: "" }), []);
+    assert.deepEqual(await found("age", { from: 5 }), ["ben", "anna"]);
+    await assert.rejects(found("email", { eq: undefined }), InvalidError);
+    await db.dropIndex("users", "age");
+    await assert.rejects(found("age", { eq: 9 }), { name: "NotFoundError", code: "unknown_index" });
+    await db.dropBucket("users");
+    await assert.rejects(db.get("users", "anna"), { name: "NotFoundError", code: "unknown_bucket" });
+  });
+
+  it("keeps a content type, and renews a ttl", async () => {
+    const hour = 3_600_000;
+    for (const bucket of ["default", "strong"]) {
+      await db.put(bucket, "session", "{}", { contentType: "application/json", ttl: hour });
+      const [old] = (await db.get(bucket, "session")).siblings;
+      await db.renew(bucket, "session", 3 * hour);
+      const { siblings } = await db.get(bucket, "session");
+      assert.deepEqual(
+        siblings.map((one) => `${one.value} ${one.contentType}`),
+        ["{} application/json"],
+      );
+      assert.ok(Number(siblings[0]?.expiresAt) > Number(old?.expiresAt) + hour);
+    }
+    await assert.rejects(db.renew("strong", "nobody", hour), { name: "NotFoundError" });
+    await db.put("default", "untyped", "text");
+    assert.equal((await db.get("default", "untyped")).siblings[0]?.contentType, undefined);
+  });
+
+  it("waits for a key and for items", async () => {
+    const [first] = await Promise.all([db.wait("default", "awaited"), db.put("default", "awaited", "v")]);
+    assert.deepEqual(texts(first), ["v"]);
+    const unless = first.context;
+    const signal = AbortSignal.timeout(200);
+    await assert.rejects(db.wait("default", "awaited", { unless, signal }), { name: "TimeoutError" });
+    const deleted = db.wait("default", "awaited", { unless });
+    await db.add("sorted", "inbox", "1");
+    const { tag } = await db.waitItems("sorted", "inbox");
+    const more = db.waitItems("sorted", "inbox", { unless: tag });
+    await sleep(5_500); // Longer than one request waits.
+    await Promise.all([db.delete("default", "awaited"), db.add("sorted", "inbox", "2")]);
+    assert.deepEqual(texts(await deleted), []);
+    assert.equal((await more).items.length, 2);
+  });
+
+  it("mirrors a bucket through a resync", async () => {
+    const rows = new Map<string, { value: string; isOld: boolean }>();
+    let cursor: string | undefined;
+    let snapshots = 0;
+    const apply = (page: FeedPage) => {
+      if (page.snapshotBegins) (snapshots++, rows.forEach((row) => (row.isOld = true)));
+      for (const { key, values } of page.changes) {
+        if (values.length > 0) rows.set(String(key), { value: values.join(), isOld: false });
+        else rows.delete(String(key));
+      }
+      if (page.snapshotEnds) rows.forEach((row, key) => row.isOld && rows.delete(key));
+      cursor = page.cursor;
+    };
+    const mirror = async () => {
+      for await (const page of db.feed("fed", { cursor, limit: 2 })) {
+        apply(page);
+        if (page.current) break;
+      }
+      return [...rows].map(([key, row]) => key + row.value).sort();
+    };
+    await db.putBucket("fed", { feed: 3_600_000, sloppy: false });
+    for (const key of "abc") await db.put("fed", key, "1");
+    assert.deepEqual(await mirror(), ["a1", "b1", "c1"]);
+    await db.delete("fed", "a");
+    await db.update("fed", "b", () => "2");
+    assert.deepEqual([await mirror(), snapshots], [["b2", "c1"], 1]);
+    await db.dropBucket("fed");
+    await db.putBucket("fed", { feed: 3_600_000, sloppy: false });
+    await db.put("fed", "d", "1");
+    assert.deepEqual([await mirror(), snapshots], [["d1"], 2]);
+    const { value: now } = await db.feed("fed", { fromNow: true }).next();
+    assert.deepEqual([now?.snapshotBegins, now?.changes], [false, []]);
+  });
+
+  it("gives a lock to one holder at a time, with rising tokens", async () => {
+    const tokens: number[] = [];
+    const work = async ({ token }: { token: number }) => {
+      tokens.push(token);
+      await sleep(30);
+      tokens.push(token);
+    };
+    await Promise.all([1, 2, 3].map(() => db.withLock("strong", "turns", work, { lease: 60_000 })));
+    assert.deepEqual(
+      tokens,
+      [...tokens].sort((a, b) => a - b),
+    );
+    assert.equal(new Set(tokens).size, 3);
+    await assert.rejects(
+      db.withLock("strong", "turns", () => Promise.reject(new RangeError())),
+      RangeError,
+    );
+    assert.deepEqual(texts(await db.get("strong", "turns")), []);
+    await assert.rejects(db.lock("default", "turns"), InvalidError);
+  });
+
+  it("takes the lock of a dead holder, renews it, and tells when it is lost", async () => {
+    const dead = await db.put("strong", "nightly", "dead", { ttl: 1_000 });
+    const lock = await db.lock("strong", "nightly", { lease: 9_000, holder: "anna" });
+    assert.ok(lock.token > dead.version!);
+    let got = await db.get("strong", "nightly");
+    if (got.version === lock.token) got = await db.wait("strong", "nightly", { unless: got.context });
+    assert.deepEqual([texts(got), lock.signal.aborted], [["anna"], false]);
+    await Promise.all([once(lock.signal, "abort"), db.put("strong", "nightly", "thief")]);
+    await assert.rejects(lock.release(), LockLostError);
+    assert.deepEqual(texts(await db.get("strong", "nightly")), ["thief"]);
+    const signal = AbortSignal.timeout(200);
+    await assert.rejects(db.lock("strong", "nightly", { signal }), { name: "TimeoutError" });
+  });
+});

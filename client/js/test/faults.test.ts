@@ -1,0 +1,213 @@
+// Dead nodes, lost answers and bad input. No write may be applied twice, or be sent under a second id.
+
+import assert from "node:assert/strict";
+import { readFile } from "node:fs/promises";
+import { join } from "node:path";
+import { after, before, describe, it } from "node:test";
+import { BadAnswerError, Client, InvalidError, UnknownOutcomeError } from "quorate-client";
+import { Cluster, type Fault, proxies, type Seen, texts } from "./cluster.js";
+
+const ids = (writes: Seen[]) => [...new Set(writes.map((write) => write.opId))];
+
+async function unknown(write: Promise<unknown>): Promise<UnknownOutcomeError> {
+  const error = await write.catch((error: unknown) => error);
+  assert.ok(error instanceof UnknownOutcomeError, String(error));
+  assert.equal(error.applied, "maybe");
+  return error;
+}
+
+const html: Fault = (_, response) => {
+  response.writeHead(200, { "content-type": "text/html" }).end("<html>Please log in</html>");
+  return true;
+};
+
+/** Lets `fault` handle the first attempt of each write. */
+function firstAttempts(fault: Fault): Fault {
+  const known = new Set<string>();
+  return (seen, response) => {
+    if (seen.opId === undefined || known.has(seen.opId)) return false;
+    known.add(seen.opId);
+    return fault(seen, response);
+  };
+}
+
+describe("a client in trouble", { timeout: 300_000 }, () => {
+  const cluster = new Cluster();
+  let db: Client;
+  before(async () => {
+    await cluster.start();
+    db = cluster.client();
+    await db.putBucket("strong", { mode: "strong" });
+    await db.putBucket("likes", { mode: "counter", sloppy: false });
+    await db.putBucket("default", { sloppy: false });
+  });
+  after(() => cluster.stop());
+
+  it("repeats each write whose answer is lost under its id, and marks it", async (t) => {
+    const lose = firstAttempts((_, response) => Boolean(response.destroy()));
+    const { urls, writes } = await proxies(t, cluster.urls, lose);
+    const lossy = cluster.client(urls);
+    await lossy.put("default", "lost", "a");
+    await lossy.update("default", "lost", (values) => `${values}b`);
+    assert.equal(await lossy.increment("likes", "lost", 5), 5n);
+    assert.equal(await lossy.increment("strong", "lost", 5), 5n);
+    await lossy.withLock("strong", "lock", () => {}, { lease: 60_000 });
+    assert.deepEqual(texts(await db.get("default", "lost")), ["ab"]);
+    assert.deepEqual([await db.counter("likes", "lost"), await db.counter("strong", "lost")], [5n, 5n]);
+    assert.equal(ids(writes).length, 6);
+    for (const id of ids(writes)) {
+      assert.match(id ?? "", /^[0-9a-f]{12}7[0-9a-f]{3}[89ab][0-9a-f]{15}$/);
+      const marks = writes.filter((write) => write.opId === id).map((write) => write.isMarked);
+      assert.deepEqual([marks[0], marks.at(-1)], [false, true]);
+    }
+  });
+
+  it("spares a value that is written between two attempts of a delete", async (t) => {
+    for (const bucket of ["default", "strong"]) {
+      const overtake = firstAttempts(async (_, response) => {
+        await db.put(bucket, "deleted", "new");
+        return Boolean(response.destroy());
+      });
+      await db.put(bucket, "deleted", "old");
+      await cluster.client((await proxies(t, cluster.urls, overtake)).urls).delete(bucket, "deleted");
+      assert.deepEqual(texts(await db.get(bucket, "deleted")), ["new"]);
+    }
+  });
+
+  it("leaves a node that is silent", async (t) => {
+    const { urls, writes } = await proxies(
+      t,
+      cluster.urls,
+      firstAttempts(() => true),
+    );
+    await cluster.client(urls, { timeout: 12_000 }).increment("likes", "silent");
+    assert.deepEqual([await db.counter("likes", "silent"), ids(writes).length], [1n, 1]);
+  });
+
+  it("does not trust a proxy's HTML, and the caller can repeat the write", async (t) => {
+    const { urls, writes } = await proxies(t, cluster.urls, html);
+    const behind = cluster.client(urls);
+    await assert.rejects(behind.get("default", "k"), { name: "BadAnswerError", message: /log in.*proxy/ });
+    const { opId, cause } = await unknown(behind.increment("likes", "html"));
+    assert.ok(cause instanceof BadAnswerError);
+    assert.deepEqual(ids(writes), [opId]);
+    await db.increment("likes", "html", 1, { opId });
+    assert.equal(await db.counter("likes", "html"), 1n);
+  });
+
+  it("takes neither a proxy's JSON for an acknowledgement, nor its 404 for a missing key", async (t) => {
+    const fault: Fault = ({ opId }, response) => Boolean(response.writeHead(opId ? 200 : 404).end("{}"));
+    const behind = cluster.client((await proxies(t, cluster.urls, fault)).urls);
+    await unknown(behind.put("default", "json", "v"));
+    await assert.rejects(behind.get("default", "json"), BadAnswerError);
+  });
+
+  it("does not merge again after an unknown outcome", async (t) => {
+    const fault: Fault = (seen, response) => seen.method !== "GET" && html(seen, response);
+    const { urls, writes } = await proxies(t, cluster.urls, fault);
+    const error = await unknown(cluster.client(urls).update("strong", "once", (values) => `${values}x`));
+    assert.deepEqual([error.opId, ids(writes).length], [undefined, 1]);
+    assert.deepEqual(texts(await db.get("strong", "once")), ["x"]);
+  });
+
+  it("stays in doubt when a retry is refused", async (t) => {
+    await db.putBucket("brief");
+    const drop = firstAttempts(async (_, response) => {
+      await db.dropBucket("brief");
+      return Boolean(response.writeHead(502).end("<html>Bad Gateway</html>"));
+    });
+    const behind = cluster.client((await proxies(t, cluster.urls, drop)).urls);
+    assert.match((await unknown(behind.put("brief", "k", "v"))).message, /no bucket/);
+  });
+
+  it("says whether an aborted write was under way", async (t) => {
+    const controller = new AbortController();
+    const { signal } = controller;
+    const { urls, writes } = await proxies(t, cluster.urls, () => (controller.abort(), true));
+    const { opId } = await unknown(cluster.client(urls).put("default", "aborted", "v", { signal }));
+    await assert.rejects(cluster.client(urls).put("default", "aborted", "v", { signal }), signal.reason);
+    assert.deepEqual(ids(writes), [opId]);
+  });
+
+  it("reports a wrong token or role at once", async (t) => {
+    const { urls, writes } = await proxies(t, cluster.urls, () => false);
+    const denied = { name: "DeniedError", applied: "no" };
+    await assert.rejects(cluster.client(urls, { token: "wrong" }).put("default", "k", "v"), denied);
+    assert.equal(writes.length, 1);
+    const token = await cluster.run("tls", "token", "--ca", join(cluster.dir, "ca"), "--role", "read");
+    await assert.rejects(cluster.client(urls, { token }).putBucket("mine"), denied);
+    assert.throws(() => new Client(urls, { token: "" }), InvalidError);
+    assert.throws(() => cluster.client(["localhost:8400"]), InvalidError);
+  });
+
+  it("trusts the cluster's authority, and no other", async () => {
+    const urls = cluster.urls.map((url) => url.replace("http:", "https:"));
+    const secure = cluster.client(urls, { ca: await readFile(join(cluster.dir, "ca", "ca.pem")) });
+    await secure.put("default", "tls", "v");
+    const { context, values } = await secure.get("default", "tls");
+    assert.deepEqual(values, [Buffer.from("v")]);
+    const signal = AbortSignal.timeout(200);
+    await assert.rejects(secure.wait("default", "tls", { unless: context, signal }), {
+      name: "TimeoutError",
+    });
+    await cluster.run("tls", "ca", "--out", join(cluster.dir, "other"));
+    for (const ca of [await readFile(join(cluster.dir, "other", "ca.pem")), undefined]) {
+      const refusal = { name: "TlsError", applied: "no", message: /option ca/ };
+      await assert.rejects(cluster.client(urls, { ca }).put("default", "tls", "w"), refusal);
+    }
+    assert.throws(() => cluster.client(urls, { ca: "ca.pem" }), InvalidError);
+  });
+
+  it("counts exactly while its node is killed", async () => {
+    const asked: string[] = [];
+    const spy = cluster.client(cluster.urls, {
+      fetch: (url, init) => (asked.push(new URL(url).origin), fetch(url, init)),
+    });
+    await spy.put("default", "killed", "before");
+    const victim = asked.at(-1)!;
+    const waiting = spy.wait("default", "after");
+    let isKilled = false;
+    let sent = 0n;
+    const count = async () => {
+      for (let more = 5; more > 0; more -= Number(isKilled)) {
+        await Promise.all([spy.increment("likes", "killed"), spy.increment("strong", "killed")]);
+        sent++;
+      }
+    };
+    const name = `n${cluster.urls.indexOf(victim) + 1}`;
+    const killing = cluster.dev("node", "kill", name).finally(() => (isKilled = true));
+    await Promise.all([count(), count(), count(), killing]);
+    assert.notEqual(asked.at(-1), victim);
+    assert.deepEqual(
+      [await spy.counter("likes", "killed"), await spy.counter("strong", "killed")],
+      [sent, sent],
+    );
+    assert.deepEqual(texts(await spy.get("default", "killed")), ["before"]);
+    await spy.put("default", "after", "v");
+    assert.deepEqual(texts(await waiting), ["v"]);
+    await cluster.dev("node", "start", name);
+  });
+
+  it("updates on the small side of a cut", async () => {
+    await cluster.dev("cut", "n3");
+    const alone = cluster.client(cluster.urls.slice(2), { timeout: 20_000 });
+    await alone.update("default", "cut", () => "v", { r: 1, w: 1 });
+    assert.deepEqual(texts(await alone.get("default", "cut", { r: 1 })), ["v"]);
+    await cluster.dev("heal");
+  });
+
+  it("says that nothing was applied when all nodes are down, and gives up its lock", async () => {
+    const lock = await db.lock("strong", "held", { lease: 9_000 });
+    await cluster.dev("stop");
+    await assert.rejects(lock.release(), { name: "LockLostError" });
+    const down = cluster.client(cluster.urls, { timeout: 2_000 });
+    const message = new RegExp(cluster.urls.map((url) => `(?=.*${url})`).join(""), "s");
+    const refusal = { name: "UnavailableError", code: "unreachable", applied: "no", message };
+    await Promise.all([
+      assert.rejects(down.put("default", "k", "v"), refusal),
+      assert.rejects(down.get("default", "k"), refusal),
+      assert.rejects(down.feed("default").next(), refusal),
+      assert.rejects(down.lock("strong", "k"), refusal),
+    ]);
+  });
+});
