@@ -2,6 +2,8 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
+import { readFile, writeFile } from "node:fs/promises";
+import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, ConflictError, type FeedPage, InvalidError, LockLostError } from "quorate-client";
@@ -20,6 +22,18 @@ describe("a client", { timeout: 300_000 }, () => {
     await db.putBucket("default", { sloppy: false });
   });
   after(() => cluster.stop());
+
+  it("runs the example of the README", async () => {
+    const readme = await readFile(new URL("../README.md", import.meta.url), "utf8");
+    const code = /```js\n(.*?)```/s
+      .exec(readme)![1]!
+      .replace('"quorate-dev/http.token"', JSON.stringify(join(cluster.dir, "http.token")))
+      .replace(/http:\/\/127.0.0.1:840(\d)/g, (_, node) => cluster.urls[node]!);
+    const file = new URL("readme.js", import.meta.url);
+    await writeFile(file, `${code}\nexport { values, newest };`);
+    const { values, newest } = await import(file.href);
+    assert.deepEqual([String(values), String(newest[0].values)], ["eggs,milk", "books"]);
+  });
 
   it("keeps siblings until an update merges them", async () => {
     assert.deepEqual(await db.get("default", "k"), {

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
 import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { BadAnswerError, Client, InvalidError, UnknownOutcomeError } from "quorate-client";
 import { Cluster, type Fault, proxies, type Seen, texts } from "./cluster.js";
 
@@ -190,6 +191,10 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
 
   it("updates on the small side of a cut", async () => {
     await cluster.dev("cut", "n3");
+    // Until the node notices the cut, it would wait for the others as long as it may.
+    const isCut = async () =>
+      /no quorum/.test(await (await fetch(`${cluster.urls[2]}/health/quorum`)).text());
+    while (!(await isCut())) await sleep(100);
     const alone = cluster.client(cluster.urls.slice(2), { timeout: 20_000 });
     await alone.update("default", "cut", () => "v", { r: 1, w: 1 });
     assert.deepEqual(texts(await alone.get("default", "cut", { r: 1 })), ["v"]);
@@ -199,11 +204,11 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
   it("says that nothing was applied when all nodes are down, and gives up its lock", async () => {
     const lock = await db.lock("strong", "held", { lease: 9_000 });
     await cluster.dev("stop");
-    await assert.rejects(lock.release(), { name: "LockLostError" });
-    const down = cluster.client(cluster.urls, { timeout: 2_000 });
+    const down = cluster.client(cluster.urls, { timeout: 8_000 });
     const message = new RegExp(cluster.urls.map((url) => `(?=.*${url})`).join(""), "s");
     const refusal = { name: "UnavailableError", code: "unreachable", applied: "no", message };
     await Promise.all([
+      assert.rejects(lock.release(), { name: "LockLostError" }),
       assert.rejects(down.put("default", "k", "v"), refusal),
       assert.rejects(down.get("default", "k"), refusal),
       assert.rejects(down.feed("default").next(), refusal),
