@@ -1,5 +1,7 @@
 // The client of Quorate, over HTTP. Everything begins with `Client`.
 
+/// <reference types="node" preserve="true" />
+
 export { Client } from "./client.js";
 export * from "./errors.js";
 export type { Listing, Page } from "./listing.js";
