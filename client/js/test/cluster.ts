@@ -80,7 +80,10 @@ export async function proxies(t: TestContext, nodes: string[], fault: Fault) {
       incoming.pipe(onward).on("error", () => response.destroy());
     });
     await once(server.listen(0, "127.0.0.1"), "listening");
-    t.after(() => server.close().closeAllConnections());
+    t.after(() => {
+      server.close();
+      server.closeAllConnections();
+    });
     return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
   };
   return { urls: await Promise.all(nodes.map(start)), writes };
