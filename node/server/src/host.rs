@@ -8,6 +8,7 @@
 //! No code touches the disk or awaits while it holds the lock.
 
 mod gauges;
+mod load;
 mod relay;
 pub(crate) mod service;
 

@@ -40,6 +40,7 @@ mod join;
 mod lane;
 mod link;
 mod listener;
+mod load;
 mod metrics;
 mod pool;
 mod process;
@@ -480,6 +481,8 @@ impl Server {
             stop.run_until_cancelled(reading.run_reads(self.reads))
                 .await
         });
+        let (reporting, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move { stop.run_until_cancelled(reporting.report_load()).await });
         let (submitting, stop) = (host.clone(), ended.clone());
         tasks.spawn(async move { stop.run_until_cancelled(submitting.run_commands()).await });
         let (timing, ended) = (host.clone(), ended.clone());

@@ -42,6 +42,7 @@ use self::{
     hints::HintMetrics,
     reads::Reads,
 };
+use crate::load::Load;
 
 /// The kinds of requests that metrics distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -159,6 +160,7 @@ struct Series {
 pub(super) struct Metrics {
     registry: Registry,
     served: [[Series; OUTCOMES.len()]; OPS.len()],
+    pub(super) load: Load,
     pub(super) syncs: Histogram,
     pub(super) corrupt: Counter,
     pub(super) fenced: Counter,
@@ -265,6 +267,7 @@ impl Metrics {
         };
         Self {
             served,
+            load: Load::new(),
             syncs,
             answers,
             reads,
@@ -352,7 +355,10 @@ impl Metrics {
 
     pub(super) fn served(&self, op: Op, response: &Response, took: Duration) {
         self.count(op, outcome(response), took);
-        self.answers.observe(response);
+        if op != Op::Admin {
+            self.answers.observe(response);
+        }
+        self.load.count(op, response, took);
     }
 
     /// Counts a request that its client cancelled, whatever its outcome.

@@ -157,6 +157,13 @@ impl Browser {
         });
     }
 
+    /// Waits until an expression gives an element that is visible and enabled, and clicks it.
+    pub(crate) fn click(&mut self, element: &str) {
+        self.until(&format!(
+            "((it) => it.checkVisibility() && !it.disabled && !it.click())({element})"
+        ));
+    }
+
     /// Types text into the focused element.
     pub(crate) fn type_text(&mut self, text: &str) {
         self.call("Input.insertText", json!({ "text": text }));

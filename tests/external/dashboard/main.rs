@@ -1,6 +1,7 @@
 //! The dashboard in a real browser, with a real cluster.
 
 mod browser;
+mod data;
 
 use quorate_harness::{Dev, copy_dir};
 use serde_json::json;

@@ -114,6 +114,7 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Relay(relay) => name(39, relay.id, &relay.record),
         Message::Gossip(_) => 15,
         Message::Redis { note } => name(38, RpcId(0), note),
+        Message::Load(report) => name(40, RpcId(report.second), &[]),
         Message::Heartbeat { id, .. } => name(32, *id, &[]),
         Message::HeartbeatAnswer { id, .. } => name(33, *id, &[]),
         Message::Ring { id, .. } => name(16, *id, &[]),

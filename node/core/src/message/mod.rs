@@ -280,6 +280,30 @@ pub enum Message {
         /// The note, in the server's format.
         note: Bytes,
     },
+    /// The sender's load in one second. The server sends and receives it, at most once; the core ignores it.
+    Load(Box<LoadReport>),
+}
+
+/// The requests of clients that one node has answered in one second.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadReport {
+    /// The second, in Unix time by the cluster's clock.
+    pub second: u64,
+    /// Gets.
+    pub reads: u32,
+    /// Puts and deletes.
+    pub writes: u32,
+    /// Listings, queries, waits, and pages of feeds.
+    pub others: u32,
+    /// Requests that ended with an error of the cluster.
+    pub failed: u32,
+    /// Requests that ended with an error of the caller.
+    pub refused: u32,
+    /// The durations of the reads without an error: pairs of a histogram's bin and its count.
+    pub read_times: Vec<(u8, u32)>,
+    /// The same for writes.
+    pub write_times: Vec<(u8, u32)>,
 }
 
 /// A client's write that another node has passed on.

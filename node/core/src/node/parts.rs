@@ -218,8 +218,11 @@ impl Parts {
                 error: None,
             } => operations.answer(id, |op| op.on_scanned(cx, from, items, end)),
             // A replica that cannot scan counts as silent: the listing asks again after its timeout.
-            // A Redis note is for the server, which takes it out before. `receive` has opened a relay.
-            Message::Scanned { .. } | Message::Relay(_) | Message::Redis { .. } => {}
+            // The server takes out Redis notes and load reports before. `receive` has opened a relay.
+            Message::Scanned { .. }
+            | Message::Relay(_)
+            | Message::Redis { .. }
+            | Message::Load(_) => {}
             Message::Tree { id, body } => self.compare(cx, from, id, body),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.maintain(shared, from, id, body),

@@ -152,6 +152,7 @@ impl RingChange {
             | Message::Hint { .. }
             | Message::Maintenance { .. }
             | Message::Redis { .. }
+            | Message::Load(_)
             | Message::Relay(_)
             | Message::Gossip(_) => return true,
         };

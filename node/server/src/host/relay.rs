@@ -27,8 +27,12 @@ impl Host {
         self.relayed.get_or_init(|| Box::new(receive));
     }
 
-    /// Hands a note to the Redis interface. Returns any other message.
+    /// Hands a note to the Redis interface, and a load report to the history. Returns any other message.
     pub(super) fn divert(&self, from: NodeId, message: Message) -> Option<Message> {
+        if let Message::Load(report) = &message {
+            self.note_load(from, report);
+            return None;
+        }
         let Message::Redis { note } = message else {
             return Some(message);
         };
@@ -61,7 +65,7 @@ impl Host {
         }
     }
 
-    fn peers(&self) -> Vec<(NodeId, Arc<Link>)> {
+    pub(super) fn peers(&self) -> Vec<(NodeId, Arc<Link>)> {
         let inner = self.inner();
         let links = inner.links.iter();
         let others = links.filter(|(_, link)| !link.leads_to(&self.name));

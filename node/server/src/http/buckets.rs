@@ -23,7 +23,7 @@ use crate::view::{self, cluster::BucketView};
 /// A change needs a majority of the members, and may wait for another change.
 const TIMEOUT_MS: u32 = 10_000;
 
-type Names<T> = Result<Path<T>, PathRejection>;
+pub(super) type Names<T> = Result<Path<T>, PathRejection>;
 
 /// What an index holds.
 #[derive(Deserialize, JsonSchema)]
@@ -122,7 +122,7 @@ pub(super) async fn remove_index(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn names<T>(path: Names<T>) -> Result<T, HttpError> {
+pub(super) fn names<T>(path: Names<T>) -> Result<T, HttpError> {
     path.map(|path| path.0)
         .map_err(|error| HttpError::bad(error.body_text()))
 }

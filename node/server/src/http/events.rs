@@ -35,7 +35,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Checks that the client may read, by sending a harmless request to the node.
-async fn permit(web: &Web, headers: &HeaderMap) -> Result<(), HttpError> {
+pub(super) async fn permit(web: &Web, headers: &HeaderMap) -> Result<(), HttpError> {
     let principal = web.principal(headers)?;
     web.ask(quorate_wire::Request::Ring, &principal)
         .await

@@ -19,11 +19,13 @@ mod data;
 mod events;
 mod feed;
 mod headers;
+mod load;
 mod openapi;
 mod page;
 mod query;
 mod refusal;
 mod server;
+mod size;
 mod stall;
 mod target;
 mod web;
@@ -97,6 +99,8 @@ fn router(web: Arc<Web>) -> Router {
                 .delete(buckets::remove_index)
                 .fallback(|| async { not_allowed("PUT, DELETE") }),
         )
+        .route("/v1/buckets/{bucket}/size", get(size::measure))
+        .route("/v1/load", get(load::recent))
         .route("/v1/explain/{*path}", get(cluster::explain))
         .route("/v1/events", get(events::recent))
         .route("/events", get(events::stream))

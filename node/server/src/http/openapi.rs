@@ -23,7 +23,9 @@ use super::{
 use crate::view::{
     cluster::{BucketView, BucketsView, SyncView},
     data::{ExplainView, ReadView, WriteView},
+    load::LoadView,
     ring::PlanView,
+    size::SizeView,
 };
 
 const JSON: &str = "application/json";
@@ -200,6 +202,13 @@ fn buckets(api: &mut Api) {
     api.add("get", BUCKET, "bucket", "Shows a bucket")
         .json::<BucketView<'_>>(200, "Its settings");
     api.add(
+        "get",
+        "/v1/buckets/{bucket}/size",
+        "bucket_size",
+        "Counts or estimates what a bucket holds",
+    )
+    .json::<SizeView>(200, "Its keys, items and bytes");
+    api.add(
         "put",
         BUCKET,
         "put_bucket",
@@ -235,6 +244,8 @@ fn buckets(api: &mut Api) {
 fn cluster(api: &mut Api) {
     api.add("get", "/v1/status", "status", "Shows the nodes")
         .json::<StatusBody<'_>>(200, "As `quorate cluster status`");
+    api.add("get", "/v1/load", "load", "Shows the load of the cluster")
+        .json::<LoadView>(200, "The last five minutes");
     api.add("get", "/v1/ring", "ring", "Shows the ring")
         .json::<RingBody<'_>>(200, "As `quorate ring show`");
     api.add(

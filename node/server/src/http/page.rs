@@ -26,7 +26,7 @@ macro_rules! script {
 }
 
 /// The URL path, content type and content of every file of the dashboard.
-const FILES: [(&str, &str, &str); 12] = [
+const FILES: [(&str, &str, &str); 15] = [
     ("/", HTML, include_str!("dashboard/index.html")),
     (
         "/dashboard/style.css",
@@ -34,15 +34,18 @@ const FILES: [(&str, &str, &str); 12] = [
         include_str!("dashboard/style.css"),
     ),
     script!("app.js"),
+    script!("buckets.js"),
     script!("change.js"),
     script!("chart.js"),
     script!("element.js"),
     script!("events.js"),
+    script!("keys.js"),
     script!("load.js"),
     script!("nodes.js"),
     script!("path.js"),
     script!("replicas.js"),
     script!("ring.js"),
+    script!("value.js"),
 ];
 
 /// Adds a route for each file.

@@ -8,7 +8,9 @@
 pub mod cluster;
 pub mod data;
 pub mod error;
+pub(crate) mod load;
 pub mod ring;
+pub(crate) mod size;
 
 use serde::Serialize;
 use serde_json::Value;

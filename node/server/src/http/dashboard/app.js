@@ -3,15 +3,18 @@
 // It changes nothing. The token comes in the fragment of the URL, which browsers do not send, and
 // is kept only for this tab.
 
+import { Buckets } from "/dashboard/buckets.js";
 import { change } from "/dashboard/change.js";
 import { Chart } from "/dashboard/chart.js";
 import { $, age, count, el, latency, say, show } from "/dashboard/element.js";
 import { listen } from "/dashboard/events.js";
-import { failures, Load, parse } from "/dashboard/load.js";
+import { Keys } from "/dashboard/keys.js";
+import { failures, parse, per, series, spread } from "/dashboard/load.js";
 import { nodes, notices, showNotices, sites, summary } from "/dashboard/nodes.js";
 import { path } from "/dashboard/path.js";
 import { hints, siblings, sync } from "/dashboard/replicas.js";
 import { RingView } from "/dashboard/ring.js";
+import { percent, segment, utf8 } from "/dashboard/value.js";
 
 const COLOURS = 12;
 /** Milliseconds between queries, and between those that every node has to answer. */
@@ -28,6 +31,9 @@ const view = {
   order: [],
   since: new Map(),
   seen: 0,
+  ask,
+  explain,
+  reason,
   colour: (node) => `o${Math.max(0, view.order.indexOf(node)) % COLOURS}`,
   stateOf: (name) => view.status?.nodes.find((node) => node.name === name)?.state ?? "unknown",
   clear() {
@@ -38,16 +44,15 @@ const view = {
   },
 };
 const ring = new RingView(view);
-const load = new Load();
-const per = (number) =>
-  `${0 < number && number < 10 ? number.toFixed(1) : count(Math.round(number))}/s`;
+const keys = new Keys(view);
+const bucketList = new Buckets(view, (bucket) => keys.open(bucket));
 const charts = [
   new Chart(
     $("c-rate"),
     [
       ["get", "o0", "get"],
       ["put", "o1", "put"],
-      ["keys", "o4", "other"],
+      ["other", "o4", "other"],
     ],
     per,
     10,
@@ -76,13 +81,21 @@ const charts = [
 
 class Denied extends Error {}
 
-async function ask(path) {
-  const response = await fetch(path, { headers: { Authorization: `Bearer ${view.token}` } });
+/** Returns the JSON of an answer. With a `body`, the request is a POST. */
+async function ask(path, body) {
+  const headers = { Authorization: `Bearer ${view.token}`, "Content-Type": "application/json" };
+  const response = await fetch(path, { headers, method: body ? "POST" : "GET", body: JSON.stringify(body) });
   const json = await response.json();
   if (response.status === 401 || response.status === 403) throw new Denied(json.error?.message);
   if (!response.ok)
     throw Object.assign(new Error(json.error?.message ?? response.statusText), { answered: true });
   return json;
+}
+
+/** Says why `ask` has failed. If the token is the reason, also asks for another one. */
+function reason(error) {
+  if (error instanceof Denied) demand(error.message);
+  return error.answered || error instanceof Denied ? error.message : "This node does not answer.";
 }
 
 /** Narrows each partition's `replicas` to the site of the answering node. `everywhere` keeps all. */
@@ -98,11 +111,12 @@ function ofOwnSite(whole, { nodes, answered_by }) {
   return { ...whole, site, siteOf, partitions };
 }
 
-/** Queries the status and metrics, and the ring if it has changed. */
+/** Queries the status, the load and the metrics, and the ring if it has changed. */
 async function look() {
-  const [status, { buckets }, metrics] = await Promise.all([
+  const [status, { buckets }, load, metrics] = await Promise.all([
     ask("/v1/status"),
     ask("/v1/buckets"),
+    ask("/v1/load"),
     fetch("/metrics").then((response) => response.text()),
   ]);
   const { epoch, ring_state } = status.cluster;
@@ -113,9 +127,7 @@ async function look() {
   const known = [...status.nodes, ...view.ring.nodes].map(({ name }) => name);
   view.order = [...new Set(known)].sort((a, b) => a.localeCompare(b, "en", { numeric: true }));
   status.nodes.sort((a, b) => view.order.indexOf(a.name) - view.order.indexOf(b.name));
-  const now = performance.now() / 1000;
   const samples = parse(metrics);
-  load.add(samples, now);
   view.seen = Date.now();
   $("main").hidden = false;
   document.body.classList.remove("stale");
@@ -126,7 +138,10 @@ async function look() {
   ring.draw();
   hints(view);
   siblings(samples);
-  for (const chart of charts) chart.draw(load.series, now);
+  const lines = series(load);
+  for (const chart of charts) chart.draw(lines, load.until);
+  spread(view, load);
+  bucketList.draw();
   showFailures(samples);
 }
 
@@ -135,15 +150,16 @@ function showFailures(samples) {
   const figure = $("c-errors");
   const note =
     figure.querySelector(".since") ?? figure.appendChild(el("p", { class: "since muted small" }));
+  const me = view.status.answered_by;
   show(note, found, () =>
     found.length
       ? [
-          `Since the node began: ${found
+          `On ${me} since it began: ${found
             .slice(0, 4)
             .map(([op, word, many]) => `${op} ${word.replaceAll("_", " ")} ${count(many)}`)
             .join(", ")}`,
         ]
-      : ["None since the node began."],
+      : [`None on ${me} since it began.`],
   );
 }
 
@@ -201,23 +217,23 @@ function freshness() {
   say($("seen"), `seen by ${view.status.answered_by}, ${late < 3 ? "live" : `${age(late)} ago`}`);
 }
 
-$("explain").addEventListener("submit", async (event) => {
-  event.preventDefault();
-  const [bucket, key] = [$("bucket").value, $("key").value].map(encodeURIComponent);
+/** Shows where a key is stored. `key` and `sort` are bytes. */
+async function explain(bucket, key, sort) {
   try {
-    const sort = $("sort").hidden ? "" : `?sort=${encodeURIComponent($("sort").value)}`;
-    const found = await ask(`/v1/explain/${bucket}/${key}${sort}`);
+    const query = sort.length ? `?sort=${percent(sort)}` : "";
+    const found = await ask(`/v1/explain/${encodeURIComponent(bucket)}/${segment(key)}${query}`);
     path(found, view);
     ring.mark(found);
   } catch (error) {
-    if (error instanceof Denied) {
-      demand(error.message);
-      return;
-    }
     ring.mark(null);
-    const text = error.answered ? error.message : "This node does not answer.";
-    $("path").replaceChildren(el("p", { class: "bad" }, text));
+    $("path").replaceChildren(el("p", { class: "bad" }, reason(error)));
   }
+  $("path").scrollIntoView({ block: "nearest" });
+}
+
+$("explain").addEventListener("submit", (event) => {
+  event.preventDefault();
+  explain($("bucket").value, utf8($("key").value), utf8($("sort").hidden ? "" : $("sort").value));
 });
 
 $("bucket").addEventListener("focus", async () => {
@@ -254,6 +270,7 @@ function demand(why) {
   say($("facts"), "");
   document.title = "Quorate";
   showNotices([]);
+  keys.close();
   $("main").hidden = true;
   $("ask-token").hidden = false;
   $("token").value = "";
@@ -262,6 +279,7 @@ function demand(why) {
 
 function open(token) {
   view.token = token;
+  bucketList.sizes.clear();
   sessionStorage.setItem("quorate-token", token);
   $("ask-token").hidden = true;
   $("summary").className = "";

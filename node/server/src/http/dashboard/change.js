@@ -1,6 +1,6 @@
 // Staged changes of the ring, and the progress of a running one.
 
-import { $, bar, bytes, command, el, plural, say, show } from "/dashboard/element.js";
+import { $, bar, bytes, command, el, plural, say, show, table } from "/dashboard/element.js";
 
 const percent = (share) => `${(share * 100).toFixed(1)} %`;
 
@@ -121,25 +121,4 @@ function staged(view, { staged }, plan) {
     el("p", { class: "next" }, "Apply ", command(plan.commit)),
     discard,
   ];
-}
-
-function table(heads, rows) {
-  return el(
-    "div",
-    { class: "scroll" },
-    el(
-      "table",
-      {},
-      el(
-        "thead",
-        {},
-        el(
-          "tr",
-          {},
-          ...heads.map((head) => (head ? el("th", { scope: "col" }, head) : el("td", {}))),
-        ),
-      ),
-      el("tbody", {}, ...rows),
-    ),
-  );
 }

@@ -30,6 +30,35 @@ export function say(node, text) {
   if (node.textContent !== String(text)) node.textContent = text;
 }
 
+/** A button that calls `press`. */
+export function button(kind, press, ...children) {
+  const node = el("button", { type: "button", class: kind }, ...children);
+  node.addEventListener("click", press);
+  return node;
+}
+
+/** A table that scrolls sideways if it is too wide. */
+export function table(heads, rows) {
+  return el(
+    "div",
+    { class: "scroll" },
+    el(
+      "table",
+      {},
+      el(
+        "thead",
+        {},
+        el(
+          "tr",
+          {},
+          ...heads.map((head) => (head ? el("th", { scope: "col" }, head) : el("td", {}))),
+        ),
+      ),
+      el("tbody", {}, ...rows),
+    ),
+  );
+}
+
 /** A command line, with a button to copy it if the browser allows that. */
 export function command(text) {
   const line = el("span", { class: "command" }, el("code", {}, text));

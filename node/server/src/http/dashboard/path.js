@@ -1,6 +1,7 @@
 // Where a key is stored: token, partition, replicas, and whether they agree.
 
 import { $, age, el, pill, plural } from "/dashboard/element.js";
+import { name } from "/dashboard/value.js";
 
 const dots = (replica) =>
   replica.versions
@@ -64,8 +65,8 @@ export function path(found, view) {
     ),
   );
   const [how, text] = verdict(found);
-  const step = (name, value) =>
-    el("li", { class: "step" }, el("span", { class: "muted" }, name), el("code", {}, value));
+  const step = (what, ...value) =>
+    el("li", { class: "step" }, el("span", { class: "muted" }, what), el("code", {}, ...value));
   const clear = el("button", { type: "button", class: "quiet" }, "Clear");
   clear.addEventListener("click", () => view.clear());
   const fallbacks = found.fallbacks.length
@@ -84,7 +85,8 @@ export function path(found, view) {
     el(
       "ol",
       { class: "route" },
-      step("key", `${found.bucket}/${found.key ?? `base64 ${found.key_base64}`}`),
+      step("key", `${found.bucket}/`, name(found, "key")),
+      found.sort || found.sort_base64 ? step("item", name(found, "sort")) : null,
       step("token", found.token),
       step("partition", `${found.partition} of ${view.ring.partitions.length}`),
     ),

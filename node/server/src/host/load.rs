@@ -1,0 +1,69 @@
+//! Exchanges [load reports](crate::load) with the peers, past the node's state machine.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_core::message::{Class, LoadReport, Message, Principal};
+use quorate_ring::NodeId;
+use quorate_wire::Request;
+use tokio::{sync::oneshot, time::sleep};
+
+use super::{Host, PendingResponse, Recipient};
+use crate::metrics::Op;
+
+impl Host {
+    /// Reports each second when it has ended, to this node and to the peers that it is connected to.
+    pub(crate) async fn report_load(&self) {
+        loop {
+            // Aim a little past the end of the second, so that a slow clock does not report it twice.
+            let left = 1_020 - self.load_time_ms() % 1_000;
+            sleep(Duration::from_millis(left)).await;
+            let ended = (self.load_time_ms() / 1_000).saturating_sub(1);
+            let report = self.metrics.load.take(ended);
+            self.note_load(NodeId::of_name(&self.name), &report);
+            let message = Message::Load(Box::new(report));
+            for (_, link) in self.peers() {
+                if link.round_trip().is_some() {
+                    link.send(Class::Data, &message, &self.metrics);
+                }
+            }
+        }
+    }
+
+    pub(super) fn note_load(&self, from: NodeId, report: &LoadReport) {
+        let now = self.load_time_ms() / 1_000;
+        self.metrics.load.note(now, from, report);
+    }
+
+    /// The clock of load reports in Unix milliseconds: the cluster's, or this node's while that is unknown.
+    pub(crate) fn load_time_ms(&self) -> u64 {
+        self.time_ms().unwrap_or_else(|| self.clock.now().wall_ms)
+    }
+
+    /// The names of all members, with their ids.
+    pub(crate) fn member_names(&self) -> Vec<(NodeId, String)> {
+        let members = self.inner().node.view().members().into_iter();
+        members.map(|member| (member.id, member.name)).collect()
+    }
+
+    /// Like [`ask`](Self::ask), but the request counts as an operator's, and not as the load of clients.
+    pub(crate) fn ask_as_operator(
+        self: &Arc<Self>,
+        request: Request,
+        from: &Principal,
+    ) -> PendingResponse {
+        let (sender, answer) = oneshot::channel();
+        let id = self.input(|inner, now| {
+            let id = inner.begin(now, Recipient::Task(sender), from, request);
+            inner
+                .waiting
+                .entry(id)
+                .and_modify(|open| open.op = Op::Admin);
+            id
+        });
+        PendingResponse {
+            host: self.clone(),
+            id,
+            answer,
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! Answers with the load of the whole cluster, from the reports that this node has received.
+
+use axum::{Json, extract::State, http::HeaderMap};
+
+use super::{events::permit, refusal::HttpError, web::WebState};
+use crate::view::load::LoadView;
+
+/// `/v1/load`: the requests that all nodes have answered in each second of the last five minutes.
+pub(super) async fn recent(
+    State(web): WebState,
+    headers: HeaderMap,
+) -> Result<Json<LoadView>, HttpError> {
+    permit(&web, &headers).await?;
+    let host = &web.host;
+    let (history, now) = (host.metrics.load.history(), host.load_time_ms() / 1_000);
+    Ok(Json(LoadView::new(&history, now, host.member_names())))
+}

@@ -1,0 +1,127 @@
+//! Measures a bucket with a bounded effort: lists its first keys, and reads some of them.
+//!
+//! No node keeps a count for each bucket. These are ordinary reads with the caller's role and the bucket's
+//! quorum, so they work wherever the bucket is placed, and while nodes are down.
+
+use std::time::Duration;
+
+use axum::{Json, extract::State, http::HeaderMap};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use quorate_core::message::Principal;
+use quorate_ring::Token;
+use quorate_wire::{GetRequest, KeyItem, KeysRequest, Request, Response};
+use tokio::time::Instant;
+
+use super::{
+    buckets::{Names, names},
+    refusal::HttpError,
+    web::{Web, WebState},
+};
+use crate::{
+    estimates::read_bytes,
+    view::size::{BucketSample, SizeView},
+};
+
+const TIMEOUT_MS: u32 = 5_000;
+const PAGE_ITEMS: u32 = 1_000;
+/// No further page is listed after this many items, or after this time.
+const LISTED_MAX: usize = 5_000;
+const LISTING_TIME: Duration = Duration::from_secs(2);
+/// No further item is read after this many, or after this many bytes.
+const READS_MAX: usize = 100;
+const READ_BYTES_MAX: usize = 16 << 20;
+const READS_AT_ONCE: usize = 4;
+
+/// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each exact or marked as not.
+pub(super) async fn measure(
+    State(web): WebState,
+    name: Names<String>,
+    headers: HeaderMap,
+) -> Result<Json<SizeView>, HttpError> {
+    let (principal, bucket) = (web.principal(&headers)?, names(name)?);
+    let reader = BucketReader {
+        web: &web,
+        principal: &principal,
+        bucket: &bucket,
+    };
+    let (listed, is_complete) = reader.list().await?;
+    let seed = web.host.config().ring.seed();
+    let last = listed
+        .last()
+        .map(|item| Token::of(seed, &bucket, &item.key));
+    Ok(Json(SizeView::new(&BucketSample {
+        listed: &listed,
+        reached: (!is_complete).then(|| last.unwrap_or(Token::new(0))),
+        sizes: &reader.sizes(&listed).await?,
+    })))
+}
+
+struct BucketReader<'a> {
+    web: &'a Web,
+    principal: &'a Principal,
+    bucket: &'a str,
+}
+
+impl BucketReader<'_> {
+    /// Returns the first items of the bucket, and whether they are all.
+    async fn list(&self) -> Result<(Vec<KeyItem>, bool), HttpError> {
+        let (mut listed, mut cursor, began) = (Vec::new(), Bytes::new(), Instant::now());
+        while listed.len() < LISTED_MAX && began.elapsed() < LISTING_TIME {
+            let request = Request::Keys(KeysRequest {
+                bucket: self.bucket.to_owned(),
+                prefix: Bytes::new(),
+                cursor,
+                limit: PAGE_ITEMS,
+                r: None,
+                timeout_ms: TIMEOUT_MS,
+            });
+            let Response::Keys(page) = self.ask(request).await? else {
+                return Err(HttpError::odd());
+            };
+            listed.extend(page.items);
+            let Some(next) = page.cursor else {
+                return Ok((listed, true));
+            };
+            cursor = next;
+        }
+        Ok((listed, false))
+    }
+
+    /// Returns the sizes of some items, which are spread evenly over `listed`.
+    async fn sizes(&self, listed: &[KeyItem]) -> Result<Vec<usize>, HttpError> {
+        let count = listed.len().min(READS_MAX);
+        let reads = (0..count).map(|at| self.size(&listed[at * listed.len() / count]));
+        let mut reads = stream::iter(reads).buffered(READS_AT_ONCE);
+        let mut sizes = Vec::new();
+        while sizes.iter().sum::<usize>() < READ_BYTES_MAX
+            && let Some(size) = reads.next().await
+        {
+            sizes.push(size?);
+        }
+        Ok(sizes)
+    }
+
+    async fn size(&self, item: &KeyItem) -> Result<usize, HttpError> {
+        let request = Request::Get(GetRequest {
+            bucket: self.bucket.to_owned(),
+            key: item.key.clone(),
+            sort: item.sort.clone(),
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        });
+        Ok(item.key.len() + item.sort.len() + read_bytes(&self.ask(request).await?))
+    }
+
+    async fn ask(&self, request: Request) -> Result<Response, HttpError> {
+        let host = &self.web.host;
+        let expected = host.buffers.sizes.expect(&request);
+        let ask = || host.ask_as_operator(request, self.principal);
+        let answer = host.buffers.get(expected, &host.metrics, ask).await;
+        let response = answer.map_err(|_| HttpError::stopping())?;
+        if let Response::Error(error) = response {
+            return Err(error.into());
+        }
+        Ok(response)
+    }
+}

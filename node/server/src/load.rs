@@ -1,0 +1,246 @@
+//! The load of the whole cluster in the last minutes, for the dashboard.
+//!
+//! Each node counts the requests that it answers, and sends the counts of each second to all peers. Each
+//! node adds up what it receives. So the history of a node that has died is still known, and reading the
+//! history costs no message. A lost report is not repeated; the history says who has reported each second.
+//! It is kept in memory only.
+
+use std::{
+    array,
+    collections::BTreeMap,
+    sync::{
+        Mutex, MutexGuard,
+        atomic::{AtomicU32, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_core::message::LoadReport;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorCode, Response};
+
+use crate::metrics::Op;
+
+/// How many seconds the history keeps, and how far a report may be ahead of this node's clock.
+pub(crate) const KEPT_SECONDS: u64 = 320;
+const AHEAD_SECONDS: u64 = 10;
+/// A histogram has four bins for each doubling of microseconds, up to a minute.
+const BINS: u8 = 104;
+/// The errors that are not the caller's fault.
+const FAILURES: [ErrorCode; 4] = [
+    ErrorCode::UnknownOutcome,
+    ErrorCode::Unavailable,
+    ErrorCode::Overloaded,
+    ErrorCode::Internal,
+];
+
+/// This node's counts in the current second, and the history of all nodes.
+#[derive(Debug)]
+pub(crate) struct Load {
+    reads: AtomicU32,
+    writes: AtomicU32,
+    others: AtomicU32,
+    failed: AtomicU32,
+    refused: AtomicU32,
+    read_times: [AtomicU32; BINS as usize],
+    write_times: [AtomicU32; BINS as usize],
+    history: Mutex<BTreeMap<u64, ClusterSecond>>,
+}
+
+/// The sum of the reports about one second.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ClusterSecond {
+    /// The requests of each node that has reported.
+    pub(crate) nodes: BTreeMap<NodeId, u64>,
+    pub(crate) reads: u64,
+    pub(crate) writes: u64,
+    pub(crate) others: u64,
+    pub(crate) failed: u64,
+    pub(crate) refused: u64,
+    pub(crate) read_times: Durations,
+    pub(crate) write_times: Durations,
+}
+
+impl Load {
+    pub(crate) fn new() -> Self {
+        Self {
+            reads: AtomicU32::new(0),
+            writes: AtomicU32::new(0),
+            others: AtomicU32::new(0),
+            failed: AtomicU32::new(0),
+            refused: AtomicU32::new(0),
+            read_times: array::from_fn(|_| AtomicU32::new(0)),
+            write_times: array::from_fn(|_| AtomicU32::new(0)),
+            history: Mutex::default(),
+        }
+    }
+
+    /// Counts an answered request. Those of operators are left out: the dashboard sends them itself.
+    pub(crate) fn count(&self, op: Op, response: &Response, took: Duration) {
+        let (requests, times) = match op {
+            Op::Get => (&self.reads, Some(&self.read_times)),
+            Op::Put | Op::Delete => (&self.writes, Some(&self.write_times)),
+            Op::Keys | Op::Query | Op::Wait | Op::Feed => (&self.others, None),
+            Op::Admin => return,
+        };
+        requests.fetch_add(1, Ordering::Relaxed);
+        if let Response::Error(error) = response {
+            let is_failure = FAILURES.contains(&error.code);
+            let errors = if is_failure {
+                &self.failed
+            } else {
+                &self.refused
+            };
+            errors.fetch_add(1, Ordering::Relaxed);
+        } else if let Some(times) = times {
+            times[usize::from(bin_of(took))].fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the counts since the last call, as the report about `second`.
+    pub(crate) fn take(&self, second: u64) -> LoadReport {
+        let take = |count: &AtomicU32| count.swap(0, Ordering::Relaxed);
+        let used = |times: &[AtomicU32]| {
+            let bins = (0..BINS).zip(times.iter().map(take));
+            bins.filter(|(_, count)| *count > 0).collect()
+        };
+        LoadReport {
+            second,
+            reads: take(&self.reads),
+            writes: take(&self.writes),
+            others: take(&self.others),
+            failed: take(&self.failed),
+            refused: take(&self.refused),
+            read_times: used(&self.read_times),
+            write_times: used(&self.write_times),
+        }
+    }
+
+    /// Adds a report to the history, and forgets the seconds that are too far from the second `now`.
+    pub(crate) fn note(&self, now: u64, from: NodeId, report: &LoadReport) {
+        let kept = now.saturating_sub(KEPT_SECONDS)..=now + AHEAD_SECONDS;
+        let mut history = self.locked();
+        let is_new = !history.contains_key(&report.second);
+        let sum = history.entry(report.second).or_default();
+        let [reads, writes, others] = [report.reads, report.writes, report.others].map(u64::from);
+        *sum.nodes.entry(from).or_default() += reads + writes + others;
+        sum.reads += reads;
+        sum.writes += writes;
+        sum.others += others;
+        sum.failed += u64::from(report.failed);
+        sum.refused += u64::from(report.refused);
+        sum.read_times.add(&report.read_times);
+        sum.write_times.add(&report.write_times);
+        if is_new {
+            history.retain(|second, _| kept.contains(second));
+        }
+    }
+
+    /// Returns a copy of the history, by Unix time.
+    pub(crate) fn history(&self) -> BTreeMap<u64, ClusterSecond> {
+        self.locked().clone()
+    }
+
+    fn locked(&self) -> MutexGuard<'_, BTreeMap<u64, ClusterSecond>> {
+        self.history.lock().expect("a panic ends the process")
+    }
+}
+
+/// A histogram of durations: the count of each bin that is in use.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Durations(BTreeMap<u8, u64>);
+
+impl Durations {
+    fn add(&mut self, bins: &[(u8, u32)]) {
+        for (bin, count) in bins {
+            *self.0.entry((*bin).min(BINS - 1)).or_default() += u64::from(*count);
+        }
+    }
+
+    /// Returns the histogram of all durations in `parts`.
+    pub(crate) fn sum<'a>(parts: impl Iterator<Item = &'a Self>) -> Self {
+        let mut sum = Self::default();
+        for (bin, count) in parts.flat_map(|part| &part.0) {
+            *sum.0.entry(*bin).or_default() += count;
+        }
+        sum
+    }
+
+    /// Returns a percentile in microseconds, or `None` if there are no durations. It is the middle of a bin,
+    /// so it may be wrong by an eighth.
+    pub(crate) fn percentile(&self, percent: u64) -> Option<u64> {
+        let rank = (self.0.values().sum::<u64>() * percent).div_ceil(100);
+        let mut below = 0;
+        let (bin, _) = self.0.iter().find(|(_, count)| {
+            below += **count;
+            below >= rank
+        })?;
+        Some(((9 + 2 * u64::from(bin % 4)) << (bin / 4)) / 8)
+    }
+}
+
+/// Returns four times the position of the highest bit of the microseconds, plus the next two bits.
+fn bin_of(took: Duration) -> u8 {
+    let micros = took.as_micros().max(4);
+    let power = micros.ilog2();
+    let bin = 4 * u128::from(power) + ((micros >> (power - 2)) & 3);
+    u8::try_from(bin).map_or(BINS - 1, |bin| bin.min(BINS - 1))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_wire::{ErrorBody, GetReply};
+
+    use super::*;
+
+    fn got() -> Response {
+        Response::Got(GetReply::default())
+    }
+
+    #[test]
+    fn the_reports_of_two_nodes_add_up() {
+        let (fast, slow) = (Load::new(), Load::new());
+        let error = |code| Response::Error(ErrorBody::new(code, ""));
+        for _ in 0..97 {
+            fast.count(Op::Get, &got(), Duration::from_micros(300));
+        }
+        for _ in 0..3 {
+            slow.count(Op::Get, &got(), Duration::from_millis(50));
+        }
+        slow.count(Op::Put, &error(ErrorCode::Unavailable), Duration::ZERO);
+        slow.count(Op::Keys, &error(ErrorCode::Denied), Duration::ZERO);
+        slow.count(Op::Admin, &error(ErrorCode::Denied), Duration::ZERO);
+        fast.note(8, NodeId::new(1), &fast.take(7));
+        fast.note(8, NodeId::new(2), &slow.take(7));
+
+        let sum = &fast.history()[&7];
+        assert_eq!((sum.reads, sum.writes, sum.others), (100, 1, 1));
+        assert_eq!((sum.failed, sum.refused), (1, 1));
+        assert!(sum.nodes.values().eq(&[97, 5]));
+        assert_eq!(sum.read_times.percentile(50), Some(288));
+        assert_eq!(sum.read_times.percentile(99), Some(53_248));
+        assert_eq!(sum.write_times.percentile(50), None);
+        assert_eq!(slow.take(0), LoadReport::default());
+    }
+
+    #[test]
+    fn a_percentile_is_wrong_by_at_most_an_eighth() {
+        for micros in (3..16).flat_map(|power| [3_u64.pow(power), 2_u64.pow(power)]) {
+            let mut times = Durations::default();
+            times.add(&[(bin_of(Duration::from_micros(micros)), 1)]);
+            let found = times.percentile(50).unwrap();
+            assert!(found.abs_diff(micros) <= micros / 8, "{found} for {micros}");
+        }
+        assert_eq!(bin_of(Duration::MAX), BINS - 1);
+    }
+
+    #[test]
+    fn the_history_is_bounded_whatever_the_clocks_say() {
+        let load = Load::new();
+        for second in (0..2_000).chain([u64::MAX]) {
+            load.note(1_000, NodeId::new(1), &load.take(second));
+        }
+        let kept = 1_000 - KEPT_SECONDS..=1_000 + AHEAD_SECONDS;
+        assert!(load.history().into_keys().eq(kept));
+    }
+}
