@@ -143,7 +143,10 @@ fn buckets_have_sizes_and_lead_to_keys_items_and_siblings() {
         (100..220).map(|at| put(&format!("k{at}"), "v")),
     );
     dev.ok(&words("delete default k100"));
-    let item = |key, at: u32, value| json!({ "op": "put", "key": key, "sort": at.to_string(), "value": value });
+    let item = |key, at: u32, value| {
+        let sort = at.to_string();
+        json!({ "op": "put", "key": key, "sort": sort, "value": value })
+    };
     let more = [item("bob", 10, "tea"), item("ann", 39, "ink")];
     batch(
         &dev,

@@ -71,15 +71,15 @@ export class Keys {
     const [list, status] = [el("ul", { class: "choices" }), el("p", { role: "status" })];
     let cursor = "";
     const more = button("quiet", async () => {
-      const before = list.children.length;
       more.disabled = true;
       status.className = "empty small";
       say(status, "Reading …");
       try {
-        for (let pages = 0; pages < PAGES_MAX && cursor !== null && list.children.length === before; pages++) {
+        for (let pages = 0; pages < PAGES_MAX; pages++) {
           const [rows, next] = await page(encodeURIComponent(cursor));
           list.append(...rows);
           cursor = next;
+          if (cursor === null || rows.length) break;
         }
         const shown = list.children.length;
         say(status, cursor !== null ? `${shown} so far.` : shown ? `${shown} in all.` : none);
