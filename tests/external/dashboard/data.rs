@@ -206,6 +206,15 @@ fn hostile_keys_and_values_are_only_text_and_fit_a_phone() {
         json!({ "op": "put", "key_base64": "/wBr", "value_base64": "AP88Yj4=" }),
     ];
     batch(&dev, &mut browser, "default", puts);
+    let html = json!({
+        "method": "PUT",
+        "headers": { "Authorization": format!("Bearer {}", dev.token()), "Content-Type": "text/html" },
+        "body": HOSTILE,
+    });
+    let status = browser.eval(&format!(
+        "fetch('/kv/default/page', {html}).then((it) => it.status)"
+    ));
+    assert_eq!(status, json!(200));
 
     // A token that can only read is enough.
     let made = dev
@@ -217,12 +226,13 @@ fn hostile_keys_and_values_are_only_text_and_fit_a_phone() {
         made["token"].as_str().unwrap()
     ));
     until_shown(&mut browser, "seen", "seen by n2");
-    until_size(&mut browser, "default", ["5", "", "24 KiB"]);
+    until_size(&mut browser, "default", ["6", "", "24 KiB"]);
     press(&mut browser, "buckets", "default");
     for (key, value) in [
         (HOSTILE, HOSTILE),
         ("a\\u{202e}b\\u{a}", "gnp\\u{202e}.exe\nline"),
         ("..", "dots"),
+        ("page", "text/html"),
         ("\\xff\\x00k", "00 ff 3c 62 3e"),
         ("WWW", "Only the first 16\u{202f}000 characters are shown."),
     ] {
