@@ -40,7 +40,6 @@ mod join;
 mod lane;
 mod link;
 mod listener;
-mod load;
 mod metrics;
 mod pool;
 mod process;

@@ -9,6 +9,7 @@ mod cluster;
 mod family;
 mod gossip;
 mod hints;
+pub(super) mod load;
 mod reads;
 
 use std::{
@@ -40,9 +41,9 @@ use self::{
     family::{Label, family, single},
     gossip::GossipMetrics,
     hints::HintMetrics,
+    load::Load,
     reads::Reads,
 };
-use crate::load::Load;
 
 /// The kinds of requests that metrics distinguish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,4 +1,4 @@
-//! Exchanges [load reports](crate::load) with the peers, past the node's state machine.
+//! Exchanges [load reports](crate::metrics::load) with the peers, past the node's state machine.
 
 use std::{sync::Arc, time::Duration};
 

@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::load::{ClusterSecond, Durations, KEPT_SECONDS};
+use crate::metrics::load::{ClusterSecond, Durations, KEPT_SECONDS};
 
 /// The number of seconds that are shown.
 const SHOWN_SECONDS: u64 = 300;
