@@ -10,6 +10,7 @@ mod family;
 mod gossip;
 mod hints;
 pub(super) mod load;
+mod op;
 mod reads;
 
 use std::{
@@ -29,11 +30,10 @@ use prometheus_client::{
     },
     registry::{Registry, Unit},
 };
-use quorate_wire::{ErrorCode, Limit, Request, Response};
+use quorate_wire::{ErrorCode, Limit, Response};
 
 use quorate_core::cluster::hedging::Hedging;
 
-pub(super) use self::cluster::ClusterState;
 use self::{
     answers::AnswerMetrics,
     background::Background,
@@ -42,52 +42,10 @@ use self::{
     gossip::GossipMetrics,
     hints::HintMetrics,
     load::Load,
+    op::OPS,
     reads::Reads,
 };
-
-/// The kinds of requests that metrics distinguish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Op {
-    Get = 0,
-    Put = 1,
-    Delete = 2,
-    Keys = 3,
-    Query = 4,
-    Admin = 5,
-    Wait = 6,
-    Feed = 7,
-}
-
-const OPS: [(Op, &str); 8] = [
-    (Op::Get, "get"),
-    (Op::Put, "put"),
-    (Op::Delete, "delete"),
-    (Op::Keys, "keys"),
-    (Op::Query, "query"),
-    (Op::Admin, "admin"),
-    (Op::Wait, "wait"),
-    (Op::Feed, "feed"),
-];
-
-impl Op {
-    pub(super) const fn of(request: &Request) -> Self {
-        match request {
-            Request::Get(_) => Self::Get,
-            Request::Put(_) => Self::Put,
-            Request::Delete(_) => Self::Delete,
-            Request::Keys(_) => Self::Keys,
-            Request::Query(_) => Self::Query,
-            Request::Wait(_) => Self::Wait,
-            Request::Feed(_) => Self::Feed,
-            Request::Explain(_)
-            | Request::Bucket(_)
-            | Request::Ring
-            | Request::Status
-            | Request::Maintenance(_)
-            | Request::RingChange(_) => Self::Admin,
-        }
-    }
-}
+pub(super) use self::{cluster::ClusterState, op::Op};
 
 /// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its
 /// client.

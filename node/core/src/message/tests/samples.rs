@@ -60,7 +60,7 @@ pub(super) fn samples() -> Vec<Message> {
         vec![Message::Redis {
             note: Bytes::from_static(b"note"),
         }],
-        vec![Message::Load(Box::new(crate::message::LoadReport {
+        vec![Message::Load(Box::new(LoadReport {
             second: 1,
             reads: 2,
             read_times: vec![(40, 2)],
