@@ -1,0 +1,148 @@
+"""A shop that needs no other database. Against `quorate dev`:
+
+    python client/python/examples/shop.py "$(cat quorate-dev/http.token)" http://127.0.0.1:8400
+
+Carts, orders, likes and sessions go on working on both sides of a cut network, and add up afterwards.
+The worker and the nightly report need a majority of the nodes.
+"""
+
+import json
+import secrets
+import sys
+from collections import Counter
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from quorate_client import Client
+
+SESSION_SECONDS = 30 * 60
+JSON = "application/json"
+
+
+def install(db: Client) -> None:
+    """Creates the buckets. It can be run again."""
+    db.put_bucket("users", mode="lww")
+    db.put_index("users", "by-email", "/email")
+    db.put_bucket("sessions", ttl=SESSION_SECONDS)
+    db.put_bucket("carts", mode="counter", sorted=True)  # user, product: quantity
+    db.put_bucket("orders", sorted=True, feed=24 * 3600)  # user, time: the products
+    db.put_bucket("likes", mode="counter")
+    db.put_bucket("sales", mode="lww", sorted=True)  # day, order: the products
+    db.put_bucket("jobs", mode="strong")  # locks, the worker's cursor, reports
+
+
+@dataclass
+class Shop:
+    db: Client
+    quorum: int = 2
+    """How many replicas a customer waits for. With 1, even a node that is alone goes on selling."""
+
+    def register(self, name: str, email: str) -> str:
+        user = secrets.token_hex(8)
+        profile = json.dumps({"name": name, "email": email})
+        self.db.put("users", user, profile, content_type=JSON, w=self.quorum)
+        return user
+
+    def log_in(self, email: str) -> str:
+        """Returns a new session. A real shop would send it to the address, as a link."""
+        for user in self.db.find("users", "by-email", email, limit=1, r=self.quorum):
+            session = secrets.token_urlsafe()
+            self.db.put("sessions", session, user.key, w=self.quorum)
+            return session
+        raise PermissionError(f"nobody has the address {email}")
+
+    def log_out(self, session: str) -> None:
+        # A racing request would undo a delete. An empty sibling stays, and ends the session.
+        self.db.put("sessions", session, "", ttl=30 * 24 * 3600, w=self.quorum)
+
+    def user(self, session: str) -> str:
+        """Returns whose session it is, and keeps it alive."""
+        got = self.db.get("sessions", session, r=self.quorum)
+        if not got.values or not all(got.values):
+            raise PermissionError("please log in")
+        # A put begins the bucket's ttl anew. `renew` would too, but not on a node that is alone.
+        self.db.put("sessions", session, got.values[0], context=got.context, w=self.quorum)
+        return got.values[0].decode()
+
+    def add_to_cart(self, session: str, product: str, quantity: int = 1) -> None:
+        self.db.increment("carts", self.user(session), quantity, sort=product, w=self.quorum)
+
+    def cart(self, session: str) -> dict[str, int]:
+        lines = self.db.items("carts", self.user(session), r=self.quorum)
+        return {line.sort: int(line.value or 0) for line in lines}
+
+    def check_out(self, session: str) -> str:
+        """Turns the cart into an order, and returns the order's number."""
+        user = self.user(session)
+        lines = list(self.db.items("carts", user, r=self.quorum))
+        if not lines:
+            raise ValueError("the cart is empty")
+        # The number sorts by time. Its random end keeps apart two orders of one moment.
+        number = f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}/{secrets.token_hex(4)}"
+        products = json.dumps({line.sort: int(line.value or 0) for line in lines})
+        # The order comes first: a crash here leaves a full cart, but loses no order.
+        self.db.put("orders", user, products, sort=number, content_type=JSON, w=self.quorum)
+        for line in lines:
+            # With its context, a delete removes only what was ordered. What is added meanwhile stays.
+            self.db.delete("carts", user, sort=line.sort, context=line.context, w=self.quorum)
+        return number
+
+    def orders(self, session: str, limit: int = 20) -> list[tuple[str, dict[str, int]]]:
+        """Returns the newest orders first."""
+        orders = self.db.items("orders", self.user(session), reverse=True, limit=limit, r=self.quorum)
+        return [(order.sort, json.loads(order.values[0])) for order in orders]
+
+    def like(self, product: str) -> None:
+        self.db.increment("likes", product, w=self.quorum)
+
+    def likes(self, product: str) -> int:
+        return self.db.count("likes", product, r=self.quorum)
+
+
+def work(db: Client, *, until_current: bool = False) -> None:
+    """Files each order under its day. An order may come twice, and then overwrites itself."""
+    saved = db.get("jobs", "cursor").value
+    for page in db.feed("orders", cursor=saved, until_current=until_current):
+        for order in page.changes:
+            if order.values:
+                db.put("sales", order.sort[:10], order.values[0], sort=order.sort)
+        db.put("jobs", "cursor", page.cursor)
+
+
+def report(db: Client, day: str) -> dict[str, int]:
+    """Sums up the sales of a day. Every server may start this at night: one at a time does the work."""
+    with db.lock("jobs", "nightly") as lock:
+        sold: Counter[str] = Counter()
+        for sale in db.items("sales", day):
+            sold.update(json.loads(sale.values[0]))
+
+        def fenced(reports: list[bytes]) -> str | bytes:
+            # A holder that was paused beyond its lease must not overwrite the report of a later one.
+            if reports and json.loads(reports[0])["token"] > lock.token:
+                return reports[0]
+            return json.dumps({"token": lock.token, "sold": sold})
+
+        db.update("jobs", f"report/{day}", fenced, content_type=JSON)
+    return dict(sold)
+
+
+def main(token: str, *nodes: str) -> None:
+    with Client(nodes or "http://127.0.0.1:8400", token=token) as db:
+        install(db)
+        shop = Shop(db)
+        email = f"anna-{secrets.token_hex(2)}@example.org"
+        shop.register("Anna", email)
+        session = shop.log_in(email)
+        shop.add_to_cart(session, "tea", 2)
+        shop.add_to_cart(session, "milk")
+        print("cart:", shop.cart(session))
+        number = shop.check_out(session)
+        print("orders:", shop.orders(session))
+        shop.like("tea")
+        print("likes of tea:", shop.likes("tea"))
+        work(db, until_current=True)
+        print("sold today:", report(db, number[:10]))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:]) if sys.argv[1:] else sys.exit(__doc__)

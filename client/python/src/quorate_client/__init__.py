@@ -1,0 +1,37 @@
+"""The client of Quorate, a leaderless key-value store. Begin with `Client` or `AsyncClient`."""
+
+from ._clients import AsyncClient, Client
+from ._errors import (
+    BadAnswer,
+    Conflict,
+    Denied,
+    InvalidArgument,
+    LockLost,
+    NotFound,
+    QuorateError,
+    Unavailable,
+    UnknownOutcome,
+    Untrusted,
+)
+from ._lock import Lock
+from ._results import FeedPage, Got, Sibling, Written
+
+__all__ = [
+    "AsyncClient",
+    "BadAnswer",
+    "Client",
+    "Conflict",
+    "Denied",
+    "FeedPage",
+    "Got",
+    "InvalidArgument",
+    "Lock",
+    "LockLost",
+    "NotFound",
+    "QuorateError",
+    "Sibling",
+    "Unavailable",
+    "UnknownOutcome",
+    "Untrusted",
+    "Written",
+]

@@ -1,0 +1,77 @@
+"""Operations on buckets and indexes. Changes need a token with the role `admin`."""
+
+import json
+from typing import Literal, TypedDict, Unpack
+
+from ._call import Cluster, Reply, Request, Steps, call, millis, path
+from ._results import Json
+
+
+class Settings(TypedDict, total=False):
+    mode: Literal["siblings", "lww", "counter", "strong"]
+    sorted: bool
+    n: int
+    placement: str
+    r: int
+    w: int
+    pr: int
+    pw: int
+    sloppy: bool
+    value_bytes_max: int
+    siblings_warn: int
+    siblings_max: int
+
+
+def buckets(cluster: Cluster) -> Steps[list[Json]]:
+    """Returns the name and the settings of each bucket."""
+    return call(cluster, Request("GET", "/v1/buckets"), lambda body, _: list(body["buckets"]))
+
+
+def get_bucket(cluster: Cluster, name: str) -> Steps[Json]:
+    """Returns the settings of a bucket."""
+    return call(cluster, Request("GET", path("/v1/buckets", name)), _bucket_of)
+
+
+def put_bucket(
+    cluster: Cluster,
+    name: str,
+    *,
+    ttl: float | None = None,
+    feed: float | None = None,
+    **settings: Unpack[Settings],
+) -> Steps[Json]:
+    """Creates a bucket, or changes the given settings. `feed` is how long changes are kept, in seconds."""
+    given = {"ttl_ms": ttl, "feed_ms": feed}
+    times = {field: millis(seconds) for field, seconds in given.items() if seconds is not None}
+    return call(cluster, _put(path("/v1/buckets", name), {**settings, **times}), _bucket_of)
+
+
+def delete_bucket(cluster: Cluster, name: str) -> Steps[None]:
+    """Drops a bucket with all its keys."""
+    return call(cluster, Request("DELETE", path("/v1/buckets", name)), _done)
+
+
+def put_index(cluster: Cluster, bucket: str, name: str, pointer: str, *, number: bool = False) -> Steps[None]:
+    """Creates an index on a field of JSON values, such as "/email". Nodes build it in the background."""
+    body = {"pointer": pointer, "kind": "number" if number else "text"}
+    return call(cluster, _put(path("/v1/buckets", bucket, "indexes", name), body), _done)
+
+
+def delete_index(cluster: Cluster, bucket: str, name: str) -> Steps[None]:
+    """Drops an index."""
+    return call(cluster, Request("DELETE", path("/v1/buckets", bucket, "indexes", name)), _done)
+
+
+def _put(path: str, body: Json) -> Request:
+    return Request("PUT", path, headers={"Content-Type": "application/json"}, body=json.dumps(body).encode())
+
+
+def _bucket_of(body: Json, _: Reply) -> Json:
+    if "mode" not in body:
+        raise ValueError("no bucket")
+    return body
+
+
+def _done(_: Json, reply: Reply) -> None:
+    if not 200 <= reply.status < 300:
+        raise ValueError("no success")

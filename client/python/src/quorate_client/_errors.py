@@ -1,0 +1,92 @@
+"""Errors. Only after `UnknownOutcome` may a write have been applied."""
+
+
+class QuorateError(Exception):
+    """An operation has failed. The text says what happened, and what to do."""
+
+    maybe_applied = False
+    """False if the write was certainly not applied."""
+
+    code = "internal"
+    """The kind of the error, in the words of the command line and of HTTP."""
+
+    limit: str | None = None
+    """The name of the resource limit that has caused the error, if one has."""
+
+
+class UnknownOutcome(QuorateError):
+    """The write may have been applied, or may still be. `__cause__` is the last failure."""
+
+    maybe_applied = True
+    code = "unknown_outcome"
+
+    op_id: str | None = None
+    """Repeat the call unchanged with `again=op_id`, and it is applied once. If None, read the key instead."""
+
+
+class Unavailable(QuorateError):
+    """Too few nodes are within reach, or they are busy. Try again later."""
+
+    code = "unavailable"
+
+
+class Conflict(QuorateError):
+    """The key is not in the state that the call needs: for example, a condition does not hold."""
+
+    code = "conflict"
+
+
+class LockLost(Conflict):
+    """Somebody else may have had the lock before its block ended. The block's writes are not undone."""
+
+
+class NotFound(QuorateError):
+    """There is no such bucket or index, or no value to renew. A read of a missing key is no error."""
+
+    code = "not_found"
+
+
+class InvalidArgument(QuorateError):
+    """The call is wrong, and would fail again."""
+
+    code = "invalid_argument"
+
+
+class Denied(QuorateError):
+    """The node refuses the token, its role, or the host name."""
+
+    code = "denied"
+
+
+class Untrusted(QuorateError):
+    """The client does not trust the node's certificate. Nothing was sent."""
+
+    code = "untrusted"
+
+
+class BadAnswer(QuorateError):
+    """Something other than a node has answered a read. A write ends with `UnknownOutcome` instead."""
+
+    code = "bad_answer"
+
+
+BY_CODE: dict[str, type[QuorateError]] = {
+    "bad_context": InvalidArgument,
+    "conflict": Conflict,
+    "counter_full": Conflict,
+    "denied": Denied,
+    "index_building": Unavailable,
+    "internal": QuorateError,
+    "invalid_argument": InvalidArgument,
+    "not_available_yet": InvalidArgument,
+    "not_found": NotFound,
+    "op_id_reused": Conflict,
+    "overloaded": Unavailable,
+    "resync": Conflict,
+    "stale": Unavailable,
+    "too_many_siblings": Conflict,
+    "unavailable": Unavailable,
+    "unknown_bucket": NotFound,
+    "unknown_index": NotFound,
+    "unknown_outcome": UnknownOutcome,
+}

@@ -1,0 +1,35 @@
+"""One cluster of three nodes serves all tests. Each test uses keys of its own, and repairs what it breaks."""
+
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from harness import Dev
+from quorate_client import Client
+
+
+@pytest.fixture(scope="session")
+def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
+    if "QUORATE" not in os.environ:
+        pytest.exit("set QUORATE to the path of the program, for example target/debug/quorate")
+    dev = Dev(tmp_path_factory.mktemp("cluster"), nodes=3)
+    try:
+        dev.run("bucket", "create", "strong", "--mode", "strong")
+        dev.run("bucket", "create", "counters", "--mode", "counter")
+        dev.run("bucket", "create", "latest", "--mode", "lww")
+        dev.run("bucket", "create", "sorted", "--sorted")
+        yield dev
+    finally:
+        dev.dev("stop")
+
+
+@pytest.fixture
+def db(dev: Dev) -> Iterator[Client]:
+    with dev.client() as db:
+        yield db
+
+
+@pytest.fixture
+def key(request: pytest.FixtureRequest) -> str:
+    return str(request.node.name)

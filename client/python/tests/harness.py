@@ -1,0 +1,121 @@
+"""Real nodes, started by `quorate dev`, and a proxy that damages what they answer."""
+
+import os
+import random
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Literal
+
+import httpx
+
+from quorate_client import Client
+
+# Long enough for a loaded machine. No test waits this long unless it fails.
+PATIENCE = 60
+
+
+class Dev:
+    """A cluster in a directory."""
+
+    def __init__(self, directory: Path, nodes: int) -> None:
+        self.directory = directory
+        for attempt in range(5):
+            # Others may use these ports, so try several.
+            self.directory, port = directory / str(attempt), random.randrange(10_000, 30_000)
+            start = f"--nodes {nodes} --base-port {port} --base-http {port + 10} --base-redis {port + 20}"
+            try:
+                self.dev(f"{start} --detach")
+                break
+            except subprocess.CalledProcessError:
+                if attempt == 4:
+                    raise
+        self.nodes = [f"http://127.0.0.1:{port + 10 + number}" for number in range(nodes)]
+        self.token = (self.directory / "http.token").read_text()
+        self.ca = self.directory / "ca" / "ca.pem"
+
+    def run(self, *words: str | Path) -> str:
+        environment = os.environ | {"QUORATE_PROFILE": str(self.directory / "client.toml")}
+        command = [os.environ["QUORATE"], *words]
+        return subprocess.run(command, env=environment, check=True, text=True, stdout=subprocess.PIPE).stdout
+
+    def dev(self, line: str) -> None:
+        self.run("dev", *line.split(), "--dir", self.directory)
+
+    def settle(self) -> None:
+        """Waits until all nodes see each other, and all replicas agree."""
+
+        def sees_all(node: str) -> bool:
+            return httpx.get(f"{node}/health/quorum", timeout=PATIENCE, trust_env=False).text.endswith(
+                "members\n"
+            )
+
+        until(lambda: all(sees_all(node) for node in self.nodes))
+        self.run("repair", "--wait")
+
+    def client(self, *nodes: str, timeout: float = PATIENCE) -> Client:
+        return Client(nodes or self.nodes, token=self.token, timeout=timeout, shuffle=False)
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+@dataclass
+class Proxy:
+    """Passes requests on to a node. To those with one of `methods`, it does not pass the answer back."""
+
+    fault: Literal["hang up", "html", "html 200", "other json"]
+    methods: tuple[str, ...] = ("GET", "PUT", "POST", "DELETE")
+    meanwhile: Callable[[], object] = lambda: None
+    """Runs after the node has answered, and before the client sees the fault."""
+    address: str = ""
+    spoiled: list[httpx.Request] = field(default_factory=list)
+
+    @contextmanager
+    def before(self, node: str) -> Iterator["Proxy"]:
+        proxy = self
+
+        class Handler(BaseHTTPRequestHandler):
+            def relay(self) -> None:
+                body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+                answer = upstream.request(
+                    self.command, node + self.path, headers=self.headers.items(), content=body
+                )
+                status, kind, body = answer.status_code, "application/json", answer.content
+                if self.command in proxy.methods:
+                    proxy.spoiled.append(answer.request)
+                    proxy.meanwhile()
+                    if proxy.fault == "hang up":
+                        return
+                    status, kind, body = {
+                        "html": (502, "text/html", b"<html>Bad Gateway</html>"),
+                        "html 200": (200, "text/html", b"<html>Please log in</html>"),
+                        "other json": (404, "application/json", b'{"message": "no route"}'),
+                    }[proxy.fault]
+                self.send_response_only(status)
+                self.send_header("Content-Type", kind)
+                self.end_headers()
+                self.wfile.write(body)
+
+            do_GET = do_PUT = do_POST = do_DELETE = relay
+
+        upstream = httpx.Client(timeout=PATIENCE, trust_env=False)
+        with upstream, ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+            self.address = f"http://127.0.0.1:{server.server_port}"
+            threading.Thread(target=server.serve_forever, args=[0.02]).start()
+            try:
+                yield self
+            finally:
+                server.shutdown()
+
+    def op_ids(self) -> set[str]:
+        return {request.headers["X-Quorate-Op-Id"] for request in self.spoiled}

@@ -1,0 +1,205 @@
+"""Nodes that die or hang, answers that are lost, and bad input."""
+
+import ssl
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from threading import Event
+from typing import Any
+
+import pytest
+
+from harness import PATIENCE, Dev, Proxy, until
+from quorate_client import (
+    BadAnswer,
+    Client,
+    Denied,
+    InvalidArgument,
+    Unavailable,
+    UnknownOutcome,
+    Untrusted,
+)
+
+WRITES = ("PUT", "POST", "DELETE")
+
+
+def test_each_write_counts_once_while_the_node_in_use_is_killed(dev: Dev, db: Client, key: str) -> None:
+    done, stop = [0] * 3, Event()
+
+    def write(writer: int) -> None:
+        while not stop.is_set():
+            db.increment("counters", f"{key}{writer}")
+            db.increment("strong", f"{key}{writer}")
+            db.put("sorted", f"{key}{writer}", "v", sort=str(done[writer]))
+            done[writer] += 1
+
+    db.put_bucket("killed", feed=3600)
+    feed = db.feed("killed")
+    next(feed)
+    with ThreadPoolExecutor() as threads, db.lock("strong", key, lease=PATIENCE):
+        writers = [threads.submit(write, writer) for writer in range(3)]
+        try:
+            until(lambda: min(done) >= 5)
+            dev.dev("node kill n1")
+            before = max(done)
+            until(lambda: min(done) >= before + 5 or any(writer.done() for writer in writers))
+            db.put("killed", "after", "v")
+            assert any(change.key == "after" for page in feed for change in page.changes)
+        finally:
+            stop.set()
+            dev.dev("node start n1")
+    dev.settle()
+    for writer, rounds in enumerate(done):
+        writers[writer].result()
+        assert db.count("counters", f"{key}{writer}") == rounds
+        assert db.count("strong", f"{key}{writer}") == rounds
+        assert [item.values for item in db.items("sorted", f"{key}{writer}")] == [[b"v"]] * rounds
+
+
+def test_a_node_that_hangs_is_left(dev: Dev, db: Client, key: str) -> None:
+    dev.dev("node pause n1")
+    try:
+        db.increment("counters", key, timeout=15)
+    finally:
+        dev.dev("node resume n1")
+    dev.settle()
+    assert db.count("counters", key) == 1
+
+
+def test_updates_go_on_on_both_sides_of_a_cut(dev: Dev, db: Client, key: str) -> None:
+    db.put("default", key, "a", w=3, pw=3)
+    dev.dev("cut n3")
+    try:
+        db.update("default", key, lambda values: values[0] + b"b")
+        dev.client(dev.nodes[2], timeout=10).update("default", key, lambda values: values[0] + b"c", r=1, w=1)
+    finally:
+        dev.dev("heal")
+    dev.settle()
+    assert sorted(db.get("default", key).values) == [b"ab", b"ac"]
+
+
+@pytest.mark.parametrize("fault", ["hang up", "html"])
+def test_a_write_whose_answer_is_lost_is_applied_once(dev: Dev, db: Client, key: str, fault: Any) -> None:
+    with Proxy(fault, WRITES).before(dev.nodes[0]) as proxy:
+
+        def through_proxy() -> Client:
+            return dev.client(proxy.address, dev.nodes[1])
+
+        assert {through_proxy().put("default", key, "v").op_id} == proxy.op_ids()
+        for bucket in ("counters", "strong"):
+            through_proxy().increment(bucket, key, 5)
+        for bucket in ("default", "strong"):
+            through_proxy().update(bucket, f"{key}/update", lambda values: b"".join(values) + b"x")
+    assert len(proxy.spoiled) == 5
+    assert db.get("default", key, r=3).values == [b"v"]
+    assert db.count("counters", key, r=3) == db.count("strong", key) == 5
+    assert (
+        db.get("default", f"{key}/update", r=3).values == db.get("strong", f"{key}/update").values == [b"x"]
+    )
+
+
+@pytest.mark.parametrize("bucket", ["default", "strong"])
+def test_a_retried_delete_spares_a_newer_value(dev: Dev, db: Client, key: str, bucket: str) -> None:
+    db.put(bucket, key, "old")
+    with Proxy("hang up", WRITES, lambda: db.put(bucket, key, "new")).before(dev.nodes[0]) as proxy:
+        dev.client(proxy.address, dev.nodes[1]).delete(bucket, key)
+    assert db.get(bucket, key).values == [b"new"]
+
+
+@pytest.mark.parametrize("fault", ["html", "html 200", "other json"])
+def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str, fault: Any) -> None:
+    with Proxy(fault).before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
+        with pytest.raises(BadAnswer, match="proxy"):
+            behind.get("default", key)
+        proxy.spoiled.clear()
+        with pytest.raises(UnknownOutcome, match="proxy") as unknown:
+            behind.increment("counters", key)
+    assert unknown.value.maybe_applied and isinstance(unknown.value.__cause__, BadAnswer)
+    assert proxy.op_ids() == {unknown.value.op_id}
+    assert [request.url.params.get("retry") for request in proxy.spoiled] == [None, "true", "true"]
+    db.increment("counters", key, again=unknown.value.op_id)
+    assert db.count("counters", key, r=3) == 1
+
+
+def test_a_write_that_has_read_first_offers_no_id_to_repeat_it(dev: Dev, db: Client, key: str) -> None:
+    with Proxy("html", WRITES).before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
+        with pytest.raises(UnknownOutcome, match="Read before") as update:
+            behind.update("default", key, lambda values: b"".join(values) + b"x")
+        assert len(proxy.op_ids()) == 1 and db.get("default", key).values == [b"x"]
+        with pytest.raises(UnknownOutcome, match="Read before") as delete:
+            behind.delete("default", key)
+    assert update.value.op_id is None and delete.value.op_id is None
+
+
+def test_a_later_refusal_does_not_make_a_write_not_applied(dev: Dev, db: Client, key: str) -> None:
+    db.put_bucket("brief")
+    proxy = Proxy("hang up", WRITES, lambda: db.delete_bucket("brief"))
+    with proxy.before(dev.nodes[0]), pytest.raises(UnknownOutcome, match="no bucket"):
+        dev.client(proxy.address, dev.nodes[1]).put("brief", key, "v")
+
+
+def test_all_nodes_down() -> None:
+    db = Client(["http://127.0.0.1:1", "http://127.0.0.1:2"], token="t", timeout=0.3)
+    with pytest.raises(Unavailable, match="127.0.0.1:.*refused.*Check") as down:
+        db.put("default", "k", "v")
+    assert not down.value.maybe_applied
+    with pytest.raises(Unavailable):
+        next(db.feed("default", patience=0))
+    with pytest.raises(Unavailable), db.lock("strong", "k", wait=0):
+        pass
+    with pytest.raises(UnknownOutcome):
+        db.put("default", "k", "v", again="01a2bf0a8242794b984a16e24c95d53f")
+
+
+def test_a_wrong_token(dev: Dev, db: Client, key: str) -> None:
+    with pytest.raises(Denied, match="token") as denied:
+        Client(dev.nodes, token="wrong").put("default", key, "v")
+    assert not denied.value.maybe_applied and db.get("default", key).values == []
+
+
+def test_tls_trusts_only_the_given_authority(dev: Dev, key: str, tmp_path: Path) -> None:
+    nodes = [node.replace("http:", "https:") for node in dev.nodes]
+    dev.run("tls", "ca", "--out", tmp_path / "other")
+    for other in (tmp_path / "other" / "ca.pem", None):
+        with pytest.raises(Untrusted, match="authority"):
+            Client(nodes, token=dev.token, ca=other).put("default", key, "untrusted")
+    Client(nodes, token=dev.token, ca=dev.ca).put("default", key, "trusted")
+    strict = ssl.create_default_context(cafile=dev.ca)
+    strict.verify_flags |= ssl.VERIFY_X509_STRICT  # The default from Python 3.13 on.
+    assert Client(nodes, token=dev.token, ca=strict).get("default", key).values == [b"trusted"]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"nodes": []},
+        {"nodes": "127.0.0.1:8400"},
+        {"nodes": "http://db:port"},
+        {"token": "two\nlines"},
+        {"ca": "missing.pem"},
+        {"nodes": "http://db:8400", "ca": __file__},
+    ],
+)
+def test_a_wrong_setting_is_refused_at_once(wrong: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument):
+        Client(**{"nodes": "https://db:8400", "token": "t", **wrong})
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"key": ""},
+        {"key": "k" * 100_000},
+        {"value": bytes(2 << 20)},
+        {"value": bytes(20 << 20)},
+        {"context": "nonsense"},
+        {"content_type": "a\r\nb"},
+        {"ttl": -1},
+        {"timeout": 0},
+        {"w": 9},
+        {"misspelt": 1},
+    ],
+    ids=lambda wrong: next(iter(wrong)),
+)
+def test_a_wrong_write_is_refused(db: Client, key: str, wrong: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument):
+        db.put(**{"bucket": "default", "key": key, "value": "v", **wrong})

@@ -1,0 +1,66 @@
+"""The example shop, on a cluster of its own."""
+
+from collections.abc import Iterator
+
+import pytest
+
+import shop
+from harness import Dev
+from quorate_client import Unavailable
+from shop import Shop
+
+
+@pytest.fixture(scope="module")
+def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
+    dev = Dev(tmp_path_factory.mktemp("shop"), nodes=3)
+    yield dev
+    dev.dev("stop")
+
+
+def test_every_order_and_every_like_outlasts_a_cut(dev: Dev) -> None:
+    db = dev.client(*dev.nodes[:2])
+    shop.install(db)
+    west, east = Shop(db), Shop(dev.client(dev.nodes[2]), quorum=1)
+    placed: dict[str, dict[str, int]] = {}
+
+    def buy(side: Shop, session: str, product: str, quantity: int) -> None:
+        side.add_to_cart(session, product, quantity)
+        placed[side.check_out(session)] = {product: quantity}
+        side.like("tea")
+
+    west.register("Anna", "anna@example.org")
+    anna = west.log_in("anna@example.org")
+    buy(west, anna, "tea", 1)
+    shop.work(db, until_current=True)
+    dev.settle()
+
+    dev.dev("cut n3")
+    again = east.log_in("anna@example.org")
+    for quantity in range(1, 4):
+        buy(west, anna, "tea", quantity)
+        buy(east, again, "milk", quantity)
+    west.add_to_cart(anna, "jam")
+    east.add_to_cart(anna, "jam", 2)
+    assert (west.likes("tea"), east.likes("tea")) == (4, 4), "each side knows only its own"
+    shop.work(db, until_current=True)
+    with pytest.raises(Unavailable), dev.client(dev.nodes[2], timeout=1).lock("jobs", "nightly", wait=0):
+        pass
+
+    dev.dev("heal")
+    dev.settle()
+    for side in (west, east):
+        assert side.orders(again) == sorted(placed.items(), reverse=True)
+        assert side.likes("tea") == len(placed) == 7
+        assert side.cart(anna) == {"jam": 3}
+    shop.work(db, until_current=True)
+    reports = [shop.report(db, day) for day in {number[:10] for number in placed}]
+    assert [sum(report.get(product, 0) for report in reports) for product in ("tea", "milk")] == [7, 6]
+    west.log_out(anna)
+    with pytest.raises(PermissionError):
+        west.cart(anna)
+
+
+def test_the_demonstration_runs(dev: Dev, capsys: pytest.CaptureFixture[str]) -> None:
+    shop.main(dev.token, *dev.nodes)
+    printed = capsys.readouterr().out
+    assert "cart: {'milk': 1, 'tea': 2}" in printed and "sold today: {" in printed
