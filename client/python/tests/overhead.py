@@ -14,6 +14,7 @@ token, node = sys.argv[1:]
 db, value = Client(node, token=token), bytes(range(32, 127))
 bare = httpx.Client(base_url=node, headers={"Authorization": f"Bearer {token}"})
 db.put_bucket("overhead", mode="lww")
+db.put("overhead", "k", value)  # Retries until a node that has just started takes writes.
 calls: dict[str, Callable[[], object]] = {
     "put httpx": lambda: bare.put("/kv/overhead/k", content=value).raise_for_status(),
     "put client": lambda: db.put("overhead", "k", value),
