@@ -1,5 +1,6 @@
 """Measures what the client adds to a request, beside a bare `httpx.Client`: `overhead.py TOKEN NODE`."""
 
+import random
 import statistics
 import sys
 import time
@@ -22,8 +23,8 @@ calls: dict[str, Callable[[], object]] = {
     "get client": lambda: db.get("overhead", "k"),
 }
 elapsed, busy = defaultdict(list), defaultdict(list)
-for _ in range(1000):  # In turns, so that other load on the machine slows all alike.
-    for name, call in calls.items():
+for _ in range(1000):  # In random turns, so that other load on the machine slows all alike.
+    for name, call in random.sample(list(calls.items()), len(calls)):
         began, began_busy = time.perf_counter(), time.thread_time()
         call()
         busy[name].append((time.thread_time() - began_busy) * 1000)
