@@ -18,7 +18,7 @@ services:
   n1:
     <<: *node
     command: [serve, --config, /etc/quorate/node.toml, --name, n1, --advertise, "n1:7400"]
-    ports: ["127.0.0.1:8400:8400"] # health, metrics, dashboard, data; not encrypted
+    ports: ["127.0.0.1:8400:8400"] # health, metrics, dashboard, data; http and https
     volumes: ["./node.toml:/etc/quorate/node.toml:ro", "n1-tls:/etc/quorate/tls:ro", "n1-data:/var/lib/quorate"]
   n2:
     <<: *node

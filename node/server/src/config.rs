@@ -50,7 +50,7 @@ pub struct NodeConfig {
     /// The address that other nodes and clients use, if it is not `listen`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
-    /// The address for HTTP, `IP:PORT`. HTTP is unencrypted, and the default is on loopback.
+    /// The address for HTTP and HTTPS, `IP:PORT`. The default is on loopback.
     #[serde(default = "default_http")]
     pub http: String,
     /// The address for Redis clients, `IP:PORT`. Without it there is no Redis interface.
