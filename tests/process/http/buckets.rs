@@ -57,3 +57,37 @@ fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
     assert_eq!(web.delete("/v1/buckets/people", &[]).status, 204);
     assert_eq!(web.get("/v1/buckets/people", &[]).code(), "unknown_bucket");
 }
+
+#[test]
+fn a_node_without_a_majority_accepts_the_declaration_of_what_exists() {
+    let dev = Dev::start();
+    let web = HttpClient::of(&dev, 1);
+    let put = |path: &str, body: &str| {
+        web.put(&format!("/v1/buckets/{path}"), body.as_bytes(), &[])
+            .status
+    };
+    let (settings, email) = (
+        r#"{"mode": "lww", "sorted": false}"#,
+        r#"{"pointer": "/email"}"#,
+    );
+    assert_eq!(
+        [
+            put("people", settings),
+            put("people/indexes/by-email", email)
+        ],
+        [201, 201]
+    );
+    dev.node("kill", 2);
+    dev.node("kill", 3);
+    assert_eq!(
+        [
+            put("people", settings),
+            put("people/indexes/by-email", email)
+        ],
+        [200, 200]
+    );
+    assert_eq!(
+        [put("people", r#"{"r": 3}"#), put("others", "{}")],
+        [503, 503]
+    );
+}

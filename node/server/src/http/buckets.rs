@@ -63,6 +63,13 @@ pub(super) async fn put(
                 changed => Ok(answer(StatusCode::OK, changed?)),
             }
         }
+        // Without a majority, an application can still start if its bucket is as it declares it.
+        Err(error) if error.is_passing() => {
+            match ask(&web, &principal, BucketRequest::Show { name }).await {
+                Ok(bucket) if has_settings(&bucket, &options) => Ok(answer(StatusCode::OK, bucket)),
+                Ok(_) | Err(_) => Err(error),
+            }
+        }
         Err(error) => Err(error),
     }
 }
@@ -95,7 +102,7 @@ pub(super) async fn put_index(
     let create = BucketChange::CreateIndex(index.clone()).of(&bucket);
     let error = match ask(&web, &principal, create).await {
         Ok(bucket) => return Ok(answer(StatusCode::CREATED, bucket)),
-        Err(error) if error.is_conflict() => error,
+        Err(error) if error.is_conflict() || error.is_passing() => error,
         Err(error) => return Err(error),
     };
     let bucket = ask(&web, &principal, BucketRequest::Show { name: bucket }).await?;
@@ -122,7 +129,15 @@ pub(super) async fn remove_index(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) fn names<T>(path: Names<T>) -> Result<T, HttpError> {
+pub(super) fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
+    let (mut has, wanted) = (view::json(BucketView::new(bucket)), view::json(options));
+    // The view leaves these out if they are off.
+    (has["sorted"], has["feed_ms"]) = (bucket.sorted.into(), bucket.feed_ms.into());
+    let mut wanted = wanted.as_object().into_iter().flatten();
+    wanted.all(|(setting, value)| value.is_null() || has[setting] == *value)
+}
+
+fn names<T>(path: Names<T>) -> Result<T, HttpError> {
     path.map(|path| path.0)
         .map_err(|error| HttpError::bad(error.body_text()))
 }
