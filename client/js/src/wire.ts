@@ -40,6 +40,10 @@ export const invalid = (message: string) => new InvalidError("invalid_argument",
 
 /** Returns a copy, so that each retry sends the same bytes, whatever the caller does with them. */
 export function bytes(given: Bytes): Buffer {
+  // UTF-8 has no form for half of a surrogate pair, so different strings would get the same bytes.
+  if (typeof given === "string" && /\p{Surrogate}/u.test(given)) {
+    throw invalid("a string has half of a surrogate pair; pass bytes instead");
+  }
   if (typeof given === "string" || given instanceof Uint8Array) return Buffer.from(given);
   throw invalid(`keys and values are strings or Uint8Arrays, not ${typeof given}; encode it first`);
 }

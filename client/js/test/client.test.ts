@@ -73,7 +73,7 @@ describe("a client", { timeout: 300_000 }, () => {
     }
     const listed = (await db.keys("bytes").toArray()).map(({ key }) => key).sort(Buffer.compare);
     assert.deepEqual(listed, keys.map((key) => Buffer.from(key)).sort(Buffer.compare));
-    for (const key of [".", "..", ""]) await assert.rejects(db.put("bytes", key, "v"), InvalidError);
+    for (const key of [".", "..", "", "\ud800"]) await assert.rejects(db.put("bytes", key, "v"), InvalidError);
     await assert.rejects(db.put("bytes", "k", {} as string), InvalidError);
     await assert.rejects(db.put("bytes", "k", Buffer.alloc(5 << 20)), InvalidError);
   });

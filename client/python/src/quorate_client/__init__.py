@@ -13,6 +13,7 @@ from ._errors import (
     UnknownOutcome,
     Untrusted,
 )
+from ._keys import ReadOptions, WriteOptions
 from ._lock import Lock
 from ._results import FeedPage, Got, Sibling, Written
 
@@ -29,9 +30,11 @@ __all__ = [
     "LockLost",
     "NotFound",
     "QuorateError",
+    "ReadOptions",
     "Sibling",
     "Unavailable",
     "UnknownOutcome",
     "Untrusted",
+    "WriteOptions",
     "Written",
 ]

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import inspect
 import math
 import os
 import random
@@ -21,6 +22,7 @@ from ._lock import Lock
 
 P = ParamSpec("P")
 T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., object])
 
 # No limit on open connections: requests that wait must not hold up the renewal of a lock.
 _LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=32, keepalive_expiry=30)
@@ -84,10 +86,23 @@ def _failure(send: Send, error: Exception) -> QuorateError:
     return unreachable(why)
 
 
+def _documented_as(operation: Callable[..., object]) -> Callable[[F], F]:
+    """Gives a method the text and the parameters of an operation, as `help` shows them."""
+
+    def decorate(method: F) -> F:
+        cluster, *others = inspect.signature(operation).parameters.values()
+        own = cluster.replace(name="self", annotation=cluster.empty)
+        functools.update_wrapper(method, operation)
+        vars(method)["__signature__"] = inspect.Signature([own, *others])
+        return method
+
+    return decorate
+
+
 def _blocking(
     operation: Callable[Concatenate[Cluster, P], Steps[T]],
 ) -> Callable[Concatenate["Client", P], T]:
-    @functools.wraps(operation)
+    @_documented_as(operation)
     def method(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self._run(operation(self._cluster, *args, **kwargs))
 
@@ -97,7 +112,7 @@ def _blocking(
 def _iterating(
     operation: Callable[Concatenate[Cluster, P], Stream[T]],
 ) -> Callable[Concatenate["Client", P], Iterator[T]]:
-    @functools.wraps(operation)
+    @_documented_as(operation)
     def method(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         steps, result = operation(self._cluster, *args, **kwargs), None
         while step := _next(steps, result):
@@ -112,7 +127,7 @@ def _iterating(
 def _awaiting(
     operation: Callable[Concatenate[Cluster, P], Steps[T]],
 ) -> Callable[Concatenate["AsyncClient", P], Coroutine[Any, Any, T]]:
-    @functools.wraps(operation)
+    @_documented_as(operation)
     async def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> T:
         return await self._run(operation(self._cluster, *args, **kwargs))
 
@@ -122,7 +137,7 @@ def _awaiting(
 def _streaming(
     operation: Callable[Concatenate[Cluster, P], Stream[T]],
 ) -> Callable[Concatenate["AsyncClient", P], AsyncIterator[T]]:
-    @functools.wraps(operation)
+    @_documented_as(operation)
     async def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
         steps, result = operation(self._cluster, *args, **kwargs), None
         while step := _next(steps, result):
