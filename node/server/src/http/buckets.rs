@@ -129,7 +129,7 @@ pub(super) async fn remove_index(
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub(super) fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
+fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
     let (mut has, wanted) = (view::json(BucketView::new(bucket)), view::json(options));
     // The view leaves these out if they are off.
     (has["sorted"], has["feed_ms"]) = (bucket.sorted.into(), bucket.feed_ms.into());
@@ -137,7 +137,7 @@ pub(super) fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool
     wanted.all(|(setting, value)| value.is_null() || has[setting] == *value)
 }
 
-fn names<T>(path: Names<T>) -> Result<T, HttpError> {
+pub(super) fn names<T>(path: Names<T>) -> Result<T, HttpError> {
     path.map(|path| path.0)
         .map_err(|error| HttpError::bad(error.body_text()))
 }
