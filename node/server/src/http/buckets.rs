@@ -54,24 +54,21 @@ pub(super) async fn put(
     let (principal, name) = (web.principal(request.headers())?, names(name)?);
     let options: BucketOptions = body(&web, request).await?;
     let create = BucketChange::Create(options.clone()).of(&name);
-    match ask(&web, &principal, create).await {
-        Ok(bucket) => Ok(answer(StatusCode::CREATED, bucket)),
-        Err(error) if error.is_conflict() => {
-            match ask(&web, &principal, BucketChange::Set(options).of(name)).await {
-                // Then the conflict had another cause.
-                Err(absent) if absent.is_not_found() => Err(error),
-                changed => Ok(answer(StatusCode::OK, changed?)),
-            }
+    let error = match ask(&web, &principal, create).await {
+        Ok(bucket) => return Ok(answer(StatusCode::CREATED, bucket)),
+        Err(error) if error.is_conflict() || error.is_passing() => error,
+        Err(error) => return Err(error),
+    };
+    let show = BucketRequest::Show { name: name.clone() };
+    let bucket = match ask(&web, &principal, show).await {
+        // This needs no majority, so an application can also start on the small side of a cut.
+        Ok(bucket) if has_settings(&bucket, &options) => bucket,
+        Ok(_) if error.is_conflict() => {
+            ask(&web, &principal, BucketChange::Set(options).of(name)).await?
         }
-        // Without a majority, an application can still start if its bucket is as it declares it.
-        Err(error) if error.is_passing() => {
-            match ask(&web, &principal, BucketRequest::Show { name }).await {
-                Ok(bucket) if has_settings(&bucket, &options) => Ok(answer(StatusCode::OK, bucket)),
-                Ok(_) | Err(_) => Err(error),
-            }
-        }
-        Err(error) => Err(error),
-    }
+        Ok(_) | Err(_) => return Err(error),
+    };
+    Ok(answer(StatusCode::OK, bucket))
 }
 
 pub(super) async fn remove(

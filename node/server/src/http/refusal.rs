@@ -66,10 +66,6 @@ impl HttpError {
         self.status == StatusCode::CONFLICT
     }
 
-    pub(super) fn is_not_found(&self) -> bool {
-        self.status == StatusCode::NOT_FOUND
-    }
-
     /// True if the same request may succeed later.
     pub(super) fn is_passing(&self) -> bool {
         self.status == StatusCode::SERVICE_UNAVAILABLE
