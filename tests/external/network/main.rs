@@ -156,8 +156,9 @@ fn both_sides_of_a_cut_network_read_and_write() {
     let mut old = Old::new();
     for number in 0..KEYS {
         let key = format!("old{number}");
+        // The answer must name the replicas only. On a slow machine, fallbacks would be among its nodes.
         let put = shell.ask(&format!(
-            "put default {key} before --w 3 --pw 3 --timeout 60s"
+            "put default {key} before --w 3 --sloppy false --timeout 60s"
         ));
         let names = put["durable_on"]
             .as_array()
