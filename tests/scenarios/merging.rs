@@ -1,4 +1,4 @@
-//! What sets, counters and indexes keep on the disk.
+//! What sets, counters, renewals and indexes keep on the disk.
 
 use quorate_core::{
     storage::{RecordKey, Table, format},
@@ -6,7 +6,7 @@ use quorate_core::{
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
 use quorate_wire::{
-    BucketChange, BucketOptions, GetRequest, IndexInfo, Mode, Request, Response, Update,
+    BucketChange, BucketOptions, ErrorCode, GetRequest, IndexInfo, Mode, Request, Response, Update,
     WriteRequest,
 };
 
@@ -120,6 +120,54 @@ fn an_add_that_no_removal_has_seen_stays() {
         got.siblings.iter().any(|version| version.value.is_some()),
         "{got:?}"
     );
+}
+
+/// A node that has missed a write asks the others before it renews.
+#[test]
+fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
+    for mode in [Mode::Siblings, Mode::Strong] {
+        let mut story = with_a_bucket(mode, false);
+        let put = |story: &mut Story, node, update, op, ttl_ms| {
+            let request = WriteRequest {
+                ttl_ms: Some(ttl_ms),
+                ..write(update, op, false)
+            };
+            match story.ask(node, Request::Put(request), 5_000) {
+                Some(Response::Written(written)) => Ok(written),
+                Some(Response::Error(error)) => Err(error.code),
+                other => panic!("{other:?}"),
+            }
+        };
+        put(&mut story, 0, Update::Set, 1, 2_000).unwrap();
+        put(&mut story, 1, Update::Renew, 2, 8_000).unwrap();
+        story.wait(5_000);
+        put(&mut story, 2, Update::Renew, 3, 1_000).unwrap();
+        story.wait(2_000);
+        let expired = put(&mut story, 0, Update::Renew, 4, 1_000);
+        assert_eq!(expired.unwrap_err(), ErrorCode::NotFound);
+
+        let written = put(&mut story, 0, Update::Set, 5, 600_000).unwrap();
+        story.wait(100);
+        story.world.isolate(4);
+        let delete = WriteRequest {
+            value: None,
+            context: Some(written.context),
+            ..write(Update::Set, 6, false)
+        };
+        let deleted = story.ask(0, Request::Delete(delete), 5_000);
+        assert!(matches!(deleted, Some(Response::Written(_))), "{deleted:?}");
+        let alone = WriteRequest {
+            w: (mode == Mode::Siblings).then_some(1),
+            timeout_ms: 500,
+            ..write(Update::Renew, 8, false)
+        };
+        let alone = story.ask(4, Request::Put(alone), 5_000);
+        assert!(matches!(alone, Some(Response::Error(_))), "{alone:?}");
+        story.world.network.mend();
+        story.wait(3_000);
+        let late = put(&mut story, 4, Update::Renew, 7, 1_000);
+        assert_eq!(late.unwrap_err(), ErrorCode::NotFound);
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Clients of counters and sets. They repeat unanswered writes through other nodes, and delete with old
-//! contexts.
+//! Clients of counters and sets. They repeat unanswered writes through other nodes, delete with old
+//! contexts, and renew members.
 
 use bytes::Bytes;
 use quorate_core::storage::{RecordKey, format};
@@ -12,7 +12,7 @@ use crate::{
     oracle::{
         Broken, Ruling,
         counter::{self, Counted, INCREMENTS_MAX, Increment},
-        sets::{self, Added, Member},
+        sets::{self, Added, Left, Member},
     },
     world::{
         Event, World,
@@ -39,7 +39,7 @@ enum Deed {
     Read(usize),
     /// A delete, and the value that its author has read.
     Reset(usize, i64),
-    /// The add or put with this number.
+    /// The add, put or renewal with this number.
     Add(usize, usize),
     Look(usize),
     Remove,
@@ -199,7 +199,7 @@ impl World {
                     }),
                 )
             }
-            16..22 => self.some_add(place),
+            16..24 => self.some_add(place),
             _ => {
                 let k = clients.counters[counter].len();
                 clients.counters[counter].push(Increment::default());
@@ -226,19 +226,18 @@ impl World {
     }
 
     fn some_add(&mut self, member: usize) -> (Deed, Request) {
-        let has_value = self.counters.rng.chance(50_000);
+        let (left, value, update) = match self.counters.rng.below(20) {
+            0 => (Left::Value, "value", Update::Set),
+            1..7 => (Left::Either, "", Update::Renew),
+            _ => (Left::Member, "", Update::Add),
+        };
         let added = &mut self.counters.members[member].added;
         added.push(Added {
             began: self.now,
-            has_value,
+            left,
             owed_since: None,
         });
         let deed = Deed::Add(member, added.len() - 1);
-        let (value, update) = if has_value {
-            ("value", Update::Set)
-        } else {
-            ("", Update::Add)
-        };
         (
             deed,
             Request::Put(WriteRequest {
@@ -352,7 +351,10 @@ impl World {
                 clients.counters[counter][k].open -=
                     u32::from(error.code != ErrorCode::UnknownOutcome);
             }
+            let request = &clients.operations[op].request;
+            let renews = matches!(request, Request::Put(put) if put.update == Update::Renew);
             let is_expected = matches!(error.code.exit_code(), 4 | 5)
+                || renews && matches!(error.code, ErrorCode::NotFound | ErrorCode::TooManySiblings)
                 || matches!(deed, Deed::Reset(..)) && error.code == ErrorCode::Conflict;
             return is_expected.then_some(()).ok_or_else(|| {
                 Broken::new(sets::PROMISE, now, format!("{deed:?} was answered {error}"))

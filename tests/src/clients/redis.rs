@@ -57,6 +57,7 @@ impl RedisQueues {
 pub(crate) fn sayable(mut deed: Deed) -> Deed {
     match &mut deed {
         Deed::Set(None, _) => return Deed::Drop,
+        Deed::Renew => return Deed::Get,
         Deed::Set(Some(_), wanted) if *wanted != Wanted::Absent => *wanted = Wanted::Any,
         Deed::Set(..)
         | Deed::Get
@@ -74,6 +75,7 @@ fn words(deed: &Deed) -> Words {
     let key = Bytes::new();
     match deed {
         Deed::Get => vec![text("get"), key],
+        Deed::Renew => unreachable!("`sayable` has replaced it"),
         Deed::Drop | Deed::Set(None, _) => vec![text("del"), key],
         Deed::Set(Some(value), Wanted::Absent) => vec![text("set"), key, value.clone(), text("nx")],
         Deed::Set(Some(value), _) => vec![text("set"), key, value.clone()],

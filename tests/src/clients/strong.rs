@@ -30,8 +30,7 @@ use crate::{
 };
 
 /// The error codes that a request for a strong (linearizable) key may legitimately get during faults.
-const EXPECTED: [ErrorCode; 4] = [
-    ErrorCode::Conflict,
+const EXPECTED: [ErrorCode; 3] = [
     ErrorCode::UnknownOutcome,
     ErrorCode::Unavailable,
     ErrorCode::Overloaded,
@@ -222,6 +221,7 @@ impl StrongClients {
             0..4 => Deed::Get,
             _ if deletes => Deed::Set(None, wanted),
             4 => Deed::Append(text),
+            5 if self.next.is_multiple_of(2) => Deed::Renew,
             _ if self.rng.chance(self.options.mortal) => Deed::Lend(text),
             _ => Deed::Set(Some(text), wanted),
         }
@@ -288,6 +288,11 @@ fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, data: &DataOptions
         Deed::Append(more) => {
             write.update = Update::Append;
             write.value = Some(more.clone());
+        }
+        Deed::Renew => {
+            write.update = Update::Renew;
+            write.value = Some(Bytes::new());
+            write.ttl_ms = Some(LEASE_MS);
         }
         Deed::Lend(value) => {
             write.value = Some(value.clone());
@@ -452,6 +457,9 @@ impl World {
             return Ok(());
         };
         let is_last = open.serial == attempt.serial && !open.rests;
+        let is_refusal = |code| {
+            code == ErrorCode::Conflict || code == ErrorCode::NotFound && open.deed == Deed::Renew
+        };
         let told = match response {
             Response::Got(reply) => {
                 let value = reply.siblings.first().and_then(|only| only.value.clone());
@@ -470,10 +478,12 @@ impl World {
                 None => return Ok(()),
             },
             Response::Written(reply) => Told::Done(reply.version, reply.number),
-            // A conflict ends the operation only if it answers the latest retry. Otherwise a later retry may
+            // A refusal ends the operation only if it answers the latest retry. Otherwise a later retry may
             // still take effect.
-            Response::Error(error) if error.code == ErrorCode::Conflict && is_last => Told::Refused,
-            Response::Error(error) if EXPECTED.contains(&error.code) => return Ok(()),
+            Response::Error(error) if is_refusal(error.code) && is_last => Told::Refused,
+            Response::Error(error) if is_refusal(error.code) || EXPECTED.contains(&error.code) => {
+                return Ok(());
+            }
             Response::Error(error) => {
                 let detail = format!("operation {op} was answered {error}");
                 return Err(Broken::new("no phantom (P8)", self.now, detail));

@@ -37,6 +37,8 @@ pub enum Deed {
     Set(Option<Bytes>, Wanted),
     /// Writes a value that expires.
     Lend(Bytes),
+    /// Gives the value a ttl that outlasts the run. It is refused if there is no value.
+    Renew,
     /// Deletes the value if there is one, and changes nothing otherwise.
     Drop,
     /// Adds to the value, which is a number.
@@ -164,6 +166,8 @@ impl RegisterState {
                 }
                 ends
             }
+            Deed::Renew if self.value.is_none() => vec![(self.clone(), Told::Refused)],
+            Deed::Renew => vec![done(self.write(self.value.clone()), None)],
             Deed::Drop if self.value.is_none() => vec![done(self.clone(), None)],
             Deed::Drop => vec![done(self.write(None), None)],
             Deed::Lend(value) => {

@@ -1,17 +1,28 @@
 //! Sets: a member is there if an add was seen by no remove. An add replaces no value, and is never refused
-//! for its siblings.
+//! for its siblings. A renewal loses no value, and leaves one that stays like an add.
 
 use super::{Broken, Ruling};
 
 pub(crate) const PROMISE: &str = "sets (P1, P2)";
 
-/// An add, or a put of a value, to one item.
+/// What a write leaves in an item.
+#[derive(Clone, Copy, Debug)]
+pub enum Left {
+    /// An add leaves the empty value.
+    Member,
+    /// A put leaves another one.
+    Value,
+    /// A renewal leaves the value that it has found.
+    Either,
+}
+
+/// An add, a put of a value, or a renewal, of one item.
 #[derive(Clone, Debug)]
 pub struct Added {
     /// When it was first sent.
     pub began: u64,
-    /// True for a put.
-    pub has_value: bool,
+    /// What it leaves.
+    pub left: Left,
     /// Since when every read of two replicas must see it.
     pub owed_since: Option<u64>,
 }
@@ -19,7 +30,7 @@ pub struct Added {
 /// The history of one item.
 #[derive(Clone, Debug, Default)]
 pub struct Member {
-    /// Its adds and puts.
+    /// Its adds, puts and renewals.
     pub added: Vec<Added>,
     /// When the newest read ended whose context a remove has used. Later adds are certainly unseen.
     pub removed_until: u64,
@@ -33,9 +44,11 @@ impl Member {
                 && added.owed_since.is_some_and(|since| since < sure_before)
         };
         let is_shown = |added: &&Added| {
-            values
-                .iter()
-                .any(|value| value.is_empty() != added.has_value)
+            values.iter().any(|value| match added.left {
+                Left::Member => value.is_empty(),
+                Left::Value => !value.is_empty(),
+                Left::Either => true,
+            })
         };
         match self
             .added
