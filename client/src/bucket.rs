@@ -1,7 +1,7 @@
 //! The handle of a bucket, from which every operation on keys starts.
 
 use bytes::Bytes;
-use quorate_wire::Source;
+use quorate_wire::{ContentType, Source};
 use serde::{Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -162,7 +162,7 @@ impl Bucket {
     /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument) if JSON cannot express the value, such as a
     /// map whose keys are lists.
     pub fn put_json<T: Serialize + ?Sized>(&self, key: impl AsRef<[u8]>, value: &T) -> Result<Put> {
-        Ok(self.put(key, to_json(value)?))
+        Ok(self.put(key, to_json(value)?).content_type(json_type()))
     }
 
     /// Deletes a key. With a causal context or a condition, it deletes the versions that they select.
@@ -371,7 +371,7 @@ impl Bucket {
             })?;
             Ok(json)
         };
-        Update::new(self.0.clone(), key.as_ref(), merge)
+        Update::new(self.0.clone(), key.as_ref(), merge).content_type(json_type())
     }
 
     /// Lists the keys of the bucket, in the order of their hashes. A listing reads the whole bucket, also
@@ -424,6 +424,10 @@ impl Bucket {
         let puts = items.into_iter().map(|(key, value)| self.put(key, value));
         puts.collect()
     }
+}
+
+fn json_type() -> ContentType {
+    "application/json".parse().expect("it is short, and ASCII")
 }
 
 fn to_json<T: Serialize + ?Sized>(value: &T) -> Result<Bytes> {

@@ -159,6 +159,7 @@ fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
         let alone = WriteRequest {
             w: (mode == Mode::Siblings).then_some(1),
             timeout_ms: 500,
+            ttl_ms: Some(0),
             ..write(Update::Renew, 8, false)
         };
         let alone = story.ask(4, Request::Put(alone), 5_000);

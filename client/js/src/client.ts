@@ -57,6 +57,7 @@ export class Client {
   /**
    * Reads a key, and replaces its values by what `merge` makes of them. `merge` gets no value if the key
    * is missing, and several after concurrent writes. It is called again if another writer was faster.
+   * Like a put, it writes a new value: that has the given `ttl` and `contentType`, not those of the old ones.
    */
   async update(
     bucket: string,
@@ -90,6 +91,7 @@ export class Client {
   /**
    * Gives a value a new time to live; `NotFoundError` if there is none. Only in a strong bucket is that
    * atomic: with siblings, a renewal survives a racing put or delete. Other modes refuse it.
+   * With siblings, the answer has the renewed value in `others`, because you may not have read it.
    */
   async renew(bucket: string, key: T.Bytes, ttl: number, options: T.WriteOptions = {}): Promise<T.Written> {
     return this.#write(operation("renew", bucket, key, { ...options, ttl }), options);

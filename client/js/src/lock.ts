@@ -1,14 +1,22 @@
 // A lock is a strong key that exists while somebody holds it. Its ttl is the lease, and the version of
 // the write that took it is the fencing token. `quorate lock` and the Rust client use the same form.
 
-import type { Client } from "./client.js";
 import { ConflictError, LockLostError, UnavailableError, UnknownOutcomeError } from "./errors.js";
 import { backoff, sleep } from "./nodes.js";
+import type * as T from "./types.js";
 import type { Bytes, LockOptions, WriteOptions, Written } from "./types.js";
 import { invalid } from "./wire.js";
 
+/** The calls of the client that a lock needs. */
+interface Keys {
+  get(bucket: string, key: Bytes, options: T.GetOptions): Promise<T.Got>;
+  wait(bucket: string, key: Bytes, options: T.WaitOptions): Promise<T.Got>;
+  put(bucket: string, key: Bytes, value: Bytes, options: T.PutOptions): Promise<Written>;
+  delete(bucket: string, key: Bytes, options: T.DeleteOptions): Promise<Written>;
+}
+
 interface Terms {
-  client: Client;
+  client: Keys;
   bucket: string;
   key: Bytes;
   holder: Bytes;

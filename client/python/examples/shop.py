@@ -2,11 +2,13 @@
 
     python client/python/examples/shop.py "$(cat quorate-dev/http.token)" http://127.0.0.1:8400
 
+For https:// addresses, set SHOP_CA to the path of the cluster's ca.pem.
 Carts, orders, likes and sessions go on working on both sides of a cut network, and add up afterwards.
 The worker and the nightly report need a majority of the nodes.
 """
 
 import json
+import os
 import secrets
 import sys
 from collections import Counter
@@ -96,7 +98,7 @@ class Shop:
         self.db.increment("likes", product, w=self.quorum)
 
     def likes(self, product: str) -> int:
-        return self.db.count("likes", product, r=self.quorum)
+        return self.db.counter("likes", product, r=self.quorum)
 
 
 def work(db: Client, *, until_current: bool = False) -> None:
@@ -127,7 +129,7 @@ def report(db: Client, day: str) -> dict[str, int]:
 
 
 def main(token: str, *nodes: str) -> None:
-    with Client(nodes or "http://127.0.0.1:8400", token=token) as db:
+    with Client(nodes or "http://127.0.0.1:8400", token=token, ca=os.environ.get("SHOP_CA")) as db:
         install(db)
         shop = Shop(db)
         email = f"anna-{secrets.token_hex(2)}@example.org"

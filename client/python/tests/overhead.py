@@ -29,6 +29,6 @@ for _ in range(1000):  # In random turns, so that other load on the machine slow
         call()
         busy[name].append((time.thread_time() - began_busy) * 1000)
         elapsed[name].append((time.perf_counter() - began) * 1000)
-db.delete_bucket("overhead")
+db.drop_bucket("overhead")
 for name in calls:
     print(f"{name:10}  {statistics.median(elapsed[name]):.3f} ms  {statistics.median(busy[name]):.3f} ms CPU")

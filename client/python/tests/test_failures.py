@@ -50,8 +50,8 @@ def test_each_write_counts_once_while_the_node_in_use_is_killed(dev: Dev, db: Cl
     dev.settle()
     for writer, rounds in enumerate(done):
         writers[writer].result()
-        assert db.count("counters", f"{key}{writer}") == rounds
-        assert db.count("strong", f"{key}{writer}") == rounds
+        assert db.counter("counters", f"{key}{writer}") == rounds
+        assert db.counter("strong", f"{key}{writer}") == rounds
         assert [item.values for item in db.items("sorted", f"{key}{writer}")] == [[b"v"]] * rounds
 
 
@@ -62,7 +62,7 @@ def test_a_node_that_hangs_is_left(dev: Dev, db: Client, key: str) -> None:
     finally:
         dev.dev("node resume n1")
     dev.settle()
-    assert db.count("counters", key) == 1
+    assert db.counter("counters", key) == 1
 
 
 def test_updates_go_on_on_both_sides_of_a_cut(dev: Dev, db: Client, key: str) -> None:
@@ -91,7 +91,7 @@ def test_a_write_whose_answer_is_lost_is_applied_once(dev: Dev, db: Client, key:
             through_proxy().update(bucket, f"{key}/update", lambda values: b"".join(values) + b"x")
     assert len(proxy.spoiled) == 5
     assert db.get("default", key, r=3).values == [b"v"]
-    assert db.count("counters", key, r=3) == db.count("strong", key) == 5
+    assert db.counter("counters", key, r=3) == db.counter("strong", key) == 5
     assert (
         db.get("default", f"{key}/update", r=3).values == db.get("strong", f"{key}/update").values == [b"x"]
     )
@@ -117,7 +117,7 @@ def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str, fault: A
     assert proxy.op_ids() == {unknown.value.op_id}
     assert [request.url.params.get("retry") for request in proxy.spoiled] == [None, "true", "true"]
     db.increment("counters", key, again=unknown.value.op_id)
-    assert db.count("counters", key, r=3) == 1
+    assert db.counter("counters", key, r=3) == 1
 
 
 def test_a_write_that_has_read_first_offers_no_id_to_repeat_it(dev: Dev, db: Client, key: str) -> None:
@@ -132,7 +132,7 @@ def test_a_write_that_has_read_first_offers_no_id_to_repeat_it(dev: Dev, db: Cli
 
 def test_a_later_refusal_does_not_make_a_write_not_applied(dev: Dev, db: Client, key: str) -> None:
     db.put_bucket("brief")
-    proxy = Proxy("hang up", WRITES, lambda: db.delete_bucket("brief"))
+    proxy = Proxy("hang up", WRITES, lambda: db.drop_bucket("brief"))
     with proxy.before(dev.nodes[0]), pytest.raises(UnknownOutcome, match="no bucket"):
         dev.client(proxy.address, dev.nodes[1]).put("brief", key, "v")
 

@@ -23,6 +23,16 @@ def test_the_readme_runs(dev: Dev, monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
     exec(code + "assert got.values == [b'eggs,milk'] and newest == of_tea != []", {})
 
 
+def test_the_lines_in_the_projects_readme_run(dev: Dev, db: Client) -> None:
+    readme = (Path(__file__).parents[3] / "README.md").read_text()
+    code = readme.split("```python")[1].split("```")[0].replace("quorate-dev", str(dev.directory))
+    code = re.sub(r"http://127.0.0.1:840(\d)", lambda port: dev.nodes[int(port[1])], code)
+    db.put("default", "cart", "milk")
+    db.put("default", "cart", "eggs")
+    exec(code, {})
+    assert db.get("default", "cart").values == [b"eggs,milk,tea"]
+
+
 def test_siblings_stay_until_a_write_has_seen_them(db: Client, key: str) -> None:
     assert db.get("default", key).values == []
     first = db.put("default", key, "a")
@@ -53,7 +63,7 @@ def test_a_delete_needs_no_context(db: Client, bucket: str, key: str) -> None:
         db.increment(bucket, key)
     else:
         db.put(bucket, key, "1")
-    assert db.count(bucket, key) == 1
+    assert db.counter(bucket, key) == 1
     db.delete(bucket, key)
     assert db.get(bucket, key).values == []
 
@@ -101,10 +111,10 @@ def test_buckets_and_indexes(db: Client) -> None:
         db.put("people", name, json.dumps({"age": age}))
     assert [hit.key for hit in db.find("people", "by-age", 10)] == ["ben"]
     assert [hit.key for hit in db.find("people", "by-age", start=0, stop=18)] == ["anna", "ben"]
-    db.delete_index("people", "by-age")
+    db.drop_index("people", "by-age")
     with pytest.raises(NotFound, match="by-age"):
         list(db.find("people", "by-age", 10))
-    db.delete_bucket("people")
+    db.drop_bucket("people")
     with pytest.raises(NotFound, match="people"):
         db.get("people", "anna")
 
@@ -167,7 +177,7 @@ def test_a_copy_follows_the_feed_through_a_resync(db: Client) -> None:
     db.put("fed", "f", "f")
     assert any(change.key == "f" for page in live for change in page.changes)
 
-    db.delete_bucket("fed")
+    db.drop_bucket("fed")
     db.put_bucket("fed", mode="strong", feed=3600)
     db.put("fed", "z", "z")
     assert follow(pages[-1].cursor)[0].snapshot_begins

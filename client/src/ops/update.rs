@@ -65,6 +65,15 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
+    /// Sets the media type of the new value. Without this, it has none.
+    pub fn content_type(
+        mut self,
+        content_type: impl Into<Option<quorate_wire::ContentType>>,
+    ) -> Self {
+        self.put = self.put.content_type(content_type);
+        self
+    }
+
     /// Lets the new value expire, as [`Put::ttl`](crate::Write::ttl) does.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.put = self.put.ttl(ttl);

@@ -26,7 +26,7 @@ storage:
 
 # A node uses half of the limit of memory, unless `settings` has `memory`. It needs at least 512 MiB.
 resources:
-  requests: { cpu: 500m, memory: 2Gi }
+  requests: { cpu: 500m } # Kubernetes requests the limit of memory
   limits: { memory: 2Gi }
 
 # Serve Redis clients on port 6379.

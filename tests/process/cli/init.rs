@@ -261,6 +261,15 @@ fn the_steps_of_a_replacement_keep_their_order_and_can_be_repeated() {
         assert!(new != old && new == read("ca/ca.pem") && new.matches("BEGIN").count() == 1);
     }
     assert_eq!(read("n1/tls/cluster.key"), secret, "tokens stay valid");
+
+    // Whoever has left out a node is told how to let it in again.
+    for step in ["trust", "sign", "retire"] {
+        assert_eq!(run(&format!("tls rotate {step} {some}")).exit, 0);
+    }
+    let retire = "tls rotate retire --ca cluster/ca cluster/n2/tls";
+    let remedy = "tls renew --ca cluster/ca cluster/n2/tls";
+    assert!(run(retire).json.to_string().contains(remedy));
+    assert_eq!((run(remedy).exit, run(retire).exit), (0, 0));
 }
 
 #[test]
@@ -271,6 +280,8 @@ fn init_writes_sites_zones_and_names_and_overwrites_nothing() {
     for bad in [
         "a a",
         "a.eu a.us",
+        "10.0.0.1:70 10.0.0.1:71,http=1070",
+        "a,site=eu b",
         "a b,zone=",
         "a --partitions 100",
         "a --alias http://db",

@@ -124,7 +124,11 @@ fn a_ttl_is_renewed_without_the_value() {
         assert_eq!(expiry(), None);
         assert_eq!(renew("5h", &[matching, id]).status, 200);
         assert_eq!(expiry(), None, "a repeated renewal is applied once");
-        assert_eq!(web.post(&format!("{path}?op=renew"), b"value").status, 400);
+        assert_eq!(
+            web.post(&format!("{path}?op=renew&ttl=1h"), b"value")
+                .status,
+            400
+        );
 
         assert_eq!(web.delete(path, &[]).status, 200);
         assert_eq!(renew("1h", &[]).status, 404);
@@ -160,4 +164,32 @@ fn a_ttl_is_renewed_without_the_value() {
             400
         );
     }
+}
+
+#[test]
+fn the_command_line_and_batches_renew_and_keep_the_type() {
+    let dev = Dev::start();
+    let web = HttpClient::of(&dev, 1);
+    let put = words("put default page open --ttl 1h --content-type text/html");
+    wait_until("the nodes know the time", || dev.run(&put).exit == 0);
+    let expiry = || {
+        let got = web.get("/kv/default/page", &[]);
+        assert_eq!(got.header("content-type"), Some("text/html"));
+        got.header("x-quorate-expires-at").map(str::to_owned)
+    };
+    let first = expiry();
+    let renew = words("renew default page --ttl 5h");
+    wait_until("the value is renewed", || dev.run(&renew).exit == 0);
+    assert!(first.is_some() && first < expiry());
+    assert_eq!(dev.run(&words("renew default missing --ttl 0s")).exit, 3);
+    assert_eq!(
+        dev.run(&words("renew default page")).exit,
+        2,
+        "it has no ttl"
+    );
+
+    let batch =
+        br#"{"operations": [{"op": "renew", "bucket": "default", "key": "page", "ttl": "0s"}]}"#;
+    assert_eq!(web.post("/kv/_batch", batch).status, 200);
+    assert_eq!(expiry(), None);
 }

@@ -243,6 +243,7 @@ impl World {
             Request::Put(WriteRequest {
                 value: Some(value.into()),
                 update,
+                ttl_ms: Some(0),
                 ..self.count_write(false, member)
             }),
         )

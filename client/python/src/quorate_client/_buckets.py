@@ -46,7 +46,7 @@ def put_bucket(
     return call(cluster, _put(path("/v1/buckets", name), {**settings, **times}), _bucket_of)
 
 
-def delete_bucket(cluster: Cluster, name: str) -> Steps[None]:
+def drop_bucket(cluster: Cluster, name: str) -> Steps[None]:
     """Drops a bucket with all its keys."""
     return call(cluster, Request("DELETE", path("/v1/buckets", name)), _done)
 
@@ -57,7 +57,7 @@ def put_index(cluster: Cluster, bucket: str, name: str, pointer: str, *, number:
     return call(cluster, _put(path("/v1/buckets", bucket, "indexes", name), body), _done)
 
 
-def delete_index(cluster: Cluster, bucket: str, name: str) -> Steps[None]:
+def drop_index(cluster: Cluster, bucket: str, name: str) -> Steps[None]:
     """Drops an index."""
     return call(cluster, Request("DELETE", path("/v1/buckets", bucket, "indexes", name)), _done)
 

@@ -166,7 +166,7 @@ class Client(_Base):
     wait = _blocking(_keys.wait)
     renew = _blocking(_keys.renew)
     increment = _blocking(_keys.increment)
-    count = _blocking(_keys.count)
+    counter = _blocking(_keys.counter)
     append = _blocking(_keys.append)
     add = _blocking(_keys.add)
     remove = _blocking(_keys.remove)
@@ -177,9 +177,9 @@ class Client(_Base):
     buckets = _blocking(_buckets.buckets)
     get_bucket = _blocking(_buckets.get_bucket)
     put_bucket = _blocking(_buckets.put_bucket)
-    delete_bucket = _blocking(_buckets.delete_bucket)
+    drop_bucket = _blocking(_buckets.drop_bucket)
     put_index = _blocking(_buckets.put_index)
-    delete_index = _blocking(_buckets.delete_index)
+    drop_index = _blocking(_buckets.drop_index)
 
     @contextmanager
     def lock(
@@ -255,7 +255,7 @@ class AsyncClient(_Base):
     wait = _awaiting(_keys.wait)
     renew = _awaiting(_keys.renew)
     increment = _awaiting(_keys.increment)
-    count = _awaiting(_keys.count)
+    counter = _awaiting(_keys.counter)
     append = _awaiting(_keys.append)
     add = _awaiting(_keys.add)
     remove = _awaiting(_keys.remove)
@@ -266,9 +266,9 @@ class AsyncClient(_Base):
     buckets = _awaiting(_buckets.buckets)
     get_bucket = _awaiting(_buckets.get_bucket)
     put_bucket = _awaiting(_buckets.put_bucket)
-    delete_bucket = _awaiting(_buckets.delete_bucket)
+    drop_bucket = _awaiting(_buckets.drop_bucket)
     put_index = _awaiting(_buckets.put_index)
-    delete_index = _awaiting(_buckets.delete_index)
+    drop_index = _awaiting(_buckets.drop_index)
 
     @asynccontextmanager
     async def lock(

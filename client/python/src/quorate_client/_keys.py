@@ -161,6 +161,8 @@ def update(
 
     If another writer comes between, `merge` is called again. After `UnknownOutcome`, read the key: a second
     update could apply the change twice.
+
+    Like a put, it writes a new value: that has the given `ttl` and `content_type`, not those of the old ones.
     """
     deadline = time.monotonic() + cluster.seconds(options.get("timeout"))
     pauses = backoff()
@@ -218,7 +220,7 @@ def increment(
     return call(cluster, request, lambda json, _: int(json["value"]))
 
 
-def count(cluster: Cluster, bucket: str, key: Data, **options: Unpack[ReadOptions]) -> Steps[int]:
+def counter(cluster: Cluster, bucket: str, key: Data, **options: Unpack[ReadOptions]) -> Steps[int]:
     """Reads a counter, or a number in a strong bucket. A missing one is 0."""
     got = yield from get(cluster, bucket, key, **options)
     return int(got.value or 0)
@@ -278,7 +280,7 @@ def renew(
     """Lets the key's value expire `ttl` seconds from now. Raises `NotFound` if there is none.
 
     The bucket must be strong, or keep siblings. With siblings, a renewal outlives a racing delete, and
-    it reads other replicas even with `w=1`.
+    it reads other replicas even with `w=1`. Its answer then has no context: you have not read the value.
     """
     return _send(cluster, _write("POST", bucket, key, {**options, "op": "renew", "ttl": _ttl(ttl)}, again))
 

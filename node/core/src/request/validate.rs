@@ -117,6 +117,12 @@ pub(crate) fn validate(
         if request.condition == Condition::IfAbsent || request.if_version == Some(0) {
             return Err(invalid("a key without a value cannot be renewed"));
         }
+        // A forgotten ttl must not make a session last for ever.
+        if request.ttl_ms.is_none() && request.expires_at_ms.is_none() && bucket.info.ttl_ms == 0 {
+            return Err(invalid(
+                "the bucket has no ttl, so a renewal needs one; 0 means no expiry",
+            ));
+        }
     }
     let id = request.op_id[..].try_into();
     let id = id.map_err(|_| invalid("an operation id is 16 bytes long"))?;

@@ -1,6 +1,6 @@
 {{- define "quorate.selector" -}}
 app.kubernetes.io/name: quorate
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end }}
 
 {{- define "quorate.labels" -}}
@@ -13,6 +13,12 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- define "quorate.nodes" -}}
 {{- if lt (int .Values.replicas) (int .Values.founders) }}
 {{- fail "replicas is less than founders: for a new cluster, set both to the same number" }}
+{{- end }}
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" .Release.Name) }}
+{{- fail "the release gives its name to a Service: begin it with a letter, and use no dots" }}
+{{- end }}
+{{- if gt (len .Values.zones) (int .Values.replicas) }}
+{{- fail "there are more zones than replicas, so some zones would have no node" }}
 {{- end }}
 {{- $zones := .Values.zones | default (list "") }}
 {{- $domain := printf "%s-nodes.%s.svc.%s" .Release.Name .Release.Namespace .Values.clusterDomain }}

@@ -9,7 +9,7 @@
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ $name }}
+  name: {{ $name | quote }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
 spec:
   serviceName: {{ .Release.Name }}-nodes
@@ -23,12 +23,12 @@ spec:
   selector:
     matchLabels:
       {{- include "quorate.selector" . | nindent 6 }}
-      quorate/set: {{ $name }}
+      quorate/set: {{ $name | quote }}
   template:
     metadata:
       labels:
         {{- include "quorate.labels" . | nindent 8 }}
-        quorate/set: {{ $name }}
+        quorate/set: {{ $name | quote }}
       annotations:
         # Changed settings replace the pods. A changed number of nodes does not.
         checksum/settings: {{ pick .Values "settings" "allowedHosts" "listenAddress" | toJson | sha256sum | quote }}
@@ -111,17 +111,17 @@ spec:
             - { name: data, mountPath: /var/lib/quorate }
       volumes:
         - name: config
-          configMap: { name: {{ .Release.Name }} }
+          configMap: { name: {{ .Release.Name | quote }} }
         - name: tls
           secret:
-            secretName: {{ .Values.secretName | default .Release.Name }}
+            secretName: {{ .Values.secretName | default .Release.Name | quote }}
             defaultMode: 288 # 440 in octal
   volumeClaimTemplates:
     - metadata: { name: data }
       spec:
         accessModes: [ReadWriteOnce]
         {{- with .Values.storage.className }}
-        storageClassName: {{ . }}
+        storageClassName: {{ quote . }}
         {{- end }}
         resources:
           requests: { storage: {{ .Values.storage.size }} }

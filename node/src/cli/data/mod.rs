@@ -2,24 +2,25 @@
 
 mod explain;
 mod last_context;
+mod lines;
 mod lock;
 mod query;
 mod target;
 
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
-use bytes::Bytes;
-use quorate_client::{Client, Context, Error, OpId, Retry, Sites, Write, tools};
+use quorate_client::{Client, Context, Error, OpId, Put, Retry, Sites, Write, tools};
 use quorate_server::{
-    text::{hex, parse_duration, rfc3339, show_value},
+    text::parse_duration,
     view::data::{NameView, ReadView, WriteView},
 };
-use quorate_wire::{ErrorCode, GetReply, Name, Version, WriteReply};
+use quorate_wire::{ContentType, ErrorCode, GetReply, Name, Version, WriteReply};
 use serde_json::json;
 
 use self::{
     explain::ExplainArgs,
     last_context::LastAnswer,
+    lines::{context_line, got_lines, written_lines},
     lock::LockArgs,
     query::{FindArgs, ItemsArgs},
     target::KeyArgs,
@@ -31,7 +32,7 @@ use crate::cli::{
     terminal::{
         input::{Encoding, ValueInput},
         output::{Out, OutputFormat, note},
-        quoting::{program, quote, show_name},
+        quoting::show_name,
     },
 };
 
@@ -42,7 +43,7 @@ pub(crate) enum DataCommand {
     #[command(after_help = examples(&[
         "put default cart milk",
         "put default cart milk,eggs --context last",
-        "put default photo --file photo.jpg --w 3",
+        "put default photo --file photo.jpg --content-type image/jpeg --w 3",
         "put orders anna --sort 2026-12-27 books",
     ]))]
     Put(PutArgs),
@@ -58,6 +59,9 @@ pub(crate) enum DataCommand {
     #[command(aliases = ["del", "rm"])]
     #[command(after_help = examples(&["delete default cart", "delete default cart --blind"]))]
     Delete(DeleteArgs),
+    /// Give a value a new time to live.
+    #[command(after_help = examples(&["renew default cart --ttl 30m"]))]
+    Renew(RenewArgs),
     /// Add to a counter, or to a number in a strong bucket.
     #[command(alias = "incr")]
     #[command(after_help = examples(&["increment counters visits", "increment counters stock -5"]))]
@@ -103,6 +107,7 @@ impl DataCommand {
             Self::Put(put) => put.run(client, out).await.map(|()| 0),
             Self::Get(get) => get.run(client, out).await,
             Self::Delete(delete) => delete.run(client, out).await.map(|()| 0),
+            Self::Renew(renew) => renew.run(client, out).await.map(|()| 0),
             Self::Increment(increment) => increment.run(client, out).await.map(|()| 0),
             Self::Append(append) => append.run(client, out).await.map(|()| 0),
             Self::Add(member) => member.add(client, out).await.map(|()| 0),
@@ -165,9 +170,43 @@ pub(crate) struct PutArgs {
     source: ValueInput,
     #[command(flatten)]
     options: WriteOptions,
-    /// Time to live, for example 1h; 0s means no expiry.
+    #[command(flatten)]
+    expiry: Expiry,
+    /// The media type of the value, for example image/jpeg. HTTP answers with it.
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<ContentType>,
+}
+
+/// Give a value a new time to live. In a bucket with siblings, the value outlives a put or delete that races
+/// with this command; in a strong bucket it does not.
+#[derive(Debug, clap::Args)]
+pub(crate) struct RenewArgs {
+    #[command(flatten)]
+    target: KeyArgs,
+    #[command(flatten)]
+    encoding: Encoding,
+    #[command(flatten)]
+    options: WriteOptions,
+    #[command(flatten)]
+    expiry: Expiry,
+}
+
+/// When a value expires.
+#[derive(Debug, clap::Args)]
+struct Expiry {
+    /// Time to live, for example 1h; 0s means no expiry. The bucket's ttl if not given.
     #[arg(long, value_parser = parse_duration, allow_negative_numbers = true)]
     ttl: Option<Duration>,
+}
+
+impl Expiry {
+    fn apply(&self, put: Put) -> Put {
+        match self.ttl {
+            None => put,
+            Some(Duration::ZERO) => put.never_expires(),
+            Some(ttl) => put.ttl(ttl),
+        }
+    }
 }
 
 /// Read a key.
@@ -454,15 +493,27 @@ impl PutArgs {
             &self.target.name(&self.source.encoding)?,
         );
         let put = client.put(bucket, &key.key, self.source.value(self.value.as_deref())?);
-        let put = match self.ttl {
-            None => put,
-            Some(Duration::ZERO) => put.never_expires(),
-            Some(ttl) => put.ttl(ttl),
-        };
+        let put = self
+            .expiry
+            .apply(put.content_type(self.content_type.clone()));
         let put = self
             .options
             .apply(put, |text| context(text, client, bucket, key))?;
         self.options.send(client, (bucket, key), put, out).await
+    }
+}
+
+impl RenewArgs {
+    async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        let (bucket, key) = (
+            self.target.bucket.as_str(),
+            &self.target.name(&self.encoding)?,
+        );
+        let renew = self.expiry.apply(client.bucket(bucket).renew(&key.key));
+        let renew = self
+            .options
+            .apply(renew, |text| context(text, client, bucket, key))?;
+        self.options.send(client, (bucket, key), renew, out).await
     }
 }
 
@@ -554,77 +605,6 @@ impl AppendArgs {
     }
 }
 
-/// Returns the two commands that read the siblings of a key and replace them with one value.
-fn resolving(bucket: &str, name: &Name) -> [String; 2] {
-    let (program, bucket) = (program(), quote(bucket.as_bytes()));
-    // Make the name usable as command-line arguments: use hex if it contains a NUL byte, and put `--`
-    // before a key that begins with a dash.
-    let is_hex = name.key.contains(&0) || name.sort.contains(&0);
-    let shown = |bytes: &[u8]| if is_hex { hex(bytes) } else { quote(bytes) };
-    let (before, merged) = match name.key.first() {
-        _ if is_hex => ("--hex ", "'<merged value in hex>'"),
-        Some(b'-') => ("-- ", "'<merged value>'"),
-        _ => ("", "'<merged value>'"),
-    };
-    let sort = (!name.sort.is_empty()).then(|| format!("--sort {} ", shown(&name.sort)));
-    let (before, key, last) = (
-        sort.unwrap_or_default() + before,
-        shown(&name.key),
-        "--context last",
-    );
-    let get = format!("{program} get {before}{bucket} {key}");
-    let put = match before.as_str() {
-        "" => format!("{program} put {bucket} {key} {last} {merged}"),
-        _ => format!("{program} put {last} {before}{bucket} {key} {merged}"),
-    };
-    [get, put]
-}
-
-fn context_line(context: &Bytes) -> String {
-    format!("context {}", Context::from_bytes(context.clone()).to_text())
-}
-
-fn written_lines(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
-    let durable = match &written.durable_on[..] {
-        [] => format!("in the memory of {}", written.stored_on.join(", ")),
-        nodes => format!("durable on {}", nodes.join(", ")),
-    };
-    let version = written
-        .version
-        .map(|version| format!("version {version}  "));
-    let mut lines: Vec<String> = written.number.iter().map(i64::to_string).collect();
-    lines.push(format!("ok  {}{durable}", version.unwrap_or_default()));
-    let values = || {
-        written
-            .siblings
-            .iter()
-            .filter_map(|version| version.value.as_ref())
-    };
-    let count = written.siblings.iter().filter(|v| !v.tombstone).count();
-    // Concurrent adds of one member need no merging.
-    let is_member = !key.sort.is_empty() && count > 1 && values().all(Bytes::is_empty);
-    if written.version.is_some() || is_member {
-        return lines;
-    }
-    let is_own = |v: &&Version| v.op_id == written.op_id;
-    let deletes = written
-        .siblings
-        .iter()
-        .find(is_own)
-        .is_some_and(|own| own.tombstone);
-    if count > 1 || (deletes && count > 0) {
-        lines.push(if deletes {
-            format!("    the key still has values ({count}): this delete had not seen them")
-        } else {
-            format!("    {count} siblings now: this write had not seen the others")
-        });
-        let [get, put] = resolving(bucket, key);
-        lines.push(format!("to resolve:  {get}"));
-        lines.push(format!("             {put}"));
-    }
-    lines
-}
-
 impl GetArgs {
     async fn read(&self, client: &Client, key: &Name) -> Result<GetReply, Failure> {
         let mut get = client
@@ -703,40 +683,6 @@ impl GetArgs {
         })?;
         Ok(if got.siblings.is_empty() { 3 } else { 0 })
     }
-}
-
-fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
-    let answered = match got.fallbacks {
-        0 => format!("{} of {} replicas answered", got.answered, got.asked),
-        some => format!(
-            "{} replicas answered, and {some} nodes that keep writes for those that are down",
-            got.answered.saturating_sub(some)
-        ),
-    };
-    let mut lines = vec![match got.siblings.len() {
-        0 => format!("not found    {answered}"),
-        1 => format!("1 value    {answered}"),
-        many => format!("{many} siblings, written concurrently    {answered}"),
-    }];
-    // Show the siblings in the order of their write times; the order of their version ids means
-    // nothing to people.
-    let mut siblings: Vec<&Version> = got.siblings.iter().collect();
-    siblings.sort_by_key(|sibling| sibling.written_at_ms);
-    for (number, sibling) in (1..).zip(siblings) {
-        let value = show_value(sibling.value.as_deref().unwrap_or_default());
-        let when = rfc3339(sibling.written_at_ms);
-        let end = sibling.expires_at_ms.map(rfc3339);
-        let end = end.map_or_else(String::new, |end| format!("    expires {end}"));
-        lines.push(format!("  {number}  {value}    {when}{end}"));
-    }
-    if let Some(version) = got.version {
-        lines.push(format!("version {version}"));
-        return lines;
-    }
-    if got.siblings.len() > 1 {
-        lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
-    }
-    lines
 }
 
 impl KeysArgs {

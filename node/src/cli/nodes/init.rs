@@ -172,7 +172,25 @@ impl InitArgs {
             if founders.iter().any(|old| old.member.name == *name) {
                 return Err(format!("two nodes are named {name}: add ,name=NAME to one"));
             }
+            let shares_port =
+                |old: &Founder| (&old.host, old.http_port) == (&new.host, new.http_port);
+            if founders.iter().any(shares_port) {
+                let Founder {
+                    host, http_port, ..
+                } = new;
+                return Err(format!(
+                    "two nodes on {host} have the HTTP port {http_port}: add ,http=PORT"
+                ));
+            }
             founders.push(new);
+        }
+        let has_site = |text: &String| text.contains(",site=");
+        if let Some(text) = self.founders.iter().find(|text| !has_site(text))
+            && self.founders.iter().any(has_site)
+        {
+            return Err(format!(
+                "{text} names no site, but other nodes do: add ,site=SITE"
+            ));
         }
         for founder in &founders {
             let config = NodeConfig::parse(&self.config(founder, &founders), &self.out);

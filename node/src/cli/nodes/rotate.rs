@@ -35,7 +35,7 @@ const SPREAD: &str =
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Rotate {
-    /// Step 1: make a new authority, and trust it beside the old one.
+    /// Step 1: make a new authority, and trust it beside the old one. Each step renews the certificates.
     #[command(after_help = examples(&["tls rotate trust --ca pki n1/tls n2/tls n3/tls client"]))]
     Trust {
         #[command(flatten)]
@@ -78,12 +78,16 @@ impl Rotate {
                 holders.trust(&authority)?;
                 if tokens {
                     add_token_secret(&holders.ca, &authority)?;
+                    note(
+                        "the old tokens end with step 3: before it, give every application a new one",
+                    );
                 }
                 ", and then run `quorate tls rotate sign`"
             }
             Self::Sign(_) => {
                 holders.sign(&authority)?;
-                ", and then run `quorate tls rotate retire`"
+                ", and then run `quorate tls rotate retire`. That step locks out every node and client that \
+                 you have left out of this one"
             }
             Self::Retire(_) => {
                 holders.retire(&authority)?;
@@ -102,7 +106,11 @@ impl Holders {
         match (&authority.other, next.exists()) {
             (Some(_), true) => return Ok(()),
             (Some(_), false) => {
-                return Err(too_early("the last replacement is not finished", "retire"));
+                return Err(Failure::usage(
+                    "the new authority already signs, so nothing was changed. For a directory that you have \
+                     left out, run `quorate tls rotate sign`. To begin another replacement, run `quorate \
+                     tls rotate retire` first",
+                ));
             }
             // A key without a certificate is left from an interrupted step, and nobody trusts it.
             (None, _) => {}
@@ -152,7 +160,15 @@ impl Holders {
         for dir in &self.dirs {
             if authority.held(dir)?.issuer != authority.own.subject {
                 let why = format!("{} has a certificate of the old authority", dir.display());
-                return Err(too_early(&why, "sign"));
+                if authority.other.is_some() {
+                    return Err(too_early(&why, "sign"));
+                }
+                return Err(Failure::usage(format!(
+                    "{why}, which is retired already, so nothing was changed: run `quorate tls renew --ca \
+                     {} {}`",
+                    self.ca.display(),
+                    dir.display()
+                )));
             }
         }
         if let [first, _old, new] = secrets(authority)[..] {

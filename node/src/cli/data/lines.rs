@@ -1,0 +1,113 @@
+//! The answers to reads and writes, as lines for people.
+
+use bytes::Bytes;
+use quorate_client::Context;
+use quorate_server::text::{hex, rfc3339, show_value};
+use quorate_wire::{GetReply, Name, Version, WriteReply};
+
+use crate::cli::terminal::quoting::{program, quote};
+
+/// Returns the two commands that read the siblings of a key and replace them with one value.
+fn resolving(bucket: &str, name: &Name) -> [String; 2] {
+    let (program, bucket) = (program(), quote(bucket.as_bytes()));
+    // Make the name usable as command-line arguments: use hex if it contains a NUL byte, and put `--`
+    // before a key that begins with a dash.
+    let is_hex = name.key.contains(&0) || name.sort.contains(&0);
+    let shown = |bytes: &[u8]| if is_hex { hex(bytes) } else { quote(bytes) };
+    let (before, merged) = match name.key.first() {
+        _ if is_hex => ("--hex ", "'<merged value in hex>'"),
+        Some(b'-') => ("-- ", "'<merged value>'"),
+        _ => ("", "'<merged value>'"),
+    };
+    let sort = (!name.sort.is_empty()).then(|| format!("--sort {} ", shown(&name.sort)));
+    let (before, key, last) = (
+        sort.unwrap_or_default() + before,
+        shown(&name.key),
+        "--context last",
+    );
+    let get = format!("{program} get {before}{bucket} {key}");
+    let put = match before.as_str() {
+        "" => format!("{program} put {bucket} {key} {last} {merged}"),
+        _ => format!("{program} put {last} {before}{bucket} {key} {merged}"),
+    };
+    [get, put]
+}
+
+pub(super) fn context_line(context: &Bytes) -> String {
+    format!("context {}", Context::from_bytes(context.clone()).to_text())
+}
+
+pub(super) fn written_lines(bucket: &str, key: &Name, written: &WriteReply) -> Vec<String> {
+    let durable = match &written.durable_on[..] {
+        [] => format!("in the memory of {}", written.stored_on.join(", ")),
+        nodes => format!("durable on {}", nodes.join(", ")),
+    };
+    let version = written
+        .version
+        .map(|version| format!("version {version}  "));
+    let mut lines: Vec<String> = written.number.iter().map(i64::to_string).collect();
+    lines.push(format!("ok  {}{durable}", version.unwrap_or_default()));
+    let values = || {
+        written
+            .siblings
+            .iter()
+            .filter_map(|version| version.value.as_ref())
+    };
+    let count = written.siblings.iter().filter(|v| !v.tombstone).count();
+    // Concurrent adds of one member need no merging.
+    let is_member = !key.sort.is_empty() && count > 1 && values().all(Bytes::is_empty);
+    if written.version.is_some() || is_member {
+        return lines;
+    }
+    let is_own = |v: &&Version| v.op_id == written.op_id;
+    let deletes = written
+        .siblings
+        .iter()
+        .find(is_own)
+        .is_some_and(|own| own.tombstone);
+    if count > 1 || (deletes && count > 0) {
+        lines.push(if deletes {
+            format!("    the key still has values ({count}): this delete had not seen them")
+        } else {
+            format!("    {count} siblings now: this write had not seen the others")
+        });
+        let [get, put] = resolving(bucket, key);
+        lines.push(format!("to resolve:  {get}"));
+        lines.push(format!("             {put}"));
+    }
+    lines
+}
+
+pub(super) fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String> {
+    let answered = match got.fallbacks {
+        0 => format!("{} of {} replicas answered", got.answered, got.asked),
+        some => format!(
+            "{} replicas answered, and {some} nodes that keep writes for those that are down",
+            got.answered.saturating_sub(some)
+        ),
+    };
+    let mut lines = vec![match got.siblings.len() {
+        0 => format!("not found    {answered}"),
+        1 => format!("1 value    {answered}"),
+        many => format!("{many} siblings, written concurrently    {answered}"),
+    }];
+    // Show the siblings in the order of their write times; the order of their version ids means
+    // nothing to people.
+    let mut siblings: Vec<&Version> = got.siblings.iter().collect();
+    siblings.sort_by_key(|sibling| sibling.written_at_ms);
+    for (number, sibling) in (1..).zip(siblings) {
+        let value = show_value(sibling.value.as_deref().unwrap_or_default());
+        let when = rfc3339(sibling.written_at_ms);
+        let end = sibling.expires_at_ms.map(rfc3339);
+        let end = end.map_or_else(String::new, |end| format!("    expires {end}"));
+        lines.push(format!("  {number}  {value}    {when}{end}"));
+    }
+    if let Some(version) = got.version {
+        lines.push(format!("version {version}"));
+        return lines;
+    }
+    if got.siblings.len() > 1 {
+        lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
+    }
+    lines
+}
