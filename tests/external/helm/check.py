@@ -52,7 +52,8 @@ def check_manifests():
             labels = spec["template"]["metadata"]["labels"]
             assert matches(budget["selector"]["matchLabels"], labels)
             assert [other for other in sets if matches(other["selector"]["matchLabels"], labels)] == [spec]
-    for wrong in ["replicas=2", "replicaCount=5", "zones={a,a}"]:
+    zones = ["zones={a,a}", "zones={a,b,c,d}"]
+    for wrong in ["replicas=2", "replicaCount=5", "partitions=100", "storage.size=20GB", *zones]:
         refused = subprocess.run(["helm", "template", CHART, "--set", wrong], capture_output=True)
         assert refused.returncode != 0, wrong
 
