@@ -221,16 +221,18 @@ impl FeedCursor {
         Ok(())
     }
 
-    /// Returns the members whose logs the cursor follows. A site without the bucket keeps no log of it.
+    /// Returns the members whose logs the cursor follows.
     pub(super) fn voters(&self, cluster: &Cluster) -> impl Iterator<Item = Voter> {
-        let is_followed = |voter: &Voter| {
-            let site = cluster.site_of(voter.node);
-            (self.site.as_ref()).map_or_else(
-                || cluster.is_in_site(self.interest.bucket, site),
-                |followed| followed == site,
-            )
-        };
+        let is_followed = |voter: &Voter| self.follows(cluster, cluster.site_of(voter.node));
         cluster.config.voters.iter().copied().filter(is_followed)
+    }
+
+    /// Returns whether the cursor follows the logs of a site. A site without the bucket keeps no log of it.
+    fn follows(&self, cluster: &Cluster, site: &str) -> bool {
+        (self.site.as_ref()).map_or_else(
+            || cluster.is_in_site(self.interest.bucket, site),
+            |followed| followed == site,
+        )
     }
 
     /// Follows the directory of each member that reads ask. A new one is read from its beginning.
