@@ -6,7 +6,10 @@ const KEPT = 200;
 const ALARMS = /corrupt|differ|damaged|failed|fork|forced/;
 const KEY_LENGTH = 60;
 /** Kinds whose names in JSON are not the words for people. */
-const KINDS = { gc_blocked: "garbage collection blocked" };
+const KINDS = {
+  dropped_removed: "removed the data of a dropped bucket",
+  gc_blocked: "garbage collection blocked",
+};
 
 /** Bucket and key for display: unprintable characters are percent-encoded, long keys are cut. */
 function named(bucket, key, base64) {
