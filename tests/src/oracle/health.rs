@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_ring::Phase;
-use quorate_wire::{Condition, ErrorBody, ErrorCode, Response};
+use quorate_wire::{Condition, ErrorBody, ErrorCode, Request, Response};
 
 use crate::{
     clients::{history::place, workload::Call},
@@ -236,6 +236,12 @@ impl World {
             Some(error) if self.is_lost_in_a_crowd(&waiting.attempt.call, error) => {
                 excuse("availability", "the key has too many siblings or writes");
             }
+            Some(_) if self.has_waited_for_its_session(node, key, waiting) => {
+                excuse(
+                    "availability",
+                    "a session has waited for a replica that was away",
+                );
+            }
             Some(error) => {
                 let name = &self.processes[node].name;
                 let ruling = refused(name, key, healthy, needed, error, self.now);
@@ -247,6 +253,19 @@ impl World {
             }
             None => {}
         }
+    }
+
+    /// Returns whether a read with a context has seen a replica return while it waited. Only
+    /// that replica may have had what the session has seen; without it, the answer would be `stale`.
+    fn has_waited_for_its_session(&self, node: usize, key: u32, waiting: &Waiting) -> bool {
+        let began = waiting.deadline.saturating_sub(waiting.attempt.budget);
+        let has_returned = |owner: &usize| {
+            let is_old = self.is_well(*owner, Degree::Runs, began)
+                && self.hear_each_other(node, *owner, began);
+            !self.is_away(node, *owner) && !is_old
+        };
+        matches!(&waiting.attempt.request, Request::Get(get) if !get.seen.is_empty())
+            && self.layout.owners[place(key)].iter().any(has_returned)
     }
 
     /// Checks that a request did not wait for dead or unreachable nodes, unless their health changed
@@ -325,16 +344,15 @@ impl World {
         error.code == ErrorCode::UnknownOutcome && (since > WINDOW || self.is_crowded(key))
     }
 
-    /// Returns whether a replica of a key holds so many siblings, or so large ones, that a further
+    /// Returns whether a replica or a hint of a key holds so many siblings, or so large ones, that a further
     /// sibling may be refused.
     fn is_crowded(&self, key: u32) -> bool {
-        let mut owners = self.layout.owners[place(key)].iter();
-        owners.any(|&node| {
-            let record = self.record(node, key);
-            let record = record.as_ref();
-            let values = record
-                .into_iter()
-                .flat_map(|record| record.container.siblings());
+        let owners = self.layout.owners[place(key)].iter();
+        let records = owners.filter_map(|node| self.record(*node, key));
+        let hints = (0..self.processes.len()).flat_map(|node| self.hints_of(node, key));
+        let hints = hints.filter_map(|bytes| self.decode(key, &bytes));
+        records.chain(hints).any(|record| {
+            let values = record.container.siblings();
             let sizes = values.filter_map(|(_, version)| version.value.as_ref().map(Bytes::len));
             let (count, bytes) =
                 sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));

@@ -606,7 +606,7 @@ impl World {
         self.processes[node].disk.synced(Table::Objects, stored)
     }
 
-    fn decode(&self, key: u32, bytes: &Bytes) -> Option<Record> {
+    pub(crate) fn decode(&self, key: u32, bytes: &Bytes) -> Option<Record> {
         format::decode(&self.layout.record_keys[place(key)], bytes).ok()
     }
 

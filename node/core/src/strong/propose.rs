@@ -25,7 +25,7 @@ use crate::{
     request::version,
     runtime::{
         context::{Cx, Origin},
-        event::AgreementStep,
+        event::{AgreementStep, Event},
         notice::Notice,
         operation::{Flow, Operation, Spawned},
         resend::Resend,
@@ -728,6 +728,7 @@ impl ProposeOp {
         self.take_back();
         let name = refusal.name();
         let why = if let Refusal::Limit(limit) = refusal {
+            cx.out.event(Event::Refused { limit: *limit });
             hybrid_clock::explain(*limit)
         } else {
             None
