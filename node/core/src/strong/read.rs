@@ -58,7 +58,10 @@ pub(crate) struct StrongReadOp {
     quorum: Quorum,
     /// For a feed: the nodes whose logs have named the key. No ballot below theirs is the answer.
     ringers: Nodes,
-    asked: BTreeSet<NodeId>,
+    /// When each node was last asked.
+    asked: BTreeMap<NodeId, Instant>,
+    /// Nodes that were asked before this instant, and are still silent, have had their time.
+    patient_since: Instant,
     known: BTreeMap<NodeId, OwnerState>,
     /// A record that owners need not send, because this node has it.
     cached: Option<Arc<Stored>>,
@@ -91,7 +94,8 @@ impl StrongReadOp {
             bucket,
             address,
             ringers,
-            asked: BTreeSet::new(),
+            asked: BTreeMap::new(),
+            patient_since: cx.now.mono,
             known: BTreeMap::new(),
             repairing: None,
             generation: 0,
@@ -131,7 +135,7 @@ impl StrongReadOp {
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
-        self.asked.insert(node);
+        self.asked.insert(node, cx.now.mono);
         if node == cx.cluster.me {
             return cx.submit(self.key, &self.address, Job::Read);
         }
@@ -149,7 +153,7 @@ impl StrongReadOp {
 
     /// Asks the owners within reach that have not been asked. False if there are none.
     fn ask_all(&mut self, cx: &mut Cx<'_>) -> bool {
-        let rest = self.quorum.missing(|node| self.asked.contains(&node));
+        let rest = self.quorum.missing(|node| self.asked.contains_key(&node));
         let rest: Nodes = rest.filter(|node| cx.cluster.reaches(*node)).collect();
         for node in &rest {
             self.ask(cx, *node, false);
@@ -195,8 +199,10 @@ impl StrongReadOp {
             }
         }
         let heard = self.quorum.is_met(|node| self.known.contains_key(&node));
-        let open = self.asked.len() - self.known.len();
-        if heard && open == 0 && !self.ask_all(cx) {
+        let is_expected = |(node, sent): (&NodeId, &Instant)| {
+            !self.known.contains_key(node) && self.patient_since <= *sent
+        };
+        if heard && !self.asked.iter().any(is_expected) && !self.ask_all(cx) {
             return self.repair(cx, newest);
         }
         self.wait()
@@ -298,7 +304,7 @@ impl StrongReadOp {
         }
         // Ignore a local read that was submitted before this operation started over, if this node
         // is no longer asked.
-        if self.asked.contains(&node) {
+        if self.asked.contains_key(&node) {
             self.known.insert(node, known);
         }
         self.check(cx)
@@ -380,7 +386,9 @@ impl Operation for StrongReadOp {
             cx.tell_behind(from, self.address.token);
             return self.wait();
         }
-        cx.peers.answered(from, self.resend.pause());
+        if let Some(sent) = self.asked.get(&from) {
+            cx.peers.answered(from, cx.now.mono.since(*sent));
+        }
         match state {
             ReplicaState::Absent => self.took(cx, from, nothing(accepted)),
             ReplicaState::Present(bytes) => match format::decode(&self.address, &bytes) {
@@ -431,6 +439,7 @@ impl Operation for StrongReadOp {
         }
         if self.resend.is_due(cx.now.mono) {
             self.resend.back_off(cx.now.mono);
+            self.patient_since = cx.now.mono;
             if self.repairing.is_some() {
                 // An owner has not accepted the state in time, so a new Paxos round is needed.
                 return self.propose(cx, Update::Read, None);
