@@ -4,7 +4,13 @@ use std::time::Duration;
 
 use quorate_gossip::State;
 use quorate_ring::{Member, NodeId};
-use quorate_sim::{Options, story::Story};
+use quorate_sim::{
+    Options,
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
+};
 
 const KEY: u32 = 0;
 
@@ -186,5 +192,28 @@ fn a_node_that_is_ready_answers_reads_of_a_quorum() {
             story.world.step();
         }
         story.end();
+    }
+}
+
+/// The configuration files list the founders for ever. Garbage collection would wait a week for such a ghost.
+#[test]
+fn a_restart_does_not_bring_back_a_founder_that_was_given_up() {
+    let mut options = Options::calm(64);
+    options.spare = 1;
+    let mut story = Story::with(options);
+    let dead = story.world.processes[4].id;
+    story.world.crash(4, None);
+    story.wait(20_000);
+    for change in [(Stage::Remove, 4), (Stage::Join, 5)] {
+        let digest = story.stage(0, &[change]);
+        story.ring(0, commit(&digest)).expect("it is agreed on");
+        story.wait(30_000);
+    }
+    assert!(story.config().dead.is_empty());
+    story.world.crash(0, None);
+    story.world.start(0);
+    story.wait(10_000);
+    for by in [0, 1] {
+        assert!(members(&story, by).iter().all(|member| member.id != dead));
     }
 }

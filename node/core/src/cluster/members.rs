@@ -45,7 +45,13 @@ impl Cluster {
     /// that an earlier process has stored on disk.
     pub(crate) fn recall(&mut self, out: &mut Outbox, known: &KnownMembers) {
         for member in &known.listed {
-            self.add_peer(out, member.clone());
+            // The file lists a founder for ever. If one has left the ring and still matters, the stored list
+            // has it. Otherwise garbage collection would wait for it again after each restart.
+            let id = member.id;
+            let has_left = self.founding.member(id).is_some() && self.config.member(id).is_none();
+            if !has_left || id == self.me {
+                self.add_peer(out, member.clone());
+            }
         }
         if let Some(members) = &known.stored {
             self.remember(out, members);
