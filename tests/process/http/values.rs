@@ -192,4 +192,8 @@ fn the_command_line_and_batches_renew_and_keep_the_type() {
         br#"{"operations": [{"op": "renew", "bucket": "default", "key": "page", "ttl": "0s"}]}"#;
     assert_eq!(web.post("/kv/_batch", batch).status, 200);
     assert_eq!(expiry(), None);
+
+    dev.ok(&words("renew default page --ttl 0s"));
+    dev.ok(&words("put default page closed --context last"));
+    assert_eq!(dev.ok(&words("get default page")).values(), ["closed"]);
 }

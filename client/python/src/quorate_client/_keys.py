@@ -223,7 +223,10 @@ def increment(
 def counter(cluster: Cluster, bucket: str, key: Data, **options: Unpack[ReadOptions]) -> Steps[int]:
     """Reads a counter, or a number in a strong bucket. A missing one is 0."""
     got = yield from get(cluster, bucket, key, **options)
-    return int(got.value or 0)
+    try:
+        return int(got.value or 0)
+    except ValueError:
+        raise InvalidArgument("the key does not hold a whole number; read it with `get`") from None
 
 
 def append(

@@ -117,8 +117,9 @@ pub(crate) fn validate(
         if request.condition == Condition::IfAbsent || request.if_version == Some(0) {
             return Err(invalid("a key without a value cannot be renewed"));
         }
-        // A forgotten ttl must not make a session last for ever.
-        if request.ttl_ms.is_none() && request.expires_at_ms.is_none() && bucket.info.ttl_ms == 0 {
+        // A forgotten ttl must not make a session last for ever. Other modes refuse every renewal.
+        let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.info.ttl_ms != 0;
+        if !has_ttl && matches!(bucket.info.mode, Mode::Siblings | Mode::Strong) {
             return Err(invalid(
                 "the bucket has no ttl, so a renewal needs one; 0 means no expiry",
             ));

@@ -91,9 +91,22 @@ pub(super) fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String>
         1 => format!("1 value    {answered}"),
         many => format!("{many} siblings, written concurrently    {answered}"),
     }];
+    lines.extend(value_lines(got.siblings.iter()));
+    if let Some(version) = got.version {
+        lines.push(format!("version {version}"));
+        return lines;
+    }
+    if got.siblings.len() > 1 {
+        lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
+    }
+    lines
+}
+
+pub(super) fn value_lines<'a>(siblings: impl Iterator<Item = &'a Version>) -> Vec<String> {
+    let mut lines = Vec::new();
     // Show the siblings in the order of their write times; the order of their version ids means
     // nothing to people.
-    let mut siblings: Vec<&Version> = got.siblings.iter().collect();
+    let mut siblings: Vec<&Version> = siblings.collect();
     siblings.sort_by_key(|sibling| sibling.written_at_ms);
     for (number, sibling) in (1..).zip(siblings) {
         let value = show_value(sibling.value.as_deref().unwrap_or_default());
@@ -101,13 +114,6 @@ pub(super) fn got_lines(bucket: &str, key: &Name, got: &GetReply) -> Vec<String>
         let end = sibling.expires_at_ms.map(rfc3339);
         let end = end.map_or_else(String::new, |end| format!("    expires {end}"));
         lines.push(format!("  {number}  {value}    {when}{end}"));
-    }
-    if let Some(version) = got.version {
-        lines.push(format!("version {version}"));
-        return lines;
-    }
-    if got.siblings.len() > 1 {
-        lines.push(format!("to resolve:  {}", resolving(bucket, key)[1]));
     }
     lines
 }

@@ -20,7 +20,7 @@ use serde_json::json;
 use self::{
     explain::ExplainArgs,
     last_context::LastAnswer,
-    lines::{context_line, got_lines, written_lines},
+    lines::{context_line, got_lines, value_lines, written_lines},
     lock::LockArgs,
     query::{FindArgs, ItemsArgs},
     target::KeyArgs,
@@ -125,7 +125,7 @@ impl DataCommand {
 #[derive(Debug, clap::Args)]
 pub(crate) struct WriteOptions {
     /// The context of an earlier answer: the write replaces exactly the versions of that answer.
-    /// `last` means your last get, put or delete of this key.
+    /// `last` means your last read or write of this key.
     #[arg(long)]
     context: Option<String>,
     /// Distinct nodes that must have the write on disk; the bucket's w if not given.
@@ -510,10 +510,25 @@ impl RenewArgs {
             &self.target.name(&self.encoding)?,
         );
         let renew = self.expiry.apply(client.bucket(bucket).renew(&key.key));
-        let renew = self
-            .options
-            .apply(renew, |text| context(text, client, bucket, key))?;
-        self.options.send(client, (bucket, key), renew, out).await
+        let (renew, _) = (self.options).apply(renew, |text| context(text, client, bucket, key))?;
+        let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
+        // With siblings, the answer has the value. It is shown, so `--context last` may replace it.
+        let seen = LastAnswer::All(Context::from_bytes(written.context.clone()));
+        last_context::remember(client, bucket, key, &seen);
+        out.answer(WriteView::new(bucket, key, &written), || {
+            let mut lines = written_lines(bucket, key, &written);
+            let values = written
+                .siblings
+                .iter()
+                .filter(|version| version.value.is_some());
+            lines.splice(1..1, value_lines(values));
+            lines.extend(
+                self.options
+                    .show_context
+                    .then(|| context_line(&written.context)),
+            );
+            lines
+        })
     }
 }
 

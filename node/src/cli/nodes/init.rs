@@ -172,8 +172,12 @@ impl InitArgs {
             if founders.iter().any(|old| old.member.name == *name) {
                 return Err(format!("two nodes are named {name}: add ,name=NAME to one"));
             }
-            let shares_port =
-                |old: &Founder| (&old.host, old.http_port) == (&new.host, new.http_port);
+            let shares_port = |old: &Founder| {
+                let is_same_ip =
+                    old.listen.ip() == new.listen.ip() && !new.listen.ip().is_unspecified();
+                old.http_port == new.http_port
+                    && (is_same_ip || old.host.eq_ignore_ascii_case(&new.host))
+            };
             if founders.iter().any(shares_port) {
                 let Founder {
                     host, http_port, ..

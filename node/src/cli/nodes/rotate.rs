@@ -133,6 +133,7 @@ impl Holders {
 
     fn sign(&self, authority: &Authority) -> Result<(), Failure> {
         if authority.other.is_none() {
+            self.check_signed(authority)?;
             return Err(too_early("there is no new authority", "trust"));
         }
         let next = self.ca.join(NEXT_KEY);
@@ -153,10 +154,8 @@ impl Holders {
         Ok(File::open(&self.ca)?.sync_all()?)
     }
 
-    fn retire(&self, authority: &Authority) -> Result<(), Failure> {
-        if self.ca.join(NEXT_KEY).exists() {
-            return Err(too_early("the old authority still signs", "sign"));
-        }
+    /// Checks that every certificate is of the authority that signs now.
+    fn check_signed(&self, authority: &Authority) -> Result<(), Failure> {
         for dir in &self.dirs {
             if authority.held(dir)?.issuer != authority.own.subject {
                 let why = format!("{} has a certificate of the old authority", dir.display());
@@ -171,6 +170,14 @@ impl Holders {
                 )));
             }
         }
+        Ok(())
+    }
+
+    fn retire(&self, authority: &Authority) -> Result<(), Failure> {
+        if self.ca.join(NEXT_KEY).exists() {
+            return Err(too_early("the old authority still signs", "sign"));
+        }
+        self.check_signed(authority)?;
         if let [first, _old, new] = secrets(authority)[..] {
             write_secrets(&self.ca, &[first, new])?;
         }
