@@ -27,11 +27,25 @@ use crate::{
 };
 
 impl ReadOp {
+    /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
+    /// A feed shows such values, so a later page could bring it back.
+    fn misses_an_expiry(&self, outline: &Container, merged: &Container) -> bool {
+        let is_removed = |dot| {
+            merged
+                .siblings()
+                .any(|(of, sibling)| of == dot && sibling.value.is_none())
+        };
+        !self.ringers().is_empty()
+            && outline
+                .siblings()
+                .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
+    }
+
     /// Repairs the replicas whose answers lack part of `merged`. The read waits for these repairs
     /// if a later majority read might otherwise miss its result.
     pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: Container) -> Flow {
         let behind = |known: &FetchedCopy| match known.outline() {
-            Some(outline) => !same(outline, &merged),
+            Some(outline) => !same(outline, &merged) || self.misses_an_expiry(outline, &merged),
             None => !merged.clock().is_empty(),
         };
         let mut holders = BTreeSet::new();
@@ -211,7 +225,10 @@ impl ReadOp {
         }
         let known = self.asked.get(&node).and_then(FetchState::known);
         let outline = known.and_then(FetchedCopy::outline);
-        if outline.is_some_and(|outline| outline.includes(merged)) {
+        let holds = |outline: &Container| {
+            outline.includes(merged) && !self.misses_an_expiry(outline, merged)
+        };
+        if outline.is_some_and(holds) {
             return self.repaired(cx, node);
         }
         self.bring(cx, &[node]);
