@@ -342,6 +342,8 @@ impl World {
     /// Checks a node's answer to an operation on a counter or a set.
     pub(crate) fn check_count(&mut self, op: usize, response: &Response) -> Ruling {
         self.counters.note_answer(response);
+        let has_majority =
+            matches!(response, Response::Written(reply) if self.primaries_of_three(reply) >= 2);
         let (clients, now) = (&mut self.counters, self.now);
         let deed = clients.operations[op].deed.clone();
         if let Response::Got(got) = response {
@@ -361,8 +363,7 @@ impl World {
                 Broken::new(sets::PROMISE, now, format!("{deed:?} was answered {error}"))
             });
         }
-        let since =
-            matches!(response, Response::Written(reply) if reply.primaries >= 2).then_some(now);
+        let since = has_majority.then_some(now);
         let establish = |known: &mut Option<u64>| *known = known.or(since);
         match deed {
             Deed::Increment(counter, k) => {

@@ -473,6 +473,18 @@ impl World {
                 .any(|&node| damaged(node))
     }
 
+    /// Returns the replicas that have acknowledged a write. The oracles reckon with three replicas. Of more,
+    /// two are no majority: there, each hint stands for a replica that the majority lacks.
+    pub(crate) fn primaries_of_three(&self, reply: &WriteReply) -> u8 {
+        if self.options.sites.changes_n {
+            reply
+                .primaries
+                .min(2_u8.saturating_sub(reply.hinted).max(1))
+        } else {
+            reply.primaries
+        }
+    }
+
     fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> Ruling {
         self.kept.counted += u64::from(reply.hinted > 0);
         let op = &mut self.history.ops[index.at()];
@@ -520,7 +532,7 @@ impl World {
         let holders = u8::try_from(holders).unwrap_or(u8::MAX);
         // A copy may have been damaged between its sync and this answer. Then later reads can rely on
         // one copy fewer.
-        let w = w.min(holders).min(reply.primaries);
+        let w = w.min(holders).min(self.primaries_of_three(reply));
         // If the only replica loses its directory or this record, only fallbacks hold the write,
         // and reads need not ask those.
         let alone = reply.primaries == 1 && reply.hinted > 0;
