@@ -58,6 +58,13 @@ impl Lan {
         lan.furnish(sites, founders);
         lan.add(founders);
         lan.wait_until_all_are_up();
+        // The second configuration names the data directories. Before it, a node that restarts in a cut
+        // cannot tell its directory from an empty replacement, and does not serve.
+        for number in 1..=founders {
+            wait_until(&format!("n{number} knows the data directories"), || {
+                lan.ask(number, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
+            });
+        }
         lan
     }
 
