@@ -509,3 +509,36 @@ fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
         assert_eq!(last, Some(values));
     }
 }
+
+/// One owner has removed an expired value, and the others still hold it. Each page reads another pair of them.
+#[test]
+fn an_expired_value_does_not_come_back_after_its_removal() {
+    let mut story = patient(18, HOUR_MS);
+    let ([a, b, c], node) = cast(&story);
+    let mut cursor = page(&mut story, node, &Bytes::new()).unwrap().cursor;
+    let op = story.prepare(KEY, false, None, Condition::None);
+    story.world.history.ops[op.at()].ttl_ms = 2_000;
+    story.send(a, op);
+    story.wait(100);
+    for late in [b, c] {
+        story.world.processes[late].disk.set_full(true);
+    }
+    let with_value = story.world.stored(a, KEY);
+    part(&mut story, a, &[b, c]);
+    while story.world.stored(a, KEY) == with_value {
+        story.wait(100);
+    }
+    assert_eq!(story.world.stored(b, KEY), with_value);
+
+    part(&mut story, node, &[c]);
+    story.world.processes[b].disk.set_full(false);
+    assert_eq!(follow(&mut story, node, &mut cursor, 1), Some(0));
+    story.world.processes[b].disk.set_full(true);
+
+    story.world.network.mend();
+    story.world.isolate(a);
+    story.wait(10_000);
+    story.world.processes[c].disk.set_full(false);
+    let next = page(&mut story, node, &cursor).unwrap();
+    assert!(next.current && next.changes.is_empty(), "{next:?}");
+}

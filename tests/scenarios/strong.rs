@@ -1,8 +1,9 @@
-//! Strong keys while members join, leave, and are lost.
+//! Strong keys while members join, leave, are lost, and are overloaded.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_core::runtime::event::Event;
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_sim::{
     Options,
@@ -13,7 +14,9 @@ use quorate_sim::{
     },
 };
 use quorate_store::memory::Image;
-use quorate_wire::{ErrorCode, GetRequest, Request, Response, RingRequest, Update, WriteRequest};
+use quorate_wire::{
+    ErrorCode, GetRequest, Limit, Request, Response, RingRequest, Update, WriteRequest,
+};
 
 const BUCKET: &str = "logs";
 const KEYS: u8 = 24;
@@ -30,14 +33,10 @@ struct Logs {
 }
 
 impl Logs {
-    /// Starts a ring of `members` nodes and three nodes that wait to join, and commits these ring changes.
-    fn change(seed: u64, members: usize, n: u8, changes: &[(Stage, usize)]) -> Self {
-        let mut options = Options::calm(seed);
-        (options.nodes, options.spare) = (members, 3);
+    /// Starts a cluster, and gives each key `n` owners.
+    fn with(options: Options, n: u8) -> Self {
         let mut story = Story::with(options);
         story.fill_bucket(0, BUCKET, n, KEYS.into());
-        let digest = story.stage(0, changes);
-        story.ring(0, commit(&digest)).expect("it is agreed on");
         Self {
             story,
             n,
@@ -45,6 +44,18 @@ impl Logs {
             ops: KEYS.into(),
             by: 0,
         }
+    }
+
+    /// Starts a ring of `members` nodes and three nodes that wait to join, and commits these ring changes.
+    fn change(seed: u64, members: usize, n: u8, changes: &[(Stage, usize)]) -> Self {
+        let mut options = Options::calm(seed);
+        (options.nodes, options.spare) = (members, 3);
+        let mut logs = Self::with(options, n);
+        let digest = logs.story.stage(0, changes);
+        logs.story
+            .ring(0, commit(&digest))
+            .expect("it is agreed on");
+        logs
     }
 
     /// Returns whether a majority of the key's old owners is up, and also a majority of its new owners.
@@ -92,16 +103,7 @@ impl Logs {
 
     fn append(&mut self, key: &Bytes) {
         self.ops += 1;
-        let put = Request::Put(WriteRequest {
-            bucket: BUCKET.to_owned(),
-            key: key.clone(),
-            value: Some(Bytes::from_static(b"x")),
-            update: Update::Append,
-            op_id: Bytes::copy_from_slice(&self.ops.to_be_bytes()),
-            timeout_ms: TIMEOUT_MS,
-            ..WriteRequest::default()
-        });
-        let answer = self.story.ask(self.by, put, TIMEOUT_MS);
+        let answer = self.story.ask(self.by, append(key, self.ops), TIMEOUT_MS);
         let is_written = matches!(answer, Some(Response::Written(_)));
         assert!(is_written, "{}: {answer:?}", self.story.config().note);
     }
@@ -152,6 +154,18 @@ impl Logs {
         self.use_all(Phase::Stable);
         self.story.end();
     }
+}
+
+fn append(key: &Bytes, op_id: u128) -> Request {
+    Request::Put(WriteRequest {
+        bucket: BUCKET.to_owned(),
+        key: key.clone(),
+        value: Some(Bytes::from_static(b"x")),
+        update: Update::Append,
+        op_id: Bytes::copy_from_slice(&op_id.to_be_bytes()),
+        timeout_ms: TIMEOUT_MS,
+        ..WriteRequest::default()
+    })
 }
 
 fn forced(digest: &str) -> RingRequest {
@@ -428,4 +442,52 @@ fn dead_nodes_are_given_up_one_after_the_other() {
         logs.assert_ring_lacks(&[2, 3], 2);
         logs.use_all(Phase::Stable);
     }
+}
+
+/// A node learns from its reads how long each owner takes to answer.
+#[test]
+fn reads_keep_away_from_a_slow_owner() {
+    for slow in [1, 2] {
+        let mut options = Options::calm(13);
+        options.nodes = 3;
+        let mut logs = Logs::with(options, 3);
+        // Reads of other buckets measure both peers once.
+        logs.story.get(0, 0, 3);
+        let mut time_reads = |slow, reads| {
+            logs.story.world.network.slow(slow, 20);
+            let began = logs.story.world.now;
+            for _ in 0..reads {
+                logs.length(&Bytes::from_static(b"0"));
+            }
+            logs.story.world.now - began
+        };
+        let usual = time_reads(None, 100);
+        time_reads(Some(slow), 20);
+        let took = time_reads(Some(slow), 100);
+        assert!(took < usual * 3 / 2, "{took} ns instead of {usual}");
+    }
+}
+
+/// With one owner for each key, only a proposer can refuse. Its operator must see that in the metrics.
+#[test]
+fn a_proposer_reports_the_limit_for_which_it_refuses() {
+    let mut options = Options::calm(14);
+    options.limits.store_bytes_max = 1;
+    let mut story = Logs::with(options, 1).story;
+    let refusal = Event::Refused {
+        limit: Limit::StoreQueueBytes,
+    };
+    let has_refused =
+        |story: &Story| (0..5).any(|node| story.has_reported(node, |it| *it == refusal));
+    story.world.events = Some(Vec::new());
+    let writes: Vec<u64> = (0..KEYS)
+        .map(|number| {
+            let put = append(&number.to_string().into(), 100 + u128::from(number));
+            story.send_operator(0, put, TIMEOUT_MS)
+        })
+        .collect();
+    let failed = writes
+        .into_iter()
+        .filter_map(|write| story.hear(write).code());
+    assert!(failed.count() > 0 && has_refused(&story));
 }
