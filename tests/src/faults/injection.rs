@@ -14,7 +14,7 @@ use quorate_core::{
         gap::{Gap, token_of},
     },
 };
-use quorate_ring::{NodeUuid, Phase, Voter};
+use quorate_ring::{Member, NodeUuid, Phase, Voter};
 use quorate_store::memory::{Image, Rot};
 
 use crate::{
@@ -437,8 +437,14 @@ impl World {
         self.trace
             .line(self.now, format_args!("n{} starts", node + 1));
         // Only node 0 is told about the nodes that wait to join the ring; the others learn of them by gossip.
-        let known = if node == 0 { &self.known[..] } else { &[] };
-        self.processes[node].start(self.now, &self.ring, &self.options, known);
+        // That stands for their request to join, which a dead node does not repeat. Founders stay in the file.
+        let is_listed = |member: &&Member| {
+            let is_dead = |at: usize| self.node_loss.dead.contains(&at);
+            let is_founder = self.ring.member(member.id).is_some();
+            node == 0 && (is_founder || !self.number(member.id).is_some_and(is_dead))
+        };
+        let known: Vec<Member> = self.known.iter().filter(is_listed).cloned().collect();
+        self.processes[node].start(self.now, &self.ring, &self.options, &known);
         self.check_stored_tree(node);
         self.check_entries(node);
         self.begin_life(node);
