@@ -7,7 +7,10 @@ use quorate_core::message::{Message, RpcId};
 use quorate_ring::{Phase, RingEpoch};
 use quorate_sim::{
     Options,
-    story::{Story, admin::commit},
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
     world::{Event, Payload},
 };
 use quorate_wire::{
@@ -19,11 +22,15 @@ const KEY: u32 = 0;
 
 /// Returns a simulated cluster that collects tombstones as soon as all owners agree.
 pub(super) fn story(seed: u64) -> Story {
+    Story::with(eager(seed))
+}
+
+fn eager(seed: u64) -> Options {
     let mut options = Options::calm(seed);
     options.limits.tombstone_age = Duration::ZERO;
     options.trees.audit_pause = Duration::from_millis(200);
     options.trees.interval = Duration::from_secs(1);
-    Story::with(options)
+    options
 }
 
 pub(super) fn held(story: &Story) -> usize {
@@ -306,4 +313,28 @@ fn versions_above_a_floor_are_collected_and_keep_rising() {
         let is_collected = matches!(&got, Some(Response::Got(got)) if got.version == Some(0));
         assert!(is_collected, "{got:?}");
     }
+}
+
+/// A node that has missed the removal takes the dead node for one that has left, and tells the others so.
+#[test]
+fn nobody_waits_for_a_node_that_was_given_up_while_another_was_away() {
+    let mut options = eager(349);
+    options.spare = 1;
+    let mut story = Story::with(options);
+    let (dead, away) = (4, 5);
+    story.world.crash(dead, None);
+    story.world.crash(away, None);
+    story.wait(20_000);
+    for change in [(Stage::Remove, dead), (Stage::Weight, 0)] {
+        let digest = story.stage(0, &[change]);
+        story.ring(0, commit(&digest)).expect("it is agreed on");
+        story.wait(30_000);
+    }
+    story.world.start(away);
+    story.wait(10_000);
+    let seen = story.put(0, KEY, None).1.seen();
+    story.delete(0, KEY, seen);
+    assert!(held(&story) > 0);
+    story.wait(15_000);
+    assert_eq!(held(&story), 0);
 }

@@ -141,6 +141,11 @@ impl AddressBook {
         gone.is_some() && !outlived
     }
 
+    /// Cancels the removal of a node that is a member of the ring again.
+    pub(crate) fn cancel_removal(&mut self, node: NodeId) {
+        self.gone.remove(&node);
+    }
+
     /// Returns the nodes that an operator has removed from the cluster.
     pub(crate) fn gone(&self) -> impl Iterator<Item = &ForgottenNode> {
         self.gone.values()

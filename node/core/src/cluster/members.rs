@@ -389,6 +389,7 @@ impl Cluster {
     /// have left the ring, unless they were declared dead, and removes those that have entered it.
     pub(crate) fn keep_those_who_left(&mut self, out: &mut Outbox, before: &ClusterConfig) {
         let heard = LastHeard::now(self.now.mono);
+        self.forget_the_dead(out, before);
         for member in leavers(before, &self.config.dead.clone()) {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (self.located(member), self.addresses.version(member.id));
@@ -406,6 +407,7 @@ impl Cluster {
         }
         for node in self.config.concerned() {
             self.gossip.add(self.now.mono, node);
+            self.addresses.cancel_removal(node);
             let place = self.pending_members.remove(&node);
             let ringed = self.config.member(node);
             if let (Some(place), Some(ringed)) = (place, ringed)
@@ -416,6 +418,21 @@ impl Cluster {
             }
         }
         self.meet_members(out);
+    }
+
+    /// Records as removed the dead members that the configuration no longer lists. A node that has missed
+    /// their removal takes them for nodes that have left, and would make garbage collection wait for them.
+    fn forget_the_dead(&mut self, out: &mut Outbox, before: &ClusterConfig) {
+        let dead = [before.dead.as_slice(), &self.config.dead].concat();
+        let mut changed = false;
+        for member in dead.into_iter().filter_map(|id| before.member(id)) {
+            let version = self.addresses.version(member.id).saturating_add(1);
+            let since = LastHeard::now(self.now.mono);
+            changed |= self.take_leave(out, member.clone(), version, since);
+        }
+        if changed {
+            self.store_members(out);
+        }
     }
 
     /// Asks for a connection to each member of the ring, including those that join or leave.

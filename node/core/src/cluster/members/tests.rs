@@ -158,6 +158,19 @@ fn a_node_that_has_left_the_ring_stays_known_unless_it_is_dead() {
 }
 
 #[test]
+fn an_old_removal_does_not_hide_a_node_that_has_joined_and_left_since() {
+    let mut shared = shared(3);
+    let Shared { cluster, out, .. } = &mut shared;
+    cluster.welcome(out, &member(4)).unwrap();
+    cluster.forget(out, "n4").unwrap();
+    for members in [&[1, 2, 3, 4][..], &[1, 2, 3], &[1, 2, 3]] {
+        let before = cluster.adopt(&Arc::new(settled(&cluster.config, members)));
+        cluster.keep_those_who_left(out, &before);
+    }
+    assert!(cluster.knows(node(4)), "it may still hold hints");
+}
+
+#[test]
 fn a_pending_member_that_gets_a_place_keeps_its_address() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
