@@ -263,15 +263,15 @@ impl Cluster {
         }
     }
 
-    fn part(&mut self, out: &mut Outbox, node: NodeId) -> Option<PendingMember> {
-        let pending = self.pending_members.remove(&node)?;
+    /// Ends all contact with a node. If it starts again, it notices that nobody calls, and asks to join.
+    fn part(&mut self, out: &mut Outbox, node: NodeId) {
         self.gossip.remove(node);
         self.addresses.reached(node);
         out.push(Output::Part(node));
-        out.event(Event::MemberForgotten {
-            name: pending.member.name.clone(),
-        });
-        Some(pending)
+        if let Some(pending) = self.pending_members.remove(&node) {
+            let name = pending.member.name;
+            out.event(Event::MemberForgotten { name });
+        }
     }
 
     /// Forgets a node that an operator has removed, possibly through another node. True if it was
