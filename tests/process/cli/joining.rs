@@ -75,8 +75,11 @@ fn a_node_that_was_given_up_long_ago_can_join_again() {
     dev.node("start", 4);
     let join = ["ring", "stage", "join", "n4"];
     wait_until("n4 has asked to join", || dev.through(1, &join).result());
-    wait_until("n4 is empty", || dev.commit().result());
-    dev.ok(&["ring", "wait", "--timeout", "4m"]);
+    let plan = dev.through(1, &["ring", "plan"]).json;
+    let commit = ["ring", "commit", plan["digest"].as_str().unwrap()];
+    wait_until("n4 is empty", || dev.through(1, &commit).result());
+    let waited = dev.through(1, &["ring", "wait", "--timeout", "4m"]);
+    waited.result().unwrap();
     let got = dev.through(4, &["get", "default", "key", "--r", "3"]);
     assert_eq!(got.values(), ["v"]);
 }
