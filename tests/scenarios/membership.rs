@@ -200,11 +200,13 @@ fn a_node_that_is_ready_answers_reads_of_a_quorum() {
 fn a_restart_does_not_bring_back_a_founder_that_was_given_up() {
     let mut options = Options::calm(64);
     options.spare = 1;
+    // The note of the removal expires, and the last change stores the members without it.
+    options.limits.forget_after = Duration::from_secs(20);
     let mut story = Story::with(options);
     let dead = story.world.processes[4].id;
     story.world.crash(4, None);
     story.wait(20_000);
-    for change in [(Stage::Remove, 4), (Stage::Join, 5)] {
+    for change in [(Stage::Remove, 4), (Stage::Join, 5), (Stage::Weight, 0)] {
         let digest = story.stage(0, &[change]);
         story.ring(0, commit(&digest)).expect("it is agreed on");
         story.wait(30_000);
