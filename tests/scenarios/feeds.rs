@@ -510,7 +510,7 @@ fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
     }
 }
 
-/// One owner has removed an expired value, and the others still hold it. Each page reads another pair of them.
+/// One owner has removed an expired value, and the others still hold it. Each page reads another pair.
 #[test]
 fn an_expired_value_does_not_come_back_after_its_removal() {
     let mut story = patient(18, HOUR_MS);

@@ -437,7 +437,7 @@ impl World {
         self.trace
             .line(self.now, format_args!("n{} starts", node + 1));
         // Only node 0 is told about the nodes that wait to join the ring; the others learn of them by gossip.
-        // That stands for their request to join, which a dead node does not repeat. Founders stay in the file.
+        // That stands for their request to join, which a dead node does not repeat. Founders stay listed.
         let is_listed = |member: &&Member| {
             let is_dead = |at: usize| self.node_loss.dead.contains(&at);
             let is_founder = self.ring.member(member.id).is_some();
