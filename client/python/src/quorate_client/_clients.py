@@ -19,6 +19,7 @@ from . import _buckets, _keys, _ranges
 from ._call import Cluster, Emit, Pause, Reply, Send, Steps, Stream, no_answer, unreachable
 from ._errors import InvalidArgument, QuorateError, Untrusted
 from ._lock import Lock
+from ._pools import Pools
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -157,7 +158,7 @@ def _next(steps: Stream[T], result: object) -> Send | Pause | Emit[T] | None:
 
 
 class Client(_Base):
-    """A client that blocks. Threads may share it."""
+    """A client that blocks. Threads may share it. A forked process opens connections of its own."""
 
     get = _blocking(_keys.get)
     put = _blocking(_keys.put)
@@ -210,7 +211,7 @@ class Client(_Base):
 
     def close(self) -> None:
         """Closes the connections."""
-        self._transport.close()
+        self._pools.own().close()
 
     def __enter__(self) -> Self:
         return self
@@ -220,7 +221,7 @@ class Client(_Base):
 
     def _open(self, tls: ssl.SSLContext) -> None:
         # The bare transport has no cookies, redirects, or proxies from the environment.
-        self._transport = httpx.HTTPTransport(verify=tls, limits=_LIMITS)
+        self._pools = Pools(lambda: httpx.HTTPTransport(verify=tls, limits=_LIMITS))
 
     def _run(self, steps: Steps[T]) -> T:
         result = None
@@ -236,7 +237,7 @@ class Client(_Base):
             time.sleep(step.seconds)
             return None
         try:
-            response = self._transport.handle_request(_request(step))
+            response = self._pools.own().handle_request(_request(step))
             try:
                 return Reply(response.status_code, response.headers, response.read())
             finally:
@@ -297,8 +298,8 @@ class AsyncClient(_Base):
             raise lost
 
     async def aclose(self) -> None:
-        """Closes the connections."""
-        await self._transport.aclose()
+        """Closes the connections of the running event loop."""
+        await self._pools.own(asyncio.get_running_loop()).aclose()
 
     async def __aenter__(self) -> Self:
         return self
@@ -307,7 +308,7 @@ class AsyncClient(_Base):
         await self.aclose()
 
     def _open(self, tls: ssl.SSLContext) -> None:
-        self._transport = httpx.AsyncHTTPTransport(verify=tls, limits=_LIMITS)
+        self._pools = Pools(lambda: httpx.AsyncHTTPTransport(verify=tls, limits=_LIMITS))
 
     async def _run(self, steps: Steps[T]) -> T:
         result = None
@@ -323,7 +324,7 @@ class AsyncClient(_Base):
             await asyncio.sleep(step.seconds)
             return None
         try:
-            response = await self._transport.handle_async_request(_request(step))
+            response = await self._pools.own(asyncio.get_running_loop()).handle_async_request(_request(step))
             try:
                 return Reply(response.status_code, response.headers, await response.aread())
             finally:

@@ -1,6 +1,7 @@
 """A lock with a lease, on a key of a strong bucket. It works with `quorate lock` and the Rust client's."""
 
 import math
+import os
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -12,7 +13,7 @@ from ._results import Written
 
 
 class Lock:
-    """A lock that is held, from `Client.lock`."""
+    """A lock that is held, from `Client.lock`. A forked process neither holds nor releases it."""
 
     token: int
     """The fencing token: higher for each later holder. A paused process may act after its lease, so whatever
@@ -23,13 +24,14 @@ class Lock:
             raise InvalidArgument("a lease lasts from 1 second to 1 day")
         self._cluster, self._bucket, self._key = cluster, bucket, key
         self._lease, self._holder = lease, holder
+        self._pid = os.getpid()
         self._version = 0
         self._sent = -math.inf
 
     @property
     def held(self) -> bool:
         """False once the lock could not be renewed in time, or its key was changed. Long work checks this."""
-        return time.monotonic() < self._until()
+        return os.getpid() == self._pid and time.monotonic() < self._until()
 
     def _until(self) -> float:
         # A tenth of the lease is left for clocks that differ, and for the holder to stop.
@@ -96,6 +98,8 @@ class Lock:
 
     def _release(self) -> Steps[LockLost | None]:
         """Returns the error for the holder, if the lock was lost before."""
+        if os.getpid() != self._pid:
+            return None
         was_held, self._sent = self.held, -math.inf
         try:
             # Only this holder's version: after the lease, another one may have the lock.
