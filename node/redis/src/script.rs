@@ -27,6 +27,14 @@ use crate::{
 /// The maximum size of a script's source, in bytes. The compiler has no other limit on its time and memory.
 pub const SOURCE_BYTES_MAX: usize = 64 << 10;
 
+/// The stack that a thread needs to run a [`Call`], in bytes. Luau nests at most 200 native calls; the
+/// innermost may be a pattern or JSON of 200 levels.
+pub const RUN_STACK_BYTES: usize = 4 << 20;
+/// The stack that the compiler gets for each byte of source. It recurses over the syntax tree. The parser
+/// does not limit the depth of that tree, but each level takes at least a byte. The deepest known scripts
+/// need a tenth of this, in debug and release builds.
+const STACK_PER_SOURCE_BYTE: usize = 2 << 10;
+
 /// The flags that Redis knows besides `no-writes`. They concern states that a node does not have.
 const IGNORED_FLAGS: [&str; 4] = [
     "allow-cross-slot-keys",
@@ -51,7 +59,15 @@ pub struct Script {
 }
 
 impl Script {
-    /// Compiles a script. A long one takes milliseconds, so do not call this on the node's thread.
+    /// Returns the stack that a thread needs to compile this source, in bytes. An ordinary script touches
+    /// little of it.
+    #[must_use]
+    pub fn compile_stack_bytes(source: &[u8]) -> usize {
+        RUN_STACK_BYTES + source.len().min(SOURCE_BYTES_MAX) * STACK_PER_SOURCE_BYTE
+    }
+
+    /// Compiles a script. Call this on a thread with [enough stack](Self::compile_stack_bytes): an overflow
+    /// ends the process.
     ///
     /// # Errors
     ///

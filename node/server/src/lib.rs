@@ -180,11 +180,14 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
 
 fn runtime(threads: usize) -> std::io::Result<Runtime> {
     // With a single thread, use the simpler runtime without work stealing.
-    if threads == 1 {
-        return Builder::new_current_thread().enable_all().build();
-    }
-    Builder::new_multi_thread()
+    let mut builder = if threads == 1 {
+        Builder::new_current_thread()
+    } else {
+        Builder::new_multi_thread()
+    };
+    builder
         .worker_threads(threads)
+        .thread_stack_size(quorate_redis::script::RUN_STACK_BYTES)
         .thread_name("node")
         .enable_all()
         .build()

@@ -14,6 +14,7 @@ mod redis;
 mod redis_client;
 mod redis_failover;
 mod redis_promises;
+mod redis_recursion;
 mod redis_relay;
 mod restart;
 mod salvage;

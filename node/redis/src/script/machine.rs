@@ -38,6 +38,17 @@ pub(super) fn sha1_hex(bytes: &[u8]) -> String {
 
 /// Returns the bytecode of a script, or what is wrong with its syntax.
 pub(super) fn compile(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
+    // The attribute `@native` switches the optimizer on, which recurses over types for exponential time.
+    // So `@` may be only in strings and comments. The compiler checks just that for a control character.
+    if source.contains(&b'@') {
+        let masked = |byte: &u8| if *byte == b'@' { 1 } else { *byte };
+        let probe: Vec<u8> = source.iter().map(masked).collect();
+        compile_unoptimized(&probe).map_err(|why| why.replace('\x01', "@"))?;
+    }
+    compile_unoptimized(source)
+}
+
+fn compile_unoptimized(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
     // An optimizing compiler replaces calls of the library with its own code, which is not metered. A comment
     // before the first statement could switch it on, so an empty statement comes first.
     let compiler = Compiler::new().set_optimization_level(0);

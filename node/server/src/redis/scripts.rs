@@ -5,6 +5,7 @@ use std::{
         Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
+    thread,
     time::{Duration, Instant},
 };
 
@@ -80,6 +81,20 @@ impl SlowTime {
     }
 }
 
+/// Compiles a script on a thread of its own, so that the memory of a deep stack is freed afterwards.
+fn compile(source: Bytes) -> Result<Script, Reply> {
+    let compiler = thread::Builder::new()
+        .name("compiler".to_owned())
+        .stack_size(Script::compile_stack_bytes(&source))
+        .spawn(|| Script::compile(source));
+    let compiler = compiler.map_err(|error| {
+        Reply::Error(format!(
+            "TRYAGAIN the node cannot start a thread to compile the script ({error}); nothing was applied"
+        ))
+    })?;
+    compiler.join().expect("a panic ends the process")
+}
+
 /// The scripts that this node knows, by their SHA-1. They are not stored, and other nodes do not hear of
 /// them: clients send a script again after `NOSCRIPT`.
 pub(super) struct Scripts(Mutex<ScriptCache>);
@@ -123,7 +138,7 @@ impl Scripts {
             return Ok(script);
         }
         let source = source.clone();
-        let script = Arc::new(keys.rations.compute(|| Script::compile(source)).await?);
+        let script = Arc::new(keys.rations.compute(|| compile(source)).await?);
         let mut cache = self.cache();
         if cache
             .by_sha

@@ -1,0 +1,120 @@
+//! No script ends a node by overflowing a native stack, neither in the compiler nor while it runs.
+
+use quorate_harness::Dev;
+use serde_json::Value;
+
+use super::redis_client::{Redis, begins, encode};
+
+/// Just below the maximum size of a script.
+const SOURCE_BYTES: usize = 65_000;
+
+fn ask(redis: &mut Redis, words: [&str; 3]) -> Value {
+    redis.write(&encode(words)).unwrap();
+    redis.read()
+}
+
+/// Returns scripts with the deepest syntax trees that fit.
+fn deep_sources() -> Vec<String> {
+    let mut sources = Vec::new();
+    // The parser limits each chain, but not their sum.
+    for link in [
+        ".a", "[1]", "()", "''", "{}", ":a()", "+a", "<a", " and a", " or a",
+    ] {
+        let chain = format!("){}", link.repeat(900));
+        let layers = SOURCE_BYTES / chain.len();
+        let deep = format!("{}a{}", "(".repeat(layers), chain.repeat(layers));
+        sources.push(format!("return {deep}"));
+        sources.push(format!("if {deep} then end"));
+    }
+    for (start, open, close) in [
+        ("return ", "(", ")"),
+        ("return ", "{", "}"),
+        ("return ", "#", ""),
+        ("return ", "a..", ""),
+        ("return ", "`{", "}`"),
+        ("return ", "if a then a else", ""),
+        ("return ", "function() return ", " end"),
+        ("type T = ", "{", "}"),
+        ("type T = ", "(", ")"),
+        ("type T = ", "()->", ""),
+        ("type T = ", "T<", ">"),
+    ] {
+        for depth in [330, 490, 990, SOURCE_BYTES / (open.len() + close.len())] {
+            sources.push(format!(
+                "{start}{} a{}",
+                open.repeat(depth),
+                close.repeat(depth)
+            ));
+        }
+    }
+    sources
+}
+
+#[test]
+fn no_script_overflows_a_stack() {
+    let dev = Dev::of(1);
+    let redis = &mut Redis::ready(&dev, 1);
+    for source in deep_sources() {
+        let reply = ask(redis, ["SCRIPT", "LOAD", &source]);
+        let is_sha = reply.as_str().is_some_and(|sha| sha.len() == 40);
+        assert!(
+            is_sha
+                || begins(
+                    &reply,
+                    "-ERR Error compiling script (new function): user_script"
+                ),
+            "{reply}"
+        );
+    }
+
+    // An attribute would switch on the optimizer, whose recursion the size of the source does not bound.
+    for attribute in ["@native", "@[native]"] {
+        let source = format!("{attribute} local function f() end");
+        let reply = ask(redis, ["EVAL", &source, "0"]);
+        assert!(reply.to_string().contains("got '@'"), "{reply}");
+    }
+    assert_eq!(
+        ask(redis, ["EVAL", "return 'a@native' -- @", "0"]),
+        "a@native"
+    );
+
+    // Each kind of callback nests to Luau's limit. Near it, the library recurses over data as well.
+    for callback in [
+        "string.gsub('a', 'a', f)",
+        "table.sort({1, 2}, f)",
+        "tostring(setmetatable({}, {__tostring = f}))",
+        "local _ = setmetatable({}, {__index = f}).a",
+        "local _ = setmetatable({}, {__concat = f}) .. 'a'",
+        "for _ in f do end",
+    ] {
+        let source = format!(
+            "local depth, cycle = 0, {{}} cycle.a = cycle
+            local function f()
+              depth = depth + 1
+              if depth == 190 then
+                pcall(cjson.encode, cycle)
+                pcall(cjson.decode, ('['):rep(300))
+                pcall(string.find, ('a'):rep(300), ('a?'):rep(300))
+              end
+              {callback}
+            end
+            f()"
+        );
+        let reply = ask(redis, ["EVAL", &source, "0"]);
+        assert!(
+            reply.to_string().contains("stack overflow"),
+            "{callback}: {reply}"
+        );
+    }
+
+    // The garbage collector goes through long chains of tables, metatables and closures.
+    for link in [
+        "{last}",
+        "setmetatable({}, last)",
+        "{function() return last end}",
+    ] {
+        let source =
+            format!("local t = {{}} for i = 1, 6e4 do local last = t t = {link} end return 1");
+        assert_eq!(ask(redis, ["EVAL", &source, "0"]), 1, "{link}");
+    }
+}
