@@ -2,7 +2,7 @@
 //! together.
 //!
 //! For writes: once an attempt may have reached a node and its outcome is unknown, no later refusal
-//! can turn the result into *not applied*.
+//! can turn the result into *not applied*, unless the node calls it definite.
 //!
 //! A slow replica is the coordinator's problem, which hedges. The client only leaves a coordinator that
 //! has stalled: a read that takes much longer than usual for its node is retried on another one. The
@@ -23,7 +23,8 @@ use crate::{
     table::Route,
 };
 use quorate_wire::{
-    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, Request, Response, Source, Watched,
+    ErrorBody, ErrorCode, Frame, Limit, QueryRequest, Request, Response, RingReply, Source,
+    Watched, WriteReply,
 };
 
 /// An operation gives up after this many errors that may be specific to the node that was asked.
@@ -82,7 +83,7 @@ struct Flight {
 /// The state of an operation between attempts.
 struct Call<'a> {
     pool: &'a Arc<Pool>,
-    request: Request,
+    request: &'a mut Request,
     effect: Effect,
     deadline: Instant,
     /// The last tenth of the timeout, in which a refused write is not retried. If the deadline
@@ -107,7 +108,7 @@ struct Call<'a> {
 /// Runs an operation until it succeeds, fails for good, or runs out of time.
 pub(crate) async fn run(
     pool: &Arc<Pool>,
-    request: Request,
+    request: &mut Request,
     effect: Effect,
     timeout: Duration,
 ) -> Result<Response, ErrorBody> {
@@ -116,7 +117,7 @@ pub(crate) async fn run(
         return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
     }
     let deadline = Instant::now() + timeout;
-    let cost = cost_kib(bytes_of(&request));
+    let cost = cost_kib(bytes_of(request));
     let room = match pool.operations.try_acquire_many(cost) {
         Ok(room) => Ok(Ok(room)),
         Err(_) => Box::pin(timeout_at(deadline, pool.operations.acquire_many(cost))).await,
@@ -182,9 +183,6 @@ impl Call<'_> {
                 }
                 Try::Answer(response) => {
                     self.pool.budget.earn();
-                    if let Response::Written(reply) = &response {
-                        self.pool.clock.heard(reply.time_ms, Instant::now());
-                    }
                     return Ok(response);
                 }
                 Try::NotSent(why) => {
@@ -209,12 +207,12 @@ impl Call<'_> {
 
     fn next_link(&self) -> Option<Arc<Link>> {
         let preference = match self.effect {
-            Effect::Read if is_quick(&self.request) => Preference::Batched,
+            Effect::Read if is_quick(self.request) => Preference::Batched,
             Effect::Read => Preference::Soonest,
             Effect::Idempotent | Effect::Once => Preference::First,
         };
         self.pool
-            .choose(route(&self.request), preference, &self.tried)
+            .choose(route(self.request), preference, &self.tried)
     }
 
     /// True if the node refused the request because it is draining; the client then avoids that node.
@@ -231,10 +229,10 @@ impl Call<'_> {
     fn refused(&mut self, body: ErrorBody) -> Option<ErrorBody> {
         let verdict = Verdict::of(body.code);
         let is_unknown = body.code == ErrorCode::UnknownOutcome;
-        // An unknown outcome that names a limit means that a key of a strong bucket no longer
+        // An unknown outcome that names a limit means that the key no longer
         // remembers this operation id. No retry can learn the outcome.
         let is_forgotten = is_unknown && body.limit.is_some();
-        self.ambiguous |= is_unknown;
+        self.ambiguous = is_unknown || self.ambiguous && !body.definite;
         self.few += u32::from(verdict == Verdict::Few);
         self.answer = Some(body);
         let end = verdict == Verdict::Final
@@ -311,9 +309,8 @@ impl Call<'_> {
         let left = self.deadline.saturating_duration_since(started);
         // The node should give up and answer before the client's own timeout.
         let budget = left.saturating_sub((left / 20).min(MARGIN_MAX));
-        let now_ms = self.pool.clock.time_ms(started);
-        stamp(&mut self.request, budget, self.ambiguous, now_ms);
-        let waiting = match lane.send(&self.request) {
+        stamp(self.request, budget, self.ambiguous);
+        let waiting = match lane.send(self.request) {
             Ok(waiting) => waiting,
             Err(SendError::Closed) => {
                 return Try::NotSent(format!("{}: the connection is gone", link.label()));
@@ -329,7 +326,7 @@ impl Call<'_> {
             waiting,
             link: link.clone(),
             started,
-            counted: is_quick(&self.request).then(|| link.begin(started)),
+            counted: is_quick(self.request).then(|| link.begin(started)),
         };
         self.wait(flight).await
     }
@@ -346,7 +343,7 @@ impl Call<'_> {
             Some(flight) => tokio::select! {
                 biased;
                 frame = flight.waiting.answer() => match (frame, slow.take()) {
-                    (Some(frame), Some(flight)) => return Err(Self::received(frame, &flight)),
+                    (Some(frame), Some(flight)) => return Err(self.received(frame, &flight)),
                     // The earlier attempt has lost its connection, so keep connecting to the new node.
                     _ => dialling.await,
                 },
@@ -374,7 +371,7 @@ impl Call<'_> {
         if alone {
             return self.wait_until(flight, self.deadline).await;
         }
-        let stalled_at = flight.started + flight.link.limit() + more_time(&self.request);
+        let stalled_at = flight.started + flight.link.limit() + more_time(self.request);
         let outcome = self.wait_until(flight, stalled_at.min(self.deadline)).await;
         // If no other node or no retry budget is left, keep waiting for the slow attempt until the deadline.
         if matches!(outcome, Try::Slow)
@@ -404,18 +401,25 @@ impl Call<'_> {
         let Some(frame) = frame else {
             return Try::Lost(format!("{}: the connection was lost", flight.link.label()));
         };
-        Self::received(frame, &flight)
+        self.received(frame, &flight)
     }
 
-    /// Decodes an answer, and records its latency.
-    fn received(frame: Frame, flight: &Flight) -> Try {
+    /// Decodes an answer, and records its latency and its time.
+    fn received(&self, frame: Frame, flight: &Flight) -> Try {
+        let now = Instant::now();
         if flight.counted.is_some() {
-            let now = Instant::now();
             let took = now - flight.started;
             flight.link.answered(took, now);
         }
         match Response::decode(frame.kind, &frame.body) {
-            Ok(response) => Try::Answer(response),
+            Ok(response) => {
+                if let Response::Written(WriteReply { time_ms, .. })
+                | Response::Ring(RingReply { time_ms, .. }) = response
+                {
+                    self.pool.clock.heard(time_ms, flight.started, now);
+                }
+                Try::Answer(response)
+            }
             Err(error) => Try::Lost(format!("{}: {error}", flight.link.label())),
         }
     }
@@ -511,9 +515,8 @@ fn bytes_of(request: &Request) -> usize {
     }
 }
 
-/// Sets the request's timeout to `left`. In a write, also sets the retry flag and the time of the
-/// first attempt.
-fn stamp(request: &mut Request, left: Duration, again: bool, now_ms: u64) {
+/// Sets the request's timeout to `left`. In a write, also sets the retry flags.
+fn stamp(request: &mut Request, left: Duration, again: bool) {
     let left = u32::try_from(left.as_millis()).unwrap_or(u32::MAX).max(1);
     match request {
         Request::Get(get) => get.timeout_ms = left,
@@ -521,9 +524,6 @@ fn stamp(request: &mut Request, left: Duration, again: bool, now_ms: u64) {
             write.timeout_ms = left;
             write.retry |= again;
             write.resent |= again;
-            if write.issued_ms == 0 && !write.retry {
-                write.issued_ms = now_ms;
-            }
         }
         Request::Keys(keys) => keys.timeout_ms = left,
         Request::Query(query) => query.timeout_ms = left,

@@ -1,8 +1,9 @@
 //! The connection to a cluster, and its builder.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
-use quorate_wire::{ErrorBody, Request, Response};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
+use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, field};
 
 use crate::{
@@ -140,9 +141,65 @@ impl Client {
         wanted.map_or(self.timeout, |wanted| wanted.min(TIMEOUT_MAX))
     }
 
+    /// Sends a write under a new operation id of this client, which it returns with the answer.
+    pub(crate) async fn call_with_new_id(
+        &self,
+        mut request: Request,
+        timeout: Option<Duration>,
+    ) -> (OpId, Result<Response, ErrorBody>) {
+        let begun = Instant::now();
+        let timeout = self.timeout(timeout);
+        if !self.pool.clock.is_fresh(begun) {
+            Box::pin(self.learn_time(begun, timeout / 2)).await;
+        }
+        let mut is_first = true;
+        loop {
+            let id = self.pool.begin_write();
+            if let Request::Put(write) | Request::Delete(write) = &mut request {
+                write.op_id = id.to_bytes();
+            }
+            let left = Some(timeout.saturating_sub(begun.elapsed()));
+            let answer = self.run(&mut request, Effect::Idempotent, left).await;
+            let number = u128::from_be_bytes(*id.as_bytes());
+            self.pool.writers().end(number, answer.as_ref());
+            let is_early = answer.as_ref().is_err_and(|error| {
+                error.code == ErrorCode::InvalidArgument && error.limit == Some(Limit::FutureDate)
+            });
+            if !(is_early && mem::take(&mut is_first)) {
+                return (id, answer);
+            }
+            // The cluster's time was set back. The node dates this write, and its answer has the time.
+            self.pool.clock.forget();
+        }
+    }
+
+    /// Asks a node for the cluster's time. If none answers, writes go without a date.
+    async fn learn_time(&self, begun: Instant, timeout: Duration) {
+        let ask = async {
+            let _turn = self.pool.asking_time.lock().await;
+            if !self.pool.clock.is_fresh(begun) {
+                // The write itself will report why no node answers.
+                let _ = self.call(Request::Ring, Effect::Read, Some(timeout)).await;
+            }
+        };
+        let _ = timeout_at(begun + timeout, ask).await;
+        if !self.pool.clock.is_fresh(begun) {
+            self.pool.clock.forget();
+        }
+    }
+
     pub(crate) async fn call(
         &self,
-        request: Request,
+        mut request: Request,
+        effect: Effect,
+        timeout: Option<Duration>,
+    ) -> Result<Response, ErrorBody> {
+        self.run(&mut request, effect, timeout).await
+    }
+
+    async fn run(
+        &self,
+        request: &mut Request,
         effect: Effect,
         timeout: Option<Duration>,
     ) -> Result<Response, ErrorBody> {

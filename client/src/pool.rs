@@ -6,7 +6,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, OnceLock, PoisonError, Weak,
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak,
         atomic::{AtomicU64, Ordering},
     },
     time::Duration,
@@ -40,7 +40,7 @@ use crate::{
     transport,
     transport::close,
 };
-use quorate_wire::{Request, Response, RingReply, decode_body};
+use quorate_wire::{Request, Response, RingReply, Writers, decode_body};
 
 /// Memory for unfinished operations, in KiB: enough for 32,768 small ones.
 const OPERATIONS_KIB: usize = 128 << 10;
@@ -55,14 +55,6 @@ const SEED_HEAD_START: Duration = Duration::from_millis(200);
 const RING_LIMIT: Duration = Duration::from_secs(2);
 /// How often the background task checks for silent nodes, and reconnects to lost ones.
 const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
-/// The number of operation ids generated with one call to the system's random generator.
-const OP_IDS: usize = 64;
-
-#[derive(Debug)]
-struct OpIds {
-    bytes: [u8; 16 * OP_IDS],
-    used: usize,
-}
 
 /// The connections and the ring, shared by all clones of a client.
 #[derive(Debug)]
@@ -79,7 +71,9 @@ pub(crate) struct Pool {
     pub(crate) operations: Semaphore,
     pub(crate) budget: Budget,
     pub(crate) clock: ClusterClock,
-    op_ids: Mutex<OpIds>,
+    /// Held while one write asks for the cluster's time, so that the others need not.
+    pub(crate) asking_time: tokio::sync::Mutex<()>,
+    writers: Mutex<Writers>,
     seeds_drawn: AtomicU64,
     tracker: TaskTracker,
     pub(crate) stop: CancellationToken,
@@ -110,10 +104,8 @@ impl Pool {
             operations: Semaphore::new(OPERATIONS_KIB),
             budget: Budget::new(),
             clock: ClusterClock::default(),
-            op_ids: Mutex::new(OpIds {
-                bytes: [0; 16 * OP_IDS],
-                used: 16 * OP_IDS,
-            }),
+            asking_time: tokio::sync::Mutex::default(),
+            writers: Mutex::default(),
             seeds_drawn: AtomicU64::new(draw_seed()?),
             tracker: TaskTracker::new(),
             stop: stop.clone(),
@@ -332,6 +324,7 @@ impl Pool {
 
     /// Asks one node for its ring.
     async fn fetch_ring(&self, lane: &Arc<Lane>) -> Result<Ring, String> {
+        let sent = Instant::now();
         let mut waiting = lane
             .send(&Request::Ring)
             .map_err(|error| format!("{error:?}"))?;
@@ -341,7 +334,7 @@ impl Pool {
             .ok_or_else(|| format!("{} closed the connection", lane.node()))?;
         let response = Response::decode(frame.kind, &frame.body).map_err(|e| e.to_string())?;
         if let Response::Ring(reply) = &response {
-            self.clock.heard(reply.time_ms, Instant::now());
+            self.clock.heard(reply.time_ms, sent, Instant::now());
             return Ring::from_bytes(&reply.ring).map_err(|error| error.to_string());
         }
         if let Response::Error(body) = response {
@@ -404,18 +397,22 @@ impl Pool {
         self.tracker.wait().await;
     }
 
-    /// A new random operation id.
+    /// A new operation id that has no writer, so that its holder may use it at any time.
     pub(crate) fn op_id(&self) -> OpId {
-        let mut ids = self.op_ids.lock().unwrap_or_else(PoisonError::into_inner);
-        if ids.used == ids.bytes.len() {
-            ids.used = 0;
-            transport::fill_random(&mut ids.bytes)
-                .expect("the system had randomness when the client was made");
-        }
-        let mut id = [0; 16];
-        id.copy_from_slice(&ids.bytes[ids.used..ids.used + 16]);
-        ids.used += 16;
-        OpId::from_parts(self.clock.time_ms(Instant::now()), id)
+        OpId::from_parts(self.clock.time_ms(Instant::now()), random())
+    }
+
+    /// Takes an idle writer, and returns the id of its next write.
+    pub(crate) fn begin_write(&self) -> OpId {
+        let date_ms = self.clock.time_ms(Instant::now());
+        let id = self
+            .writers()
+            .begin(date_ms, || u64::from_le_bytes(random()));
+        OpId::from_bytes(id.to_be_bytes())
+    }
+
+    pub(crate) fn writers(&self) -> MutexGuard<'_, Writers> {
+        self.writers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A new seed for random choices, different each time.
@@ -432,6 +429,12 @@ impl Drop for Pool {
             }
         }
     }
+}
+
+fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    transport::fill_random(&mut bytes).expect("the system had randomness when the client was made");
+    bytes
 }
 
 /// Returns the KiB that an operation takes from the client's memory budget, [`Pool::operations`].

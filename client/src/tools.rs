@@ -93,8 +93,8 @@ pub const fn dated<Kind>(mut write: Write<Kind>, at_ms: u64) -> Write<Kind> {
     write
 }
 
-/// Returns the cluster's time in Unix milliseconds, or zero if no node has reported it in the last
-/// minutes. Nodes report it in replies to writes and to [`ring`].
+/// Returns the cluster's time in Unix milliseconds, or zero if no node has reported it.
+/// Nodes report it in replies to writes and to [`ring`].
 #[must_use]
 pub fn time_ms(client: &Client) -> u64 {
     client.pool.clock.time_ms(Instant::now())
@@ -118,7 +118,6 @@ pub async fn ring(client: &Client) -> Result<RingInfo> {
     let ring = Ring::from_bytes(&reply.ring)
         .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?;
     client.pool.install(ring.clone());
-    client.pool.clock.heard(reply.time_ms, Instant::now());
     let state = reply.state;
     Ok(RingInfo { ring, state })
 }

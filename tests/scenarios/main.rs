@@ -10,6 +10,7 @@
 //! | 7, 39, 48 | `identity` |
 //! | 18, 32, 44, 45 | `network` |
 //! | 43, 46, 50 | `clients` |
+//! | retries on busy keys; clients' clocks | `retries` |
 //! | readers behind | `sessions` |
 //! | who answers when some do not | `availability` |
 //! | both sides of a cut | `cuts` |
@@ -57,6 +58,7 @@ mod network;
 mod quarantine;
 mod rare_paths;
 mod reads;
+mod retries;
 mod ring;
 mod sessions;
 mod sites;

@@ -2,6 +2,7 @@
 
 mod behaviour;
 pub(crate) mod bucket_changes;
+pub mod callers;
 pub(crate) mod counters;
 pub mod feeds;
 pub mod history;

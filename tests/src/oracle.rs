@@ -44,6 +44,7 @@ pub mod phantom;
 pub mod pieces;
 pub mod rebuilt;
 pub mod receipts;
+pub mod retries;
 pub mod ring;
 pub mod session;
 pub mod sets;

@@ -286,7 +286,6 @@ impl World {
             options,
         };
         world.network.set_distances(&world.options.sites);
-        world.history.clocks_differ = world.options.may_be_wrong(1);
         world.history.has_terms = world.options.data.indexed;
         world.trace.line(0, format_args!("{:?}", world.options));
         for node in 0..world.processes.len() {

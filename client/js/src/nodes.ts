@@ -1,14 +1,16 @@
 // Sends a request to one node after the other, until it has an answer or its time is over.
 //
 // A write has one operation id for all attempts. Once an attempt may have been applied, no later refusal
-// can turn the result into "not applied". The client stays with a node until that node fails.
+// can turn the result into "not applied", unless the node calls it definite. The client stays with a node
+// until that node fails.
 
 import { setTimeout as delay } from "node:timers/promises";
 import * as errors from "./errors.js";
 import { BadAnswerError, QuorateError, TlsError, UnavailableError, UnknownOutcomeError } from "./errors.js";
+import { Ids } from "./ids.js";
 import { type Fetch, fetchTrusting } from "./tls.js";
 import type { CallOptions, ClientOptions } from "./types.js";
-import { bytes, duration, invalid, newOpId, type Query, searchOf } from "./wire.js";
+import { bytes, duration, invalid, type Query, searchOf } from "./wire.js";
 
 export interface Call {
   /** Any method but GET is a write. */
@@ -32,12 +34,18 @@ export interface Answer<Json> {
   json: Json;
   text: string;
   etag: string | undefined;
+  /** Nodes have made several attempts of the write. */
+  resent: boolean;
 }
 
 interface Failure {
   error: QuorateError;
   /** The attempt may have been applied. */
   doubt: boolean;
+  /** No attempt was applied, and none will be. */
+  definite?: boolean;
+  /** The write's date is ahead of the cluster's time. */
+  early?: boolean;
   /** Where another attempt may succeed: nowhere, on other nodes, on few attempts, or at any time. */
   retry: "never" | "elsewhere" | "few" | "always";
 }
@@ -81,6 +89,7 @@ export class Nodes {
   readonly #token: string;
   readonly #timeout: number | undefined;
   readonly #fetch: Fetch;
+  readonly #ids = new Ids();
   #current: number;
 
   constructor(urls: readonly string[], options: ClientOptions) {
@@ -110,7 +119,9 @@ export class Nodes {
     const { signal } = options;
     const isWrite = call.method !== "GET";
     const isOfData = !call.path.startsWith("/v1/");
-    let opId = isWrite && isOfData ? (call.opId ?? newOpId()) : undefined;
+    let opId = call.opId;
+    let isDated = true;
+    const makesId = isWrite && isOfData && opId === undefined;
     const headers = this.#headers({ ...call.headers, "x-quorate-op-id": opId });
     const count = this.#urls.length;
     const timeout = this.timeout(options);
@@ -126,19 +137,35 @@ export class Nodes {
         const began = performance.now();
         const url = this.#urls[at] as string;
         // A silent node must leave time for others.
-        const time = Math.max(Math.min(deadline - began, timeout / Math.min(count, FEW)), 1);
+        const share = () => Math.max(Math.min(deadline - performance.now(), timeout / Math.min(count, FEW)), 1);
+        let unsent: Failure | undefined;
+        if (makesId && opId === undefined) {
+          const told = this.#ids.isFresh() || (await this.#askTime(url, share(), signal));
+          signal?.throwIfAborted();
+          isDated = told === true;
+          if (typeof told === "object") unsent = told;
+          else opId = headers["x-quorate-op-id"] = this.#ids.begin(told);
+        }
+        const time = share();
         const search = searchOf({
           ...call.query,
           // The node gives up first, because only it can say that nothing was applied.
           timeout: isOfData ? duration(time * 0.8) : undefined,
-          // A counter recognises a late repetition only by this mark.
+          // Without the mark, a node takes an id with a recent date for a first attempt.
           retry: opId !== undefined && (doubt || call.opId !== undefined) ? true : undefined,
         });
         const limit = time + (call.waits ?? 0);
-        const result = await this.#attempt<Json>(url, { call, search, headers, limit, signal });
+        const result = unsent ?? (await this.#attempt<Json>(url, { call, search, headers, limit, signal }));
+        const isSettled = "error" in result ? /^(conflict|not_found)$/.test(result.error.code) : !result.resent;
+        if (makesId && opId && !doubt && isSettled) this.#ids.end(opId);
         if (!("error" in result)) return result;
 
-        doubt ||= isWrite && result.doubt;
+        doubt = (doubt || (isWrite && result.doubt)) && !result.definite;
+        // While nothing can have been applied, the write may take an id with a better date.
+        if (makesId && !doubt && (result.early || !isDated)) {
+          opId = undefined;
+          if (result.early) result.retry = "few";
+        }
         signal?.throwIfAborted();
         if (result.retry === "never") {
           // The key has forgotten the id, so that no repetition can learn the outcome.
@@ -182,17 +209,37 @@ export class Nodes {
     how: { call: Call; search: string; headers: Record<string, string>; limit: number; signal?: AbortSignal },
   ): Promise<Answer<Json> | Failure> {
     const { call, search, headers, limit, signal } = how;
+    const init = { method: call.method, headers, body: call.body };
+    const reply = await this.#exchange(url + call.path + search, init, limit, signal);
+    if ("error" in reply) return reply;
+    const { response, text } = reply;
+    const json = parse(text);
+    if (!isAnswer(call, response.status, json)) return refusal(response.status, text);
+    const etag = response.headers.get("etag") ?? undefined;
+    return { json, text, etag, resent: response.headers.get("x-quorate-resent") !== null };
+  }
+
+  /** Returns whether the node knows the cluster's time. After a failure, the write itself was not sent. */
+  async #askTime(url: string, limit: number, signal?: AbortSignal): Promise<boolean | Failure> {
+    const reply = await this.#exchange(`${url}/health/live`, { method: "GET", headers: {} }, limit, signal);
+    return "error" in reply ? { ...reply, doubt: false } : reply.hasTime;
+  }
+
+  async #exchange(
+    url: string,
+    init: Omit<Parameters<Fetch>[1], "signal">,
+    limit: number,
+    signal?: AbortSignal,
+  ): Promise<{ response: Awaited<ReturnType<Fetch>>; text: string; hasTime: boolean } | Failure> {
     const controller = new AbortController();
     const abort = () => controller.abort();
     const timer = setTimeout(abort, limit);
     signal?.addEventListener("abort", abort);
     try {
-      const init = { method: call.method, headers, body: call.body, signal: controller.signal };
-      const response = await this.#fetch(url + call.path + search, init);
-      const [text, etag] = [await response.text(), response.headers.get("etag") ?? undefined];
-      const { status } = response;
-      const json = parse(text);
-      return isAnswer(call, status, json) ? { json, text, etag } : refusal(status, text);
+      const sent = performance.now();
+      const response = await this.#fetch(url, { ...init, signal: controller.signal });
+      const hasTime = this.#ids.heard(response.headers.get("x-quorate-time"), sent);
+      return { response, text: await response.text(), hasTime };
     } catch (error) {
       return broken(controller.signal.aborted ? new Error(`no answer in ${Math.round(limit)} ms`) : error);
     } finally {
@@ -225,13 +272,14 @@ function isAnswer(call: Call, status: number, json: Record<string, unknown> | un
 }
 
 function refusal(status: number, text: string): Failure {
-  const { code, message, limit } = parse(text)?.error ?? {};
+  const { code, message, limit, definite } = parse(text)?.error ?? {};
   const known = CODES.get(code);
   if (known && status >= 400) {
     const [Kind, retry] = known;
     const doubt = code === "unknown_outcome";
     const error = new Kind(doubt ? "unavailable" : code, message);
-    return { error, doubt, retry: doubt && limit !== undefined ? "never" : retry };
+    const early = limit === "future_date";
+    return { error, doubt, definite, early, retry: doubt && limit !== undefined ? "never" : retry };
   }
   const said = `status ${status} with ${JSON.stringify(text.slice(0, 80))} is not an answer of Quorate`;
   const error = new BadAnswerError("bad_answer", `${said}; check the address, and any proxy on the way`);

@@ -1,6 +1,5 @@
 // Translates between JavaScript's values and the URLs and JSON of a node.
 
-import { randomBytes } from "node:crypto";
 import { InvalidError } from "./errors.js";
 import type { Bucket, BucketSettings, Bytes, Got, Item, Name, Written } from "./types.js";
 
@@ -77,15 +76,6 @@ export function duration(ms: number | undefined): string | undefined {
   if (ms === undefined) return undefined;
   if (!Number.isFinite(ms) || ms < 0) throw invalid(`${ms} is not a number of milliseconds`);
   return `${Math.ceil(ms)}ms`;
-}
-
-/** Returns a UUID of version 7. Its time tells a node that the operation is new. */
-export function newOpId(): string {
-  const id = randomBytes(16);
-  id.writeUIntBE(Date.now(), 0, 6);
-  id[6] = 0x70 | (id.readUInt8(6) & 0x0f);
-  id[8] = 0x80 | (id.readUInt8(8) & 0x3f);
-  return id.toString("hex");
 }
 
 function decode(text: string | undefined, base64: string | undefined): Buffer {

@@ -57,7 +57,7 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
     assert.deepEqual([await db.counter("likes", "lost"), await db.counter("strong", "lost")], [5n, 5n]);
     assert.equal(ids(writes).length, 6);
     for (const id of ids(writes)) {
-      assert.match(id ?? "", /^[0-9a-f]{12}7[0-9a-f]{3}[89ab][0-9a-f]{15}$/);
+      assert.match(id ?? "", /^[0-9a-f]{12}8[0-9a-f]{3}[89ab][0-9a-f]{15}$/);
       const marks = writes.filter((write) => write.opId === id).map((write) => write.isMarked);
       assert.deepEqual([marks[0], marks.at(-1)], [false, true]);
     }
@@ -73,6 +73,39 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
       await cluster.client((await proxies(t, cluster.urls, overtake)).urls).delete(bucket, "deleted");
       assert.deepEqual(texts(await db.get(bucket, "deleted")), ["new"]);
     }
+  });
+
+  it("gets a definite answer for a retry on a busy key", async (t) => {
+    const crowd = firstAttempts(async ({ method }, response) => {
+      for (let turn = 0; method === "POST" && turn < 100; turn++) await db.increment("strong", "busy");
+      return Boolean(response.destroy());
+    });
+    const lossy = cluster.client((await proxies(t, cluster.urls, crowd)).urls, { timeout: 120_000 });
+    assert.equal(await lossy.increment("strong", "busy", 1000), 1000n);
+    await assert.rejects(lossy.put("strong", "busy", "v", { ifAbsent: true }), { name: "ConflictError" });
+    assert.equal(await db.counter("strong", "busy"), 1100n);
+  });
+
+  it("dates its writes by the cluster's time, whatever its clock shows", async (t) => {
+    await db.putBucket("latest", { mode: "lww", sloppy: false });
+    const trueNow = Date.now;
+    for (const off of [-600_000, 25_000]) {
+      await db.put("latest", "clock", "first");
+      const clock = t.mock.method(Date, "now", () => trueNow() + off);
+      const wrong = cluster.client();
+      assert.equal(await wrong.increment("strong", `clock${off}`), 1n);
+      await wrong.put("latest", "clock", "second", { ttl: 300_000 });
+      clock.mock.restore();
+      assert.deepEqual(texts(await db.get("latest", "clock")), ["second"]);
+    }
+  });
+
+  it("dates a write anew if the cluster's time was set back", async () => {
+    const earlier = new Response("live", { headers: { "x-quorate-time": String(Date.now() + 60_000) } });
+    const misled = cluster.client(cluster.urls, {
+      fetch: async (url, init) => (earlier.bodyUsed ? fetch(url, init) : earlier),
+    });
+    assert.equal(await misled.increment("strong", "set back"), 1n);
   });
 
   it("leaves a node that is silent", async (t) => {
@@ -124,7 +157,7 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
   it("says whether an aborted write was under way", async (t) => {
     const controller = new AbortController();
     const { signal } = controller;
-    const { urls, writes } = await proxies(t, cluster.urls, () => (controller.abort(), true));
+    const { urls, writes } = await proxies(t, cluster.urls, ({ opId }) => opId !== undefined && (controller.abort(), true));
     const { opId } = await unknown(cluster.client(urls).put("default", "aborted", "v", { signal }));
     await assert.rejects(cluster.client(urls).put("default", "aborted", "v", { signal }), signal.reason);
     assert.deepEqual(ids(writes), [opId]);

@@ -1,6 +1,8 @@
 """Nodes that die or hang, answers that are lost, and bad input."""
 
+import os
 import ssl
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
@@ -12,6 +14,7 @@ from harness import PATIENCE, Dev, Proxy, until
 from quorate_client import (
     BadAnswer,
     Client,
+    Conflict,
     Denied,
     InvalidArgument,
     Unavailable,
@@ -56,6 +59,7 @@ def test_each_write_counts_once_while_the_node_in_use_is_killed(dev: Dev, db: Cl
 
 
 def test_a_node_that_hangs_is_left(dev: Dev, db: Client, key: str) -> None:
+    db.get("counters", key)  # Otherwise the client would leave the node while it asks for the time.
     dev.dev("node pause n1")
     try:
         db.increment("counters", key, timeout=15)
@@ -114,6 +118,7 @@ def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str, fault: A
         with pytest.raises(UnknownOutcome, match="proxy") as unknown:
             behind.increment("counters", key)
     assert unknown.value.maybe_applied and isinstance(unknown.value.__cause__, BadAnswer)
+    assert proxy.spoiled.pop(0).url.path == "/health/live"
     assert proxy.op_ids() == {unknown.value.op_id}
     assert [request.url.params.get("retry") for request in proxy.spoiled] == [None, "true", "true"]
     db.increment("counters", key, again=unknown.value.op_id)
@@ -135,6 +140,50 @@ def test_a_later_refusal_does_not_make_a_write_not_applied(dev: Dev, db: Client,
     proxy = Proxy("hang up", WRITES, lambda: db.drop_bucket("brief"))
     with proxy.before(dev.nodes[0]), pytest.raises(UnknownOutcome, match="no bucket"):
         dev.client(proxy.address, dev.nodes[1]).put("brief", key, "v")
+
+
+@pytest.mark.parametrize("bucket", ["counters", "strong"])
+def test_a_retry_is_recognised_on_a_busy_key(dev: Dev, db: Client, key: str, bucket: str) -> None:
+    proxy = Proxy("hang up", WRITES, lambda: [db.increment(bucket, key) for _ in range(160)])
+    with proxy.before(dev.nodes[0]):
+        dev.client(proxy.address, dev.nodes[1]).increment(bucket, key, 1000)
+    assert db.counter(bucket, key) == 1160
+
+
+def test_a_strong_key_refuses_a_retry_for_good(dev: Dev, db: Client, key: str) -> None:
+    db.put("strong", key, "taken")
+    with Proxy("hang up", WRITES).before(dev.nodes[0]) as proxy, pytest.raises(Conflict):
+        dev.client(proxy.address, dev.nodes[1]).put("strong", key, "v", if_absent=True)
+
+
+@pytest.mark.parametrize("seconds", [-600, 25])
+def test_the_wall_clock_changes_no_answer(
+    dev: Dev, db: Client, key: str, seconds: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    db.put("latest", key, "first")
+    true_ns = time.time_ns
+    monkeypatch.setattr(time, "time_ns", lambda: true_ns() + seconds * 10**9)
+    monkeypatch.setattr(time, "time", lambda: time.time_ns() / 1e9)
+    with dev.client() as wrong:
+        assert wrong.increment("strong", key) == 1
+        wrong.put("latest", key, "second", ttl=300)
+    assert db.get("latest", key).values == [b"second"]
+
+
+def test_a_write_is_dated_anew_if_the_time_was_set_back(db: Client, key: str) -> None:
+    db._cluster.ids.heard(str(time.time_ns() // 10**6 + 60_000), time.monotonic())
+    assert db.increment("strong", key) == 1
+
+
+def test_a_writer_goes_on_but_not_in_a_forked_process(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    ids = db._cluster.ids
+    first = ids.begin(is_dated=False)
+    ids.end(first)
+    second = ids.begin(is_dated=False)
+    assert int(second, 16) == int(first, 16) + 1
+    ids.end(second)
+    monkeypatch.setattr(os, "getpid", lambda: -1)
+    assert ids.begin(is_dated=False)[:28] != first[:28]
 
 
 def test_all_nodes_down() -> None:

@@ -284,7 +284,7 @@ impl<Kind> Write<Kind> {
     /// Sets the operation id. A write that is repeated with the same id, value and context is applied
     /// once. Take the id from [`Client::op_id`](crate::Client::op_id) or [`Error::op_id`].
     ///
-    /// Unless the id is new, the coordinator first asks a quorum whether the write was applied. A delete
+    /// The coordinator first asks a quorum whether the write was applied. A delete
     /// with an id also needs a context, unless the bucket is strong.
     pub const fn op_id(mut self, id: OpId) -> Self {
         self.op_id = Some(id);
@@ -295,7 +295,7 @@ impl<Kind> Write<Kind> {
     /// Repeats a write whose outcome was unknown, under its [operation id](Self::op_id).
     ///
     /// A counter needs to be told so. It then keeps a note of the increment, and counts it once however
-    /// late the first attempt arrives. With the id alone, it knows only the last 128 increments of each node.
+    /// late the first attempt arrives. With the id alone, a busy counter knows only the last 30 seconds.
     pub const fn again(mut self, id: OpId) -> Self {
         self.request.resent = true;
         self.op_id(id)
@@ -408,8 +408,7 @@ impl<Kind> Write<Kind> {
 
     async fn ask(mut self) -> Result<(WriteReply, OpId)> {
         let client = &self.target.client;
-        let op_id = self.op_id.unwrap_or_else(|| client.op_id());
-        self.request.op_id = op_id.to_bytes();
+        self.request.op_id = self.op_id.map(OpId::to_bytes).unwrap_or_default();
         // A delete that read the key first cannot be repeated exactly: the caller never sees the
         // causal context from that read.
         let is_repeatable = !self.reads_first;
@@ -418,9 +417,13 @@ impl<Kind> Write<Kind> {
         } else {
             Request::Delete(self.request)
         };
-        let call = client.call(request, Effect::Idempotent, self.target.timeout);
+        let timeout = self.target.timeout;
+        let (op_id, answer) = match self.op_id {
+            Some(id) => (id, client.call(request, Effect::Idempotent, timeout).await),
+            None => client.call_with_new_id(request, timeout).await,
+        };
         let failed = |body| Error::of_write(body, is_repeatable.then_some(op_id));
-        let response = call.await.map_err(failed)?;
+        let response = answer.map_err(failed)?;
         let Response::Written(reply) = response else {
             return Err(failed(unexpected(&response)));
         };

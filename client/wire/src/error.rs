@@ -90,6 +90,10 @@ pub struct ErrorBody {
     /// Names of the nodes known to have the write, when `code` is `unknown_outcome`.
     #[serde(default)]
     pub stored_on: Vec<String>,
+    /// True if the refusal holds for every attempt of the write: none was applied, and none will be. Only
+    /// strong keys can say so.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub definite: bool,
 }
 
 impl ErrorBody {
@@ -101,6 +105,7 @@ impl ErrorBody {
             message: message.into(),
             limit: None,
             stored_on: Vec::new(),
+            definite: false,
         }
     }
 

@@ -14,6 +14,7 @@ pub mod hello;
 pub mod limit;
 pub mod maintenance;
 pub mod name;
+pub mod op_id;
 pub mod query;
 pub mod request;
 pub mod response;
@@ -36,6 +37,7 @@ pub use hello::{Hello, HelloError, HelloReply};
 pub use limit::Limit;
 pub use maintenance::*;
 pub use name::Name;
+pub use op_id::{IdParts, Writers};
 pub use query::{FoundItem, QueryReply, QueryRequest, Range, Source};
 pub use request::{
     Condition, ExplainRequest, GetRequest, KeysRequest, Request, Timed, Update, WaitRequest,

@@ -57,9 +57,10 @@ words! {
         ClockSkew = "clock_skew",
         /// The node must reserve a further range of timestamps on disk before it can issue one.
         StampLease = "stamp_lease",
-        /// A strong key or a counter no longer remembers this operation id, so a retry cannot learn
-        /// the outcome.
+        /// The key no longer remembers this operation id, so a retry cannot learn the outcome.
         RememberedOperations = "remembered_operations",
+        /// The date of the write is ahead of the cluster's time.
+        FutureDate = "future_date",
         /// A joining node has not reported that it holds no data, so the ring plan cannot be committed yet.
         NotEmpty = "not_empty",
         /// The node has its maximum of QUIC connections.

@@ -168,8 +168,9 @@ pub struct WriteRequest {
     /// note of this operation until it is folded.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
-    /// The cluster's time at the first attempt, in Unix milliseconds; the same in every retry. Zero
-    /// if unknown: then the first node that receives the request uses its own time.
+    /// The write's date, instead of the one in its [id](crate::op_id): the cluster's time in Unix
+    /// milliseconds, or zero. The first node sets it before it forwards the write, and a restore backdates
+    /// its writes with it.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub issued_ms: u64,
     /// Time to live in milliseconds; zero means forever, absent means the bucket's setting.

@@ -341,6 +341,7 @@ fn answers_for_keys() -> Vec<(Response, &'static str)> {
                 time_ms: 0,
                 version: None,
                 number: None,
+                resent: false,
             }),
             "61000000660000010100000000000000\
              87a7636f6e74657874c40163a87369626c696e677390aa64757261626c655f6f6e91a26e\

@@ -33,3 +33,5 @@ pub mod storage;
 mod strong;
 pub mod sync;
 pub mod versions;
+
+pub use request::timing::date_in_id;

@@ -85,15 +85,6 @@ impl Env {
     pub fn random(&mut self) -> u64 {
         self.rng.random()
     }
-
-    /// Returns a new operation id, a UUID of version 7. Its timestamp shows the replicas that the
-    /// operation is new, and not a retry of one whose id they have forgotten.
-    pub fn op_id(&mut self) -> Bytes {
-        let random = u128::from(self.random()) << 64 | u128::from(self.random());
-        let [_, _, _, _, _, _, random @ ..] = random.to_be_bytes();
-        let id = uuid::Builder::from_unix_timestamp_millis(self.time_ms.unwrap_or(0), &random);
-        Bytes::copy_from_slice(id.as_uuid().as_bytes())
-    }
 }
 
 pub(crate) fn syntax() -> Reply {

@@ -265,7 +265,7 @@ impl<W> KeyQueue<W> {
         }
         if matches!(self.mode, Mode::Strong | Mode::Counter) && !watched {
             if let Some(numbers) = additions(&jobs) {
-                return Some(self.add(jobs, numbers, env));
+                return Some(self.add(jobs, numbers));
             }
             let first = jobs.first().and_then(|job| job.steps.first());
             if first.is_some_and(|step| step.known == Shortcut::Replaces) {
@@ -286,25 +286,24 @@ impl<W> KeyQueue<W> {
         })
     }
 
-    fn write(&self, env: &mut Env) -> WriteRequest {
+    /// Returns the common part of writes. Whoever sends a write gives it its operation id.
+    fn write(&self) -> WriteRequest {
         WriteRequest {
             bucket: self.bucket.clone(),
             key: self.name.key.clone(),
             sort: self.name.sort.clone(),
-            op_id: env.op_id(),
-            issued_ms: env.time_ms.unwrap_or(0),
             timeout_ms: TIMEOUT_MS,
             ..WriteRequest::default()
         }
     }
 
-    fn add(&mut self, jobs: Vec<Submission<W>>, numbers: Vec<i64>, env: &mut Env) -> Request {
+    fn add(&mut self, jobs: Vec<Submission<W>>, numbers: Vec<i64>) -> Request {
         let sum: i64 = numbers.iter().sum();
         self.phase = QueuePhase::Adding(jobs, numbers);
         Request::Put(WriteRequest {
             value: Some(sum.to_string().into()),
             update: Update::Increment,
-            ..self.write(env)
+            ..self.write()
         })
     }
 
@@ -381,7 +380,7 @@ impl<W> KeyQueue<W> {
             expires_at_ms: entry.expires_at_ms,
             if_version: base.version,
             context: base.context,
-            ..self.write(env)
+            ..self.write()
         };
         self.written = write.value.as_ref().map_or(0, Bytes::len);
         let is_delete = entry.value.is_none();

@@ -9,6 +9,7 @@
 
 mod gauges;
 mod load;
+mod op_ids;
 mod relay;
 pub(crate) mod service;
 
@@ -86,6 +87,7 @@ pub(super) struct Host {
     disk: DiskSpace,
     dialler: Dialler,
     relayed: relay::Receiver,
+    op_ids: op_ids::OpIds,
     /// Cancelled when the node has to stop because its store failed.
     pub(super) failed: CancellationToken,
 }
@@ -171,6 +173,14 @@ pub(super) struct PendingResponse {
     host: Arc<Host>,
     id: u64,
     answer: oneshot::Receiver<Response>,
+    write: Option<op_ids::OpenWrite>,
+}
+
+impl PendingResponse {
+    /// Returns the operation id of a write that has no answer yet, as 32 hex digits.
+    pub(super) fn op_id(&self) -> Option<String> {
+        Some(format!("{:032x}", self.write.as_ref()?.id))
+    }
 }
 
 impl Future for PendingResponse {
@@ -178,7 +188,11 @@ impl Future for PendingResponse {
     type Output = Result<Response, oneshot::error::RecvError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.answer).poll(context)
+        let answer = std::task::ready!(Pin::new(&mut self.answer).poll(context))?;
+        if let Some(write) = self.write.take() {
+            write.end(&answer);
+        }
+        Poll::Ready(Ok(answer))
     }
 }
 
@@ -255,6 +269,7 @@ pub(super) struct DiskState {
 impl Host {
     pub(super) fn new(parts: HostParts) -> Self {
         let host = Self {
+            op_ids: op_ids::OpIds::default(),
             inner: Mutex::new(HostState {
                 node: parts.node,
                 store: parts.store,
@@ -388,14 +403,17 @@ impl Host {
         });
     }
 
-    /// Passes the node a request that did not come over QUIC, for example an HTTP request.
-    pub(super) fn ask(self: &Arc<Self>, request: Request, from: &Principal) -> PendingResponse {
+    /// Passes the node a request that did not come over QUIC, for example an HTTP request. A write without
+    /// an operation id gets one.
+    pub(super) fn ask(self: &Arc<Self>, mut request: Request, from: &Principal) -> PendingResponse {
+        let write = self.op_ids.begin(&mut request, || self.time_ms());
         let (sender, answer) = oneshot::channel();
         let id = self.input(|inner, now| inner.begin(now, Recipient::Task(sender), from, request));
         PendingResponse {
             host: self.clone(),
             id,
             answer,
+            write,
         }
     }
 

@@ -312,6 +312,7 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
         expires_at_ms: None,
         stamp: None,
         repeated: false,
+        sent_ms: None,
         now_ms: 1,
         content_type: None,
     };

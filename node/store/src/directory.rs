@@ -1,7 +1,7 @@
 //! A node's data directory: its lock, its format, and its files.
 //!
 //! ```text
-//! DIR/FORMAT             "quorate store 1"; checked before anything else is read
+//! DIR/FORMAT             "quorate store 2"; checked before anything else is read
 //! DIR/lock               locked while a process uses the directory
 //! DIR/mark               the number of the last durable commit, see `mark`
 //! DIR/engine/            the engine's own files
@@ -25,12 +25,9 @@ use std::{
 };
 
 /// The format of data directories that this version reads and writes.
-pub const FORMAT: u32 = 1;
+pub const FORMAT: u32 = 2;
 
 const FORMAT_PREFIX: &str = "quorate store ";
-/// How the FORMAT file of development builds begins. Their formats reuse the version numbers of
-/// releases, but are incompatible.
-const DEVELOPMENT_PREFIX: &str = "quorate data ";
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +38,7 @@ pub enum OpenError {
         /// The path of the data directory.
         dir: PathBuf,
     },
-    /// A development build wrote the directory, in formats that no release reads.
+    /// An earlier version wrote the directory, in formats that this one does not read.
     #[error(
         "the data directory {} was written by an earlier build, in a format that this version does not \
          read, and is unchanged. To move the data, run `quorate backup` with the build that wrote it, \
@@ -211,14 +208,12 @@ fn has_format(dir: &Path) -> Result<bool, OpenError> {
         Err(error) => return Err(OpenError::io(&path, &error)),
     };
     let dir = dir.to_owned();
-    if text.starts_with(DEVELOPMENT_PREFIX) {
-        return Err(OpenError::Older { dir });
-    }
     let number = text.strip_prefix(FORMAT_PREFIX).map(str::trim_end);
     match number.and_then(|number| number.parse().ok()) {
         Some(FORMAT) => Ok(true),
         Some(found) if found > FORMAT => Err(OpenError::Newer { dir, found }),
-        Some(_) | None => Err(foreign("its FORMAT file makes no sense")),
+        Some(_) => Err(OpenError::Older { dir }),
+        None => Err(foreign("its FORMAT file makes no sense")),
     }
 }
 
@@ -239,14 +234,14 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        fs::write(dir.path().join("FORMAT"), "quorate store 2\n").unwrap();
+        fs::write(dir.path().join("FORMAT"), "quorate store 3\n").unwrap();
         let error = Directory::open(dir.path()).unwrap_err();
         assert!(
-            matches!(error, OpenError::Newer { found: 2, .. }),
+            matches!(error, OpenError::Newer { found: 3, .. }),
             "{error}"
         );
         let left = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(left, "quorate store 2\n");
+        assert_eq!(left, "quorate store 3\n");
     }
 
     #[test]
@@ -254,13 +249,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         Directory::open(dir.path()).unwrap();
         let marker = fs::read_to_string(dir.path().join("FORMAT")).unwrap();
-        assert_eq!(marker, "quorate store 1\n");
+        assert_eq!(marker, "quorate store 2\n");
     }
 
     #[test]
-    fn a_directory_of_a_development_build_is_left_alone_and_the_way_over_is_named() {
+    fn a_directory_of_an_earlier_release_is_left_alone_and_the_way_over_is_named() {
         let dir = tempfile::tempdir().unwrap();
-        let files = [("FORMAT", "quorate data 1\n"), ("mark", "old")];
+        let files = [("FORMAT", "quorate store 1\n"), ("mark", "old")];
         for (name, text) in files {
             fs::write(dir.path().join(name), text).unwrap();
         }

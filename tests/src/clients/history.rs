@@ -1,8 +1,8 @@
 //! The history of a run: what clients asked for, and what they may conclude from the answers. All
 //! oracles use it.
 //!
-//! Operations are numbered, and the number is part of the operation id, so each version can be traced
-//! to its operation. Each write remembers which writes its author had *seen* through its context.
+//! Operations are numbered, and each version can be traced to its operation by its id.
+//! Each write remembers which writes its author had *seen* through its context.
 //! Following that relation back from the live versions shows which writes were rightly replaced. From
 //! the nodes, the history takes only their answers and their reports of minted dots.
 
@@ -12,11 +12,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::versions::{Dot, RECENT_BURST_MS, RECENT_MIN, SEEN_MAX, Stamp};
+use quorate_core::versions::{Dot, RECENT_MIN, SEEN_MAX, Stamp};
 use quorate_wire::Condition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::oracle::session::Established;
+use crate::{
+    clients::callers::CallerId,
+    oracle::{retries::RECOGNISED, session::Established},
+};
 
 /// Number of an operation in this run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -88,6 +91,8 @@ pub enum Reuse {
 pub struct Op {
     /// The index of the written key among the keys of the run.
     pub key: u32,
+    /// The operation id, from the first attempt on.
+    pub id: Option<CallerId>,
     /// True for a delete.
     pub delete: bool,
     /// The size of the written value, in bytes.
@@ -186,9 +191,8 @@ pub struct History {
     pub collected: Vec<u64>,
     /// Garbage-collected deletes and expired values.
     pub collected_ops: BTreeSet<OpIndex>,
-    /// True if the clocks of most nodes may be wrong. Then nodes may forget recent operation ids as if
-    /// they were old.
-    pub clocks_differ: bool,
+    /// The operations by their ids.
+    pub named: BTreeMap<u128, OpIndex>,
     /// True if values are JSON with the terms of an index.
     pub has_terms: bool,
     search: u32,
@@ -196,9 +200,6 @@ pub struct History {
 
 /// The terms of values, in ascending order. Some are prefixes of others.
 pub const TERMS: [&str; 7] = ["", "a", "a\0", "a\0b", "ab", "b", "é"];
-
-/// The upper 64 bits of every operation id that the workload issues. They tell these ids from all others.
-const ID_TAG: u128 = 0x5175_6f72_6174_6521 << 64;
 
 impl History {
     /// Returns an empty history for this many keys.
@@ -279,7 +280,7 @@ impl History {
     pub fn may_be_forgotten(&self, index: OpIndex, now: u64) -> bool {
         let op = self.op(index);
         let since = self.ids[place(op.key)] - op.ids_before;
-        let old = self.clocks_differ || op.started + RECENT_BURST_MS * 1_000_000 < now;
+        let old = op.started + RECOGNISED < now;
         let collected = op.started < self.collected[place(op.key)];
         op.dots.len() > 1 && (collected || (since > RECENT_MIN && old))
     }
@@ -293,9 +294,7 @@ impl History {
     /// Returns the operation whose id is this number, if the workload issued the id.
     #[must_use]
     pub fn find_number(&self, op_id: u128) -> Option<OpIndex> {
-        let index = u32::try_from(op_id.checked_sub(ID_TAG)?).ok()?;
-        let known = usize::try_from(index).ok()? < self.ops.len();
-        known.then_some(OpIndex(index))
+        self.named.get(&op_id).copied()
     }
 
     /// Walks the causal past of the writes in `from`: the writes that their clients had read, and so on,
@@ -356,12 +355,6 @@ impl History {
     }
 }
 
-/// Returns the id that an operation carries on the wire.
-#[must_use]
-pub fn op_id(index: OpIndex) -> Bytes {
-    Bytes::copy_from_slice(&(ID_TAG + u128::from(index.0)).to_be_bytes())
-}
-
 /// Returns the value that an operation writes: its number, then bytes derived from that number.
 #[must_use]
 pub fn value(index: OpIndex, bytes: usize) -> Bytes {
@@ -406,12 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_values_name_their_operation() {
-        let mut history = History::new(1);
-        history.push(op(&[]));
-        assert_eq!(history.find(&op_id(OpIndex(0))), Some(OpIndex(0)));
-        assert_eq!(history.find(&op_id(OpIndex(1))), None);
-        assert_eq!(history.find(b"someone else's"), None);
+    fn values_name_their_operation() {
         assert_eq!(value(OpIndex(9), 100).len(), 100);
         assert_eq!(value(OpIndex(9), 100)[..4], 9_u32.to_le_bytes());
     }

@@ -10,7 +10,7 @@ use quorate_redis::{
     queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
     resp::{Reply, Words},
 };
-use quorate_wire::{Mode, Name, Request, Response};
+use quorate_wire::{Mode, Name, Request, Response, Writers};
 
 use crate::{
     clients::{
@@ -31,6 +31,9 @@ const PATIENCE: u64 = 6_000_000_000;
 pub struct RedisQueues {
     queues: BTreeMap<(usize, usize), KeyQueue<StrongOpId>>,
     env: Env,
+    writers: Writers,
+    /// The operation id of the write that each queue waits for.
+    writing: BTreeMap<(usize, usize), u128>,
     serial: u64,
 }
 
@@ -41,6 +44,8 @@ impl RedisQueues {
         Self {
             queues: BTreeMap::new(),
             env: Env::new(seed),
+            writers: Writers::default(),
+            writing: BTreeMap::new(),
             // Serial numbers of Redis requests start at 2^63, so they never collide with those of other
             // client requests, which start at 1.
             serial: 1 << 63,
@@ -158,11 +163,25 @@ impl World {
             return;
         };
         self.redis_queues.env.time_ms = machine.view().time_ms(process.clock.moment(self.now));
-        let RedisQueues { queues, env, .. } = &mut self.redis_queues;
+        let RedisQueues {
+            queues,
+            env,
+            writers,
+            writing,
+            ..
+        } = &mut self.redis_queues;
         let Some(queue) = queues.get_mut(&(node, key)) else {
             return;
         };
-        let turn = queue.advance(answer, env);
+        if let Some((id, answer)) = writing.remove(&(node, key)).zip(answer.as_ref()) {
+            writers.end(id, Ok(answer));
+        }
+        let mut turn = queue.advance(answer, env);
+        if let Some(Request::Put(write) | Request::Delete(write)) = &mut turn.ask {
+            let id = writers.begin(env.time_ms.unwrap_or(0), || env.random());
+            write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
+            writing.insert((node, key), id);
+        }
         if turn.ask.is_none() {
             queues.remove(&(node, key));
         }

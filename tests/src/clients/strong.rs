@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_ring::Token;
 use quorate_wire::{
-    Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, QueryRequest, Range, Request,
+    Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, Limit, QueryRequest, Range, Request,
     Response, Source, Update, WriteRequest,
 };
 
@@ -17,6 +17,7 @@ use quorate_core::{
 
 use crate::{
     clients::{
+        callers::{CallerId, Callers},
         redis::sayable,
         workload::{Attempt, Call, Heard},
     },
@@ -26,7 +27,7 @@ use crate::{
         linear::{Deed, Register, Told, Wanted},
         strong_availability,
     },
-    world::{Event, World, clock::unix_ms, layout::TOKEN_SEED, rng::Rng},
+    world::{Event, World, layout::TOKEN_SEED, rng::Rng},
 };
 
 /// The error codes that a request for a strong (linearizable) key may legitimately get during faults.
@@ -46,8 +47,6 @@ const TTL_MAX_MS: u64 = 300;
 const LEASE_MS: u64 = 240_000;
 /// The longest time for which the same nodes receive Paxos messages late, in nanoseconds.
 const DEAF_MAX: u64 = 400_000_000;
-/// The upper 64 bits of the operation id of every write to a strong key.
-const ID_TAG: u128 = 0x5374_726f_6e67_2121 << 64;
 
 /// Names one operation of a client of strong keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,6 +64,8 @@ struct OpenOp {
     key: usize,
     deed: Deed,
     request: Request,
+    /// The id of a write, from its first attempt on.
+    id: Option<CallerId>,
     attempts: u32,
     /// The serial number of the latest request (first try or retry) that was sent for this operation.
     serial: u64,
@@ -94,6 +95,7 @@ pub struct StrongClients {
     target: Option<usize>,
     rng: Rng,
     delays: Rng,
+    callers: Callers,
     /// The nodes that receive Paxos messages late, one bit for each.
     deaf: u64,
     deaf_until: u64,
@@ -122,6 +124,7 @@ impl StrongClients {
             target: None,
             rng: Rng::new(options.seed, 0x5317),
             delays: Rng::new(options.seed, 0x5318),
+            callers: Callers::new(options, 0x5319),
             deaf: 0,
             deaf_until: 0,
             answered: 0,
@@ -275,7 +278,6 @@ fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, data: &DataOptions
     let mut write = WriteRequest {
         bucket,
         key,
-        op_id: Bytes::copy_from_slice(&(ID_TAG + u128::from(op)).to_be_bytes()),
         timeout_ms,
         ..WriteRequest::default()
     };
@@ -370,6 +372,7 @@ impl World {
                     DataOptions::default()
                 },
             ),
+            id: None,
             attempts: 0,
             serial: 0,
             doubtful: false,
@@ -410,18 +413,17 @@ impl World {
 
     fn strong_attempt(&mut self, client: usize) {
         let target = self.strong.rng.index(self.processes.len());
+        let target = self.strong.callers.node(client, target);
         let target = self.strong.target.unwrap_or(target);
         let Some(open) = &mut self.strong.open[client] else {
             return;
         };
         if let Request::Put(write) | Request::Delete(write) = &mut open.request {
-            write.retry = open.attempts > 0;
-            // Two thirds of the clients put the time of sending into the write. The others act as clients
-            // that do not know the cluster's time.
-            if open.attempts == 0 && !client.is_multiple_of(3) {
-                let time_ms = unix_ms(self.now);
-                write.issued_ms = time_ms.saturating_add_signed(self.options.wall_shift_ms);
-            }
+            let callers = &mut self.strong.callers;
+            let begin = || callers.begin(client, self.now, self.options.wall_shift_ms);
+            open.id
+                .get_or_insert_with(begin)
+                .mark(write, open.attempts > 0);
         }
         open.attempts += 1;
         let budget = u64::from(self.strong.options.timeout_ms) * 1_000_000;
@@ -478,12 +480,16 @@ impl World {
                 None => return Ok(()),
             },
             Response::Written(reply) => Told::Done(reply.version, reply.number),
-            // A refusal ends the operation only if it answers the latest retry. Otherwise a later retry may
-            // still take effect.
-            Response::Error(error) if is_refusal(error.code) && is_last => Told::Refused,
+            // A refusal ends the operation only if it is definite, or answers the latest retry. Otherwise a
+            // later retry may still take effect.
+            Response::Error(error) if is_refusal(error.code) && (is_last || error.definite) => {
+                Told::Refused
+            }
             Response::Error(error) if is_refusal(error.code) || EXPECTED.contains(&error.code) => {
                 return Ok(());
             }
+            // `check_date` has judged this refusal.
+            Response::Error(error) if error.limit == Some(Limit::FutureDate) => return Ok(()),
             Response::Error(error) => {
                 let detail = format!("operation {op} was answered {error}");
                 return Err(Broken::new("no phantom (P8)", self.now, detail));
@@ -542,6 +548,12 @@ impl World {
             }
         };
         open.doubtful |= !certain;
+        self.strong.callers.heard(client, heard.response());
+        if let (true, 1, Some(id), Some(response)) =
+            (open.answered, open.attempts, open.id, heard.response())
+        {
+            self.strong.callers.end(id, response);
+        }
         let (key, answered, doubtful) = (open.key, open.answered, open.doubtful);
         let is_read = matches!(
             open.request,

@@ -17,8 +17,9 @@ use quorate_wire::{
 
 use crate::{
     clients::{
+        callers::Callers,
         feeds::Polled,
-        history::{History, Op, OpIndex, OpStatus, Reuse, Seen, op_id, place},
+        history::{History, Op, OpIndex, OpStatus, Reuse, Seen, place},
         strong::StrongOpId,
     },
     options::{Options, WorkloadOptions},
@@ -27,7 +28,6 @@ use crate::{
         session::{Read, Session},
     },
     world::{
-        clock::unix_ms,
         layout::TOKEN_SEED,
         rng::{Rng, nanos},
     },
@@ -122,6 +122,17 @@ pub enum Heard {
     Silence,
 }
 
+impl Heard {
+    /// Returns the node's answer, if there was one.
+    #[must_use]
+    pub fn response(&self) -> Option<&Response> {
+        match self {
+            Self::Answer(response, _) => Some(response),
+            Self::Refused | Self::Silence => None,
+        }
+    }
+}
+
 /// Counts of what clients did, for the summary of a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WorkCounts {
@@ -192,6 +203,7 @@ pub struct Workload {
     demands: Rng,
     /// Random choices of which reads carry a context, and which requests are cancelled.
     behaviour: Rng,
+    callers: Callers,
     /// Difference between the cluster's time, which nodes tell to clients, and the true time.
     pub time_offset_ms: i64,
     /// Counts of what clients did, for the summary of a run.
@@ -236,6 +248,7 @@ impl Workload {
             rng: Rng::new(options.seed, 0x3042),
             demands: Rng::new(options.seed, 0x3048),
             behaviour: Rng::new(options.seed, 0x3053),
+            callers: Callers::new(options, 0x3054),
             time_offset_ms: options.wall_shift_ms,
             counts: WorkCounts::default(),
         }
@@ -307,11 +320,18 @@ impl Workload {
             };
             let read = session.read(key, r.unwrap_or(R_DEFAULT), now);
             let attempt = self.get(client, read, r);
+            let attempt = self.at_usual_node(attempt);
             return self.within_session(attempt);
         }
         let op = self.some_write(now, client, key, session);
         let op = history.push(op);
-        self.write(client, op, history)
+        let attempt = self.write(client, op, history);
+        self.at_usual_node(attempt)
+    }
+
+    fn at_usual_node(&mut self, attempt: Attempt) -> Attempt {
+        let target = self.callers.node(attempt.client, attempt.target);
+        self.retarget(attempt, target)
     }
 
     /// Sometimes adds to a get the latest context that its client has for the key.
@@ -472,7 +492,7 @@ impl Workload {
             // If the first write had a strict quorum, use one again. Otherwise this write might reach only
             // fallback nodes, which do not know the operation id.
             sloppy: (self.sloppy && !op.sloppy).then_some(false),
-            op_id: op_id(index),
+            op_id: Bytes::copy_from_slice(&op.id.map_or(0, |id| id.id).to_be_bytes()),
             retry: true,
             timeout_ms,
             ..WriteRequest::default()
@@ -529,7 +549,10 @@ impl Workload {
         if op.outcome == OpStatus::NotApplied {
             op.outcome = OpStatus::Unknown;
         }
-        let write = WriteRequest {
+        let begin = || self.callers.begin(client, op.started, self.time_offset_ms);
+        let id = *op.id.get_or_insert_with(begin);
+        history.named.insert(id.id, index);
+        let mut write = WriteRequest {
             bucket: self.bucket.to_owned(),
             key: self.name(op.key).key,
             sort: self.name(op.key).sort,
@@ -539,14 +562,12 @@ impl Workload {
             w: (op.w != W_DEFAULT).then_some(op.w),
             pw: (op.pw > 0).then_some(op.pw),
             sloppy: (self.sloppy && !op.sloppy).then_some(false),
-            op_id: op_id(index),
-            retry,
-            issued_ms: unix_ms(op.started).saturating_add_signed(self.time_offset_ms),
             ttl_ms: (op.ttl_ms > 0).then_some(op.ttl_ms),
             condition: op.condition,
             timeout_ms,
             ..WriteRequest::default()
         };
+        id.mark(&mut write, retry);
         let request = if op.delete {
             Request::Delete(write)
         } else {
@@ -600,11 +621,12 @@ impl Workload {
     /// Passes the result of an attempt to its client. Returns the client's next attempt, if any.
     pub fn heard(&mut self, serial: u64, heard: Heard, history: &mut History) -> Option<Attempt> {
         let attempt = self.waiting.remove(&serial)?;
-        let again = match heard {
+        self.callers.heard(attempt.client, heard.response());
+        let again = match &heard {
             Heard::Answer(response, seen) => {
-                let well = !matches!(*response, Response::Error(_));
+                let well = !matches!(**response, Response::Error(_));
                 if let Some(seen) = seen {
-                    self.remember(&attempt, seen, history);
+                    self.remember(&attempt, seen.clone(), history);
                 }
                 if well {
                     self.counts.acknowledged += 1;
@@ -616,7 +638,7 @@ impl Workload {
                     }
                     self.options.needless_retry
                 } else {
-                    self.after_error(&response)
+                    self.after_error(response)
                 }
             }
             Heard::Refused | Heard::Silence => self.options.retry,
@@ -624,7 +646,14 @@ impl Workload {
         let Call::Write(index) = attempt.call else {
             return None;
         };
-        if history.op(index).attempts >= ATTEMPTS_MAX || !self.rng.chance(again) {
+        let op = history.op(index);
+        if op.attempts >= ATTEMPTS_MAX || !self.rng.chance(again) {
+            // A scenario may repeat any write of client 0.
+            if let (1.., 1, Some(id), Some(response)) =
+                (attempt.client, op.attempts, op.id, heard.response())
+            {
+                self.callers.end(id, response);
+            }
             return None;
         }
         self.counts.retries += 1;
@@ -722,6 +751,7 @@ impl Op {
     pub fn new(key: u32, delete: bool, started: u64) -> Self {
         Self {
             key,
+            id: None,
             delete,
             value_bytes: 16,
             value: None,

@@ -7,14 +7,13 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_ring::Phase;
-use quorate_wire::{Condition, ErrorBody, ErrorCode, Request, Response};
+use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
 use crate::{
     clients::{history::place, workload::Call},
     oracle::{
         availability::{Count, is_refusal, refused, stalled, unreadable},
         excuse,
-        idempotence::WINDOW,
         session::Read,
     },
     process::Waiting,
@@ -215,7 +214,8 @@ impl World {
             if is_read && !self.faulty {
                 return self.check_unread(node, waiting, error);
             }
-            if !is_refusal(error) {
+            // `check_date` judges whether the key may have forgotten a write.
+            if !is_refusal(error) || error.limit == Some(Limit::RememberedOperations) {
                 return;
             }
             Some(error)
@@ -234,7 +234,7 @@ impl World {
         };
         match error {
             Some(error) if self.is_lost_in_a_crowd(&waiting.attempt.call, error) => {
-                excuse("availability", "the key has too many siblings or writes");
+                excuse("availability", "the key has too many siblings");
             }
             Some(_) if self.has_waited_for_its_session(node, key, waiting) => {
                 excuse(
@@ -330,18 +330,14 @@ impl World {
         }
     }
 
-    /// Returns whether a write failed because its key is too busy, which the availability oracle tolerates.
-    /// There are two cases. The write would exceed the limit of siblings; this may be reported as an unknown
-    /// outcome. Or the key got so many writes since the first attempt that no replica remembers this write's
-    /// operation id.
+    /// Returns whether a write may have exceeded the limit of siblings. After several attempts, that is
+    /// reported as an unknown outcome.
     fn is_lost_in_a_crowd(&self, call: &Call, error: &ErrorBody) -> bool {
         let Call::Write(index) = call else {
             return false;
         };
         let key = self.history.op(*index).key;
-        let since = self.history.ops[index.at()..].iter();
-        let since = since.filter(|op| op.key == key).count();
-        error.code == ErrorCode::UnknownOutcome && (since > WINDOW || self.is_crowded(key))
+        error.code == ErrorCode::UnknownOutcome && self.is_crowded(key)
     }
 
     /// Returns whether a replica or a hint of a key holds so many siblings, or so large ones, that a further

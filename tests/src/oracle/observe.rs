@@ -272,6 +272,9 @@ impl World {
         if let (Call::Operate, Response::Keys(reply)) = (&attempt.call, &response) {
             self.listed = Some(reply.clone());
         }
+        if !matches!(attempt.call, Call::Operate) {
+            self.rule(self.check_date(&attempt.request, &response));
+        }
         if let Call::Queue(key, life) = attempt.call {
             let answer = Event::Answer(node, life, key, Box::new(response));
             return self.queue.plan(self.now + 1, answer);

@@ -2,9 +2,10 @@
 //!
 //! - A stamp is above those of the writes that its author had seen.
 //! - A stamp is not ahead of the time, unless its key already has such a stamp.
-//! - A delayed write does not overtake an acknowledged one that was first sent after it.
+//! - A stamp is not older than its write, whatever the client's clock shows.
+//! - A library's delayed write does not overtake an acknowledged one that was first sent after it.
 //!
-//! The last two are checked only for nodes that know the right time.
+//! The last three are checked only for nodes that know the right time.
 
 use quorate_core::versions::Stamp;
 
@@ -91,7 +92,8 @@ impl Stamps {
             return Ok(());
         };
         let most = before.map_or(0, Stamp::ms).max(time_ms) + ROUNDING_MS;
-        if most < stamp.ms() {
+        let least = time_ms - (at.saturating_sub(op.started) + LATE) / 1_000_000;
+        if !(least..=most).contains(&stamp.ms()) {
             let detail = format!(
                 "{index:?} of key {} is stamped {stamp} at {time_ms}, after {before:?}",
                 op.key
@@ -110,7 +112,9 @@ impl Stamps {
         let winner = other.stamps.iter().min().copied();
         let seen = op.seen.iter().flat_map(|seen| seen.ops.iter());
         let seen = seen.flat_map(|&seen| &history.op(seen).stamps).max();
+        // Only its date shows that a write is delayed.
         if is_late
+            && op.id.is_some_and(|id| !id.is_foreign)
             && matches!(other.outcome, OpStatus::Acknowledged { .. })
             && winner.is_some_and(|winner| winner < stamp && seen < Some(&winner))
         {

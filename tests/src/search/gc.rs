@@ -416,6 +416,7 @@ impl GcSearch {
                 expires_at_ms: None,
                 stamp: None,
                 repeated: false,
+                sent_ms: None,
                 now_ms: 0,
                 content_type: None,
             };

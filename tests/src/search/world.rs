@@ -406,6 +406,7 @@ fn request(write: usize, context: Context) -> VersionWrite {
         expires_at_ms: None,
         stamp: None,
         repeated: false,
+        sent_ms: None,
         now_ms: 0,
         content_type: None,
     }

@@ -3,12 +3,12 @@
 Nothing here does IO. An operation is a generator: it yields a `Send` or a `Pause`, and is sent the result.
 So `Client` and `AsyncClient` run the same code.
 
-Once an attempt of a write may have reached a node, no later refusal makes its outcome "not applied".
+Once an attempt of a write may have reached a node, no later refusal makes its outcome "not applied", unless
+the node calls it definite.
 """
 
 import json
 import math
-import os
 import random
 import time
 from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
@@ -17,6 +17,7 @@ from typing import Any, Generic, TypeVar
 from urllib.parse import quote, urlsplit
 
 from ._errors import BY_CODE, BadAnswer, InvalidArgument, QuorateError, Unavailable, UnknownOutcome
+from ._ids import Ids
 from ._results import Json
 
 T = TypeVar("T")
@@ -78,6 +79,7 @@ class Cluster:
         self.headers = {"Authorization": f"Bearer {token}", "Accept": "application/json"}
         self.timeout = timeout
         self.current = 0
+        self.ids = Ids()
 
     def seconds(self, timeout: float | None) -> float:
         """Returns the timeout of a call that may have its own."""
@@ -94,9 +96,9 @@ class Request:
     timeout: float | None = None
     wait: float | None = None
     """How long the node may wait for a change. The timeout begins after that."""
-    op_id: str | None = None
-    is_repeat: bool = False
-    """True if an earlier call with this operation id may have been applied."""
+    has_op_id: bool = False
+    again: str | None = None
+    """The operation id of an earlier call that may have been applied."""
 
 
 def call(cluster: Cluster, request: Request, parse: Callable[[Json, Reply], T]) -> Steps[T]:
@@ -114,34 +116,48 @@ def call(cluster: Cluster, request: Request, parse: Callable[[Json, Reply], T]) 
     deadline = waits_until + timeout
     # A node that hangs gets only a share of the time, so that others can still be asked.
     share = timeout / min(len(nodes), FEW)
-    is_unknown, few, pauses = request.is_repeat, 0, backoff()
+    is_unknown, few, pauses = bool(request.again), 0, backoff()
+    op_id, is_dated = request.again, True
     failures: dict[str, QuorateError] = {}
     at = first = cluster.current
     while True:
         now = time.monotonic()
         wait = max(waits_until - now, 0)
         seconds = max(min(share, deadline - now - wait), 0.001)
-        result = yield _attempt(cluster, nodes[at], request, seconds, wait, is_repeat=is_unknown)
-        if isinstance(result, Reply):
-            try:
-                return _read(nodes[at], result, parse)
-            except QuorateError as refusal:
-                error = refusal
-        else:
-            error = result
+        try:
+            if request.has_op_id and not op_id:
+                is_dated = cluster.ids.is_fresh() or (yield from _ask_time(cluster, nodes[at], seconds))
+                op_id = cluster.ids.begin(is_dated=is_dated)
+                seconds = max(min(seconds, deadline - time.monotonic()), 0.001)
+            attempt = _attempt(cluster, nodes[at], request, seconds, wait, op_id, is_repeat=is_unknown)
+            reply, _ = yield from _exchange(cluster, attempt)
+            answer = _read(nodes[at], reply, parse)
+            if op_id and not is_unknown and "x-quorate-resent" not in reply.headers:
+                cluster.ids.end(op_id)
+            return answer
+        except QuorateError as failure:
+            error = failure
+        if op_id and not is_unknown and error.code in ("conflict", "not_found"):
+            cluster.ids.end(op_id)
+        if error._is_definite:
+            raise error
         is_unknown |= is_write and isinstance(error, UnknownOutcome | BadAnswer)
+        # While nothing can have been applied, the write may take an id with a better date.
+        is_early = error.limit == "future_date" and not is_unknown
+        if is_early or not (is_dated or is_unknown):
+            op_id = None
         failures[nodes[at]] = error
         # A busy key that names a limit has forgotten the operation id. No retry can learn the outcome.
         is_forgotten = isinstance(error, UnknownOutcome) and error.limit is not None
-        if is_forgotten or error.code not in _RETRIED_FEW + _RETRIED:
+        if is_forgotten or not (is_early or error.code in _RETRIED_FEW + _RETRIED):
             raise _unknown(error, None) if is_unknown else error
-        few += error.code in _RETRIED_FEW
+        few += is_early or error.code in _RETRIED_FEW
         at = cluster.current = (at + 1) % len(nodes)
         pause = next(pauses) if at == first else 0
         # No attempt begins in the last tenth: the deadline would turn "not applied" into "unknown".
         if few >= max(FEW, len(nodes)) or time.monotonic() + pause > deadline - timeout / 10:
             error = _summary(failures)
-            raise _unknown(error, request.op_id) if is_unknown else error
+            raise _unknown(error, op_id) if is_unknown else error
         if pause:
             yield Pause(pause)
 
@@ -166,8 +182,36 @@ def _coded(error: QuorateError, code: str) -> QuorateError:
     return error
 
 
+def _exchange(cluster: Cluster, send: Send) -> Steps[tuple[Reply, bool]]:
+    """Returns the reply, and whether it has the cluster's time. Raises the error that took its place."""
+    sent = time.monotonic()
+    result = yield send
+    if not isinstance(result, Reply):
+        raise result
+    return result, cluster.ids.heard(result.headers.get("x-quorate-time"), sent)
+
+
+def _ask_time(cluster: Cluster, node: str, seconds: float) -> Steps[bool]:
+    """Returns False if the node does not know the cluster's time."""
+    try:
+        _, has_time = yield from _exchange(
+            cluster, Send(node, "GET", "/health/live", {}, None, seconds, seconds)
+        )
+    except (UnknownOutcome, BadAnswer) as error:
+        # The write itself has not left the client.
+        raise unreachable(str(error)) from error
+    return has_time
+
+
 def _attempt(
-    cluster: Cluster, node: str, request: Request, seconds: float, wait: float, *, is_repeat: bool
+    cluster: Cluster,
+    node: str,
+    request: Request,
+    seconds: float,
+    wait: float,
+    op_id: str | None,
+    *,
+    is_repeat: bool,
 ) -> Send:
     query, headers = dict(request.query), cluster.headers | request.headers
     if not request.path.startswith("/v1/"):
@@ -175,9 +219,9 @@ def _attempt(
         query["timeout"] = duration(seconds - min(seconds / 10, 0.25))
     if request.wait is not None:
         query["wait"] = duration(wait)
-    if request.op_id:
-        headers["X-Quorate-Op-Id"] = request.op_id
-        # Without the mark, a counter knows only its latest increments, and could count this one twice.
+    if op_id:
+        headers["X-Quorate-Op-Id"] = op_id
+        # Without the mark, a node takes an id with a recent date for a first attempt.
         query["retry"] = is_repeat or None
     pairs = "&".join(f"{name}={_parameter(value)}" for name, value in query.items() if value is not None)
     target = f"{request.path}?{pairs}" if pairs else request.path
@@ -192,6 +236,7 @@ def _read(node: str, reply: Reply, parse: Callable[[Json, Reply], T]) -> T:
         refusal = body["error"]
         error = _coded(BY_CODE[refusal["code"]](refusal["message"]), refusal["code"])
         error.limit = refusal.get("limit")
+        error._is_definite = refusal.get("definite", False)
     except (ValueError, LookupError, TypeError, AttributeError):
         kind = reply.headers.get("content-type", "no content type")
         raise BadAnswer(
@@ -232,13 +277,6 @@ def backoff() -> Iterator[float]:
     while True:
         yield random.uniform(0, limit)
         limit = min(limit * 2, 1)
-
-
-def new_op_id() -> str:
-    """Returns a UUID of version 7, whose time tells a node that the operation is new."""
-    # `uuid.uuid7` needs Python 3.14.
-    bits = (time.time_ns() // 1_000_000) << 80 | int.from_bytes(os.urandom(10))
-    return f"{bits & ~(0xF << 76 | 0x3 << 62) | 0x7 << 76 | 0x2 << 62:032x}"
 
 
 def duration(seconds: float) -> str:

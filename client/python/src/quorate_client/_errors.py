@@ -10,6 +10,7 @@ class QuorateError(Exception):
     code = "internal"
     """The kind of the error, in the words of the command line and of HTTP."""
 
+    _is_definite = False
     limit: str | None = None
     """The name of the resource limit that has caused the error, if one has."""
 

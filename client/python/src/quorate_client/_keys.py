@@ -13,7 +13,6 @@ from ._call import (
     backoff,
     call,
     duration,
-    new_op_id,
     not_repeatable,
     path,
     to_bytes,
@@ -292,10 +291,7 @@ def _write(method: str, bucket: str, key: Data, options: Mapping[str, object], a
     query = dict(options)
     timeout = query.pop("timeout", None)
     assert timeout is None or isinstance(timeout, int | float)
-    op_id = again or new_op_id()
-    return Request(
-        method, path("/kv", bucket, key), query, timeout=timeout, op_id=op_id, is_repeat=bool(again)
-    )
+    return Request(method, path("/kv", bucket, key), query, timeout=timeout, has_op_id=True, again=again)
 
 
 def _send(cluster: Cluster, request: Request) -> Steps[Written]:

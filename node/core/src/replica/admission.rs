@@ -41,6 +41,9 @@ pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Re
     };
     if holds {
         Ok(())
+    } else if intent.write.may_be_forgotten(local) {
+        // Its own first attempt may be why the condition fails.
+        Err(Refusal::TooOld)
     } else {
         Err(Refusal::PreconditionFailed)
     }

@@ -33,10 +33,12 @@ impl Replica {
             amount: counting.amount,
         });
         let at_ms = write.written_at_ms;
-        let admitted = match (increment.zip(counting), &write.context.counter) {
-            (Some((increment, counting)), _) => {
-                counter.admit(increment, counting.sent_ms, write.repeated)
-            }
+        let admitted = match (increment, &write.context.counter) {
+            (Some(increment), _) => counter.admit(
+                increment,
+                write.sent_ms.unwrap_or(at_ms),
+                write.sent_ms.is_some(),
+            ),
             (None, Some(seen)) => counter.delete(seen),
             // As in other buckets, a delete without a context removes nothing.
             (None, None) => Ok(()),

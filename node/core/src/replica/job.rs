@@ -160,8 +160,6 @@ pub(crate) enum Effect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Counting {
     pub(crate) amount: i64,
-    /// No earlier attempt has a date before this one, in unix milliseconds.
-    pub(crate) sent_ms: u64,
     /// How many of its last increments the share lists.
     pub(crate) listed: usize,
 }

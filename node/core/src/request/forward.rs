@@ -297,7 +297,8 @@ impl ForwardOp {
                 | ErrorCode::Denied
                 | ErrorCode::UnknownOutcome
         );
-        if says_all {
+        // Nodes may differ on whether a date is in the future.
+        if says_all && error.limit != Some(Limit::FutureDate) {
             return error;
         }
         let key = &self.coordinators.address;
@@ -394,6 +395,9 @@ impl Operation for ForwardOp {
             if self.next(cx) {
                 return self.wait();
             }
+        }
+        if let Response::Written(reply) = &mut response {
+            reply.resent |= self.write.resent;
         }
         if let Response::Error(error) = response {
             let doubtful = self.tried.len() > 1;

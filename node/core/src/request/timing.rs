@@ -1,10 +1,13 @@
 //! Decides when a write was first sent, whether it may be a retry, and when its value expires.
 //!
-//! Three clocks are involved. `issued_ms` of a request is the cluster's time as its client has
-//! learnt it. The time in an operation id comes from any clock, so it never decides an expiry. And
-//! this node may not know the cluster's time yet.
+//! A write's *date* is the cluster's time at its first attempt. A library learns that time from nodes, and
+//! puts it into the [operation id](quorate_wire::op_id). Any other write is dated by its first node. Only a
+//! date gives a timestamp or begins a ttl. The time in a UUID of version 7 comes from any clock, so it only
+//! shows that its own write is new.
+//!
+//! A date in the future is refused. If it were lowered or ignored, the write's retry would look new.
 
-use quorate_wire::{Condition, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, IdParts, Limit, Mode, WriteRequest};
 
 use crate::{cluster::buckets::Bucket, runtime::context::Cx, versions::RECENT_WINDOW_MS};
 
@@ -12,54 +15,77 @@ use crate::{cluster::buckets::Bucket, runtime::context::Cx, versions::RECENT_WIN
 /// up on one node and asked another. In milliseconds.
 pub(crate) const LATE_MS: u64 = 250;
 
-/// How far a sender's clock may be ahead of this node's, in milliseconds.
-const AHEAD_MAX_MS: u64 = 7 * 24 * 3_600 * 1_000;
+/// How far a date may be ahead of the cluster's time on this node, in milliseconds.
+const AHEAD_MAX_MS: u64 = 2_000;
 
-/// How far the timestamp in the operation id (a version 7 UUID) of a strong write or an increment may be
-/// ahead of this node's clock, in milliseconds.
-const ID_AHEAD_MAX_MS: u64 = 20_000;
+/// An id whose date is off by more milliseconds than this is a hash, and has no date.
+const DATE_SPAN_MS: u64 = 7 * 24 * 3_600 * 1_000;
 
-/// When a write was first sent, whether it is a retry, and when its value expires.
+/// A UUID of version 7 that is further ahead has no time, also for all its retries. In milliseconds.
+const CLOCK_AHEAD_MAX_MS: u64 = 3_600 * 1_000;
+
+/// Returns the date in an id that a library or a node has made around `time_ms`, in unix milliseconds.
+#[must_use]
+pub fn date_in_id(op_id: u128, time_ms: u64) -> Option<u64> {
+    let IdParts::Numbered { date_ms, .. } = IdParts::of(op_id) else {
+        return None;
+    };
+    (date_ms != 0 && date_ms.abs_diff(time_ms) <= DATE_SPAN_MS).then_some(date_ms)
+}
+
+/// The times of a write, in unix milliseconds, and whether it is a retry.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
-    /// When the write was first sent, in unix milliseconds. Zero for a strong write whose request
-    /// gives no time.
+    /// The write's date, or else the present.
     pub(crate) issued_ms: u64,
+    /// No attempt of the write is remembered under an earlier time. `None` if nothing proves such a time.
+    pub(crate) sent_ms: Option<u64>,
     /// True if the write may have been applied before.
     pub(crate) retry: bool,
+    /// True if another attempt may have got the timestamp of the same date. This one must not get a higher.
+    pub(crate) keeps_stamp: bool,
     pub(crate) expires_at_ms: Option<u64>,
     /// True if the write needs the cluster's time, and this node does not know it.
     pub(crate) lacks_time: bool,
 }
 
 impl Timing {
-    /// Returns the times of a write to a key that is not strong.
-    pub(super) fn of(cx: &Cx<'_>, bucket: &Bucket, write: &WriteRequest, op_id: u128) -> Self {
-        let time_ms = cx.guessed_time_ms();
-        let in_id = time_in_id(op_id);
-        let issued_ms = match write.issued_ms {
-            // The request gives no send time, so take the timestamp in its operation id (a version 7 UUID),
-            // which dates the first attempt. Trust only a recent timestamp, because the id may be a hash.
-            0 if (time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms).contains(&in_id) => in_id,
-            // Use the present if the request gives no time, or a time impossibly far ahead.
-            issued_ms if issued_ms == 0 || issued_ms > time_ms + AHEAD_MAX_MS => time_ms,
-            issued_ms => issued_ms,
+    /// Returns the times of a write. Fails if its date is in the future, unless another node has checked that.
+    pub(super) fn of(
+        cx: &Cx<'_>,
+        bucket: &Bucket,
+        write: &WriteRequest,
+        op_id: u128,
+        is_forwarded: bool,
+    ) -> Result<Self, ErrorBody> {
+        let confirmed_ms = cx.cluster_time_ms();
+        let time_ms = confirmed_ms.unwrap_or_else(|| cx.guessed_time_ms());
+        let named_ms = Some(write.issued_ms).filter(|ms| *ms != 0);
+        let id_date_ms = date_in_id(op_id, time_ms);
+        let in_id_ms = id_date_ms.or_else(|| clock_in_id(cx, bucket, op_id));
+        let latest_ms = named_ms.max(in_id_ms).unwrap_or(0);
+        // A node that does not know the cluster's time cannot judge a date.
+        let ahead_max_ms = confirmed_ms.map_or(DATE_SPAN_MS, |_| AHEAD_MAX_MS);
+        let is_checked = is_forwarded && named_ms.is_some();
+        if time_ms + ahead_max_ms < latest_ms && !is_checked {
+            return Err(future_date(latest_ms, time_ms));
+        }
+        let issued_ms = named_ms.or(id_date_ms).unwrap_or(time_ms);
+        let is_late = issued_ms.saturating_add(LATE_MS) < time_ms;
+        let retry = write.retry || write.resent || is_late;
+        // Without any time, a write counts as new, unless it may be a repetition and a second effect would
+        // be a wrong answer. A second sibling is none.
+        let may_be_old = match bucket.info.mode {
+            Mode::Strong => retry,
+            Mode::Counter => write.resent,
+            Mode::Siblings | Mode::Lww => false,
         };
-        // A client that supplies its own operation id does not say whether this is a retry. If the id's
-        // timestamp is fresh, assume a first attempt, which saves a quorum read. If it is a quick retry
-        // after all, merging removes the duplicate version. That does not work for last-write-wins or
-        // conditional writes.
-        let is_first = write.issued_ms == 0
-            && in_id.abs_diff(time_ms) <= LATE_MS
-            && !bucket.is_lww()
-            && write.condition == Condition::None;
-        let retry = (write.retry && !is_first) || issued_ms + LATE_MS < time_ms;
+        let sent_ms = in_id_ms.or(named_ms);
 
-        // For a retry, count the time to live from the first attempt, so that retrying does not extend it.
-        let begins_ms = cx.cluster_time_ms().map(|now_ms| match write.issued_ms {
-            first_ms @ 1.. if retry => now_ms.min(first_ms.saturating_add(1)),
-            _ => now_ms,
-        });
+        // Retrying must not extend a ttl. But that of a strong key is a lease, and begins at its proposer.
+        let is_extended = retry && !bucket.is_strong();
+        let first_ms = if is_extended { issued_ms } else { time_ms };
+        let begins_ms = confirmed_ms.map(|now_ms| now_ms.min(first_ms.saturating_add(1)));
         let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
         let has_ttl = write.value.is_some() && write.expires_at_ms.is_none() && ttl_ms != 0;
         let expires_at_ms = if has_ttl {
@@ -67,77 +93,57 @@ impl Timing {
         } else {
             write.expires_at_ms.filter(|_| write.value.is_some())
         };
-        Self {
+        Ok(Self {
             issued_ms,
+            sent_ms: sent_ms.or_else(|| (!may_be_old).then_some(time_ms)),
             retry,
+            keeps_stamp: write.resent || is_late || retry && id_date_ms.is_some(),
             expires_at_ms,
             lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww()),
+        })
+    }
+
+    /// Notes the write's date in the request, so that each node to which it is forwarded sees the same.
+    /// A node that does not know the cluster's time leaves that to the next one.
+    pub(super) fn date(&self, cx: &Cx<'_>, request: &mut WriteRequest) {
+        if cx.cluster_time_ms().is_some() && self.sent_ms.is_some() {
+            request.issued_ms = self.issued_ms;
+            request.retry = self.retry;
         }
     }
 
-    /// Dates an increment of a counter. Returns a time that is not after the date of any earlier attempt.
-    ///
-    /// A counter forgets increments, and keeps only the newest date among them. So a retry must not look
-    /// younger than its first attempt, whichever of the two times it carries. A date far ahead would make
-    /// all retries look old.
-    pub(super) fn date_increment(&mut self, cx: &Cx<'_>, write: &WriteRequest, op_id: u128) -> u64 {
-        let time_ms = cx.guessed_time_ms();
-        let ahead_ms = cx
-            .cluster_time_ms()
-            .map_or(AHEAD_MAX_MS, |_| ID_AHEAD_MAX_MS);
-        let credible = |ms: u64| Some(ms).filter(|ms| (1..=time_ms + ahead_ms).contains(ms));
-        let in_id = credible(time_in_id(op_id));
-        self.issued_ms = credible(self.issued_ms)
-            .unwrap_or(time_ms)
-            .max(in_id.unwrap_or(0));
-        credible(write.issued_ms).or(in_id).unwrap_or(1)
-    }
-
-    /// Returns the times of a write to a strong key. Its ttl begins when an owner proposes it.
-    pub(super) fn of_strong(
-        cx: &Cx<'_>,
-        bucket: &Bucket,
-        write: &WriteRequest,
-        op_id: u128,
-    ) -> Self {
-        let time_ms = cx.guessed_time_ms();
-        // Ignore the request's send time if it is impossibly far in the future.
-        let sent_ms = Some(write.issued_ms)
-            .filter(|ms| *ms <= time_ms + AHEAD_MAX_MS)
-            .unwrap_or(0);
-        let issued_ms = match time_in_id(op_id) {
-            // Use the send time if the operation id has no timestamp, or one far in the future. Such a
-            // timestamp comes from a wrong clock, or the id is a hash.
-            in_id if in_id == 0 || in_id > time_ms + ID_AHEAD_MAX_MS => sent_ms,
-            in_id => in_id,
-        };
-        // A write that arrives late is treated as a retry. Judge that by the send time only, because
-        // the timestamp in the operation id may come from a wrong clock.
-        let is_late = sent_ms != 0 && sent_ms + LATE_MS < time_ms;
-        let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
-        let has_ttl = write.value.is_some() && write.expires_at_ms.is_none() && ttl_ms != 0;
-        let expires_at_ms = if has_ttl {
-            cx.cluster_time_ms()
-                .map(|now_ms| now_ms.saturating_add(ttl_ms))
-        } else {
-            write.expires_at_ms
-        };
-        Self {
-            issued_ms,
-            retry: write.retry || is_late,
-            expires_at_ms,
-            lacks_time: has_ttl && expires_at_ms.is_none(),
-        }
+    /// Notes that the write has waited so long that another coordinator may have applied it.
+    pub(super) const fn note_delay(&mut self) {
+        self.retry = true;
+        self.keeps_stamp = true;
     }
 }
 
-/// Returns the unix milliseconds in a UUID of version 7, and zero for other ids. This dates the
-/// first attempt even if another process sends the retry.
-pub(crate) fn time_in_id(id: u128) -> u64 {
-    let is_time_based = id >> 76 & 0xf == 7 && id >> 62 & 0b11 == 0b10;
-    if is_time_based {
-        u64::try_from(id >> 80).unwrap_or(0)
-    } else {
-        0
+/// Returns the time in a UUID of version 7, if it can show that a write is new.
+fn clock_in_id(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
+    let IdParts::Timed { clock_ms } = IdParts::of(op_id) else {
+        return None;
+    };
+    let Some(time_ms) = cx.cluster_time_ms() else {
+        return Some(clock_ms).filter(|ms| ms.abs_diff(cx.guessed_time_ms()) <= DATE_SPAN_MS);
+    };
+    // Only where a second effect would be a wrong answer is a fast clock worth a refusal.
+    let ahead_max_ms = match bucket.info.mode {
+        Mode::Strong | Mode::Counter => CLOCK_AHEAD_MAX_MS,
+        Mode::Siblings | Mode::Lww => AHEAD_MAX_MS,
+    };
+    let credible = time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms + ahead_max_ms;
+    credible.contains(&clock_ms).then_some(clock_ms)
+}
+
+fn future_date(date_ms: u64, time_ms: u64) -> ErrorBody {
+    let message = format!(
+        "the operation is dated {} ms ahead of the cluster's time, which is {time_ms} in Unix \
+         milliseconds; nothing was applied. Make a new operation id with that time, or correct the clock",
+        date_ms - time_ms
+    );
+    ErrorBody {
+        limit: Some(Limit::FutureDate),
+        ..ErrorBody::new(ErrorCode::InvalidArgument, message)
     }
 }

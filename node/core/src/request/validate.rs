@@ -82,6 +82,7 @@ struct CommonParts {
     address: RecordKey,
     op: OpId,
     context: Context,
+    timing: Timing,
 }
 
 /// Checks a write. Also notes the time of its first attempt in `request`, so that every node to
@@ -140,14 +141,18 @@ pub(crate) fn validate(
         principal: xxh3_64(principal.name.as_bytes()),
         id: u128::from_be_bytes(id),
     };
+    let is_forwarded = matches!(arrival, Arrival::Forwarded { .. });
+    let timing = Timing::of(cx, &bucket, request, op.id, is_forwarded)?;
+    timing.date(cx, request);
     let parts = CommonParts {
         bucket,
         address,
         op,
         context,
+        timing,
     };
     if parts.bucket.is_strong() {
-        strong(cx, parts, request, arrival).map(ValidWrite::Strong)
+        strong(parts, request, arrival).map(ValidWrite::Strong)
     } else {
         eventual(cx, parts, request).map(ValidWrite::Eventual)
     }
@@ -159,7 +164,7 @@ fn eventual(
     request: &mut WriteRequest,
 ) -> Result<EventualWrite, ErrorBody> {
     let info = &parts.bucket.info;
-    let mut effect = effect(cx, &parts, request)?;
+    let effect = effect(cx, &parts, request)?;
     let size = request.value.as_ref().map_or(0, Bytes::len);
     if size > info.value_bytes_max as usize {
         return Err(invalid(format!(
@@ -170,18 +175,10 @@ fn eventual(
     let (w, pw) = (request.w.unwrap_or(info.w), request.pw.unwrap_or(info.pw));
     check_quorum("w", w, 1, info.n)?;
     check_quorum("pw", pw, 0, info.n)?;
-    let mut timing = Timing::of(cx, &parts.bucket, request, parts.op.id);
-    if let Effect::Count(Some(counting)) = &mut effect {
-        counting.sent_ms = timing.date_increment(cx, request, parts.op.id);
-    }
-    // Store the send and expiry times in the request, for nodes to which it is forwarded. If this node
-    // does not know the cluster's time, leave that to the next coordinator.
-    // A counter has its own expiry, and its retries must not get a newer date.
-    let is_counter = matches!(effect, Effect::Count(_));
-    if cx.cluster_time_ms().is_some() && !(is_counter && request.resent) {
-        request.issued_ms = timing.issued_ms;
-        request.expires_at_ms = timing.expires_at_ms.filter(|_| !is_counter);
-        request.retry = timing.retry;
+    let timing = parts.timing;
+    // All nodes to which the write is forwarded must give it the same expiry. A counter has its own.
+    if !matches!(effect, Effect::Count(_)) {
+        request.expires_at_ms = timing.expires_at_ms;
     }
     Ok(EventualWrite {
         // Leave the write's condition out of the hash. In eventually consistent buckets it is only
@@ -243,7 +240,6 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
         }
         Update::Increment => Ok(Effect::Count(Some(Counting {
             amount: amount(request.value.as_deref())?,
-            sent_ms: 0,
             listed: cx.limits.counter_listed,
         }))),
         _ if request.value.is_some() => refuse("has counters: increment them, or delete them"),
@@ -252,9 +248,8 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
 }
 
 fn strong(
-    cx: &Cx<'_>,
     parts: CommonParts,
-    request: &mut WriteRequest,
+    request: &WriteRequest,
     arrival: Arrival,
 ) -> Result<StrongWrite, ErrorBody> {
     if request.w.is_some()
@@ -281,10 +276,7 @@ fn strong(
         Update::Expire => apply::Update::Expire(request.if_version.unwrap_or_default()),
     };
     let condition = strong_condition(request, &parts.context)?;
-    if is_from_client && request.issued_ms == 0 && !request.retry {
-        request.issued_ms = cx.cluster_time_ms().unwrap_or(0);
-    }
-    let timing = Timing::of_strong(cx, &parts.bucket, request, parts.op.id);
+    let timing = parts.timing;
     let command = apply::StrongCommand {
         op: parts.op,
         request_hash: request_hash(request, request.condition),
@@ -302,7 +294,7 @@ fn strong(
         } else {
             apply::Anchor::Now
         },
-        sent_ms: timing.issued_ms,
+        sent_ms: timing.sent_ms.unwrap_or(0),
     };
     Ok(StrongWrite {
         address: parts.address,

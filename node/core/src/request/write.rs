@@ -189,7 +189,7 @@ impl WriteOp {
         if let Origin::Client { .. } = self.origin {
             self.request = Some(Box::new(request));
         }
-        if self.write.timing.retry || self.write.is_resent || !self.may_go_on() {
+        if self.write.timing.retry || !self.may_go_on() {
             match self.ask(cx) {
                 Some(read) => return vec![read],
                 None => {
@@ -278,23 +278,34 @@ impl WriteOp {
             }
         };
         let write = &self.write;
+        let sent_ms = write.timing.sent_ms.unwrap_or(1);
+        // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
+        // forgotten.
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        // An old date must not make a key forget other writes early. An increment replaces none, and a fold
+        // needs the same time on all its copies.
+        let is_increment = matches!(write.effect, Effect::Count(Some(_)));
+        let least_ms = if is_increment {
+            sent_ms
+        } else {
+            sent_ms.max(now_ms)
+        };
         let version = VersionWrite {
             op: write.op,
             request_hash: write.request_hash,
             context: write.context.clone(),
             value: write.value.clone(),
             content_type: write.content_type.clone(),
-            written_at_ms: write.timing.issued_ms,
+            written_at_ms: write.timing.issued_ms.max(least_ms),
+            sent_ms: write.timing.retry.then_some(sent_ms),
             expires_at_ms: write.timing.expires_at_ms,
             stamp,
             // Each retry costs a counter a note, so there only a known attempt makes one.
             repeated: match write.effect {
                 Effect::Count(_) => write.is_resent,
-                Effect::Version | Effect::Member | Effect::Renew => write.timing.retry,
+                Effect::Version | Effect::Member | Effect::Renew => write.timing.keeps_stamp,
             },
-            // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
-            // forgotten.
-            now_ms: cx.cluster_time_ms().unwrap_or(0),
+            now_ms,
         };
         let intent = Intent {
             write: version,
@@ -452,6 +463,7 @@ impl WriteOp {
             op_id: Bytes::copy_from_slice(&self.write.op.id.to_be_bytes()),
             time_ms: now_ms,
             version: None,
+            resent: self.write.is_resent,
             number: container.counter().and_then(Counter::value),
         };
         self.note_answer(cx, Answer::Acknowledged);
@@ -486,7 +498,7 @@ impl WriteOp {
             return self.hand_on(cx, *request, self.coordinators(cx).slow_here(), spawn);
         }
         // The forwarding node has asked another coordinator by now, which may have applied the write.
-        self.write.timing.retry = true;
+        self.write.timing.note_delay();
         self.ask_first(cx, spawn)
     }
 
@@ -536,7 +548,7 @@ impl Operation for WriteOp {
                 {
                     // The read is too old, so repeat it. Another coordinator may be applying the
                     // write by now, so treat the write as a retry.
-                    self.write.timing.retry = true;
+                    self.write.timing.note_delay();
                     return self.ask_first(cx, spawn);
                 }
                 self.mint(cx, Some(container), generation);

@@ -1,7 +1,7 @@
 //! The encoding of a record: what is stored for a key, and what replicas send each other.
 //!
 //! ```text
-//! magic 'Q' | version 1 | mode and flags | crc32c u32 | list of pieces? | body | pieces
+//! magic 'Q' | version 2 | mode and flags | crc32c u32 | list of pieces? | body | pieces
 //! body: clock | versions | recent operations | forgotten time? | state of the mode | vote? | base?
 //! ```
 //!
@@ -37,7 +37,7 @@ use crate::versions::{
 };
 
 /// The format version that this release writes.
-pub const RECORD_VERSION: u8 = 1;
+pub const RECORD_VERSION: u8 = 2;
 
 const FLAG_SUSPECT: u8 = 1;
 /// Flag bit: the record has dropped old ids from its list of recent operations. The body then includes
@@ -69,8 +69,8 @@ const SIBLING_BYTES_MIN: usize = 36;
 /// Typical encoded size of a version without its value, in bytes.
 const SIBLING_BYTES: usize = 33 + 2 + 2 + 6 + 6 + 3;
 /// Minimum and typical encoded size, in bytes, of an entry in a record's list of recent operations.
-const RECENT_BYTES_MIN: usize = 8 + 4 + 1;
-const RECENT_BYTES: usize = 8 + 4 + 2;
+const RECENT_BYTES_MIN: usize = OpHash::BYTES + 4 + 1;
+const RECENT_BYTES: usize = OpHash::BYTES + 4 + 2;
 /// A delta is sent only if it saves this many bytes, and a fifth of the record. Otherwise the second
 /// encoding, and the risk of a missing base, cost more than it gains.
 const DELTA_SAVES_MIN: usize = 128;
@@ -362,7 +362,7 @@ fn put_recent(out: &mut BytesMut, recent: &[RecentOp]) {
     };
     codec::put_varint(out, newest);
     for known in recent {
-        out.put_u64_le(known.op.get());
+        out.put_slice(&known.op.to_bytes());
         out.put_u32_le(known.request_hash);
         codec::put_varint(out, newest - known.at_ms);
     }
@@ -513,7 +513,7 @@ fn read_recent(reader: &mut Reader<'_>) -> Result<Vec<RecentOp>, Malformed> {
     let newest = reader.varint()?;
     let mut found_newest = false;
     for _ in 0..count {
-        let op = OpHash::new(u64::from_le_bytes(reader.array()?));
+        let op = OpHash::from_bytes(reader.array()?);
         let request_hash = u32::from_le_bytes(reader.array()?);
         let age = reader.varint()?;
         found_newest |= age == 0;

@@ -460,7 +460,13 @@ impl ProposeOp {
                 return Response::Got(got(cx, &self.address, state, asked, accepted.len()));
             }
             OpAnswer::Done(OpOutcome::Applied { version, number }) => (version, number),
-            OpAnswer::Done(OpOutcome::Refused(why)) => return refused(why, &shown),
+            OpAnswer::Done(OpOutcome::Refused(why)) => {
+                // The key has recorded the refusal of such a command, and gives it to every other attempt.
+                return Response::Error(ErrorBody {
+                    definite: command.is_elsewhere,
+                    ..refused(why, &shown)
+                });
+            }
             OpAnswer::OpIdReused => {
                 let message =
                     format!("this operation id did something else to key {shown}; use a new one");
@@ -468,8 +474,9 @@ impl ProposeOp {
             }
             OpAnswer::Unknown => {
                 let message = format!(
-                    "key {shown} was written so often that it may have forgotten this operation. Repeat \
-                     operations soon, and use UUIDs of version 7 as their ids"
+                    "key {shown} may have applied and forgotten this operation, and has not applied it now; \
+                     read the key. A busy key needs an operation id with a time of the last 30 seconds: \
+                     that of a library, or a UUID of version 7 from a correct clock"
                 );
                 return Response::Error(ErrorBody {
                     limit: Some(Limit::RememberedOperations),
@@ -492,11 +499,13 @@ impl ProposeOp {
             time_ms: cx.cluster_time_ms().unwrap_or(0),
             version: Some(number),
             number: counted,
+            // The operation that has chosen this proposer knows of the other attempts.
+            resent: false,
         })
     }
 }
 
-fn refused(why: OpRefusal, key: &str) -> Response {
+fn refused(why: OpRefusal, key: &str) -> ErrorBody {
     let (code, message) = match why {
         OpRefusal::Condition => (
             ErrorCode::Conflict,
@@ -523,7 +532,7 @@ fn refused(why: OpRefusal, key: &str) -> Response {
             ),
         ),
     };
-    Response::Error(ErrorBody::new(code, message))
+    ErrorBody::new(code, message)
 }
 
 impl Operation for ProposeOp {

@@ -33,6 +33,7 @@ use super::{
     dot::{Actor, Dot, OpId, short_hash},
     stamp::Stamp,
     strong::Strong,
+    writers::DatedOp,
 };
 
 /// One version of a key.
@@ -46,7 +47,7 @@ pub struct Sibling {
     pub op: OpId,
     /// Hash of the request that wrote the version, to distinguish a retry from a reused operation id.
     pub request_hash: u64,
-    /// When the client first sent the write, in unix milliseconds. Never used to order versions.
+    /// When the write was applied, in unix milliseconds. Never used to order versions.
     pub written_at_ms: u64,
     /// When the value expires, in unix milliseconds.
     pub expires_at_ms: Option<u64>,
@@ -247,6 +248,17 @@ impl Container {
     #[must_use]
     pub const fn forgotten_ms(&self) -> u64 {
         self.recent.forgotten_ms
+    }
+
+    /// True if an operation that this key does not [know](Self::knows) may have been applied nevertheless.
+    /// It was not sent before `sent_ms`.
+    #[must_use]
+    pub fn may_have_forgotten(&self, op: OpId, sent_ms: u64) -> bool {
+        let op = op.hash();
+        if let Some(counter) = self.counter() {
+            return counter.may_have_forgotten(op, sent_ms);
+        }
+        self.recent.may_have_dropped(DatedOp { at_ms: sent_ms, op })
     }
 
     /// Looks up an operation that was applied to this key. Returns 32 bits of its request hash, or zero
@@ -518,7 +530,7 @@ impl Container {
 
     /// Discards every version that the writer has seen, and remembers the ids of their operations to
     /// recognise retries. A reused id that still has another live version is not remembered that way.
-    /// `issued_ms` is when the write was first sent.
+    /// `issued_ms` is the time of the write.
     pub(super) fn discard(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
         self.recent.forget_expired(now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
@@ -555,6 +567,6 @@ fn superseded(sibling: &Sibling, at_ms: u64) -> RecentOp {
     RecentOp {
         op: sibling.op.hash(),
         request_hash: short_hash(sibling.request_hash),
-        at_ms,
+        at_ms: at_ms.max(sibling.written_at_ms),
     }
 }

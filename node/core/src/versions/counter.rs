@@ -31,14 +31,20 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 pub use self::fold::Base;
-use super::dot::{Actor, Dot, OpHash};
+use super::{
+    dot::{Actor, Dot, OpHash},
+    writers::{self, DatedOp, Retention, WRITERS_MAX},
+};
 
 /// No increment adds a share to a counter that has this many.
 pub const SHARES_MAX: usize = 256;
 /// No increment adds a note to a counter that has this many.
 pub const NOTES_MAX: usize = 2_048;
-/// A share lists at most this many increments, those in progress included. Further ones are refused.
+/// A share lists at most this many increments besides its writer table, those in progress included. Further
+/// ones are refused.
 const LISTED_MAX: usize = 1_024;
+/// A counter with more shares than this has smaller writer tables, so that its record stays bounded.
+const FULL_TABLES_MAX: usize = 4;
 
 /// Names one attempt to fold. No two attempts have the same round, and later ones have higher rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,6 +75,15 @@ pub struct Listed {
     pub at_ms: u64,
 }
 
+impl Listed {
+    const fn dated(&self) -> DatedOp {
+        DatedOp {
+            at_ms: self.at_ms,
+            op: self.increment.op,
+        }
+    }
+}
+
 /// The state of a share at one of its dots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mark {
@@ -85,9 +100,9 @@ pub struct Share {
     pub now: Mark,
     /// The newest state that a delete has seen.
     pub deleted: Mark,
-    /// The last increments, ascending by dot. Never empty once there was one.
+    /// The writer table and the last increments, ascending by dot. Never empty once there was one.
     pub listed: Arc<[Listed]>,
-    /// The newest time of an increment that has left the list.
+    /// The newest time of an increment that has left the writer table.
     pub forgotten_ms: u64,
 }
 
@@ -101,6 +116,45 @@ impl Share {
 
     fn net(&self) -> i64 {
         self.now.total.wrapping_sub(self.deleted.total)
+    }
+
+    /// Lists `new`, and drops what is neither among the last `listed` increments, nor in progress, nor in a
+    /// writer table of `room` entries. Returns the dropped increments whose answer is missing.
+    fn list(
+        &mut self,
+        new: Listed,
+        listed: usize,
+        room: usize,
+        answer: impl Fn(u64) -> Answer,
+    ) -> Result<Vec<Listed>, Uncounted> {
+        // Choosing the table costs a sort, so increments leave the list in steps.
+        let is_due = new.n.is_multiple_of(listed as u64 / 8 + 1) || LISTED_MAX <= self.listed.len();
+        let unlisted = (self.listed.len() + 1).saturating_sub(listed.max(1));
+        let (old, young) = self.listed.split_at(if is_due { unlisted } else { 0 });
+        let since_ms = young.iter().fold(new.at_ms, |ms, one| ms.min(one.at_ms));
+        let dates: Vec<_> = old.iter().map(Listed::dated).collect();
+        let mut kept = Vec::with_capacity(self.listed.len() + 1);
+        let mut missing = Vec::new();
+        let mut open = 0;
+        for (old, retention) in old.iter().zip(writers::retention(&dates, since_ms, room)) {
+            let answer = answer(old.n);
+            open += usize::from(answer == Answer::Open);
+            if answer == Answer::Open || retention == Retention::Kept {
+                kept.push(*old);
+                continue;
+            }
+            if retention == Retention::Forgotten {
+                self.forgotten_ms = self.forgotten_ms.max(old.at_ms);
+            }
+            missing.extend((answer == Answer::Missing).then_some(old));
+        }
+        if open + young.len() >= LISTED_MAX {
+            return Err(Uncounted::Busy);
+        }
+        kept.extend_from_slice(young);
+        kept.push(new);
+        self.listed = kept.into();
+        Ok(missing)
     }
 
     fn touched_ms(&self) -> u64 {
@@ -319,6 +373,16 @@ impl Counter {
         known.find(|known| known.op == op).map(|known| known.amount)
     }
 
+    /// True if an increment that is neither listed nor noted may have been applied nevertheless. It was
+    /// not sent before `at_ms`.
+    #[must_use]
+    pub fn may_have_forgotten(&self, op: OpHash, at_ms: u64) -> bool {
+        let forgotten = self.shares.values().map(|share| share.forgotten_ms);
+        let mut listed = self.shares.values().flat_map(|share| share.listed.iter());
+        at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
+            || listed.any(|listed| listed.dated().stands_for(DatedOp { at_ms, op }))
+    }
+
     /// Checks that an increment from `at_ms` may be applied. `is_resent` is true if an earlier attempt may
     /// have been applied.
     ///
@@ -331,18 +395,17 @@ impl Counter {
         at_ms: u64,
         is_resent: bool,
     ) -> Result<(), Uncounted> {
-        let forgotten = self.shares.values().map(|share| share.forgotten_ms);
-        let horizon_ms = forgotten.fold(self.base.upto_ms, u64::max);
+        let is_old = is_resent && self.may_have_forgotten(increment.op, at_ms);
         match self.amount_of(increment.op) {
             Some(amount) if amount == increment.amount => Err(Uncounted::Known),
             Some(_) => Err(Uncounted::Reused),
-            None if is_resent && at_ms <= horizon_ms => Err(Uncounted::TooOld),
+            None if is_old => Err(Uncounted::TooOld),
             None => Ok(()),
         }
     }
 
     /// Applies an increment under the next dot of `actor`. The share then lists its last `listed`
-    /// increments, and the older ones whose `answer` is still open.
+    /// increments, its writer table, and the older ones whose `answer` is still open.
     ///
     /// # Errors
     ///
@@ -357,6 +420,7 @@ impl Counter {
     ) -> Result<Dot, Uncounted> {
         let sizes = (self.shares.len(), self.notes.len());
         let dot = self.next_dot(actor);
+        let room = WRITERS_MAX.min(WRITERS_MAX * FULL_TABLES_MAX / self.shares.len());
         let share = self.shares.entry(actor).or_default();
         share.now.total = share.now.total.wrapping_add(increment.amount);
         let n = dot.n;
@@ -366,25 +430,7 @@ impl Counter {
             at_ms,
         };
         let mut noted = Vec::from_iter(is_resent.then_some(new));
-        let (old, young) = share
-            .listed
-            .split_at((share.listed.len() + 1).saturating_sub(listed.max(1)));
-        let mut kept = Vec::with_capacity(share.listed.len() + 1);
-        for old in old {
-            let answer = answer(Dot { actor, n: old.n });
-            if answer == Answer::Open {
-                kept.push(*old);
-                continue;
-            }
-            share.forgotten_ms = share.forgotten_ms.max(old.at_ms);
-            noted.extend((answer == Answer::Missing).then_some(old));
-        }
-        kept.extend_from_slice(young);
-        kept.push(new);
-        if kept.len() > LISTED_MAX {
-            return Err(Uncounted::Busy);
-        }
-        share.listed = kept.into();
+        noted.extend(share.list(new, listed, room, |n| answer(Dot { actor, n }))?);
         for listed in noted
             .iter()
             .filter(|listed| self.base.upto_ms < listed.at_ms)

@@ -6,8 +6,9 @@
 use std::fmt;
 
 use quorate_ring::NodeUuid;
+use quorate_wire::IdParts;
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 /// The id under which a node counts its writes to a key, in version vectors and dots. If the node can no
 /// longer prove that it knows all those writes, it starts a new epoch, which is a new actor.
@@ -39,37 +40,83 @@ pub struct OpId {
     pub id: u128,
 }
 
-/// A 64-bit hash of an operation id. A key stores these instead of the full ids of its superseded
-/// operations, to save space: a hot key remembers many.
+/// A 96-bit hash of an operation id. A key stores these instead of the full ids of its superseded
+/// operations, to save space: a hot key remembers many. The ids of one [writer](quorate_wire::op_id) are
+/// neighbours in the order of hashes, and ascend by their numbers.
 ///
-/// A new write whose hash equals a remembered one would be taken for a retry. With 1,024 remembered
-/// operations, that happens to one write in 10^16. An attacker gains nothing by it: whoever can write
-/// the key can also delete it.
+/// A new write whose hash equals a remembered one would be taken for a retry. An attacker gains nothing by
+/// that: whoever can write the key can also delete it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct OpHash(u64);
+pub struct OpHash {
+    /// 48 bits of the writer's hash, and then the operation's number.
+    position: u64,
+    /// A hash of the whole id.
+    check: u32,
+}
 
 impl OpHash {
-    /// Wraps a number that [`get`](Self::get) returned.
-    #[must_use]
-    pub const fn new(hash: u64) -> Self {
-        Self(hash)
+    /// The length of the encoding.
+    pub const BYTES: usize = 12;
+
+    /// Makes a hash for a test. Small numbers belong to different writers.
+    #[cfg(test)]
+    pub(crate) const fn new(number: u64) -> Self {
+        let position = number.rotate_left(u16::BITS);
+        Self { position, check: 0 }
     }
 
-    /// The hash as a number.
+    /// Decodes what [`to_bytes`](Self::to_bytes) returned.
     #[must_use]
-    pub const fn get(self) -> u64 {
-        self.0
+    pub const fn from_bytes(bytes: [u8; Self::BYTES]) -> Self {
+        let [position @ .., a, b, c, d] = bytes;
+        Self {
+            position: u64::from_le_bytes(position),
+            check: u32::from_le_bytes([a, b, c, d]),
+        }
+    }
+
+    /// Encodes the hash.
+    #[must_use]
+    pub fn to_bytes(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
+        bytes[..8].copy_from_slice(&self.position.to_le_bytes());
+        bytes[8..].copy_from_slice(&self.check.to_le_bytes());
+        bytes
+    }
+
+    /// True if this is a later operation of the writer of `earlier`.
+    pub(super) const fn follows(self, earlier: Self) -> bool {
+        self.position >> u16::BITS == earlier.position >> u16::BITS
+            && earlier.position < self.position
+    }
+
+    /// True for one of `count` ids, on average.
+    pub(super) const fn is_one_in(self, count: usize) -> bool {
+        (self.check as usize).is_multiple_of(count)
     }
 }
 
 impl OpId {
     /// Returns the hash under which a key remembers this id.
     #[must_use]
+    #[expect(
+        clippy::cast_possible_truncation,
+        reason = "any bits of a hash will do"
+    )]
     pub fn hash(self) -> OpHash {
         let mut out = [0; 24];
         out[..8].copy_from_slice(&self.principal.to_le_bytes());
         out[8..].copy_from_slice(&self.id.to_le_bytes());
-        OpHash(xxh3_64(&out))
+        let whole = xxh3_128(&out);
+        let position = match IdParts::of(self.id) {
+            IdParts::Numbered { writer, number, .. } => {
+                let writer = xxh3_64_with_seed(&writer.to_le_bytes(), self.principal);
+                writer << u16::BITS | u64::from(number)
+            }
+            IdParts::Timed { .. } | IdParts::Opaque => (whole >> 64) as u64,
+        };
+        let check = whole as u32;
+        OpHash { position, check }
     }
 }
 

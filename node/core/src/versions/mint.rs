@@ -155,17 +155,27 @@ pub struct VersionWrite {
     pub value: Option<Bytes>,
     /// The new value's media type.
     pub content_type: Option<ContentType>,
-    /// When the client first sent the write, in unix milliseconds. Retries keep it.
+    /// The time under which the key remembers the write, in unix milliseconds. Not before `sent_ms`.
     pub written_at_ms: u64,
+    /// If the write may have been applied before: a time that is not after that of any attempt.
+    pub sent_ms: Option<u64>,
     /// When the value expires, in unix milliseconds.
     pub expires_at_ms: Option<u64>,
     /// The write's timestamp, in last-write-wins buckets. On a first attempt, the coordinator may raise
     /// it above the versions that the write replaces.
     pub stamp: Option<Stamp>,
-    /// True if an earlier attempt may have been applied.
+    /// True if another attempt is likely. The write then keeps its timestamp, and a counter notes it.
     pub repeated: bool,
     /// Current time in unix milliseconds. Used for expiry, and to forget old operation ids.
     pub now_ms: u64,
+}
+
+impl VersionWrite {
+    /// True if `local`, which does not know this write, may have applied and forgotten it.
+    pub(crate) fn may_be_forgotten(&self, local: &Container) -> bool {
+        let sent_ms = self.sent_ms;
+        sent_ms.is_some_and(|sent_ms| local.may_have_forgotten(self.op, sent_ms))
+    }
 }
 
 /// The result of a coordinated write.
@@ -224,8 +234,7 @@ pub fn coordinate_under(
         // The writer has read a version with this operation id, so the id is reused, and this is no retry.
         return Coordinated::OpIdReused;
     }
-    let forgotten_ms = local.map_or(0, Container::forgotten_ms);
-    if write.repeated && write.written_at_ms <= forgotten_ms && write.stamp.is_none() {
+    if write.stamp.is_none() && local.is_some_and(|local| write.may_be_forgotten(local)) {
         return Coordinated::TooOld;
     }
     let fresh = match rule.map(|_| minter.fresh()).transpose() {

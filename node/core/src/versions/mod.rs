@@ -28,6 +28,7 @@ mod stamp;
 pub mod strong;
 #[cfg(test)]
 pub(crate) mod tests;
+mod writers;
 
 pub(crate) use container::{ExpiredLimits, RecentOps};
 pub(crate) use digest::digest;
@@ -46,3 +47,4 @@ pub use mint::{
 };
 pub use rules::Rule;
 pub use stamp::Stamp;
+pub use writers::{WRITER_KEPT_MS, WRITERS_MAX};

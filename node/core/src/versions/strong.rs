@@ -10,6 +10,8 @@
 
 pub mod apply;
 
+use std::sync::Arc;
+
 use bytes::{BufMut as _, BytesMut};
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
@@ -18,12 +20,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::{
     dot::{Actor, OpHash},
     stamp::Stamp,
+    writers::{self, DatedOp},
 };
 
 /// A strong key remembers at least this many of its latest operations, with their outcomes, for retries.
 pub const OPS_KEPT: usize = 64;
 
-/// A strong key forgets this many operations at once. In between, the older part of its list does not
+/// This many operations leave the list at once. In between, the older part of the list does not
 /// change, and need not be stored again.
 pub const OPS_STEP: usize = 16;
 
@@ -93,19 +96,35 @@ pub struct Strong {
     pub version: u64,
     /// The key's latest operations with their outcomes, oldest first. They are kept to answer retries.
     pub ops: Vec<KnownOp>,
-    /// The latest send time, in unix milliseconds, of the operations that were dropped from `ops` to
-    /// make room. Zero if none was dropped.
+    /// The writer table: of the operations that have left `ops`, the last one of each recent writer.
+    pub writers: Arc<[KnownOp]>,
+    /// The latest time, in unix milliseconds, of the operations that have left the writer table. Zero if
+    /// none has.
     pub forgot_ms: u64,
     /// When the state last changed, in unix milliseconds. Only decides when a tombstone may be collected.
     pub touched_ms: u64,
 }
 
 impl Strong {
-    /// Forgets the oldest operations, in steps of [`OPS_STEP`], as long as [`OPS_KEPT`] remain.
-    pub(super) fn forget_oldest(&mut self) {
-        let excess = self.ops.len().saturating_sub(OPS_KEPT) / OPS_STEP * OPS_STEP;
-        let forgotten = self.ops.drain(..excess);
-        self.forgot_ms = forgotten.fold(self.forgot_ms, |at, known| at.max(known.sent_ms));
+    /// Lists the operations of a proposal. Older ones move to the writer table, in steps of [`OPS_STEP`], as
+    /// long as [`OPS_KEPT`] remain. An acceptor repeats this to complete a delta.
+    pub(super) fn list(&mut self, proposed: &[KnownOp]) {
+        let older = self.ops.len();
+        self.ops.extend_from_slice(proposed);
+        let excess = self.ops.len().saturating_sub(OPS_KEPT).min(older) / OPS_STEP * OPS_STEP;
+        if excess == 0 {
+            return;
+        }
+        // The table has gaps, so its entries are no anchors, and need no marks.
+        let leaving = self
+            .ops
+            .drain(..excess)
+            .map(|known| KnownOp { mark: 0, ..known });
+        let unlisted = self.writers.iter().copied().chain(leaving).collect();
+        let since_ms = self.ops.iter().map(|known| known.sent_ms).min();
+        let since_ms = since_ms.unwrap_or(0);
+        self.writers =
+            writers::table_of(unlisted, KnownOp::dated, since_ms, &mut self.forgot_ms).into();
     }
 
     /// Returns the remembered operations that the proposal with this ballot has added. They are the last.
@@ -128,8 +147,17 @@ pub struct KnownOp {
     /// Hash of the ballot of the Paxos proposal that contained this operation. It tells this entry apart from
     /// an entry for the same operation in another proposal, which may never have been chosen.
     pub mark: u64,
-    /// When the client first sent the operation, in unix milliseconds; if unknown, when it was proposed.
+    /// When the operation was proposed, or its date if that is later, in unix milliseconds.
     pub sent_ms: u64,
+}
+
+impl KnownOp {
+    const fn dated(&self) -> DatedOp {
+        DatedOp {
+            at_ms: self.sent_ms,
+            op: self.op,
+        }
+    }
 }
 
 /// What became of an operation.

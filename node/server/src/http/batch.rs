@@ -13,7 +13,7 @@ use axum::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
-use quorate_client::{Context, OpId};
+use quorate_client::Context;
 use quorate_core::message::Principal;
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, Limit, Name, Update, WriteRequest,
@@ -26,14 +26,14 @@ use super::{
     refusal::{HttpError, status},
     target,
     web::{Web, WebState},
-    write::{client_is_there, new_op_id, receive},
+    write::{client_is_there, parse_op_id, receive},
 };
 use crate::{
     codec::ANSWER_PARTS,
     estimates::bytes_of,
     host::PendingResponse,
     pool::ByteLease,
-    text::{hex, parse_duration},
+    text::parse_duration,
     view,
     view::{
         data::{ReadView, WriteView},
@@ -128,7 +128,6 @@ impl BatchOperation {
 struct Begun {
     bucket: String,
     key: Name,
-    op_id: Option<Bytes>,
     is_conditional: bool,
     /// The probable size of the answer.
     expected_bytes: usize,
@@ -184,6 +183,7 @@ struct Results {
 
 impl Results {
     async fn push(&mut self, web: &Web, begun: Begun) {
+        let op_id = begun.answer.as_ref().ok().and_then(PendingResponse::op_id);
         let mut answer = match begun.answer {
             // A request remains without an answer only if the node stops.
             Ok(answer) => answer.await.unwrap_or_else(|_| {
@@ -242,10 +242,10 @@ impl Results {
             )),
         };
         json["status"] = json!(status.as_u16());
-        if let Some(op_id) = begun.op_id {
+        if let Some(op_id) = op_id {
             // Return the operation id even if the outcome is unknown, so that the client can repeat the
             // same operation.
-            json["op_id"] = json!(hex(&op_id));
+            json["op_id"] = json!(op_id);
         }
         self.all.push(json);
     }
@@ -279,17 +279,10 @@ fn begin(
     let key = operation.name();
     let request = key
         .clone()
-        .and_then(|key| request(operation, key, timeout_ms, web.host.time_ms()));
-    let op_id = match &request {
-        Ok(quorate_wire::Request::Put(write) | quorate_wire::Request::Delete(write)) => {
-            Some(write.op_id.clone())
-        }
-        Ok(_) | Err(_) => None,
-    };
+        .and_then(|key| request(operation, key, timeout_ms));
     Begun {
         bucket,
         key: key.unwrap_or_default(),
-        op_id,
         is_conditional,
         expected_bytes: request
             .as_ref()
@@ -324,7 +317,6 @@ fn request(
     operation: BatchOperation,
     key: Name,
     timeout_ms: u32,
-    time_ms: Option<u64>,
 ) -> Result<quorate_wire::Request, ErrorBody> {
     let (text, base64) = (
         operation.value.as_deref(),
@@ -376,7 +368,7 @@ fn request(
     if deletes && conditions == 0 && !operation.blind {
         return Err(invalid("a delete in a batch needs a context, or blind"));
     }
-    let write = write(operation, key, value, conditions, timeout_ms, time_ms)?;
+    let write = write(operation, key, value, conditions, timeout_ms)?;
     Ok(if deletes {
         quorate_wire::Request::Delete(write)
     } else {
@@ -390,7 +382,6 @@ fn write(
     value: Option<Bytes>,
     conditions: usize,
     timeout_ms: u32,
-    time_ms: Option<u64>,
 ) -> Result<WriteRequest, ErrorBody> {
     if conditions > 1 {
         return Err(invalid(
@@ -402,16 +393,9 @@ fn write(
         (None, true) => Condition::IfAbsent,
         (None, false) => Condition::None,
     };
-    let op_id = match &operation.op_id {
-        Some(text) => text
-            .parse::<OpId>()
-            .map_err(|error| invalid(error.to_string()))?,
-        None if operation.retry => {
-            return Err(invalid("retry needs the op_id of the first attempt"));
-        }
-        None => new_op_id(time_ms)
-            .map_err(|error| ErrorBody::new(ErrorCode::Internal, error.to_string()))?,
-    };
+    if operation.retry && operation.op_id.is_none() {
+        return Err(invalid("retry needs the op_id of the first attempt"));
+    }
     let ttl = operation.ttl.as_deref().map(parse_duration);
     let ttl = ttl.transpose().map_err(invalid)?;
     let sites = operation.sites()?;
@@ -431,7 +415,7 @@ fn write(
         pw: operation.pw,
         sites,
         sloppy: operation.sloppy,
-        op_id: Bytes::copy_from_slice(op_id.as_bytes()),
+        op_id: parse_op_id(operation.op_id.as_deref())?,
         // If the client chose the operation id, this may be a retry, so the node must check for an
         // earlier attempt.
         retry: operation.op_id.is_some(),
@@ -458,7 +442,7 @@ mod tests {
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        request(operation, Name::plain(key), 7, None).map_err(|error| error.code)
+        request(operation, Name::plain(key), 7).map_err(|error| error.code)
     }
 
     #[test]
@@ -471,7 +455,7 @@ mod tests {
         };
         assert_eq!(put.value.as_deref(), Some(&[0, 1][..]));
         assert_eq!(put.condition, Condition::IfMatch);
-        assert!(!put.retry && put.op_id.len() == 16 && put.timeout_ms == 7);
+        assert!(!put.retry && put.op_id.is_empty() && put.timeout_ms == 7);
         let add = parse(r#"{"op":"increment","bucket":"b","by":-2}"#);
         let Ok(quorate_wire::Request::Put(add)) = add else {
             panic!("{add:?}");

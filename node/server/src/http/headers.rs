@@ -8,6 +8,10 @@ use super::refusal::HttpError;
 
 pub(super) const CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
 pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
+/// Says that a write has had several attempts, so that a library retires its writer.
+pub(super) const RESENT: HeaderName = HeaderName::from_static("x-quorate-resent");
+/// The cluster's time in Unix milliseconds, with which libraries date their writes.
+pub(super) const TIME: HeaderName = HeaderName::from_static("x-quorate-time");
 const SIBLINGS: HeaderName = HeaderName::from_static("x-quorate-siblings");
 
 const VERSION: HeaderName = HeaderName::from_static("x-quorate-version");

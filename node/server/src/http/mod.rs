@@ -205,12 +205,16 @@ async fn guard(
     next.run(request).await
 }
 
-/// Adds security headers to every answer. While the node drains, also closes the connection.
+/// Adds the cluster's time and security headers to every answer. While the node drains, also closes the
+/// connection.
 async fn finish(State(web): WebState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
     let policy = if is_value { VALUE_POLICY } else { POLICY };
     let mut response = next.run(request).await;
     web.host.metrics.http_response(response.status().as_u16());
+    if let Some(time_ms) = web.host.time_ms() {
+        response.headers_mut().insert(headers::TIME, time_ms.into());
+    }
     if web.host.is_draining() {
         // Closing the connection makes the client reconnect, so that a load balancer can send it to
         // another node.

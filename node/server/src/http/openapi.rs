@@ -57,6 +57,7 @@ fn describe() -> Value {
         "required": ["code", "message"],
         "properties": {
             "code": text, "message": text, "limit": text, "stored_on": { "type": "array", "items": text },
+            "definite": { "type": "boolean" },
         },
     });
     schemas.insert("Error".to_owned(), object("error", &error));

@@ -115,10 +115,17 @@ impl Web {
         request: quorate_wire::Request,
         from: &Principal,
     ) -> Result<quorate_wire::Response, HttpError> {
-        match self.host.ask_paced(request, from).await {
-            Ok(quorate_wire::Response::Error(error)) => Err(HttpError::from(error)),
-            Ok(response) => Ok(response),
-            Err(_) => Err(HttpError::stopping()),
-        }
+        answered(self.host.ask_paced(request, from).await.ok())
+    }
+}
+
+/// Separates the node's errors from its other answers. `None` means that the node has stopped.
+pub(super) fn answered(
+    answer: Option<quorate_wire::Response>,
+) -> Result<quorate_wire::Response, HttpError> {
+    match answer {
+        Some(quorate_wire::Response::Error(error)) => Err(HttpError::from(error)),
+        Some(response) => Ok(response),
+        None => Err(HttpError::stopping()),
     }
 }

@@ -23,17 +23,15 @@ use tokio::{task::yield_now, time::timeout};
 
 use super::{
     data::seen,
-    headers::{CONTEXT, OP_ID, set, set_context, set_siblings, set_version, untagged},
+    headers::{CONTEXT, OP_ID, RESENT, set, set_context, set_siblings, set_version, untagged},
     refusal::HttpError,
     target::{KeyPath, query, sites_of, timeout_ms},
-    web::Web,
+    web::{Web, answered},
 };
 use crate::{
     buffers::{no_memory, reserve_in_time},
-    error::ServeError,
     pool::{ByteLease, SMALL_BYTES},
-    random::random,
-    text::{hex, parse_duration},
+    text::parse_duration,
     view,
     view::data::WriteView,
 };
@@ -167,12 +165,6 @@ fn prepare(
 ) -> Result<WriteRequest, HttpError> {
     let (context, condition) = context(headers)?;
     let named = text(headers, &OP_ID)?;
-    let op_id = match named {
-        Some(text) => text
-            .parse::<OpId>()
-            .map_err(|error| HttpError::bad(error.to_string()))?,
-        None => new_op_id(web.host.time_ms()).map_err(|error| internal(&error))?,
-    };
     if query.retry && named.is_none() {
         return Err(HttpError::bad(
             "retry=true needs the X-Quorate-Op-Id of the first attempt",
@@ -190,7 +182,7 @@ fn prepare(
         pw: query.pw,
         sites: sites_of(query.sites.as_deref())?,
         sloppy: query.sloppy,
-        op_id: Bytes::copy_from_slice(op_id.as_bytes()),
+        op_id: parse_op_id(named)?,
         // If the client chose the operation id, this may be a retry, so the node must check for an
         // earlier attempt.
         retry: named.is_some(),
@@ -203,10 +195,11 @@ fn prepare(
     })
 }
 
-/// Returns a new operation id that contains the cluster's time. The time shows the replicas of a
-/// strong bucket that the operation is new, and not a retry of one whose id they have forgotten.
-pub(super) fn new_op_id(time_ms: Option<u64>) -> Result<OpId, ServeError> {
-    Ok(OpId::from_parts(time_ms.unwrap_or(0), random()?))
+/// Parses the id that a client has chosen. Without one, the result is empty, and the node makes the id.
+pub(super) fn parse_op_id(named: Option<&str>) -> Result<Bytes, ErrorBody> {
+    let id = named.map(str::parse::<OpId>).transpose();
+    let id = id.map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()))?;
+    Ok(id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(id.as_bytes())))
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Result<Option<&'a str>, HttpError> {
@@ -307,17 +300,12 @@ pub(super) async fn client_is_there(web: &Web) {
     let _ = web.tasks.spawn(yield_now()).await;
 }
 
-fn internal(error: &dyn std::fmt::Display) -> HttpError {
-    HttpError::from(ErrorBody::new(ErrorCode::Internal, error.to_string()))
-}
-
 async fn send(
     web: &Web,
     principal: &Principal,
     wrap: fn(WriteRequest) -> quorate_wire::Request,
     write: WriteRequest,
 ) -> Result<Response, HttpError> {
-    let op_id = hex(&write.op_id);
     let (bucket, key) = (
         write.bucket.clone(),
         Name::new(write.key.clone(), write.sort.clone()),
@@ -330,7 +318,9 @@ async fn send(
             .is_some_and(|max| max < size)
     };
     client_is_there(web).await;
-    let answer = web.ask(wrap(write), principal).await;
+    let pending = web.host.ask(wrap(write), principal);
+    let op_id = pending.op_id().unwrap_or_default();
+    let answer = answered(pending.await.ok());
     let refused = |refusal: HttpError| {
         let refusal = refusal.or_too_large(is_too_large).with(OP_ID, &op_id);
         if conditional {
@@ -349,6 +339,9 @@ async fn send(
     set_siblings(headers, &reply.siblings);
     set_context(headers, &Context::from_bytes(reply.context));
     set(headers, OP_ID, &op_id);
+    if reply.resent {
+        set(headers, RESENT, "true");
+    }
     Ok(response)
 }
 

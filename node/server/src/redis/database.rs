@@ -352,7 +352,6 @@ impl RedisSession {
     /// condition fails, the reply is 0.
     async fn write(&self, write: WriteRequest) -> Result<Reply, Reply> {
         let write = WriteRequest {
-            op_id: self.front.keys.op_id(),
             timeout_ms: TIMEOUT_MS,
             ..write
         };

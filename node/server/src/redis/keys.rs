@@ -350,14 +350,6 @@ impl KeyQueues {
         Ok(used.map(|(number, _)| number).collect())
     }
 
-    /// Returns a new operation id.
-    pub(super) fn op_id(&self) -> Bytes {
-        let time_ms = self.host.time_ms();
-        let mut inner = self.inner();
-        inner.env.time_ms = time_ms;
-        inner.env.op_id()
-    }
-
     pub(super) fn random(&self) -> u64 {
         self.inner().env.random()
     }

@@ -12,7 +12,7 @@ pub fn json(code: ErrorCode, message: &str, details: &Value) -> Value {
     json!({ "error": error })
 }
 
-/// Returns the optional fields of a node's error: `limit` and `stored_on`.
+/// Returns the optional fields of a node's error: `limit`, `stored_on` and `definite`.
 pub fn details(body: &ErrorBody) -> Value {
     let mut details = json!({});
     if let Some(limit) = &body.limit {
@@ -20,6 +20,9 @@ pub fn details(body: &ErrorBody) -> Value {
     }
     if !body.stored_on.is_empty() {
         details["stored_on"] = json!(body.stored_on);
+    }
+    if body.definite {
+        details["definite"] = json!(true);
     }
     details
 }

@@ -17,10 +17,6 @@ use crate::{
     world::{World, layout::TOKEN_SEED},
 };
 
-/// After this many nanoseconds without an answer, a node may retry a write to a strong key at a second
-/// replica.
-const LATE: u64 = 250_000_000;
-
 impl World {
     /// Checks that a node refuses a request for a strong key only if it lacks a healthy majority.
     pub(crate) fn check_strong_refusal(
@@ -33,10 +29,10 @@ impl World {
         if !matches!(attempt.call, Call::Strong(..) | Call::Queue(..)) {
             return;
         }
-        let (key, is_retry) = if let Request::Get(get) = &attempt.request {
-            (&get.key, false)
+        let key = if let Request::Get(get) = &attempt.request {
+            &get.key
         } else if let Request::Put(write) | Request::Delete(write) = &attempt.request {
-            (&write.key, write.retry)
+            &write.key
         } else {
             return;
         };
@@ -54,14 +50,9 @@ impl World {
             .iter()
             .flatten()
             .any(|at| *at >= began);
-        let is_forgotten = error.limit == Some(Limit::RememberedOperations)
-            && (is_retry || self.now > began + LATE);
+        // `check_date` judges whether the key may have forgotten the write.
         if is_refusal(error)
-            && !excuse_if(
-                is_forgotten,
-                PROMISE,
-                "a key may have forgotten a repeated or slow write",
-            )
+            && error.limit != Some(Limit::RememberedOperations)
             && !excuse_if(is_busy, PROMISE, "a node has met one of its limits")
         {
             let (name, config) = (&self.processes[node].name, self.rings.newest());

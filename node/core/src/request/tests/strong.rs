@@ -17,7 +17,6 @@ use crate::{
         strong::StrongMessage,
     },
     node::fixture::moving,
-    request::timing::time_in_id,
     storage::{RecordKey, Table, Write, feed::LoggedName, format, key::successor},
     versions::{Container, Stamp, digest, strong::Round},
 };
@@ -143,7 +142,10 @@ fn a_slow_proposal_on_the_first_node_is_retried_by_another_owner() {
     assert!(write.retry, "the first proposal may still win");
     let response = Response::Written(WriteReply::default());
     fixture.answer(to, Message::Forwarded { id, response });
-    fixture.written(put);
+    assert!(
+        fixture.written(put).resent,
+        "so the client's writer retires"
+    );
 }
 
 #[test]
@@ -165,12 +167,6 @@ fn a_put_without_a_ttl_ends_the_ttl_of_the_key() {
         decode(&fixture, &key, &record).expires_at_ms().is_some()
     });
     assert_eq!(expiries, [true, false]);
-}
-
-#[test]
-fn only_a_uuid_of_version_7_has_a_time() {
-    let id = |version: u128| 1_000 << 80 | version << 76 | 0b10 << 62;
-    assert_eq!([id(7), id(4)].map(time_in_id), [1_000, 0]);
 }
 
 #[test]

@@ -3,11 +3,7 @@
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 
 use super::{WriteOp, WritePhase};
-use crate::{
-    cluster::hybrid_clock,
-    replica::{Effect, Refusal},
-    runtime::context::Cx,
-};
+use crate::{cluster::hybrid_clock, replica::Refusal, runtime::context::Cx};
 
 impl WriteOp {
     /// Returns the error for a deadline that passed after the version was created.
@@ -64,23 +60,16 @@ impl WriteOp {
                 ErrorCode::OpIdReused,
                 format!("this operation id wrote something else to key {key}; use a new one"),
             ),
-            Refusal::TooOld if matches!(self.write.effect, Effect::Count(_)) => {
+            Refusal::TooOld => {
                 let message = format!(
-                    "counter {key} no longer knows whether it has counted this increment, and has not \
-                     counted it now. Another retry cannot find that out"
+                    "key {key} may have applied and forgotten this write, and has not applied it now. \
+                     Another retry cannot find that out; read the key"
                 );
                 return ErrorBody {
                     limit: Some(Limit::RememberedOperations),
                     ..ErrorBody::new(ErrorCode::UnknownOutcome, message)
                 };
             }
-            Refusal::TooOld => (
-                ErrorCode::UnknownOutcome,
-                format!(
-                    "key {key} was written so often since this write was first sent that it is \
-                     not known any more whether it was applied; read the key"
-                ),
-            ),
             Refusal::TooManySiblings(count) => (
                 ErrorCode::TooManySiblings,
                 format!(

@@ -19,12 +19,12 @@ use crate::versions::{
 };
 
 const ACTOR_BYTES: usize = 16 + 1;
-const INCREMENT_BYTES: usize = 8 + 1;
+const INCREMENT_BYTES: usize = OpHash::BYTES + 1;
 
 /// Estimates the size of the encoding.
 pub(super) fn bytes_likely(counter: &Counter) -> usize {
     let shares = counter.shares.values();
-    let shares: usize = shares.map(|share| 48 + 12 * share.listed.len()).sum();
+    let shares: usize = shares.map(|share| 48 + 16 * share.listed.len()).sum();
     shares + 40 * counter.notes.len() + 20 * counter.base.names.len() + 40
 }
 
@@ -173,12 +173,12 @@ fn actor(reader: &mut Reader<'_>) -> Result<Actor, Malformed> {
 }
 
 fn put_increment(out: &mut BytesMut, increment: Increment) {
-    out.put_u64_le(increment.op.get());
+    out.put_slice(&increment.op.to_bytes());
     put_signed(out, increment.amount);
 }
 
 fn increment(reader: &mut Reader<'_>) -> Result<Increment, Malformed> {
-    let op = OpHash::new(u64::from_le_bytes(reader.array()?));
+    let op = OpHash::from_bytes(reader.array()?);
     let amount = reader.signed()?;
     Ok(Increment { op, amount })
 }

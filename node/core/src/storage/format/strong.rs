@@ -1,6 +1,8 @@
 //! Encodes the parts of a record that only strongly consistent keys have: the outcomes of recent
 //! operations, and the replica's Paxos vote.
 
+use std::sync::Arc;
+
 use bytes::{BufMut as _, Bytes, BytesMut};
 
 use crate::versions::{
@@ -10,7 +12,7 @@ use crate::versions::{
 };
 
 /// Minimum and typical encoded size, in bytes, of a recent operation in a strong key's record.
-const OP_BYTES_MIN: usize = 8 + 4 + 1 + 1;
+const OP_BYTES_MIN: usize = OpHash::BYTES + 4 + 1 + 1;
 const OP_BYTES: usize = OP_BYTES_MIN + 8 + 2;
 const VOTE_BYTES: usize = 1 + 8 + 16 + 3;
 /// The byte that encodes the outcome of a successful operation. Lower values are `OpRefusal` codes.
@@ -33,8 +35,8 @@ pub struct KeyVote {
 }
 
 /// Returns the approximate size in bytes of a strong key's encoded state and Paxos vote.
-pub(super) const fn bytes_likely(strong: &Strong) -> usize {
-    48 + OP_BYTES * strong.ops.len() + VOTE_BYTES
+pub(super) fn bytes_likely(strong: &Strong) -> usize {
+    48 + OP_BYTES * (strong.ops.len() + strong.writers.len()) + VOTE_BYTES
 }
 
 /// Returns how many of a key's operations, the oldest, are in its page. They change only every
@@ -47,8 +49,8 @@ const fn paged(ops: usize) -> usize {
     }
 }
 
-/// Encodes the page of a strong key: its older operations, after the version and time to which they refer.
-/// Empty if it has few operations.
+/// Encodes the page of a strong key: its older operations and its writer table, after the version and time
+/// to which they refer. Empty if it has few operations.
 pub(super) fn page(strong: &Strong) -> Bytes {
     let ops = &strong.ops[..paged(strong.ops.len())];
     let Some(sent_ms) = ops.iter().map(|known| known.sent_ms).max() else {
@@ -58,10 +60,11 @@ pub(super) fn page(strong: &Strong) -> Bytes {
         OpOutcome::Applied { version, .. } => Some(version),
         OpOutcome::Refused(_) => None,
     });
-    let mut out = BytesMut::with_capacity(16 + OP_BYTES * ops.len());
+    let mut out = BytesMut::with_capacity(16 + OP_BYTES * (ops.len() + strong.writers.len()));
     codec::put_varint(&mut out, version.unwrap_or(0));
     codec::put_varint(&mut out, sent_ms);
     put_ops(&mut out, ops, version.unwrap_or(0), sent_ms);
+    put_ops(&mut out, &strong.writers, version.unwrap_or(0), sent_ms);
     out.freeze()
 }
 
@@ -88,7 +91,7 @@ fn put_ops(out: &mut BytesMut, ops: &[KnownOp], newest_version: u64, newest_ms: 
         if !same {
             out.put_u64_le(known.mark);
         }
-        out.put_u64_le(known.op.get());
+        out.put_slice(&known.op.to_bytes());
         out.put_u32_le(known.request_hash);
         // Store the time and version as differences from the newest ones, which keeps the
         // varints short. Wrapping subtraction keeps negative differences decodable.
@@ -107,10 +110,12 @@ pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong
     let touched_ms = reader.varint()?;
     let forgot_ms = reader.varint()?;
     let mut ops = Vec::new();
+    let mut writers = Arc::default();
     if !page.is_empty() {
         let mut page = Reader::new(page);
         let (version, sent_ms) = (page.varint()?, page.varint()?);
         ops = read_ops(&mut page, version, sent_ms)?;
+        writers = read_ops(&mut page, version, sent_ms)?.into();
         page.end()?;
     }
     let older = ops.len();
@@ -121,6 +126,7 @@ pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong
     Ok(Strong {
         version,
         ops,
+        writers,
         forgot_ms,
         touched_ms,
     })
@@ -142,7 +148,7 @@ fn read_ops(
             let mark = u64::from_le_bytes(reader.array()?);
             (before != Some(mark)).then_some(mark).ok_or(Malformed)?
         };
-        let op = OpHash::new(u64::from_le_bytes(reader.array()?));
+        let op = OpHash::from_bytes(reader.array()?);
         let request_hash = u32::from_le_bytes(reader.array()?);
         let sent_ms = newest_ms.wrapping_sub(reader.varint()?);
         let outcome = match code & !SAME_BALLOT {

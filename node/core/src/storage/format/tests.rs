@@ -287,6 +287,8 @@ fn strong_container() -> impl Strategy<Value = Container> {
             let (_, sibling) = last.siblings().next().expect("it has one version");
             let strong = Strong {
                 version,
+                // Only a key with a page has writers.
+                writers: ops.get(40..).unwrap_or_default().into(),
                 ops,
                 forgot_ms,
                 touched_ms,

@@ -11,6 +11,8 @@
 //!
 //! Not decided here: when a delta is worth sending, and what follows if its base is missing.
 
+use std::{mem, sync::Arc};
+
 use bytes::Bytes;
 
 use super::{Container, Delta, ModeState};
@@ -42,6 +44,7 @@ impl Container {
                 round: *round,
                 state: Box::new(Strong {
                     ops: state.applied_under(ballot).to_vec(),
+                    writers: Arc::default(),
                     ..**state
                 }),
             },
@@ -79,8 +82,9 @@ impl Container {
             let Some(before) = local.strong().filter(|_| local.clock == *base) else {
                 return false;
             };
-            state.ops = [&before.ops[..], &state.ops].concat();
-            state.forget_oldest();
+            let proposed = mem::replace(&mut state.ops, before.ops.clone());
+            state.writers = Arc::clone(&before.writers);
+            state.list(&proposed);
             return true;
         }
         if !local.clock.dominates(base) {
@@ -111,6 +115,9 @@ impl Container {
     /// Returns how many operations this state remembers, apart from those of its live siblings.
     #[must_use]
     pub fn remembered(&self) -> usize {
-        self.recent.len() + self.strong().map_or(0, |strong| strong.ops.len())
+        self.recent.len()
+            + self
+                .strong()
+                .map_or(0, |strong| strong.ops.len() + strong.writers.len())
     }
 }

@@ -32,8 +32,7 @@ impl Container {
             mem::swap(&mut self.siblings, &mut losers);
         }
         for (_, loser) in &losers {
-            self.recent
-                .remember(superseded(loser, loser.written_at_ms.max(issued_ms)));
+            self.recent.remember(superseded(loser, issued_ms));
         }
         self.recall_live();
         self.recent.forget_oldest();

@@ -1,7 +1,7 @@
 //! Remembers the ids of operations whose versions were superseded, so that a retry is not applied twice.
 //!
-//! The list is limited by count and by age. Forgetting an id can bring back a duplicate, but cannot lose
-//! a version.
+//! The list is limited by count and by age, and ids that leave it go to the writer table, which is stored
+//! among them. Forgetting an id can bring back a duplicate, but cannot lose a version.
 //!
 //! A write must not pay for the length of the list. So the list has two parts: a short *tail*, which
 //! writes change, and an immutable *page*, which they share. Now and then the tail is *folded* into a new
@@ -15,13 +15,16 @@ use bytes::Bytes;
 
 use self::page::Page;
 pub use self::page::RecentOp;
-use crate::versions::dot::OpHash;
+use crate::versions::{
+    dot::OpHash,
+    writers::{self, DatedOp},
+};
 
 /// A key keeps at least this many ids of superseded operations, the newest ones, until they are older
 /// than [`RECENT_WINDOW_MS`].
 pub const RECENT_MIN: usize = 64;
 
-/// A fold keeps at most this many ids of superseded operations.
+/// A fold keeps at most this many ids of superseded operations, besides the writer table.
 pub const RECENT_MAX: usize = 1_024;
 
 /// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this many milliseconds
@@ -112,6 +115,14 @@ impl RecentOps {
         self.find(op).is_some()
     }
 
+    /// True if an operation that is not found may have been dropped.
+    pub(super) fn may_have_dropped(&self, wanted: DatedOp) -> bool {
+        let paged = self.page.iter_from(wanted.op);
+        let later = paged.take_while(|known| known.op.follows(wanted.op));
+        let mut known = later.chain(self.tail.iter().copied());
+        wanted.at_ms <= self.forgotten_ms || known.any(|known| known.dated().stands_for(wanted))
+    }
+
     /// Removes an operation because it has a live version. Returns true if it was listed.
     pub(super) fn remove(&mut self, op: OpHash) -> bool {
         let is_listed = self.holds(op);
@@ -189,13 +200,25 @@ impl RecentOps {
         let excess = ops
             .len()
             .saturating_sub(young.clamp(RECENT_MIN, RECENT_MAX));
+        let mut unlisted_ms = 0;
         if excess > 0 {
-            let mut ages: Vec<_> = ops.iter().map(age).collect();
-            let last_forgotten = *ages.select_nth_unstable(excess - 1).1;
-            ops.retain(|known| last_forgotten < age(known));
-            self.forgotten_ms = self.forgotten_ms.max(last_forgotten.0);
+            let mut ages: Vec<_> = ops.iter().map(RecentOp::dated).collect();
+            let last_unlisted = *ages.select_nth_unstable(excess - 1).1;
+            unlisted_ms = last_unlisted.at_ms;
+            let listed_since_ms = ages[excess..].iter().min().map_or(0, |first| first.at_ms);
+            let unlisted = ops.extract_if(.., |known| known.dated() <= last_unlisted);
+            let horizon_ms = &mut self.forgotten_ms;
+            let table = writers::table_of(
+                unlisted.collect(),
+                RecentOp::dated,
+                listed_since_ms,
+                horizon_ms,
+            );
+            ops.extend(table);
+            ops.sort_by_key(|known| known.op);
         }
-        (self.page, self.tail) = (Page::of(&ops), Vec::new());
+        self.page = Page::of(&ops, unlisted_ms);
+        self.tail = Vec::new();
     }
 
     /// The ids themselves decide when a fold is due, not their number. So replicas fold at the same write
@@ -206,7 +229,7 @@ impl RecentOps {
         }
         // Each write stores the tail, and each fold the page. Their sum is least near the square root.
         let interval = self.page.len().isqrt().next_power_of_two();
-        let ends_tail = |known: &RecentOp| known.op.get().is_multiple_of(interval as u64);
+        let ends_tail = |known: &RecentOp| known.op.is_one_in(interval);
         self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
     }
 
@@ -216,21 +239,9 @@ impl RecentOps {
         self.page = Page::default();
     }
 
-    /// True if this list has forgotten the ids of that time, and the next fold would forget `known` again.
+    /// True if this list may have dropped `known`, and the next fold would drop it again.
     fn has_outlived(&self, known: RecentOp) -> bool {
-        let Some((oldest, newest)) = self.page.times_ms() else {
-            return false;
-        };
-        let has_no_room = match self.page.len() {
-            ..RECENT_MIN => false,
-            RECENT_MIN..RECENT_MAX => known.at_ms < newest.saturating_sub(RECENT_BURST_MS),
-            RECENT_MAX.. => true,
-        };
-        has_no_room && known.at_ms <= oldest.min(self.forgotten_ms)
+        let unlisted_ms = self.page.unlisted_ms();
+        unlisted_ms.is_some_and(|ms| known.at_ms <= ms) && self.may_have_dropped(known.dated())
     }
-}
-
-/// Returns the sort key by which ids are forgotten: the lowest goes first.
-fn age(known: &RecentOp) -> (u64, OpHash) {
-    (known.at_ms, known.op)
 }

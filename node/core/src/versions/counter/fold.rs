@@ -137,7 +137,7 @@ fn hash_share(hash: &mut Xxh3, share: &Share) {
 }
 
 fn hash_note(hash: &mut Xxh3, (increment, note): (&Increment, &Note)) {
-    hash.update(&increment.op.get().to_le_bytes());
+    hash.update(&increment.op.to_bytes());
     for dot in &note.dots {
         hash_actor(hash, dot.actor);
         hash.update(&dot.n.to_le_bytes());

@@ -9,6 +9,7 @@ use super::{Ballot, KnownOp, OpOutcome, OpRefusal, Strong};
 use crate::versions::{
     container::{Container, RECENT_WINDOW_MS, Sibling},
     dot::{OpId, short_hash},
+    writers::DatedOp,
 };
 
 /// What an operation does to the value.
@@ -126,15 +127,26 @@ pub enum OpAnswer {
 }
 
 impl Strong {
-    /// True if the list of recent operations reaches back far enough to recognise `command` as a retry.
-    /// If the command is not in the list, it is then certainly new.
+    /// True if the key remembers enough to recognise `command` as a retry. If the command is not
+    /// found, it is then certainly new.
     fn remembers(&self, command: &StrongCommand, now_ms: u64) -> bool {
+        let wanted = DatedOp {
+            at_ms: command.sent_ms,
+            op: command.op.hash(),
+        };
+        if self
+            .writers
+            .iter()
+            .any(|last| last.dated().stands_for(wanted))
+        {
+            return false;
+        }
         let known = match &command.anchor {
             Anchor::Now => true,
             Anchor::After(marks) => self.ops.iter().any(|known| marks.contains(&known.mark)),
             Anchor::Nothing => false,
         };
-        // Every operation that was dropped from the list was sent no later than `forgot_ms`, so a
+        // Every other operation that was dropped was sent no later than `forgot_ms`, so a
         // command that was sent later is not one of them.
         known || self.forgot_ms < command.sent_ms || self.forgot_ms + RECENT_WINDOW_MS < now_ms
     }
@@ -151,8 +163,7 @@ struct NextState {
     expires_at_ms: Option<u64>,
     strong: Strong,
     floor: VersionFloor,
-    /// All operations in this Paxos proposal. There may be more than fit into the key's list of recent
-    /// operations.
+    /// The operations of this Paxos proposal, which `strong` does not list yet.
     applied: Vec<KnownOp>,
     changed: bool,
 }
@@ -222,7 +233,12 @@ impl NextState {
             Update::Set(_) | Update::Increment(_) | Update::Append(_) | Update::Renew => {}
         }
         let (op, request_hash) = (command.op.hash(), short_hash(command.request_hash));
-        let mut known = self.strong.ops.iter().chain(&self.applied);
+        let mut known = self
+            .strong
+            .ops
+            .iter()
+            .chain(self.strong.writers.iter())
+            .chain(&self.applied);
         if let Some(known) = known.find(|known| known.op == op) {
             return if known.request_hash == request_hash {
                 OpAnswer::Done(known.outcome)
@@ -250,16 +266,13 @@ impl NextState {
             Err(why) => OpOutcome::Refused(why),
         };
         if matches!(outcome, OpOutcome::Applied { .. }) || command.is_elsewhere {
-            self.remember(KnownOp {
+            self.changed = true;
+            self.applied.push(KnownOp {
                 op,
                 request_hash,
                 outcome,
                 mark,
-                sent_ms: if command.sent_ms == 0 {
-                    now_ms
-                } else {
-                    command.sent_ms
-                },
+                sent_ms: command.sent_ms.max(now_ms),
             });
         }
         OpAnswer::Done(outcome)
@@ -275,7 +288,10 @@ impl NextState {
         let holds = match command.condition {
             Condition::None => true,
             Condition::Version(wanted) => version == wanted,
-            Condition::New => self.strong.forgot_ms == 0 && !self.strong.ops.iter().any(applied),
+            Condition::New => {
+                let is_all_listed = self.strong.forgot_ms == 0 && self.strong.writers.is_empty();
+                is_all_listed && !self.strong.ops.iter().chain(&self.applied).any(applied)
+            }
             Condition::Absent => self.value.is_none(),
         };
         if !holds {
@@ -302,13 +318,6 @@ impl NextState {
             return Err(OpRefusal::TooLarge);
         }
         Ok((value, number))
-    }
-
-    fn remember(&mut self, known: KnownOp) {
-        self.strong.ops.push(known);
-        self.strong.forget_oldest();
-        self.applied.push(known);
-        self.changed = true;
     }
 }
 
@@ -361,7 +370,8 @@ pub fn renewed(base: &Container, ballot: Ballot, floor: VersionFloor, now_ms: u6
 }
 
 impl NextState {
-    fn into_container(self, ballot: Ballot) -> Container {
+    fn into_container(mut self, ballot: Ballot) -> Container {
+        self.strong.list(&self.applied);
         let sibling = Sibling {
             value: self.value,
             content_type: self.content_type,

@@ -30,6 +30,11 @@ pub(crate) fn op(id: u128) -> OpId {
     }
 }
 
+/// The id of a writer's operation with this number.
+pub(crate) fn numbered(writer: u64, number: u16) -> OpId {
+    op(quorate_wire::Writers::default().begin(NOW_MS, || writer) + u128::from(number))
+}
+
 /// A blind write whose request hash depends on its value.
 pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
     let value = value.map(|text| Bytes::copy_from_slice(text.as_bytes()));
@@ -45,6 +50,7 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
         expires_at_ms: None,
         stamp: None,
         repeated: false,
+        sent_ms: None,
         now_ms: NOW_MS,
         content_type,
     }

@@ -231,7 +231,7 @@ impl RecordWriter {
 
     fn was_written_meanwhile(&self, got: &GetReply) -> bool {
         self.began.is_some_and(|began| {
-            // The client's estimate of the cluster's time expires after some minutes without a write,
+            // The client's estimate of the cluster's time may have been dropped,
             // so also derive the time from the start of the restore.
             let now_ms = tools::time_ms(&self.client).max(began.now_ms());
             // Ignore timestamps that lie far in the future. They come from a wrong clock, and would

@@ -1,19 +1,18 @@
 //! An immutable set of operation ids that is searched in its encoded form.
 //!
 //! ```text
-//! oldest time u64 | newest time u64 | for each id: hash u64 | request hash u32 | time after the oldest
+//! oldest time u64 | newest time u64 | unlisted time u64
+//! for each id: hash | request hash u32 | time after the oldest
 //! ```
 //!
 //! The ids ascend by hash. Their times take as many bytes as the newest one needs.
 
-use std::cmp::Ordering;
-
 use bytes::{Buf as _, BufMut as _, Bytes};
 
-use crate::versions::dot::OpHash;
+use crate::versions::{dot::OpHash, writers::DatedOp};
 
-const HEADER_BYTES: usize = 16;
-const HASHES_BYTES: usize = 8 + 4;
+const HEADER_BYTES: usize = 24;
+const HASHES_BYTES: usize = OpHash::BYTES + 4;
 
 /// An operation whose version was superseded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,12 +21,19 @@ pub struct RecentOp {
     pub op: OpHash,
     /// 32 bits of the hash of its request; zero if only the id is known.
     pub request_hash: u32,
-    /// When the client first sent the operation, or a write that replaced it, in unix milliseconds. The
-    /// time only decides when the id is forgotten.
+    /// When the operation, or a write that replaced it, was applied, in unix milliseconds. The time only
+    /// decides when the id is forgotten.
     pub at_ms: u64,
 }
 
 impl RecentOp {
+    pub(super) const fn dated(&self) -> DatedOp {
+        DatedOp {
+            at_ms: self.at_ms,
+            op: self.op,
+        }
+    }
+
     /// Combines what two replicas remember of one operation.
     pub(super) fn merged(self, other: Self) -> Self {
         Self {
@@ -52,15 +58,16 @@ impl PartialEq for Page {
 
 impl Page {
     /// Encodes operations that ascend strictly by hash. There must be at least one.
-    pub(super) fn of(ops: &[RecentOp]) -> Self {
+    pub(super) fn of(ops: &[RecentOp], unlisted_ms: u64) -> Self {
         let times = || ops.iter().map(|known| known.at_ms);
         let (oldest, newest) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
         let width = time_bytes((oldest, newest));
         let mut out = Vec::with_capacity(HEADER_BYTES + ops.len() * (HASHES_BYTES + width));
         out.put_u64_le(oldest);
         out.put_u64_le(newest);
+        out.put_u64_le(unlisted_ms);
         for known in ops {
-            out.put_u64_le(known.op.get());
+            out.put_slice(&known.op.to_bytes());
             out.put_u32_le(known.request_hash);
             out.put_uint_le(known.at_ms - oldest, width);
         }
@@ -77,9 +84,7 @@ impl Page {
             .filter(|(oldest, newest)| oldest <= newest)?;
         let is_whole = page.entries().len().is_multiple_of(page.entry_bytes());
         let hashes = page.entries().chunks_exact(page.entry_bytes());
-        let is_sorted = hashes
-            .map(|mut entry| entry.get_u64_le())
-            .is_sorted_by(|a, b| a < b);
+        let is_sorted = hashes.map(hash_of).is_sorted_by(|a, b| a < b);
         (is_whole && is_sorted).then_some(page)
     }
 
@@ -107,29 +112,42 @@ impl Page {
         Some((header.get_u64_le(), header.get_u64_le()))
     }
 
+    /// Returns the time up to which operations have left the list. Of those, the page has the writer table.
+    pub(super) fn unlisted_ms(&self) -> Option<u64> {
+        let mut field = self.bytes.get(16..HEADER_BYTES)?;
+        Some(field.get_u64_le())
+    }
+
     /// Returns the operations, ascending by hash.
     pub(super) fn iter(&self) -> impl Iterator<Item = RecentOp> {
         let entries = self.entries().chunks_exact(self.entry_bytes());
         entries.map(|entry| self.read(entry))
     }
 
-    pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
+    /// Returns the operations from the hash `op` on.
+    pub(super) fn iter_from(&self, op: OpHash) -> impl Iterator<Item = RecentOp> {
         let (entries, size) = (self.entries(), self.entry_bytes());
         let (mut low, mut high) = (0, self.len());
         while low < high {
             let middle = low.midpoint(high);
-            let entry = &entries[middle * size..][..size];
-            match (&mut &*entry).get_u64_le().cmp(&op.get()) {
-                Ordering::Less => low = middle + 1,
-                Ordering::Greater => high = middle,
-                Ordering::Equal => return Some(self.read(entry)),
+            if hash_of(&entries[middle * size..]) < op {
+                low = middle + 1;
+            } else {
+                high = middle;
             }
         }
-        None
+        let rest = entries[low * size..].chunks_exact(size);
+        rest.map(|entry| self.read(entry))
+    }
+
+    pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
+        self.iter_from(op).next().filter(|known| known.op == op)
     }
 
     fn read(&self, mut entry: &[u8]) -> RecentOp {
-        let (op, request_hash) = (OpHash::new(entry.get_u64_le()), entry.get_u32_le());
+        let op = hash_of(entry);
+        entry.advance(OpHash::BYTES);
+        let request_hash = entry.get_u32_le();
         let after = entry
             .iter()
             .rfold(0, |after, byte| after << 8 | u64::from(*byte));
@@ -148,6 +166,10 @@ impl Page {
     fn entry_bytes(&self) -> usize {
         HASHES_BYTES + self.times_ms().map_or(0, time_bytes)
     }
+}
+
+fn hash_of(entry: &[u8]) -> OpHash {
+    OpHash::from_bytes(*entry.first_chunk().expect("an entry begins with its hash"))
 }
 
 /// Returns how many bytes each time takes in a page with these oldest and newest times.

@@ -1,8 +1,8 @@
 //! Tests how operations change one strong key's state, without a cluster.
 
 use super::*;
-use crate::versions::strong::Round;
 use crate::versions::strong::{OPS_KEPT, OPS_STEP};
+use crate::versions::{WRITER_KEPT_MS, strong::Round};
 
 const NOW_MS: u64 = 1_000;
 
@@ -56,6 +56,12 @@ impl Key {
     fn new_op(&mut self, update: Update) -> OpAnswer {
         let id = 1_000 + u128::from(self.1);
         self.run(&command(id, update), NOW_MS)
+    }
+
+    /// Increments the key when an operation of `NOW_MS` has become too old for the writer table.
+    fn much_later(&mut self) {
+        let add = command(1_000 + u128::from(self.1), Update::Increment(1));
+        self.run(&add, NOW_MS + WRITER_KEPT_MS + 1);
     }
 
     fn value(&self, now_ms: u64) -> Option<&[u8]> {
@@ -190,7 +196,7 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
     for _ in 1..OPS_KEPT + OPS_STEP {
         // Note which operations the key remembers just before the next operation is applied.
         known = marks(&key.0);
-        key.new_op(Update::Increment(1));
+        key.much_later();
     }
     let retry = |anchor| StrongCommand {
         anchor,
@@ -210,8 +216,9 @@ fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
 fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
     let forgot = || {
         let mut key = Key::default();
-        for _ in 0..OPS_KEPT + OPS_STEP {
-            key.new_op(Update::Increment(1));
+        key.new_op(Update::Increment(1));
+        for _ in 1..OPS_KEPT + OPS_STEP {
+            key.much_later();
         }
         key
     };

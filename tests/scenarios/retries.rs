@@ -1,0 +1,279 @@
+//! Retries on busy keys, and clients with wrong clocks, in every mode of bucket.
+
+use bytes::Bytes;
+use quorate_core::{
+    storage::{RecordKey, format},
+    versions::{Container, RECENT_MAX, WRITER_KEPT_MS},
+};
+use quorate_sim::{story::Story, world::clock::unix_ms};
+use quorate_wire::{
+    BucketChange, BucketOptions, Condition, ErrorBody, ErrorCode, GetReply, GetRequest, Limit,
+    Mode, Request, Response, Update, WriteReply, WriteRequest, Writers,
+};
+
+const MODES: [Mode; 4] = [Mode::Siblings, Mode::Lww, Mode::Strong, Mode::Counter];
+const BUCKET: &str = "retried";
+
+/// One key that all five nodes own, and a library that writes it.
+struct Key {
+    story: Story,
+    mode: Mode,
+    writers: Writers,
+    drawn: u64,
+    context: Option<Bytes>,
+}
+
+impl Key {
+    fn new(mode: Mode, ttl_ms: u64) -> Self {
+        let mut story = Story::begin(1);
+        let options = BucketOptions {
+            mode: Some(mode),
+            n: Some(5),
+            ttl_ms: Some(ttl_ms),
+            ..BucketOptions::default()
+        };
+        story.ask(
+            0,
+            BucketChange::Create(options).of(BUCKET).within(5_000),
+            5_000,
+        );
+        Self {
+            story,
+            mode,
+            writers: Writers::default(),
+            drawn: 0,
+            context: None,
+        }
+    }
+
+    const fn adds(&self) -> bool {
+        matches!(self.mode, Mode::Strong | Mode::Counter)
+    }
+
+    /// Returns a library's id, whose date is `off_ms` ahead.
+    fn id(&mut self, off_ms: i64) -> u128 {
+        self.drawn += 1;
+        let date_ms = unix_ms(self.story.world.now).saturating_add_signed(off_ms);
+        self.writers.begin(date_ms, || self.drawn)
+    }
+
+    /// Returns a write as HTTP sends it, with a UUID of version 7 from a clock that is `off_ms` ahead.
+    fn foreign(&mut self, off_ms: i64, value: u64) -> WriteRequest {
+        let id = self.id(off_ms) ^ 0xf << 76;
+        WriteRequest {
+            retry: true,
+            ..self.write(id, value)
+        }
+    }
+
+    /// Returns an increment by `value`, or a put that replaces the last one.
+    fn write(&self, id: u128, value: u64) -> WriteRequest {
+        WriteRequest {
+            bucket: BUCKET.to_owned(),
+            key: "key".into(),
+            value: Some(value.to_string().into()),
+            update: if self.adds() {
+                Update::Increment
+            } else {
+                Update::Set
+            },
+            context: self.context.clone().filter(|_| self.mode == Mode::Siblings),
+            op_id: Bytes::copy_from_slice(&id.to_be_bytes()),
+            timeout_ms: 5_000,
+            ..WriteRequest::default()
+        }
+    }
+
+    fn send(&mut self, node: usize, write: &WriteRequest) -> Result<WriteReply, ErrorBody> {
+        match self.story.ask(node, Request::Put(write.clone()), 5_000) {
+            Some(Response::Written(reply)) => {
+                self.context = Some(reply.context.clone());
+                Ok(reply)
+            }
+            Some(Response::Error(error)) => Err(error),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn resend(&mut self, write: &WriteRequest) -> Result<WriteReply, ErrorBody> {
+        let again = WriteRequest {
+            retry: true,
+            resent: true,
+            ..write.clone()
+        };
+        self.send(1, &again)
+    }
+
+    /// Sends `count` writes of 1, and returns the first.
+    fn write_often(&mut self, count: usize) -> WriteRequest {
+        let mut first = None;
+        for _ in 0..count {
+            let id = self.id(0);
+            let write = self.write(id, 1);
+            let reply = self.send(0, &write).expect("no fault");
+            self.writers.end(id, Ok(&Response::Written(reply)));
+            first.get_or_insert(write);
+        }
+        first.expect("at least one write")
+    }
+
+    fn read(&mut self) -> GetReply {
+        self.story.wait(50);
+        let get = GetRequest {
+            bucket: BUCKET.to_owned(),
+            key: "key".into(),
+            timeout_ms: 5_000,
+            ..GetRequest::default()
+        };
+        match self.story.ask(2, Request::Get(get), 5_000) {
+            Some(Response::Got(reply)) => reply,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn values(&mut self) -> Vec<Bytes> {
+        let siblings = self.read().siblings.into_iter();
+        siblings.filter_map(|version| version.value).collect()
+    }
+
+    /// Returns the key's record on a node, and its size in bytes.
+    fn record(&self, node: usize) -> (Container, usize) {
+        let objects = self.story.world.processes[node]
+            .disk
+            .objects()
+            .unwrap_or_default();
+        let record = objects.iter().find_map(|(key, bytes)| {
+            let record = format::decode(&RecordKey::parse(key)?, bytes).ok()?;
+            Some((record.container, bytes.len()))
+        });
+        record.expect("the node has the key")
+    }
+}
+
+fn limit(answer: Result<WriteReply, ErrorBody>) -> Option<Limit> {
+    answer.err()?.limit
+}
+
+#[test]
+fn a_retry_has_one_effect_however_many_writes_came_between() {
+    for mode in MODES {
+        let mut key = Key::new(mode, 0);
+        let [applied, lost] = [10_000, 100_000].map(|value| {
+            let id = key.id(0);
+            key.write(id, value)
+        });
+        key.send(0, &applied).unwrap();
+        let answered = key.write_often(if key.adds() { 600 } else { RECENT_MAX + 300 });
+        assert!(key.resend(&applied).unwrap().resent);
+        // Its writer has gone on, so this write is forgotten. A last write keeps its old timestamp.
+        let forgotten = (mode != Mode::Lww).then_some(Limit::RememberedOperations);
+        assert_eq!(limit(key.resend(&answered)), forgotten, "{mode}");
+        key.resend(&lost).unwrap();
+        let mut values = key.values();
+        values.sort();
+        match mode {
+            Mode::Siblings => assert_eq!(values, ["1", "100000"]),
+            Mode::Lww => assert_eq!(values, ["1"]),
+            Mode::Strong | Mode::Counter => {
+                assert_eq!(values, ["110600"]);
+                assert_eq!(key.record(0).0, key.record(3).0);
+                assert!(key.record(0).1 < 4_000, "one entry for each writer");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
+    for mode in MODES {
+        let mut key = Key::new(mode, 0);
+        let id = key.id(0);
+        let create = WriteRequest {
+            condition: Condition::IfAbsent,
+            ..key.write(id, 1_000)
+        };
+        key.send(0, &create).unwrap();
+        key.write_often(1);
+        key.story.wait(WRITER_KEPT_MS + 1_000);
+        key.write_often(199);
+        assert_eq!(
+            limit(key.resend(&create)),
+            Some(Limit::RememberedOperations),
+            "{mode}"
+        );
+        assert_eq!(key.values(), [if key.adds() { "1200" } else { "1" }]);
+    }
+}
+
+#[test]
+fn a_date_in_the_future_is_refused_with_the_time() {
+    for mode in MODES {
+        let mut key = Key::new(mode, 0);
+        let id = key.id(3_000);
+        let six_days = WriteRequest {
+            issued_ms: unix_ms(key.story.world.now) + 6 * 86_400_000,
+            ..key.write(1, 1)
+        };
+        let fast_clock = key.adds().then(|| key.foreign(25_000, 1));
+        for write in [key.write(id, 1), six_days].into_iter().chain(fast_clock) {
+            let error = key.send(0, &write).unwrap_err();
+            assert_eq!(error.code, ErrorCode::InvalidArgument);
+            assert_eq!(error.limit, Some(Limit::FutureDate));
+            let time = unix_ms(key.story.world.now) / 100_000;
+            assert!(error.message.contains(&time.to_string()), "{error}");
+        }
+        assert!(key.values().is_empty());
+    }
+}
+
+#[test]
+fn the_clock_of_a_client_decides_no_order_no_expiry_and_nobodys_fate() {
+    for mode in MODES {
+        for off_ms in [-7_200_000, -30_000, 1_900, 7_200_000] {
+            let mut key = Key::new(mode, 20_000);
+            let began_ms = unix_ms(key.story.world.now);
+            let first = key.foreign(off_ms, 1);
+            key.send(0, &first).unwrap();
+            for _ in 0..if key.adds() { 150 } else { 1 } {
+                let other = key.foreign(0, 1);
+                key.resend(&other).unwrap();
+            }
+            let last = key.foreign(off_ms, 1_000);
+            key.send(3, &last).unwrap();
+            key.resend(&first).unwrap();
+            assert_eq!(key.values(), [if key.adds() { "1151" } else { "1000" }]);
+            let begins_ms = key.read().siblings[0].expires_at_ms.unwrap() - 20_000;
+            let meanwhile = began_ms - 10..=unix_ms(key.story.world.now);
+            assert!(meanwhile.contains(&begins_ms), "{mode}, {off_ms}");
+        }
+    }
+}
+
+#[test]
+fn an_old_date_makes_a_key_forget_no_other_write() {
+    let mut key = Key::new(Mode::Siblings, 0);
+    let id = key.id(-3_600_000);
+    let began_ms = unix_ms(key.story.world.now);
+    key.send(0, &key.write(id, 1)).unwrap();
+    key.story.wait(50);
+    assert!(began_ms - 10 <= key.record(0).0.touched_at_ms());
+}
+
+#[test]
+fn only_a_recorded_refusal_is_definite() {
+    for mode in [Mode::Siblings, Mode::Strong] {
+        let mut key = Key::new(mode, 0);
+        key.write_often(1);
+        let id = key.id(0);
+        let create = WriteRequest {
+            condition: Condition::IfAbsent,
+            context: None,
+            ..key.write(id, 1)
+        };
+        assert!(!key.send(0, &create).unwrap_err().definite);
+        assert_eq!(
+            key.resend(&create).unwrap_err().definite,
+            mode == Mode::Strong
+        );
+    }
+}

@@ -1,0 +1,96 @@
+//! What all simulated clients have in common with real ones: how they name their writes, what their clocks
+//! show, and which node they ask.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_wire::{Response, WriteRequest, Writers};
+
+use crate::{
+    options::Options,
+    world::{clock::unix_ms, rng::Rng},
+};
+
+/// The errors of clients' clocks, in milliseconds: on both sides of each limit that nodes have.
+const CLOCK_ERRORS_MS: [i64; 10] = [
+    -7_200_000, -600_000, -30_000, -5_000, 0, 1_500, 18_000, 25_000, 600_000, 7_200_000,
+];
+
+/// The id of a write, and how it was made.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CallerId {
+    /// The operation id.
+    pub id: u128,
+    /// True if an application has chosen the id, and sends it over HTTP. Otherwise a library has made it.
+    pub is_foreign: bool,
+}
+
+impl CallerId {
+    /// Puts the id into an attempt. `is_resent` is true if an earlier attempt may have been applied.
+    pub fn mark(self, write: &mut WriteRequest, is_resent: bool) {
+        write.op_id = Bytes::copy_from_slice(&self.id.to_be_bytes());
+        write.retry = is_resent || self.is_foreign;
+        write.resent = is_resent;
+    }
+}
+
+/// The habits of a group of clients. Every third client chooses its own ids, and every second stays with
+/// one node until that fails. Client 0, which scenarios use, does neither.
+#[derive(Debug)]
+pub struct Callers {
+    rng: Rng,
+    writers: Writers,
+    /// The node that a client stays with.
+    nodes: BTreeMap<usize, usize>,
+}
+
+impl Callers {
+    /// Returns clients that draw from the random `stream`.
+    #[must_use]
+    pub fn new(options: &Options, stream: u64) -> Self {
+        Self {
+            rng: Rng::new(options.seed, stream),
+            writers: Writers::default(),
+            nodes: BTreeMap::new(),
+        }
+    }
+
+    /// Names a write that begins at `now`. The cluster's time is `shift_ms` ahead of the true one.
+    pub fn begin(&mut self, client: usize, now: u64, shift_ms: i64) -> CallerId {
+        let time_ms = unix_ms(now).saturating_add_signed(shift_ms);
+        let is_foreign = client % 3 == 2;
+        let random = self.rng.word();
+        let id = if !is_foreign {
+            self.writers.begin(time_ms, || random)
+        } else if self.rng.chance(250_000) {
+            u128::from(random)
+        } else {
+            let clock_ms = time_ms.saturating_add_signed(*self.rng.pick(&CLOCK_ERRORS_MS));
+            u128::from(clock_ms) << 80 | 7 << 76 | 0b10 << 62 | u128::from(random >> 2)
+        };
+        CallerId { id, is_foreign }
+    }
+
+    /// Ends a write that was sent once, and will not be sent again.
+    pub fn end(&mut self, id: CallerId, response: &Response) {
+        if !id.is_foreign {
+            self.writers.end(id.id, Ok(response));
+        }
+    }
+
+    /// Returns the node that a client asks: its usual one, or else `any`.
+    pub fn node(&mut self, client: usize, any: usize) -> usize {
+        if client.is_multiple_of(2) {
+            return any;
+        }
+        *self.nodes.entry(client).or_insert(any)
+    }
+
+    /// Lets a client leave its node if that has given no answer, or could not serve the request.
+    pub fn heard(&mut self, client: usize, response: Option<&Response>) {
+        let has_failed = |response: &Response| matches!(response, Response::Error(error) if matches!(error.code.exit_code(), 4 | 5));
+        if response.is_none_or(has_failed) {
+            self.nodes.remove(&client);
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! P6: a write of the last 30 seconds gets a definite answer, however busy its key is, and whatever the
+//! clocks of other clients show. Only a write's own date can make a node refuse it.
+
+use quorate_wire::{IdParts, Limit, Request, Response};
+
+use super::{Broken, Ruling, excuse_if};
+use crate::world::{World, clock::unix_ms, layout::COUNTER_BUCKET, rng::nanos};
+
+const PROMISE: &str = "definite retry (P6)";
+/// For how long a key must recognise a retry, in nanoseconds.
+pub const RECOGNISED: u64 = 30_000_000_000;
+
+impl World {
+    /// Checks an answer that refuses a write for its date, or says that its key has forgotten it.
+    pub(crate) fn check_date(&self, request: &Request, response: &Response) -> Ruling {
+        let (Request::Put(write) | Request::Delete(write), Response::Error(error)) =
+            (request, response)
+        else {
+            return Ok(());
+        };
+        let id = write.op_id[..].try_into().map_or(0, u128::from_be_bytes);
+        let in_id_ms = match IdParts::of(id) {
+            IdParts::Numbered { date_ms: ms, .. } | IdParts::Timed { clock_ms: ms } => ms,
+            IdParts::Opaque => write.issued_ms,
+        };
+        let time_ms = |at| unix_ms(at).saturating_add_signed(self.options.wall_shift_ms);
+        let is_right = if error.limit == Some(Limit::FutureDate) {
+            time_ms(self.now) < in_id_ms || self.clocks_were_wrong
+        } else if error.limit == Some(Limit::RememberedOperations) {
+            // A fold forgets too. Only simulated clusters fold within seconds.
+            let folds_after = nanos(self.options.limits.tombstone_age);
+            let is_folded = write.bucket.starts_with(COUNTER_BUCKET) && folds_after < RECOGNISED;
+            let kept = if is_folded { folds_after } else { RECOGNISED };
+            // An id with no date, or with one hours ahead, may be as old as the run.
+            let is_undated = time_ms(self.now + 100 * RECOGNISED) < in_id_ms;
+            let since = self.now.checked_sub(kept);
+            let is_old = since.is_some_and(|since| is_undated || in_id_ms <= time_ms(since));
+            excuse_if(is_old, PROMISE, "an id has no date of the last 30 seconds")
+        } else {
+            true
+        };
+        let detail = || format!("the write {id:032x} at {}: {error}", time_ms(self.now));
+        is_right
+            .then_some(())
+            .ok_or_else(|| Broken::new(PROMISE, self.now, detail()))
+    }
+}
