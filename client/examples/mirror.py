@@ -38,12 +38,13 @@ def follow(node):
         if page["snapshot_ends"]:
             db.execute("delete from rows where is_old")
         db.execute("update feed set cursor = ?, is_current = ?", (page["cursor"], page["current"]))
+    return not page.get("stalled")  # Else this node cannot read some key, and another one may.
 
 
 for node in itertools.cycle(nodes):
     try:
-        while True:
-            follow(node)
+        while follow(node):
+            pass
     except urllib.error.HTTPError as error:
         if error.code == 410:  # Changes may be missing: begin again.
             with db:

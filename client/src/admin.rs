@@ -323,7 +323,7 @@ impl Admin {
     /// ```no_run
     /// # async fn example(admin: quorate_client::admin::Admin) -> quorate_client::Result<()> {
     /// admin.start_repair(None).await?;
-    /// while !admin.repairs(None).await?.converged {
+    /// while admin.repairs(None).await?.pairs.iter().any(|pair| !pair.done) {
     ///     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     /// }
     /// # Ok(())

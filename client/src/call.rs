@@ -70,6 +70,18 @@ enum Try {
     Impossible(String),
 }
 
+impl Try {
+    /// True if a feed or a waiter should go on with another node.
+    fn needs_failover(&self) -> bool {
+        match self {
+            Self::Answer(Response::Changes(page)) => page.stalled,
+            Self::Answer(Response::Error(error)) => Verdict::of(error.code) != Verdict::Final,
+            Self::Answer(_) | Self::Impossible(_) => false,
+            Self::NotSent(_) | Self::Full(..) | Self::Slow | Self::Lost(_) => true,
+        }
+    }
+}
+
 /// An attempt in progress.
 struct Flight {
     waiting: Waiting,
@@ -158,7 +170,11 @@ impl Call<'_> {
                 (Some(link), slow) => {
                     self.slow = slow;
                     self.tried.push(link.clone());
-                    self.attempt(&link).await
+                    let outcome = self.attempt(&link).await;
+                    if is_long_poll(self.request) && outcome.needs_failover() {
+                        self.pool.failover.avoid(&link);
+                    }
+                    outcome
                 }
                 (None, Some(slow)) => self.wait_until(slow, self.deadline).await,
                 (None, None) => {
@@ -211,8 +227,12 @@ impl Call<'_> {
             Effect::Read => Preference::Soonest,
             Effect::Idempotent | Effect::Once => Preference::First,
         };
-        self.pool
-            .choose(route(self.request), preference, &self.tried)
+        let choose = |tried: &[Arc<Link>]| self.pool.choose(route(self.request), preference, tried);
+        if is_long_poll(self.request) {
+            self.pool.failover.choose(&self.tried, choose)
+        } else {
+            choose(&self.tried)
+        }
     }
 
     /// True if the node refused the request because it is draining; the client then avoids that node.
@@ -456,6 +476,11 @@ const fn is_quick(request: &Request) -> bool {
         request,
         Request::Get(_) | Request::Put(_) | Request::Delete(_)
     )
+}
+
+/// True for the requests that wait for a change, and that their callers repeat.
+const fn is_long_poll(request: &Request) -> bool {
+    matches!(request, Request::Feed(_) | Request::Wait(_))
 }
 
 /// Returns how much longer a read may take than the gets by which a node's usual time is known.

@@ -111,6 +111,7 @@ mod client;
 mod clock;
 mod dial;
 mod error;
+mod failover;
 mod ids;
 mod lane;
 mod latency;

@@ -29,6 +29,7 @@ use crate::{
     clock::ClusterClock,
     dial,
     error::ConnectError,
+    failover::Failover,
     ids::OpId,
     lane::Lane,
     link::{DialCause, DialError, Link},
@@ -70,6 +71,7 @@ pub(crate) struct Pool {
     installing: Mutex<()>,
     pub(crate) operations: Semaphore,
     pub(crate) budget: Budget,
+    pub(crate) failover: Failover,
     pub(crate) clock: ClusterClock,
     /// Held while one write asks for the cluster's time, so that the others need not.
     pub(crate) asking_time: tokio::sync::Mutex<()>,
@@ -103,6 +105,7 @@ impl Pool {
             installing: Mutex::new(()),
             operations: Semaphore::new(OPERATIONS_KIB),
             budget: Budget::new(),
+            failover: Failover::default(),
             clock: ClusterClock::default(),
             asking_time: tokio::sync::Mutex::default(),
             writers: Mutex::default(),

@@ -330,9 +330,16 @@ fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
     }
     for key in 0..3 {
         story.put(a, key, None);
-        let next = page(&mut story, node, &cursor).unwrap();
-        assert!(next.stalled && !next.current, "{next:?}");
-        cursor = next.cursor;
+        match page(&mut story, node, &cursor) {
+            Ok(next) => {
+                assert!(
+                    next.stalled && !next.current && !next.changes.is_empty(),
+                    "{next:?}"
+                );
+                cursor = next.cursor;
+            }
+            Err(code) => assert_eq!(code, ErrorCode::Unavailable),
+        }
     }
     story.world.start(b);
     story.world.start(c);
@@ -348,6 +355,54 @@ fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
     assert!(!short.stalled && !short.current, "{short:?}");
     let last = page(&mut story, node, &cursor).unwrap();
     assert!(last.current && !last.stalled, "{last:?}");
+}
+
+#[test]
+fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
+    let mut story = patient(18, HOUR_MS);
+    let ([alone, other, _], _) = cast(&story);
+    let cursor = after_a_snapshot(&mut story);
+    let seen = story.get(alone, KEY, 3).seen();
+    let rest: Vec<usize> = (0..5).filter(|node| *node != alone).collect();
+    part(&mut story, alone, &rest);
+    story.put(other, KEY, None);
+    // The first page comes before the node has noticed the cut.
+    for _ in 0..2 {
+        assert_eq!(
+            page(&mut story, alone, &cursor),
+            Err(ErrorCode::Unavailable)
+        );
+        story.wait(4_000);
+    }
+    assert_eq!(page(&mut story, other, &cursor).unwrap().changes.len(), 1);
+
+    let mut wait_with_one_replica = |node, wait_ms| {
+        let get = GetRequest {
+            bucket: "default".to_owned(),
+            key: story.world.workload.name(KEY).key,
+            r: Some(1),
+            ..GetRequest::default()
+        };
+        let unless = Some(seen.context.clone());
+        let request = WaitRequest {
+            watched: Watched::Key { get, unless },
+            wait_ms,
+            timeout_ms: 9_000,
+        };
+        story
+            .ask(node, Request::Wait(Box::new(request)), 9_000)
+            .unwrap()
+    };
+    assert_eq!(wait_with_one_replica(alone, 0), Response::Unchanged);
+    let refused = wait_with_one_replica(alone, 1_000);
+    assert!(
+        matches!(&refused, Response::Error(error) if error.code == ErrorCode::Unavailable),
+        "{refused:?}"
+    );
+    assert!(matches!(
+        wait_with_one_replica(other, 1_000),
+        Response::Got(_)
+    ));
 }
 
 /// Only one owner rings, and the old answer of another one arrives after that.

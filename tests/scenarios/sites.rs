@@ -8,7 +8,7 @@ use quorate_sim::{
     Options,
     options::{
         LWW_BUCKET, STRONG_BUCKET, SiteOptions,
-        sites::{PLACEMENT, STRONG_PLACEMENT},
+        sites::{OVERLAP, PLACEMENT, STRONG_PLACEMENT},
     },
     story::{
         Story,
@@ -481,6 +481,127 @@ fn in_a_cut_only_the_site_with_most_owners_writes_a_strong_key() {
         put(&mut story, US, STRONG_BUCKET, None).0,
         Some(ErrorCode::Unavailable)
     );
+}
+
+#[test]
+fn writes_in_the_home_site_stay_local_whoever_has_written_before() {
+    let mut options = options("eu=3,us=3", "eu=3,us=2");
+    options.strong.clients = 1;
+    let mut story = Story::with(options);
+    for remote in US..6 {
+        let key = remote.to_string();
+        for node in [remote, 0, 1, 2, remote, 2, 1, 0] {
+            let (error, took) = put_key(&mut story, node, STRONG_BUCKET, &key, None);
+            assert_eq!((error, took / (2 * DELAY)), (None, u64::from(node >= US)));
+            story.wait(200);
+        }
+    }
+}
+
+#[test]
+fn a_node_knows_in_which_buckets_it_has_a_quorum() {
+    let has_quorum = |story: &Story, bucket| {
+        [EU, US].map(|node| {
+            let machine = story.world.processes[node].machine.as_ref();
+            machine.unwrap().view().has_quorum(bucket).unwrap()
+        })
+    };
+    for (counts, plain, strong, after_restart) in [
+        ("eu=3,us=3", [true, true], [false, false], false),
+        ("eu=3,us=2", [true, true], [true, false], false),
+        ("eu=3", [true, false], [true, false], true),
+    ] {
+        let mut options = options(counts, counts);
+        options.strong.clients = 1;
+        let mut story = Story::with(options);
+        story.world.cut_site(0, true, true);
+        story.wait(4_000);
+        assert_eq!(has_quorum(&story, LWW_BUCKET), plain);
+        assert_eq!(has_quorum(&story, STRONG_BUCKET), strong);
+        story.world.crash(EU, Some(100 * MS));
+        story.wait(10_000);
+        assert_eq!(has_quorum(&story, STRONG_BUCKET), [after_restart, false]);
+    }
+}
+
+/// Returns three nodes that have staged other counts for a bucket with this R and W.
+fn resizing(r: u8, w: u8, counts: &str) -> Story {
+    let mut options = options_of(&[3], "eu=3", "eu=3");
+    options.sites.overlap = Some((r, w));
+    let mut story = Story::with(options);
+    stage_placement(&mut story, OVERLAP, counts);
+    story
+}
+
+fn isolate(story: &mut Story, node: usize) {
+    for other in (0..story.world.processes.len()).filter(|other| *other != node) {
+        story.world.network.set_cut(node, other, true);
+        story.world.network.set_cut(other, node, true);
+    }
+}
+
+#[test]
+fn a_larger_n_raises_r_until_reads_overlap_writes_and_the_plan_says_so() {
+    let mut story = resizing(1, 2, "eu=3");
+    story.world.probe_overlap();
+    story.wait(2_000);
+    let Some(Response::Plan(plan)) = story.ask(EU, RingRequest::Plan.within(1_000), 1_000) else {
+        panic!("no plan");
+    };
+    assert_eq!(
+        plan.quorums,
+        ["bucket overlap: n=2 r=1 w=2 becomes n=3 r=2 w=2"]
+    );
+    commit_staged(&mut story);
+    story.wait_until_settled();
+    isolate(&mut story, 2);
+    story.wait(10_000);
+}
+
+/// The node that has missed the switch reads its own copy alone, so every write must still reach it.
+#[test]
+fn while_n_shrinks_a_write_needs_the_old_w_of_the_old_owners() {
+    let mut story = resizing(1, 3, "eu=2");
+    let digest = story.plan_digest(EU).expect("a plan");
+    story.start_ring(EU, commit(&digest));
+    while story.config().phase != Phase::Switched {
+        story.world.step();
+    }
+    let is_behind = |story: &Story, node: usize| {
+        let machine = story.world.processes[node].machine.as_ref();
+        machine.unwrap().view().config().phase == Phase::Moving
+    };
+    let behind = (0..3).find(|node| is_behind(&story, *node)).unwrap();
+    isolate(&mut story, behind);
+    // The decision may be on its way already.
+    story.world.crash(behind, Some(100 * MS));
+    story.wait(4_000);
+    assert!(is_behind(&story, behind));
+    for _ in 0..20 {
+        let (error, _) = put(&mut story, (behind + 1) % 3, OVERLAP, None);
+        assert_eq!(error, Some(ErrorCode::Unavailable));
+    }
+}
+
+#[test]
+fn a_wait_for_convergence_ends_under_load_when_the_earlier_writes_are_everywhere() {
+    let mut options = options("eu=3,us=3", "eu=3");
+    options.trees.interval = Duration::from_secs(30);
+    let mut story = Story::with(options);
+    story.world.cut_site(0, true, true);
+    isolate(&mut story, 2);
+    for key in 0..200 {
+        story.put(EU, key, None);
+    }
+    story.world.network.heal();
+    story.world.ask_whether_converged();
+    let has_ended = (200..1_200).any(|key| {
+        story.put(key as usize % 6, key, None);
+        story.wait(20);
+        story.world.convergence.ended > 0
+    });
+    assert!(has_ended);
+    assert!((0..200).all(|key| (0..6).all(|node| story.world.record(node, key).is_some())));
 }
 
 #[test]

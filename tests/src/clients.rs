@@ -3,11 +3,13 @@
 mod behaviour;
 pub(crate) mod bucket_changes;
 pub mod callers;
+pub mod convergence;
 pub(crate) mod counters;
 pub mod feeds;
 pub mod history;
 mod listings;
 pub mod operator;
+pub mod overlap;
 pub mod queries;
 pub mod redis;
 pub mod strong;

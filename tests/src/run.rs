@@ -85,6 +85,8 @@ pub fn run(options: Options, print: bool) -> Report {
     world.query_some();
     world.count_some();
     world.plan_consumers();
+    world.plan_convergence();
+    world.probe_overlap();
     world.plan_drain();
     world.plan_define();
     world.plan_strong();
@@ -504,6 +506,10 @@ impl World {
         faults.extend(self.queries.named());
         faults.extend(self.counters.named());
         faults.extend(self.consumers.named());
+        faults.extend([
+            ("converged", self.convergence.ended),
+            ("overlap_reads", self.overlap.reads),
+        ]);
         faults.extend(self.node_loss.named());
         Report {
             seed: self.options.seed,

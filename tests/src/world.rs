@@ -34,10 +34,12 @@ pub use self::event::{Event, Payload, Relief};
 use crate::{
     clients::{
         bucket_changes::BucketChanges,
+        convergence::ConvergenceClient,
         counters::CounterClients,
         feeds::Consumers,
         history::{History, Seen},
         operator::Operator,
+        overlap::OverlapClient,
         queries::Queries,
         redis::RedisQueues,
         strong::StrongClients,
@@ -175,6 +177,9 @@ pub struct World {
     /// Clients that send queries.
     pub queries: Queries,
     pub(crate) consumers: Consumers,
+    /// The operator who waits until the replicas have converged.
+    pub convergence: ConvergenceClient,
+    pub(crate) overlap: OverlapClient,
     /// The queues in which Redis commands wait on each node.
     pub(crate) redis_queues: RedisQueues,
     /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
@@ -271,6 +276,8 @@ impl World {
             counters: CounterClients::new(&options),
             queries: Queries::new(options.seed),
             consumers: Consumers::new(&options),
+            convergence: ConvergenceClient::new(options.seed),
+            overlap: OverlapClient::new(options.seed),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
             borders: Borders::new(&options, &layout::founding(&layout.ring(), &options)),
@@ -338,6 +345,8 @@ impl World {
             Event::Query => self.query_some(),
             Event::Count => self.count_some(),
             Event::Follow(consumer) => self.follow(consumer),
+            Event::Converge => self.ask_whether_converged(),
+            Event::Overlap => self.probe_overlap(),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
             Event::Strong(client) => self.strong_operation(client),
@@ -415,6 +424,8 @@ impl World {
         if let Some(strong) = self.workload.strong(serial) {
             self.strong_heard(strong, serial, &heard);
         }
+        self.convergence_heard(serial, &heard);
+        self.overlap_heard(serial, &heard);
         let call = self.workload.call(serial);
         if let Some(Call::Query(asked)) = &call {
             self.query_heard(asked, &heard);
@@ -467,13 +478,15 @@ impl World {
         self.ask_node(target, request);
     }
 
-    /// Sends an operator's request to the node with this index.
-    pub(crate) fn ask_node(&mut self, target: usize, request: Request) {
+    /// Sends an operator's request to the node with this index. Returns its serial number.
+    pub(crate) fn ask_node(&mut self, target: usize, request: Request) -> u64 {
         let client = self.options.workload.clients;
         let attempt =
             self.workload
                 .attempt(client, target, OPERATOR_BUDGET, Call::Operate, request);
+        let serial = attempt.serial;
         self.send_request(attempt);
+        serial
     }
 
     /// Begins the next operation of a random client.
@@ -705,6 +718,7 @@ impl World {
                 let serves = machine.view().is_authoritative() || machine.view().serves_its_site();
                 if serves && machine.view().config().epoch == newest {
                     self.check_refusal_of(node, &waiting, &response);
+                    self.check_feed_refusal(node, &waiting, &response);
                 }
                 self.check_reply(node, &waiting.attempt, response);
             }

@@ -213,6 +213,7 @@ export class Client {
         await sleep(backoff(5), options.signal);
         continue;
       }
+      if (answer.json.stalled) this.#nodes.failOver();
       const { changes, snapshot_ends: snapshotEnds, current, silent } = answer.json;
       const snapshotBegins = !cursor && !fromNow;
       cursor = answer.json.cursor;

@@ -115,6 +115,11 @@ export class Nodes {
     return timeout;
   }
 
+  /** Leaves the node in use, although it has answered. */
+  failOver(): void {
+    this.#current = (this.#current + 1) % this.#urls.length;
+  }
+
   async send<Json>(call: Call, options: CallOptions): Promise<Answer<Json>> {
     const { signal } = options;
     const isWrite = call.method !== "GET";
@@ -174,7 +179,8 @@ export class Nodes {
         }
         if (this.#current === at) this.#current = (at + 1) % count;
         failures.set(url, result);
-        if (result.retry === "few") few++;
+        // Feeds and waiters outlast a missing quorum until their timeout.
+        if (result.retry === "few" && call.waits === undefined) few++;
         deadline += Math.min(performance.now() - began, call.waits ?? 0);
         const pause = attempt % count === 0 ? backoff(attempt / count) : 0;
         const isHopeless =

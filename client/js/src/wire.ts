@@ -31,6 +31,7 @@ export interface FeedJson {
   changes: KeyJson[];
   cursor: string;
   snapshot_ends: boolean;
+  stalled?: true;
   current: boolean;
   silent: string[];
 }

@@ -222,7 +222,13 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
     await cluster.dev("node", "start", name);
   });
 
-  it("updates on the small side of a cut", async () => {
+  it("updates on the small side of a cut, and follows a feed on the large one", async (t) => {
+    await db.putBucket("orders", { feed: 3_600_000 });
+    // The client begins with its last node.
+    const random = t.mock.method(Math, "random", () => 0.99);
+    const feed = cluster.client().feed("orders");
+    random.mock.restore();
+    await feed.next();
     await cluster.dev("cut", "n3");
     // Until the node notices the cut, it would wait for the others as long as it may.
     const isCut = async () =>
@@ -231,6 +237,8 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
     const alone = cluster.client(cluster.urls.slice(2), { timeout: 20_000 });
     await alone.update("default", "cut", () => "v", { r: 1, w: 1 });
     assert.deepEqual(texts(await alone.get("default", "cut", { r: 1 })), ["v"]);
+    await db.put("orders", "after", "v");
+    assert.equal((await feed.next()).value?.changes.length, 1);
     await cluster.dev("heal");
   });
 

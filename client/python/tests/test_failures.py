@@ -4,6 +4,7 @@ import os
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -184,6 +185,21 @@ def test_a_writer_goes_on_but_not_in_a_forked_process(db: Client, monkeypatch: p
     ids.end(second)
     monkeypatch.setattr(os, "getpid", lambda: -1)
     assert ids.begin(is_dated=False)[:28] != first[:28]
+
+
+def test_a_feed_and_a_waiter_leave_a_node_that_is_cut_off(dev: Dev, db: Client, key: str) -> None:
+    db.put_bucket("cut", feed=3600)
+    with dev.client(*reversed(dev.nodes)) as consumer, dev.client(*reversed(dev.nodes)) as waiter:
+        feed = consumer.feed("cut")
+        next(feed)
+        dev.dev("cut n3")
+        try:
+            db.put("cut", key, "v")
+            assert any(page.changes for page in islice(feed, 10))
+            assert waiter.wait("cut", key, r=1, seconds=PATIENCE)
+        finally:
+            dev.dev("heal")
+    dev.settle()
 
 
 def test_all_nodes_down() -> None:

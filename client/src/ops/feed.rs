@@ -48,7 +48,8 @@ pub struct FeedPage {
     pub current: bool,
     /// The nodes that did not answer.
     pub silent: Vec<String>,
-    /// True if the feed cannot become current as things are: some key lacks a majority of its replicas.
+    /// True if the node cannot read some key from a majority of its replicas, so that the feed cannot become
+    /// current there. The next page comes from another node.
     pub stalled: bool,
 }
 
@@ -138,6 +139,8 @@ impl Feed {
     ///
     /// - [`Resync`](ErrorCode::Resync): changes may be missing. Discard the saved cursor, and mark your copy
     ///   as old. The next call begins a snapshot.
+    /// - [`Unavailable`](ErrorCode::Unavailable): some key lacks a majority of its replicas on the nodes that
+    ///   were asked. The next call asks others.
     /// - The errors of [every operation](Error#errors-of-every-operation). A bucket without a feed, and a
     ///   cursor of another bucket, are invalid.
     pub async fn next(&mut self) -> Result<FeedPage> {

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{ErrorCode, Outcome, tools};
 use quorate_ring::{Placement, Token};
-use quorate_wire::{KeysReply, Request, Response};
+use quorate_wire::{FeedReply, KeysReply, Request, Response};
 
 use super::{
     LONG, handler, storing,
@@ -154,6 +154,26 @@ async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
     let extra = count.load(Ordering::SeqCst) - READS;
     assert!((10..=READS / 20 + 64).contains(&extra), "{extra} extra");
     assert!(cluster.cancelled() >= 10);
+}
+
+#[tokio::test]
+async fn a_feed_leaves_the_nodes_whose_pages_are_stalled() {
+    let cluster = Cluster::start(
+        5,
+        handler(|node, _| {
+            Reaction::Answer(Response::Changes(FeedReply {
+                stalled: node != 4,
+                ..FeedReply::default()
+            }))
+        }),
+    );
+    let mut feed = cluster.client(LONG).await.feed("b");
+    let mut stalled = 0;
+    for _ in 0..100 {
+        stalled += usize::from(feed.next().await.unwrap().stalled);
+    }
+    // Each of four nodes is asked once. On a slow machine, they may get further turns.
+    assert!(stalled <= 20, "{stalled}");
 }
 
 #[tokio::test]

@@ -83,7 +83,8 @@ pub struct FeedReply {
     pub current: bool,
     /// The members whose logs could not be read.
     pub silent: Vec<String>,
-    /// True if the feed cannot become current as things are: some key lacks a majority of its replicas.
+    /// True if the node cannot read some key from a majority of its replicas, so that the feed cannot become
+    /// current there. Ask another node for the next page.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stalled: bool,
 }

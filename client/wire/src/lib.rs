@@ -7,6 +7,7 @@
 pub mod bucket;
 pub mod codec;
 mod content_type;
+mod convergence;
 pub mod error;
 pub mod feed;
 pub mod frame;
@@ -30,6 +31,7 @@ pub use bucket::{
 };
 pub use codec::{DecodeError, decode_body};
 pub use content_type::{BadContentType, ContentType};
+pub use convergence::ConvergenceWait;
 pub use error::{ErrorBody, ErrorCode};
 pub use feed::{FeedPart, FeedReply, FeedRequest};
 pub use frame::{EncodeError, Frame, FrameError, FrameReader};

@@ -141,6 +141,12 @@ pub struct RepairReport {
     pub hints: u64,
     /// The anti-entropy state of each pair of replicas; every pair appears once.
     pub pairs: Vec<PairStatus>,
+    /// True if every member answered, has read its store, and holds no hints. Only pairs may still differ.
+    pub settled: bool,
+    /// The epoch of the configuration that the pairs belong to.
+    pub epoch: u64,
+    /// A hash of all Merkle roots. It changes when a replica does.
+    pub digest: u64,
 }
 
 /// The hints that nodes keep for each other.

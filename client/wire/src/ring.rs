@@ -162,6 +162,9 @@ pub struct RingPlan {
     pub moved_share_ppm: u64,
     /// The smallest fraction of partition replicas that any plan would have to move, in millionths.
     pub minimum_share_ppm: u64,
+    /// For each bucket whose n or quorums change, the old and the new ones.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quorums: Vec<String>,
     /// For each site of the new ring, what its loss would take away. Empty if there is only one.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub site_losses: Vec<String>,

@@ -17,6 +17,8 @@
 //! old replicas. In a ring that shrinks, the remaining replicas may be exactly those that missed a
 //! write, so they pull from all old replicas too (`rebalance::transfers`).
 
+use std::fmt;
+
 use quorate_ring::{NodeId, Partition, Placement, Ring, SiteOwners};
 use quorate_wire::{BucketInfo, Mode};
 use smallvec::SmallVec;
@@ -33,14 +35,14 @@ pub enum Threshold {
         total: u8,
         /// PR or PW. Only the owners themselves count.
         primaries: u8,
-        /// The bucket's n, if `total` is its setting; see [`rescale`]. Zero for a request's own number.
-        of: u8,
+        /// Set if a number is the bucket's setting. It is then scaled to the replicas of each site and ring.
+        inherited: Option<Inherited>,
     },
     /// The fewest that overlap every majority, and every quorum of W.
     Overlapping {
         /// W.
         w: u8,
-        /// As in `Count`.
+        /// The bucket's n, if `w` is its setting. Zero for a request's own number.
         of: u8,
     },
     /// More than half of the owners.
@@ -51,13 +53,90 @@ pub enum Threshold {
     All,
 }
 
-/// Translates a quorum among `from` replicas to `to` replicas. A majority stays a majority, and all stay all.
-#[must_use]
-pub fn rescale(quorum: u8, from: u8, to: u8) -> u8 {
+/// Says which numbers of a threshold a request has left to its bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Inherited {
+    settings: QuorumSettings,
+    is_read: bool,
+    total: bool,
+    primaries: bool,
+}
+
+/// The quorums of a bucket, and the number of replicas that they refer to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct QuorumSettings {
+    n: u8,
+    r: u8,
+    w: u8,
+    pr: u8,
+    pw: u8,
+}
+
+impl QuorumSettings {
+    /// Returns the settings of a bucket.
+    #[must_use]
+    pub const fn of(bucket: &BucketInfo) -> Self {
+        Self {
+            n: bucket.n,
+            r: bucket.r,
+            w: bucket.w,
+            pr: bucket.pr,
+            pw: bucket.pw,
+        }
+    }
+
+    /// Gives a bucket these settings.
+    pub const fn apply_to(self, bucket: &mut BucketInfo) {
+        bucket.n = self.n;
+        bucket.r = self.r;
+        bucket.w = self.w;
+        bucket.pr = self.pr;
+        bucket.pw = self.pw;
+    }
+
+    /// Returns the settings for `n` replicas. A majority stays a majority. R and PR then rise until they
+    /// overlap each of W and PW that they overlapped before, so R + W > N stays true.
+    #[must_use]
+    pub fn scaled(self, n: u8) -> Self {
+        if n == self.n {
+            return self;
+        }
+        let scale = |quorum| rescale(quorum, self.n, n);
+        let scale_read = |read: u8| {
+            let writes = [self.w, self.pw].into_iter();
+            let overlapped = writes.filter(|write| read > self.n.saturating_sub(*write));
+            let needed = overlapped.map(|write| n.saturating_sub(scale(write)) + 1);
+            needed.fold(scale(read), u8::max)
+        };
+        Self {
+            n,
+            r: scale_read(self.r),
+            w: scale(self.w),
+            pr: scale_read(self.pr),
+            pw: scale(self.pw),
+        }
+    }
+}
+
+impl fmt::Display for QuorumSettings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { n, r, w, pr, pw } = *self;
+        write!(f, "n={n} r={r} w={w}")?;
+        if pr > 0 || pw > 0 {
+            write!(f, " pr={pr} pw={pw}")?;
+        }
+        Ok(())
+    }
+}
+
+/// Translates a quorum among `from` replicas to `to` replicas. A majority stays a majority, and all of three
+/// or more stay all.
+fn rescale(quorum: u8, from: u8, to: u8) -> u8 {
     match quorum {
         _ if from == 0 || from == to => quorum,
         _ if quorum == from / 2 + 1 => to / 2 + 1,
         _ if quorum == from => to,
+        _ if quorum > from / 2 => quorum.min(to).max(to / 2 + 1),
         _ => quorum.min(to),
     }
 }
@@ -69,33 +148,75 @@ impl Threshold {
         Self::Count {
             total,
             primaries,
-            of: 0,
+            inherited: None,
         }
     }
 
-    /// Returns the threshold of a request that has `asked` for a number, or takes its bucket's `setting`.
+    /// Returns the threshold of a read. The bucket supplies the numbers that the request leaves out.
     #[must_use]
-    pub const fn asked(asked: Option<u8>, setting: u8, primaries: u8, bucket: &BucketInfo) -> Self {
-        match asked {
-            Some(total) => Self::count(total, primaries),
-            None => Self::Count {
-                total: setting,
-                primaries,
-                of: bucket.n,
-            },
+    pub fn read(bucket: &BucketInfo, r: Option<u8>, pr: Option<u8>) -> Self {
+        Self::asked(bucket, true, r, pr)
+    }
+
+    /// Returns the threshold of a write. The bucket supplies the numbers that the request leaves out.
+    #[must_use]
+    pub fn write(bucket: &BucketInfo, w: Option<u8>, pw: Option<u8>) -> Self {
+        Self::asked(bucket, false, w, pw)
+    }
+
+    fn asked(bucket: &BucketInfo, is_read: bool, total: Option<u8>, primaries: Option<u8>) -> Self {
+        let settings = QuorumSettings::of(bucket);
+        let own = Self::Count {
+            total: total.unwrap_or(0),
+            primaries: primaries.unwrap_or(0),
+            inherited: Some(Inherited {
+                settings,
+                is_read,
+                total: total.is_none(),
+                primaries: primaries.is_none(),
+            }),
+        };
+        own.inheriting(settings)
+    }
+
+    /// Returns this threshold under other settings of its bucket. A request's own numbers stay.
+    #[must_use]
+    pub const fn inheriting(mut self, settings: QuorumSettings) -> Self {
+        if let Self::Count {
+            total,
+            primaries,
+            inherited: Some(inherited),
+        } = &mut self
+        {
+            inherited.settings = settings;
+            if inherited.total {
+                *total = if inherited.is_read {
+                    settings.r
+                } else {
+                    settings.w
+                };
+            }
+            if inherited.primaries {
+                *primaries = if inherited.is_read {
+                    settings.pr
+                } else {
+                    settings.pw
+                };
+            }
         }
+        self
     }
 
     /// Returns the threshold of a read that uses the bucket's settings.
     #[must_use]
     pub fn of_reads(bucket: &BucketInfo) -> Self {
-        Self::of_bucket(bucket, Self::asked(None, bucket.r, bucket.pr, bucket))
+        Self::of_bucket(bucket, Self::read(bucket, None, None))
     }
 
     /// Returns the threshold of a write that uses the bucket's settings.
     #[must_use]
     pub fn of_writes(bucket: &BucketInfo) -> Self {
-        Self::of_bucket(bucket, Self::asked(None, bucket.w, bucket.pw, bucket))
+        Self::of_bucket(bucket, Self::write(bucket, None, None))
     }
 
     fn of_bucket(bucket: &BucketInfo, configured: Self) -> Self {
@@ -107,13 +228,17 @@ impl Threshold {
     }
 
     /// Returns this threshold without PR or PW.
-    #[must_use]
-    pub const fn without_primaries(self) -> Self {
+    fn without_primaries(self) -> Self {
         match self {
-            Self::Count { total, of, .. } => Self::Count {
+            Self::Count {
+                total, inherited, ..
+            } => Self::Count {
                 total,
                 primaries: 0,
-                of,
+                inherited: inherited.map(|inherited| Inherited {
+                    primaries: false,
+                    ..inherited
+                }),
             },
             Self::Overlapping { .. } | Self::Majority | Self::Half | Self::All => self,
         }
@@ -121,9 +246,17 @@ impl Threshold {
 
     /// Returns a read threshold whose quorums overlap every majority, and every quorum of this write.
     #[must_use]
-    pub const fn overlapping(self) -> Self {
+    pub fn overlapping(self) -> Self {
         match self {
-            Self::Count { total, of, .. } => Self::Overlapping { w: total, of },
+            Self::Count {
+                total, inherited, ..
+            } => {
+                let inherited = inherited.filter(|inherited| inherited.total);
+                Self::Overlapping {
+                    w: total,
+                    of: inherited.map_or(0, |inherited| inherited.settings.n),
+                }
+            }
             Self::Overlapping { .. } | Self::Majority | Self::Half | Self::All => Self::All,
         }
     }
@@ -132,15 +265,14 @@ impl Threshold {
     fn among(self, replicas: u8) -> Self {
         match self {
             Self::Count {
-                total,
-                primaries,
-                of,
-            } => Self::count(rescale(total, of, replicas), primaries),
+                inherited: Some(inherited),
+                ..
+            } => self.inheriting(inherited.settings.scaled(replicas)),
             Self::Overlapping { w, of } => {
                 let unwritten = replicas.saturating_sub(rescale(w, of, replicas));
                 Self::count(unwritten.max(replicas / 2) + 1, 0)
             }
-            Self::Majority | Self::Half | Self::All => self,
+            Self::Count { .. } | Self::Majority | Self::Half | Self::All => self,
         }
     }
 
@@ -218,6 +350,8 @@ pub struct Quorum {
     /// During a ring change, the key's owners in the ring that does not serve reads. Empty unless
     /// the quorum must be met in both rings.
     second: Nodes,
+    /// The threshold among `second`. While n changes, each ring has its own settings.
+    second_threshold: Threshold,
     /// Never empty. The first is among `owners`.
     groups: SmallVec<[Group; 2]>,
 }
@@ -295,6 +429,7 @@ impl Quorum {
             threshold,
             owners,
             second: Nodes::new(),
+            second_threshold: threshold,
             groups,
         }
     }
@@ -313,6 +448,7 @@ impl Quorum {
         }));
         Self {
             second: second.owners,
+            second_threshold: second.threshold,
             ..self
         }
     }
@@ -331,6 +467,17 @@ impl Quorum {
     pub fn with(&self, threshold: Threshold) -> Self {
         Self {
             threshold,
+            second_threshold: threshold,
+            ..self.clone()
+        }
+    }
+
+    /// Returns this quorum without PR or PW.
+    #[must_use]
+    pub fn without_primaries(&self) -> Self {
+        Self {
+            threshold: self.threshold.without_primaries(),
+            second_threshold: self.second_threshold.without_primaries(),
             ..self.clone()
         }
     }
@@ -491,13 +638,13 @@ impl Quorum {
     /// Returns the owners in each site and ring, with the threshold that they must reach by themselves.
     fn groups(&self) -> impl Iterator<Item = (Threshold, &[NodeId])> {
         self.groups.iter().map(|group| {
-            let nodes = if group.is_second {
-                &self.second
+            let (threshold, nodes) = if group.is_second {
+                (self.second_threshold, &self.second)
             } else {
-                &self.owners
+                (self.threshold, &self.owners)
             };
             (
-                self.threshold.among(group.replicas),
+                threshold.among(group.replicas),
                 &nodes[group.nodes.0.into()..group.nodes.1.into()],
             )
         })
@@ -559,10 +706,11 @@ mod tests {
         let nodes: Nodes = (0..8).map(NodeId::new).collect();
         let bucket = BucketInfo {
             n: 3,
+            w: 2,
             ..BucketInfo::default()
         };
         for (asked, needed) in [(None, 3), (Some(2), 2)] {
-            let threshold = Threshold::asked(asked, 2, 0, &bucket);
+            let threshold = Threshold::write(&bucket, asked, None);
             let old = Quorum::of_groups(threshold, [(&nodes[..3], 3)]);
             let joint = old.joint(Quorum::of_groups(threshold, [(&nodes[3..], 5)]));
             assert_eq!(joint.lacking(|node| node.get() < 3), needed);
@@ -570,6 +718,26 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn reads_overlap_writes_in_every_site_during_and_after_a_change_of_n(
+            n in 1..=7_u8, new_n in 1..=7_u8, picks in any::<[u8; 4]>(),
+        ) {
+            let [r, w, pr, pw] = picks.map(|pick| 1 + pick % n);
+            let old = BucketInfo { n, r, w, pr, pw, ..BucketInfo::default() };
+            let mut new = old.clone();
+            QuorumSettings::of(&old).scaled(new_n).apply_to(&mut new);
+            prop_assert!(r + w <= n || new.r + new.w > new_n);
+            prop_assert!([new.r, new.w, new.pr, new.pw].iter().all(|quorum| *quorum <= new_n));
+            for (replicas, writer) in (1..=new_n).flat_map(|count| [(count, &old), (count, &new)]) {
+                let owners = usize::from(replicas);
+                let read = Threshold::of_reads(&new).among(replicas);
+                let write = Threshold::of_writes(writer).among(replicas);
+                let overlaps = read.total(owners) + write.total(owners) > owners;
+                prop_assert!(r.max(pr) + w.max(pw) <= n || overlaps);
+                prop_assert!(pr + pw <= n || read.primaries(owners) + write.primaries(owners) > owners);
+            }
+        }
+
         #[test]
         fn a_joint_write_overlaps_the_reads_of_both_rings(
             old in 1..=u8::MAX, new in 1..=u8::MAX, spare in 0..3_u8, pick in any::<u8>(),

@@ -89,12 +89,16 @@ fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
 }
 
 #[test]
-fn a_feed_that_cannot_become_current_ends_with_an_error() {
+fn a_feed_leaves_a_cut_node_and_fails_if_no_node_has_a_majority() {
     let dev = Dev::start();
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k value"));
     let follow = "feed default --until-current --cursor-file cursor";
     assert_eq!(lines(&dev, follow).len(), 1);
+    dev.ok(&words("dev cut n3"));
+    dev.insist(&words("put default after value"));
+    let from_cut_node = format!("{follow} --node {}", dev.address(3));
+    assert!(format!("{:?}", lines(&dev, &from_cut_node)).contains("after"));
     dev.node("kill", 2);
     dev.node("kill", 3);
     let refused = dev.refused(5, "unavailable", &words(follow));

@@ -107,8 +107,11 @@ fn a_node_without_a_quorum_sends_away_only_the_clients_that_it_cannot_serve() {
     });
     wait_for_slots(&dev, 1, &[1, 2, 3]);
     let mut kept = Redis::open(&dev, 3);
+    let mut blocked = Redis::open(&dev, 3);
+    blocked.send("BLPOP jobs 0");
     dev.ok(&words("dev cut n3"));
     wait_until("database 0 is strong", || is_down(kept.ask("PING")));
+    assert!(begins(&blocked.read(), "-"), "the pop ends with an error");
     assert_eq!(kept.ask("SELECT 1"), "+OK");
     assert_eq!(kept.ask("PING"), "+PONG");
     assert_eq!(kept.ask("SET k v"), "+OK");

@@ -6,7 +6,10 @@ use quorate_client::{Client, ConnectError};
 use quorate_harness::{Dev, files_with, wait_until, words};
 use serde_json::{Value, json};
 
-use super::writing;
+use super::{
+    redis_client::{Redis, begins},
+    writing,
+};
 use crate::http::ask::HttpClient;
 
 /// The first node of eu, and of us, in a cluster of `eu=3,us=3`.
@@ -57,6 +60,7 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
         "sets --sorted",
         "last --mode lww",
         "fed --feed 1h",
+        "redis-1 --mode strong",
     ] {
         dev.ok(&words(&format!("bucket create {bucket} --timeout 1m")));
     }
@@ -91,6 +95,13 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
         let http = HttpClient::of(&dev, number);
         wait_until("the node calls itself healthy", || {
             http.get("/health/quorum", &[]).status == 200
+        });
+        wait_until("PING fails in a database that needs both sites", || {
+            let mut redis = Redis::open(&dev, number);
+            redis.try_ask("SELECT 1")?;
+            redis
+                .try_ask("PING")
+                .filter(|reply| begins(reply, "-CLUSTERDOWN"))
         });
         // Once the node has noticed the cut, it refuses without applying anything.
         wait_until("a write to all sites is refused", || {

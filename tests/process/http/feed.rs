@@ -5,7 +5,7 @@ use std::{
     thread,
 };
 
-use quorate_harness::{Dev, words};
+use quorate_harness::{Dev, wait_until, words};
 use serde_json::json;
 
 use super::ask::HttpClient;
@@ -112,4 +112,20 @@ fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
         "{broken_off}"
     );
     assert_eq!(web.without_token().get("/feed/default", &[]).status, 401);
+
+    // A node that is cut off refuses pages, and ends its streams.
+    let now = other.get("/feed/default", &[]).json();
+    let cursor = now["cursor"].as_str().unwrap();
+    dev.ok(&words("dev cut n2"));
+    wait_until("n2 refuses the page", || {
+        other
+            .get(&format!("/feed/default?cursor={cursor}"), &[])
+            .status
+            == 503
+    });
+    let ended = streamed(&other, &[("Last-Event-ID", cursor)]);
+    assert!(
+        ended.contains("event: error") && ended.contains("unavailable"),
+        "{ended}"
+    );
 }

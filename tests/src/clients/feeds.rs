@@ -1,5 +1,5 @@
-//! Consumers of feeds. They keep the rules for consumers, crash, stay away, divide their work and change
-//! nodes.
+//! Consumers of feeds. They keep the rules for consumers, crash, stay away and divide their work. Like the
+//! libraries, each stays with one node until that fails.
 
 use std::{collections::BTreeMap, rc::Rc};
 
@@ -43,6 +43,8 @@ pub(crate) struct Consumer {
     /// True if the last page was current.
     is_current: bool,
     is_asking: bool,
+    /// The node in use. `None` after a failure or a crash.
+    node: Option<usize>,
 }
 
 impl Consumer {
@@ -56,6 +58,7 @@ impl Consumer {
     }
 
     fn crash(&mut self) {
+        self.node = None;
         (self.request.cursor, self.request.digests) = (self.saved.clone(), Vec::new());
     }
 
@@ -205,7 +208,9 @@ impl World {
             ..GetRequest::default()
         };
         let (watched, timeout_ms) = (Watched::Key { get, unless: None }, self.client_timeout_ms());
+        let node = self.consumers.rng.index(self.processes.len());
         self.send_for_consumer(
+            node,
             Call::Operate,
             Request::Wait(Box::new(WaitRequest {
                 watched,
@@ -226,6 +231,9 @@ impl World {
             consumer.rows.values_mut().for_each(|row| row.is_old = true);
         }
         (consumer.is_asking, consumer.is_current) = (true, false);
+        let node = *consumer
+            .node
+            .get_or_insert_with(|| rng.index(self.processes.len()));
         let (limit, wait_ms) = if self.faulty {
             (*rng.pick(&[1, 5, 100, 100]), *rng.pick(&[0, 300]))
         } else {
@@ -247,6 +255,7 @@ impl World {
             .map(|key| self.session.read(key, r, self.now))
             .collect();
         self.send_for_consumer(
+            node,
             Call::Feed(Rc::new(Polled {
                 consumer: number,
                 reads,
@@ -255,11 +264,8 @@ impl World {
         );
     }
 
-    fn send_for_consumer(&mut self, call: Call, request: Request) {
-        let (node, budget) = (
-            self.consumers.rng.index(self.processes.len()),
-            u64::from(self.client_timeout_ms()) * 1_000_000,
-        );
+    fn send_for_consumer(&mut self, node: usize, call: Call, request: Request) {
+        let budget = u64::from(self.client_timeout_ms()) * 1_000_000;
         let attempt = self.workload.attempt(0, node, budget, call, request);
         self.send_request(attempt);
     }
@@ -272,6 +278,7 @@ impl World {
         let (Consumers { rng, all, counts }, number) = (&mut self.consumers, polled.consumer);
         let consumer = &mut all[number];
         consumer.is_asking = false;
+        let node = consumer.node.take();
         let mean = if rng.chance(5_000) {
             8 * SECOND
         } else {
@@ -283,6 +290,8 @@ impl World {
             return;
         };
         if let Response::Changes(page) = &**response {
+            let progress = feed::progress(consumer, page, self.now);
+            consumer.node = node.filter(|_| !page.stalled);
             consumer.apply(page);
             if rng.chance(500_000) {
                 consumer.saved = page.cursor.clone();
@@ -292,7 +301,7 @@ impl World {
             let ruling = if page.current {
                 self.check_current(polled)
             } else {
-                Ok(())
+                progress
             };
             self.rule(ruling);
         } else if matches!(&**response, Response::Error(error) if error.code == ErrorCode::Resync) {

@@ -11,7 +11,7 @@ use quorate_wire::{Request, Response, RingRequest, StagedChange};
 
 use crate::options::{
     SiteOptions,
-    sites::{PLACEMENT, SITES, STRONG_PLACEMENT},
+    sites::{OVERLAP, PLACEMENT, SITES, STRONG_PLACEMENT},
 };
 use crate::{options::Options, world::rng::Rng};
 
@@ -70,6 +70,9 @@ impl Operator {
                 .chance(150_000)
                 .then(|| RingRequest::Abort.within(TIMEOUT_MS));
         }
+        if self.sites.overlap.is_some() && self.rng.chance(300_000) {
+            return Some(RingRequest::Stage(self.resize_overlap(config)).within(TIMEOUT_MS));
+        }
         if self.sites.is_on() && self.rng.chance(600_000) {
             return Some(RingRequest::Stage(self.place(config)).within(TIMEOUT_MS));
         }
@@ -119,6 +122,19 @@ impl Operator {
             _ => return Some(RingRequest::Plan.within(TIMEOUT_MS)),
         };
         Some(RingRequest::Stage(change).within(TIMEOUT_MS))
+    }
+
+    /// Returns any number of replicas in each site for the bucket with uneven quorums.
+    fn resize_overlap(&mut self, config: &ClusterConfig) -> StagedChange {
+        let count = |site| {
+            let nodes = config.ring.members_in(site).count().min(5) as u64;
+            format!("{site}={}", self.rng.between(1, nodes))
+        };
+        let counts: Vec<String> = config.ring.sites().map(count).collect();
+        StagedChange::Placement {
+            name: OVERLAP.to_owned(),
+            counts: counts.join(",").parse().expect("each site has a count"),
+        }
     }
 
     /// Returns a change of a placement, or moves the clients' bucket to another one.

@@ -13,6 +13,8 @@ pub const SITES: [&str; 3] = ["eu", "us", "ch"];
 pub const PLACEMENT: &str = "data";
 /// The placement of the strong bucket.
 pub const STRONG_PLACEMENT: &str = "votes";
+/// The name of the bucket with uneven quorums, and of its placement.
+pub const OVERLAP: &str = "overlap";
 
 /// The sites of a run. By default it has one, and its buckets have only an n.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,6 +35,8 @@ pub struct SiteOptions {
     pub cut_interval: Option<u64>,
     /// True if the operator gives a site other counts than three. Clients then take their bucket's quorums.
     pub changes_n: bool,
+    /// The R and the W of the bucket [`OVERLAP`] at the start, if it exists. Its n is R + W - 1.
+    pub overlap: Option<(u8, u8)>,
 }
 
 impl SiteOptions {
@@ -118,7 +122,20 @@ impl Options {
         // These would leave a site with fewer nodes than replicas, or ask for an n.
         (self.loss, self.replaces_in_turn, self.bucket_interval) = (None, false, None);
         self.sites = sites;
-        self.with_lost_sites(nodes_in)
+        self.with_lost_sites(nodes_in).with_overlap()
+    }
+
+    /// Adds the bucket with uneven quorums if the ring changes. It may have one copy, so none may be lost.
+    fn with_overlap(mut self) -> Self {
+        let keeps_copies = self.extras == Extras::NONE
+            && self.loss.is_none()
+            && !self.classes.harm_records()
+            && self.strong.harm == 0;
+        if self.ring_interval.is_some() && keeps_copies {
+            let mut rng = Rng::new(self.seed, 0x0944);
+            self.sites.overlap = Some(*rng.pick(&[(1, 2), (2, 1), (1, 3), (3, 1)]));
+        }
+        self
     }
 
     /// In half of the runs that have a site with less than half of the nodes, a site dies for good, unless a

@@ -1,6 +1,7 @@
 //! Feeds. Each change is a majority read for the other oracles, so no key goes back. A current page leaves
 //! out no value that a majority read must return. A resync has a reason that the simulator has seen. And when
-//! the faults end, each consumer's copy equals the bucket.
+//! the faults end, each consumer's copy equals the bucket. Each page is progress: a node that can make none
+//! must fail, or its consumers would stay with it.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +21,7 @@ use crate::{
 
 const MIRROR: &str = "feed: mirror (P1, P4)";
 const CURRENT: &str = "feed: current (P3)";
+pub(super) const PROGRESS: &str = "feed: progress";
 const RESYNC: &str = "feed: no needless resync";
 
 impl World {
@@ -169,4 +171,13 @@ pub(crate) fn unequal(consumer: &Consumer, detail: &str, at: u64) -> Broken {
         at,
         format!("in {}: {detail}", consumer.request.bucket),
     )
+}
+
+/// Checks that a page is current, has a change, or moves the consumer's cursor.
+pub(crate) fn progress(consumer: &Consumer, page: &FeedReply, at: u64) -> Ruling {
+    if page.current || !page.changes.is_empty() || page.cursor != consumer.request.cursor {
+        return Ok(());
+    }
+    let detail = format!("a page brings nothing, and is no error: {page:?}");
+    Err(Broken::new(PROGRESS, at, detail))
 }

@@ -1,6 +1,7 @@
 //! Tracks since when each node has been healthy and each link open, and decides from that whether a
 //! request had to succeed.
 
+mod feed;
 mod strong;
 
 use std::collections::BTreeSet;

@@ -58,6 +58,10 @@ pub enum Event {
     Count,
     /// The consumer with this number asks for a page of its feed.
     Follow(usize),
+    /// The operator asks whether the replicas have converged.
+    Converge,
+    /// A client writes or reads the bucket with uneven quorums.
+    Overlap,
     /// The nemesis chooses a fault.
     Strike,
     /// A planned fault begins.

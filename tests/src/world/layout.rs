@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::options::{
     SiteOptions,
-    sites::{PLACEMENT, SITES, STRONG_PLACEMENT},
+    sites::{OVERLAP, PLACEMENT, SITES, STRONG_PLACEMENT},
 };
 use bytes::Bytes;
 use quorate_core::{
@@ -254,6 +254,18 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
                 .expect("a bucket of that name and mode can be made");
         }
     }
+    if let Some((r, w)) = run.sites.overlap {
+        let options = BucketOptions {
+            placement: Some(OVERLAP.to_owned()),
+            r: Some(r),
+            w: Some(w),
+            sloppy: Some(false),
+            ..BucketOptions::default()
+        };
+        catalogue
+            .create(author, OVERLAP, &options, ring)
+            .expect("the quorums fit the placement");
+    }
     catalogue
 }
 
@@ -266,10 +278,15 @@ fn found(names: &[String], sites: &SiteOptions) -> Ring {
         return ring;
     }
     let mut staged = Staged::new(ring.epoch());
-    for (name, counts) in [
+    let overlap = sites
+        .overlap
+        .map(|(r, w)| format!("{}={}", SITES[0], r + w - 1));
+    let placements = [
         (PLACEMENT, &sites.counts),
         (STRONG_PLACEMENT, &sites.strong_counts),
-    ] {
+    ];
+    let overlap = overlap.iter().map(|counts| (OVERLAP, counts));
+    for (name, counts) in placements.into_iter().chain(overlap) {
         let counts = counts.parse().expect("the counts of a run are good");
         staged.stage(NodeId::new(0), Change::Placement(name.to_owned(), counts));
     }

@@ -95,6 +95,9 @@ def feed(
     def page_of(json: Json, _: Reply) -> FeedPage:
         changes = [got_of(change) for change in json["changes"]]
         begins = not cursor and not from_now
+        if json.get("stalled"):
+            # This node cannot read some key, so the next page comes from another one.
+            cluster.current = (cluster.current + 1) % len(cluster.nodes)
         return FeedPage(
             begins, changes, json["snapshot_ends"], json["cursor"], json["current"], json["silent"]
         )
@@ -123,9 +126,6 @@ def feed(
             yield Emit(page)
             if until_current and page.current:
                 return
-            if page.changes or page.current or not page.silent:
-                progress_at = time.monotonic()
-                continue
-            if time.monotonic() - progress_at > patience:
-                raise Unavailable(f"the feed waits for {', '.join(page.silent)}; go on from its cursor later")
+            progress_at = time.monotonic()
+            continue
         yield Pause(PAUSE)

@@ -18,14 +18,16 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_ring::{BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT, NodeId, Placement, Ring};
+use quorate_ring::{
+    BucketPlacements, ClusterConfig, DEFAULT_PLACEMENT, NodeId, Phase, Placement, Ring,
+};
 use quorate_wire::{
     BucketInfo, BucketOptions, BucketPlacement, ErrorBody, ErrorCode, IndexInfo, Limit, Mode,
     UnderReplicated, decode_body,
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::{message::BucketId, quorum::rescale};
+use crate::{message::BucketId, quorum::QuorumSettings};
 
 /// Maximum number of buckets in a cluster.
 pub const BUCKETS_MAX: usize = 1_024;
@@ -131,6 +133,8 @@ pub struct Catalogue {
     made: BTreeMap<u64, u64>,
     /// The buckets by id. Derived from `entries`.
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
+    /// While a ring change has switched its reads but not ended: the buckets as they are in the old ring.
+    in_old_ring: BTreeMap<BucketId, Arc<BucketInfo>>,
 }
 
 /// The error for an encoded catalogue that is damaged, or has a format unknown to this release.
@@ -179,16 +183,11 @@ fn place(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
     } else {
         rule.counts.largest()
     };
-    for quorum in [&mut info.r, &mut info.w, &mut info.pr, &mut info.pw] {
-        *quorum = rescale(*quorum, info.n, n);
-    }
-    (info.n, info.placed) = (
-        n,
-        Some(BucketPlacement {
-            id: placement,
-            rule: rule.clone(),
-        }),
-    );
+    QuorumSettings::of(info).scaled(n).apply_to(info);
+    info.placed = Some(BucketPlacement {
+        id: placement,
+        rule: rule.clone(),
+    });
 }
 
 fn invalid(message: impl Into<String>) -> ErrorBody {
@@ -220,6 +219,10 @@ impl Catalogue {
         let ring = config.reading();
         if !config.buckets.is_empty() {
             let mut catalogue = Self::from_bytes(&config.buckets)?;
+            // Only a placement can change a bucket's n.
+            if config.phase == Phase::Switched && !ring.rules().is_empty() {
+                catalogue.in_old_ring = catalogue.by_id.clone();
+            }
             catalogue.regroup(&ring, &catalogue.by_name());
             return Ok(catalogue);
         }
@@ -261,6 +264,13 @@ impl Catalogue {
         self.by_id.get(&id).map(|info| &**info)
     }
 
+    /// Returns a bucket's quorums in the old ring, while a ring change has switched its reads but not ended.
+    pub(crate) fn old_quorums(&self, id: BucketId) -> Option<QuorumSettings> {
+        self.in_old_ring
+            .get(&id)
+            .map(|info| QuorumSettings::of(info))
+    }
+
     fn of(entries: Vec<CatalogueEntry>, made: BTreeMap<u64, u64>) -> Self {
         let named = entries.into_iter();
         let entries = named.map(|entry| (entry.info.name.clone(), entry));
@@ -268,6 +278,7 @@ impl Catalogue {
             entries: entries.collect(),
             made,
             by_id: BTreeMap::new(),
+            in_old_ring: BTreeMap::new(),
         };
         catalogue.index();
         catalogue

@@ -5,9 +5,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use quorate_ring::{NodeId, Partition, Ring, SiteOwners, Token};
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Sites};
 
-use super::Cluster;
+use super::{Cluster, buckets::Bucket};
 use crate::{
-    quorum::{Quorum, Threshold},
+    quorum::{Quorum, StandIns, Threshold},
     storage::{BucketId, RecordKey},
 };
 
@@ -116,10 +116,54 @@ impl Cluster {
         scope: SiteScope,
     ) -> Quorum {
         let first = self.quorum_for(address, threshold, scope);
-        match self.second_ring(address) {
-            Some(ring) => first.joint(self.quorum_in(ring, address, threshold, scope)),
-            None => first,
+        let Some(ring) = self.second_ring(address) else {
+            return first;
+        };
+        // A node that has not switched yet reads the old ring with the old R, which overlaps only the old W.
+        let old = self.catalogue.old_quorums(address.bucket);
+        let threshold = old.map_or(threshold, |old| threshold.inheriting(old));
+        first.joint(self.quorum_in(ring, address, threshold, scope))
+    }
+
+    /// Returns the site that has a majority of these owners. `None` if none has, or the ring has one site.
+    pub(crate) fn home_site(&self, owners: &[NodeId]) -> Option<&str> {
+        if !self.has_several_sites() {
+            return None;
         }
+        let sites = || owners.iter().map(|node| self.site_of(*node));
+        sites().find(|home| 2 * sites().filter(|site| site == home).count() > owners.len())
+    }
+
+    /// True if the `usable` owners, and the fallbacks within reach, meet a bucket's read quorum or its write
+    /// quorum in more than half of the partitions.
+    pub(crate) fn has_quorum_for_most_keys(
+        &self,
+        bucket: &Bucket,
+        usable: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        let partitions = self.ring.partitions();
+        let has_quorum = |at: &u32| {
+            let token = *partitions.tokens(Partition(*at)).start();
+            let address = RecordKey {
+                bucket: bucket.id,
+                ..RecordKey::first(token)
+            };
+            let is_met = |quorum: Quorum| {
+                let fallbacks = || self.fallbacks_in_reach(&address, quorum.owners());
+                quorum.is_met(&usable)
+                    || bucket.info.sloppy
+                        && quorum.is_met_with(&usable, StandIns::Spare(&fallbacks()))
+            };
+            let writes = Threshold::of_writes(&bucket.info);
+            is_met(self.joint_quorum(&address, writes, SiteScope::local(self.me)))
+                || !bucket.is_strong()
+                    && is_met(self.quorum(&address, Threshold::of_reads(&bucket.info)))
+        };
+        let half = partitions.count() as usize / 2;
+        (0..partitions.count())
+            .filter(has_quorum)
+            .nth(half)
+            .is_some()
     }
 
     fn quorum_in(

@@ -3,6 +3,8 @@
 //! A *round* asks every member for its next names, reads them, and moves the cursor past those that it has
 //! read. If a read fails, only the logs that name it stay behind. A round that finds nothing for the consumer
 //! is followed by another, at once or when a member rings.
+//!
+//! A page that is stalled and has nothing for the consumer fails, so that the consumer asks another node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -277,11 +279,7 @@ impl FeedOp {
 
     fn begin_reads(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
         if self.is_first && !self.is_majority(|node| self.answers.contains_key(&node)) {
-            let silent = self.silent(cx).join(", ");
-            let message = format!(
-                "a feed begins with a majority of each key's replicas (no answer from {silent})"
-            );
-            return self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message));
+            return self.fail_without_majority(cx);
         }
         self.names = Names::of(&self.answers, &self.handed);
         self.step = PageStep::Reading {
@@ -414,6 +412,7 @@ impl FeedOp {
         } else if has_caught_up
             || !self.page.changes.is_empty()
             || self.until <= now && (has_moved || self.page.current)
+            || !has_moved && !self.is_majority(|node| cx.cluster.reaches(node))
         {
             return self.end(cx);
         }
@@ -445,12 +444,28 @@ impl FeedOp {
     }
 
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.page.stalled && self.page.changes.is_empty() && !self.page.snapshot_ends {
+            return self.fail_without_majority(cx);
+        }
         let mut page = std::mem::take(&mut self.page);
         page.cursor = self
             .cursor
             .seal(cx.cluster, &self.request.bucket, &page.digests);
         cx.reply(self.origin, Response::Changes(page));
         Flow::Over
+    }
+
+    fn fail_without_majority(&self, cx: &mut Cx<'_>) -> Flow {
+        let silent = match &self.silent(cx)[..] {
+            [] => String::new(),
+            names => format!(" (no answer from {})", names.join(", ")),
+        };
+        let message = format!(
+            "{} cannot read some key of the feed from a majority of its replicas{silent}. Ask another \
+             node, or try again later; the cursor stays valid",
+            cx.cluster.name(cx.cluster.me)
+        );
+        self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }
 
     fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {

@@ -3,6 +3,9 @@
 //! Listen, then read: the owners are asked to ring at their next change. Once a majority has confirmed that,
 //! the read cannot miss an acknowledged write without a ring. The waiter begins again at each ring, at a new
 //! epoch, and when a value expires.
+//!
+//! With a small R, reads also succeed on a node that is cut off. Its waiters end with `unavailable` and not
+//! with "unchanged", so that their callers ask another node.
 
 use std::time::Duration;
 
@@ -57,6 +60,8 @@ pub(crate) struct WaitOp {
     /// The next round does not begin before this instant.
     earliest: Instant,
     step: WaitStep,
+    /// False for a conditional read, which needs only its R.
+    waits: bool,
     until: Instant,
     deadline: Instant,
 }
@@ -99,6 +104,7 @@ impl WaitOp {
             has_rung: false,
             earliest: cx.now.mono,
             step: WaitStep::Reading,
+            waits: request.wait_ms > 0,
             deadline,
         };
         op.listen(cx);
@@ -225,6 +231,16 @@ impl WaitOp {
     /// Begins again at `wake`, unless the waiting has ended by then.
     fn sleep(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
         if self.until <= cx.now.mono {
+            if self.waits && self.is_cut_off(cx) {
+                let message = format!(
+                    "{} reaches too few replicas of key {} to hear of its changes. {}",
+                    cx.cluster.name(cx.cluster.me),
+                    self.address,
+                    cx.cluster.advice()
+                );
+                let error = ErrorBody::new(ErrorCode::Unavailable, message);
+                return self.end(cx, Response::Error(error));
+            }
             return self.end(cx, Response::Unchanged);
         }
         self.step = WaitStep::Sleeping(wake.min(self.until));
@@ -232,6 +248,17 @@ impl WaitOp {
             self.listen(cx);
         }
         self.wait()
+    }
+
+    /// True if most owners are out of reach. With exactly half, the side with most members goes on.
+    fn is_cut_off(&self, cx: &Cx<'_>) -> bool {
+        let needed = if cx.cluster.reaches_majority() {
+            Threshold::Half
+        } else {
+            Threshold::Majority
+        };
+        let quorum = cx.cluster.quorum(&self.address, needed);
+        !quorum.is_met(|node| cx.cluster.reaches(node))
     }
 
     fn rang(&mut self, cx: &mut Cx<'_>) -> Flow {

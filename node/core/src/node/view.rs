@@ -225,6 +225,26 @@ impl<'a> View<'a> {
         needed.map(|member| member.id).collect()
     }
 
+    /// Returns whether this node reaches enough replicas to read or to write most keys of a bucket. `None` if
+    /// there is no such bucket.
+    ///
+    /// Not all keys count, because with two of five nodes down, every node lacks the quorum of some.
+    #[must_use]
+    pub fn has_quorum(self, bucket: &str) -> Option<bool> {
+        let cluster = &self.shared.cluster;
+        let bucket = cluster.catalogue.find(bucket).ok()?;
+        if cluster.out_of_reach().next().is_none() {
+            return Some(true);
+        }
+        // The same rules as in `Cx::may_vote`, as far as this node knows the state of the others.
+        let abstains = |node| {
+            cluster.config.suspends(node)
+                || node == cluster.me && self.serves_its_site() && bucket.info.site_count() > 1
+        };
+        let usable = |node| cluster.reaches(node) && !(bucket.is_strong() && abstains(node));
+        Some(cluster.has_quorum_for_most_keys(&bucket, usable))
+    }
+
     /// Returns how far this node and its partners in each other site may differ.
     #[must_use]
     pub fn site_lags(self) -> Vec<quorate_wire::SiteLag> {

@@ -35,10 +35,9 @@ pub(crate) fn rules(
         }
         Threshold::Majority
     } else {
-        let pr = pr.unwrap_or(info.pr);
         check_quorum("r", r.unwrap_or(info.r), 1, info.n)?;
-        check_quorum("pr", pr, 0, info.n)?;
-        Threshold::asked(r, info.r, pr, info)
+        check_quorum("pr", pr.unwrap_or(info.pr), 0, info.n)?;
+        Threshold::read(info, r, pr)
     };
     Ok(ReadRules {
         threshold,

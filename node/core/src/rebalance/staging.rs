@@ -7,7 +7,7 @@
 //! The commit then ends the running change first: it aborts the change if data is still moving, and
 //! completes it otherwise.
 
-use super::warnings::{replica_bytes, site_losses};
+use super::warnings::{quorum_changes, replica_bytes, site_losses};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -464,6 +464,7 @@ impl RingChange {
         } else {
             format!("quorate ring commit {digest}")
         };
+        let buckets = planned_buckets(cx, plan);
         RingPlan {
             epoch: config.epoch.get(),
             staged: self.staged.changes().map(Change::describe).collect(),
@@ -476,7 +477,8 @@ impl RingChange {
             balance_after_ppm: ppm(plan.balance.1),
             moved_share_ppm: ppm(plan.moved_share),
             minimum_share_ppm: ppm(plan.minimum_share),
-            site_losses: site_losses(&plan.ring, &planned_buckets(cx, plan)),
+            quorums: quorum_changes(&cx.cluster.catalogue.list(), &buckets, plan),
+            site_losses: site_losses(&plan.ring, &buckets),
             warnings: self.plan_warnings(cx, plan),
         }
     }

@@ -11,7 +11,7 @@ use quorate_wire::{BucketInfo, Mode};
 use crate::{
     cluster::buckets::REPLICAS,
     message::ring::Progress,
-    quorum::{Quorum, Threshold},
+    quorum::{Quorum, QuorumSettings, Threshold},
 };
 
 /// The facts that the warnings are based on.
@@ -43,6 +43,28 @@ fn needs_w(bucket: &BucketInfo) -> &'static str {
     } else {
         "writes"
     }
+}
+
+/// Describes the quorums of each bucket for which a plan changes them. Both lists have the same order.
+pub(super) fn quorum_changes(
+    before: &[BucketInfo],
+    after: &[BucketInfo],
+    plan: &Plan,
+) -> Vec<String> {
+    let describe = |bucket: &BucketInfo, ring: &Ring| {
+        let settings = QuorumSettings::of(bucket);
+        let sites = ring.counts(bucket.placement());
+        let smaller = sites.filter(|(_, n)| *n < bucket.n && bucket.mode != Mode::Strong);
+        let mut parts = vec![settings.to_string()];
+        parts.extend(smaller.map(|(site, n)| format!("({site}: {})", settings.scaled(n))));
+        parts.join(" ")
+    };
+    let change = |(before, after): (&BucketInfo, &BucketInfo)| {
+        let old = describe(before, &plan.old);
+        let new = describe(after, &plan.ring);
+        (old != new).then(|| format!("bucket {}: {old} becomes {new}", after.name))
+    };
+    before.iter().zip(after).filter_map(change).collect()
 }
 
 /// Says for each site of a ring with several what its loss would take away.

@@ -205,6 +205,10 @@ impl ForwardOp {
         let mut order = cx.by_speed(replicas);
         if self.coordinators.is_strong {
             order.sort_by_key(|node| self.rank(cx, *node));
+            // Only a proposer in the home site has a local majority. That outranks the last proposer.
+            if let Some(home) = cx.cluster.home_site(replicas) {
+                order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
+            }
         }
         if self.coordinators.is_slow_here {
             order.sort_by_key(|node| *node == cx.cluster.me);

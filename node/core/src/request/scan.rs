@@ -133,7 +133,7 @@ impl ScanOp {
     fn quorum(&self, cx: &Cx<'_>, partition: Partition) -> Quorum {
         let info = &self.bucket.info;
         cx.cluster
-            .partition_quorum(info, partition, Threshold::asked(self.r, info.r, 0, info))
+            .partition_quorum(info, partition, Threshold::read(info, self.r, Some(0)))
     }
 
     /// Asks for the keys of the next partitions: as many consecutive ones, from `first`, as have at

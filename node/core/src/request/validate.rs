@@ -198,7 +198,7 @@ fn eventual(
             Condition::IfAbsent => Precondition::Absent,
         },
         timing,
-        threshold: Threshold::asked(request.w, info.w, pw, info),
+        threshold: Threshold::write(info, request.w, request.pw),
         sites: SiteScope::count(info, request.sites)?,
         sloppy: request.sloppy.unwrap_or(info.sloppy),
         bucket: parts.bucket,

@@ -4,6 +4,8 @@
 //! continue its Paxos round and needs only one round trip. A client's write always gets a
 //! [`ForwardOp`], which asks another owner if the first one refuses or is slow. If that first owner
 //! is this node, the validated write goes straight to the local proposer.
+//!
+//! If one site has a majority of the owners, they are preferred to all others.
 
 use std::time::Duration;
 

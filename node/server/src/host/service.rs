@@ -23,9 +23,6 @@ pub(crate) struct Service {
     pub(crate) members: usize,
     /// How many of the members this node reaches. It reaches itself.
     pub(crate) reached: usize,
-    /// As `members` and `reached`, but only for this node's site if that can work alone.
-    pub(crate) near_members: usize,
-    pub(crate) near_reached: usize,
 }
 
 impl Host {
@@ -41,13 +38,10 @@ impl Host {
         } else {
             ServiceStage::Starting
         };
-        let (near, lost) = (view.needed_members(), view.out_of_reach());
         Service {
             stage,
             members: view.ring_size(),
-            reached: view.ring_size() - lost.len(),
-            near_members: near.len(),
-            near_reached: near.iter().filter(|id| !lost.contains(id)).count(),
+            reached: view.ring_size() - view.out_of_reach().len(),
         }
     }
 
@@ -64,6 +58,14 @@ impl Host {
         let mut names: Vec<_> = lost.map(|id| view.name_of(id)).collect();
         names.sort_unstable();
         (near.len(), names)
+    }
+
+    /// Returns whether this node can read or write most keys in one of these buckets. `None` if none exists.
+    pub(crate) fn has_quorum(&self, buckets: &[String]) -> Option<bool> {
+        let inner = self.inner();
+        let view = inner.node.view();
+        let mut known = buckets.iter().filter_map(|name| view.has_quorum(name));
+        Some(known.next()? || known.any(|has_quorum| has_quorum))
     }
 
     /// The buckets that this node knows.

@@ -12,7 +12,7 @@ use axum::{
 use bytes::Bytes;
 use http_body_util::channel::{Channel, Sender};
 use quorate_client::Cursor;
-use quorate_wire::{FeedReply, FeedRequest, feed::WAIT_MS_MAX};
+use quorate_wire::{ErrorBody, ErrorCode, FeedReply, FeedRequest, feed::WAIT_MS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -63,6 +63,9 @@ pub(super) struct FeedView<'a> {
     snapshot_ends: bool,
     current: bool,
     silent: &'a [String],
+    /// Present if this node cannot read some key from a majority. Ask another node for the next page.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    stalled: bool,
 }
 
 pub(super) async fn follow(
@@ -122,6 +125,7 @@ pub(super) async fn follow(
             snapshot_ends: page.snapshot_ends,
             current: page.current,
             silent: &page.silent,
+            stalled: page.stalled,
         })));
     }
     // A browser gives up for good at any status but 200. So only an error that lasts is sent as one.
@@ -137,7 +141,12 @@ pub(super) async fn follow(
         let _ = web.stop.run_until_cancelled(told).await;
         drop((place, busy));
     });
-    Ok(([(header::CONTENT_TYPE, EVENT_STREAM)], Body::new(body)).into_response())
+    // Only a new connection lets a load balancer choose another node when the stream has ended.
+    let headers = [
+        (header::CONTENT_TYPE, EVENT_STREAM),
+        (header::CONNECTION, "close"),
+    ];
+    Ok((headers, Body::new(body)).into_response())
 }
 
 /// Reads a page. The token is checked before and after, because it may be revoked while the page waits.
@@ -157,6 +166,7 @@ async fn page(
 }
 
 /// Sends page after page, until the client leaves or stops reading. At most one waits to be sent.
+/// The stream ends if this node lacks a majority, so that the client reconnects to another one.
 async fn tell(
     web: &Web,
     headers: &HeaderMap,
@@ -172,6 +182,12 @@ async fn tell(
                     text.push_str("event: snapshot\ndata: {}\n\n");
                 }
                 write_events(&mut text, &page).ok()?;
+                if page.stalled {
+                    let message =
+                        "some key lacks a majority on this node; reconnect to another one";
+                    next = Err(ErrorBody::new(ErrorCode::Unavailable, message).into());
+                    continue;
+                }
                 request.cursor = page.cursor;
                 if !page.digests.is_empty() {
                     request.digests = std::mem::replace(&mut last_digests, page.digests);
@@ -189,13 +205,15 @@ async fn tell(
                 request.digests.clear();
                 last_digests.clear();
             }
-            Err(error) if error.is_passing() && !web.host.is_draining() => {
+            Err(error)
+                if error.is_passing() && !error.is_unavailable() && !web.host.is_draining() =>
+            {
                 text.push_str(": waiting\n\n");
                 tokio::time::sleep(PAUSE).await;
             }
             Err(error) => {
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
-                return send(&mut sender, text).await;
+                return send(&mut sender, web.host.buffers.hold(text.into())).await;
             }
         }
         send(

@@ -270,7 +270,7 @@ fn cluster(api: &mut Api) {
         "repair",
         "Shows how far the replicas agree",
     )
-    .json::<SyncView<'_>>(200, "As `quorate cluster wait-converged`");
+    .json::<SyncView<'_>>(200, "Whether all replicas are equal at this moment");
     api.add(
         "get",
         "/v1/explain/{bucket}/{key}",

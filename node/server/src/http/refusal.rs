@@ -62,6 +62,10 @@ impl HttpError {
         self.status == StatusCode::GONE
     }
 
+    pub(super) fn is_unavailable(&self) -> bool {
+        self.json["error"]["code"] == "unavailable"
+    }
+
     pub(super) fn is_conflict(&self) -> bool {
         self.status == StatusCode::CONFLICT
     }

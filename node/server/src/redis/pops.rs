@@ -90,7 +90,7 @@ impl RedisSession {
                 .lines
                 .join(&database.bucket, key, name.starts_with("bz"))
                 .ok_or_else(too_many)?;
-            places.push(place.ready(&front.keys, false));
+            places.push(place.ready(&front.keys, &front.standing, false));
         }
         let mut over = pin!(async {
             match wait {
@@ -115,7 +115,7 @@ impl RedisSession {
                 Some(reply) => return Ok(reply),
                 None => false,
             };
-            places.push(place.ready(&front.keys, is_stuck));
+            places.push(place.ready(&front.keys, &front.standing, is_stuck));
         }
     }
 }

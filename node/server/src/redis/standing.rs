@@ -18,7 +18,7 @@ use std::{
 };
 
 use quorate_redis::resp::Reply;
-use quorate_wire::{BucketInfo, Mode};
+use quorate_wire::BucketInfo;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     sync::watch,
@@ -96,15 +96,6 @@ pub(super) struct Standing {
     is_drained: watch::Sender<bool>,
 }
 
-const fn has_majority(service: Service) -> bool {
-    service.near_members < 2 * service.near_reached
-}
-
-/// True if a node that reaches no majority can still read or write the bucket.
-fn serves_in_minority(bucket: &BucketInfo, reached: usize) -> bool {
-    bucket.mode != Mode::Strong && usize::from(bucket.r.min(bucket.w)) <= reached
-}
-
 impl Standing {
     pub(super) fn new(
         host: Arc<Host>,
@@ -151,9 +142,6 @@ impl Standing {
 
     fn check_buckets(&self, service: Service, buckets: &[String]) -> Result<(), Reply> {
         let name = &self.host.name;
-        let serves = |bucket: &BucketInfo| {
-            buckets.contains(&bucket.name) && serves_in_minority(bucket, service.near_reached)
-        };
         Err(Reply::Error(match service.stage {
             ServiceStage::Starting => {
                 format!("LOADING {name} has just started and is not ready yet")
@@ -161,16 +149,28 @@ impl Standing {
             ServiceStage::Draining | ServiceStage::Drained => {
                 format!("LOADING {name} is drained or stops: use another node")
             }
-            ServiceStage::Ready
-                if has_majority(service) || self.host.known_buckets().iter().any(serves) =>
-            {
-                return Ok(());
-            }
-            ServiceStage::Ready => format!(
-                "CLUSTERDOWN {name} reaches only {} of {} nodes: use another node, or start the others",
-                service.near_reached, service.near_members
-            ),
+            ServiceStage::Ready => return self.check_quorum(buckets),
         }))
+    }
+
+    /// Fails if this node lacks the quorum in each of these buckets.
+    pub(super) fn check_quorum(&self, buckets: &[String]) -> Result<(), Reply> {
+        let Service {
+            members, reached, ..
+        } = self.host.service();
+        // The first command creates a missing bucket, which needs a majority of all members.
+        if self
+            .host
+            .has_quorum(buckets)
+            .unwrap_or(members < 2 * reached)
+        {
+            return Ok(());
+        }
+        Err(Reply::Error(format!(
+            "CLUSTERDOWN {} reaches only {reached} of {members} nodes, and has no quorum: use another \
+             node, or start the others",
+            self.host.name
+        )))
     }
 
     /// Follows the state of the node: tells the peers, and closes connections. Never returns.

@@ -17,7 +17,10 @@ use quorate_redis::{
 use quorate_wire::{ErrorCode, GetRequest, Request, Response, WaitRequest, Watched};
 use tokio::{sync::OwnedMutexGuard, time::sleep};
 
-use super::keys::{KeyQueues, unexpected};
+use super::{
+    keys::{KeyQueues, unexpected},
+    standing::Standing,
+};
 
 /// The most keys for which clients wait. The other half of the node's waiters is left to other interfaces.
 const LINES_MAX: usize = 8_192;
@@ -88,8 +91,13 @@ impl Place<'_> {
 
     /// Waits until this place is the first of its line, and the key has a value. It stays the first until it
     /// is dropped, also if a client of another node takes the value. With `is_stuck`, the value that ended
-    /// the last wait does not count.
-    pub(super) async fn ready(mut self, keys: &KeyQueues, is_stuck: bool) -> Result<Self, Reply> {
+    /// the last wait does not count. Fails if this node loses the bucket's quorum.
+    pub(super) async fn ready(
+        mut self,
+        keys: &KeyQueues,
+        standing: &Standing,
+        is_stuck: bool,
+    ) -> Result<Self, Reply> {
         if self.held.is_none() {
             self.held = Some(self.head.clone().lock_owned().await);
         }
@@ -117,7 +125,10 @@ impl Place<'_> {
                 Ok(Response::Got(got)) => unless = got.context,
                 Ok(Response::Unchanged) => {}
                 Ok(_) => return Err(unexpected()),
-                Err(error) if is_passing(error.code) => sleep(RETRY_AFTER).await,
+                Err(error) if is_passing(error.code) => {
+                    standing.check_quorum(std::slice::from_ref(&self.name.0))?;
+                    sleep(RETRY_AFTER).await;
+                }
                 Err(error) => return Err(reply_of(&error)),
             }
         }

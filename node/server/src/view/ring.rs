@@ -188,6 +188,8 @@ pub struct PlanView<'a> {
     moved_share: f64,
     minimum_share: f64,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    quorums: &'a [String],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
     site_losses: &'a [String],
     warnings: &'a [String],
     commit: &'a str,
@@ -231,6 +233,7 @@ impl<'a> PlanView<'a> {
             balance_after: fraction(plan.balance_after_ppm),
             moved_share: fraction(plan.moved_share_ppm),
             minimum_share: fraction(plan.minimum_share_ppm),
+            quorums: &plan.quorums,
             site_losses: &plan.site_losses,
             warnings: &plan.warnings,
             commit: &plan.commit,

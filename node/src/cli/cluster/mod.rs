@@ -40,7 +40,7 @@ pub(crate) enum HealthCommand {
     /// Show the state of every node.
     #[command(after_help = examples(&["cluster status", "cluster status --watch"]))]
     Status(status::StatusArgs),
-    /// Wait until no hints are left and all replicas agree.
+    /// Wait until no hints are left and all earlier writes are on all their replicas.
     #[command(after_help = examples(&["cluster wait-converged --timeout 5m"]))]
     WaitConverged,
     /// Ask whether nodes may stop now.

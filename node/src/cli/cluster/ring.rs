@@ -206,6 +206,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
         fraction(plan.balance_after_ppm),
         fraction(plan.balance_before_ppm),
     ));
+    lines.extend(plan.quorums.iter().cloned());
     lines.extend(plan.site_losses.iter().cloned());
     lines.extend(plan.warnings.iter().map(|text| format!("warning  {text}")));
     lines.push(format!(

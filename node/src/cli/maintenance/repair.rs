@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_server::view::{self, cluster::SyncView};
-use quorate_wire::{ErrorCode, PairStatus, RepairReport};
+use quorate_wire::{ConvergenceWait, ErrorCode, PairStatus, RepairReport};
 
 use crate::cli::{
     failure::Failure,
@@ -149,16 +149,23 @@ pub(crate) async fn wait_converged(
     timeout: Option<Duration>,
     out: &mut Out,
 ) -> Result<(), Failure> {
-    let until = Instant::now() + timeout.unwrap_or(WAIT_CONVERGED);
+    let began = Instant::now();
+    let until = began + timeout.unwrap_or(WAIT_CONVERGED);
     let mut told = WaitNotes::default();
+    let mut wait = ConvergenceWait::default();
     loop {
-        let mut reply = ask(client, None, false).await;
+        let sent = began.elapsed();
+        let mut reply = ask(client, None, wait.wants_repair()).await;
+        if wait.wants_repair() && reply.is_err() {
+            // Only an administrator may start a repair. Others wait for the periodic comparisons.
+            reply = ask(client, None, false).await;
+        }
         if let Ok(reply) = &mut reply
-            && reply.converged
-            && let Ok(Some(node)) = rebuilding(client).await
+            && wait.is_over(reply, sent, began.elapsed())
         {
-            reply.converged = false;
-            reply.reasons = vec![format!("{node} is rebuilding")];
+            let node = rebuilding(client).await.ok().flatten();
+            reply.converged = node.is_none();
+            reply.reasons = Vec::from_iter(node.map(|node| format!("{node} is rebuilding")));
         }
         let now = Instant::now();
         match reply {

@@ -65,9 +65,7 @@ impl World {
     /// that a node may have followed since the request `began`.
     fn is_strong_answer_owed(&self, node: usize, key: &Bytes, began: u64) -> bool {
         let options = &self.options;
-        let is_prompt = options.delivers_in_time()
-            && options.strong.late == 0
-            && options.sites.delay < 20_000_000;
+        let is_prompt = options.delivers_in_time() && options.strong.late == 0;
         // A node outside the ring becomes known through the member list, which one peer a second receives.
         let is_member = self
             .rings

@@ -118,7 +118,7 @@ impl WriteOp {
             }
         }
         // Once W is reached, only PW can be lacking, and no fallback helps with that.
-        if self.has_reached(&self.quorum.with(self.write.threshold.without_primaries())) {
+        if self.has_reached(&self.quorum.without_primaries()) {
             return;
         }
         for node in silent {

@@ -116,6 +116,7 @@ function staged(view, { staged }, plan) {
         ),
       ),
     ),
+    ...(plan.quorums ?? []).map((text) => el("p", { class: "muted" }, text)),
     ...(plan.site_losses ?? []).map((text) => el("p", { class: "muted" }, text)),
     ...plan.warnings.map((text) => el("p", { class: "warn" }, `! ${text}`)),
     el("p", { class: "next" }, "Apply ", command(plan.commit)),

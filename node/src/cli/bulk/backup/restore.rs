@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use quorate_client::{Client, tools};
 use quorate_core::{
     cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name},
-    quorum::rescale,
+    quorum::QuorumSettings,
 };
 use quorate_ring::Ring;
 use quorate_server::view::{self, data::BucketKeyView};
@@ -549,17 +549,13 @@ impl Replicas {
         }
     }
 
-    /// Returns the options that create the bucket. A quorum that was a majority stays one.
+    /// Returns the options that create the bucket. Its quorums are scaled as in a change of n.
     fn options(&self, backup: &BucketInfo) -> BucketOptions {
-        let mut options = options(backup);
-        for quorum in [
-            &mut options.r,
-            &mut options.w,
-            &mut options.pr,
-            &mut options.pw,
-        ] {
-            *quorum = quorum.map(|quorum| rescale(quorum, backup.n, self.n));
-        }
+        let mut scaled = backup.clone();
+        QuorumSettings::of(backup)
+            .scaled(self.n)
+            .apply_to(&mut scaled);
+        let options = options(&scaled);
         BucketOptions {
             n: Some(self.n).filter(|_| self.placement.is_none() && self.instead.is_none()),
             placement: self.placement.clone(),

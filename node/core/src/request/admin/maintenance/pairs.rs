@@ -2,12 +2,13 @@
 //!
 //! Each node reports for itself; a silent node counts as not synchronised. The Merkle root hashes
 //! of two nodes are taken at slightly different moments, so they may differ during writes although
-//! nothing is wrong.
+//! nothing is wrong. `quorate_wire::ConvergenceWait` draws a conclusion from several replies.
 
 use std::collections::BTreeMap;
 
 use quorate_ring::{NodeId, Placement};
 use quorate_wire::{MaintenanceReply, PairStatus, RepairReport, Response};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     message::{
@@ -82,7 +83,15 @@ impl Question for RepairStatus {
     }
 
     fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, Roots>) {
-        let mut reply = RepairReport::default();
+        let is_settled = |roots: &Roots| roots.ready && roots.hints == 0;
+        let pairs = found.values().flat_map(|roots| &roots.pairs);
+        let roots: Vec<u8> = pairs.flat_map(|pair| pair.root.to_le_bytes()).collect();
+        let mut reply = RepairReport {
+            settled: found.len() == asked.len() && found.values().all(is_settled),
+            epoch: cx.cluster.config.epoch.get(),
+            digest: xxh3_64(&roots),
+            ..RepairReport::default()
+        };
         for node in asked {
             let name = cx.cluster.name(*node);
             let Some(roots) = found.get(node) else {

@@ -1,0 +1,112 @@
+//! Decides from a series of repair reports when all earlier writes are on all their replicas.
+//!
+//! Under load, the Merkle roots of all pairs are never equal at the same moment. So the wait first lets the
+//! hints be delivered, and then goes through *rounds*. A round ends when each pair is equal, or has agreed in
+//! a comparison that began during the round. Each replica then has what its partners had before the round.
+
+use std::time::Duration;
+
+use crate::maintenance::{PairStatus, RepairReport};
+
+/// A replica has only some partners in another site. They pass its writes on in the second round.
+const ROUNDS: u8 = 2;
+
+#[derive(Clone, Copy, Debug)]
+struct Round {
+    number: u8,
+    began: Duration,
+    epoch: u64,
+}
+
+/// One wait for the writes that were acknowledged before its first request.
+#[derive(Debug, Default)]
+pub struct ConvergenceWait {
+    round: Option<Round>,
+    wants_repair: bool,
+    last_digest: u64,
+}
+
+impl ConvergenceWait {
+    /// True if the next request should start a repair. Else a round waits for the periodic comparisons.
+    #[must_use]
+    pub const fn wants_repair(&self) -> bool {
+        self.wants_repair
+    }
+
+    /// Takes the next report, and returns true if the wait is over. `sent` and `received` are the times of
+    /// the request and of its answer, on one monotonic clock. Pause before the next request.
+    pub fn is_over(&mut self, report: &RepairReport, sent: Duration, received: Duration) -> bool {
+        self.wants_repair = false;
+        let is_written_to =
+            std::mem::replace(&mut self.last_digest, report.digest) != report.digest;
+        if report.converged || !report.settled {
+            return report.converged;
+        }
+        let mut number = 1;
+        // Another ring has other pairs, so the rounds begin again.
+        if let Some(round) = self.round.filter(|round| round.epoch == report.epoch) {
+            let age = sent.saturating_sub(round.began);
+            let is_recent = |ms_ago| Duration::from_millis(ms_ago) < age;
+            let has_agreed =
+                |pair: &PairStatus| pair.equal || pair.agreed_ms_ago.is_some_and(is_recent);
+            if !report.pairs.iter().all(has_agreed) {
+                return false;
+            }
+            if round.number == ROUNDS {
+                // Only writes explain roots that still differ.
+                return is_written_to;
+            }
+            number += round.number;
+        }
+        self.round = Some(Round {
+            number,
+            began: received,
+            epoch: report.epoch,
+        });
+        self.wants_repair = true;
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the second at which a wait ends. It gets a report each second, in which one pair differs, and
+    /// has just agreed, unless `change` says otherwise.
+    fn end(change: impl Fn(u64, &mut RepairReport)) -> Option<u64> {
+        let mut wait = ConvergenceWait::default();
+        (0..20).find(|second| {
+            let pair = PairStatus {
+                agreed_ms_ago: Some(500),
+                ..PairStatus::default()
+            };
+            let mut report = RepairReport {
+                settled: true,
+                digest: *second,
+                pairs: vec![pair],
+                ..RepairReport::default()
+            };
+            change(*second, &mut report);
+            let now = Duration::from_secs(*second);
+            wait.is_over(&report, now, now)
+        })
+    }
+
+    #[test]
+    fn a_wait_ends_with_equal_roots_or_two_rounds_after_the_last_hint_and_ring_change() {
+        assert_eq!(end(|_, report| report.converged = true), Some(0));
+        assert_eq!(end(|_, _| {}), Some(2));
+        assert_eq!(end(|second, report| report.settled = second >= 5), Some(7));
+        assert_eq!(end(|second, report| report.epoch = second.min(5)), Some(7));
+    }
+
+    #[test]
+    fn an_old_comparison_and_a_difference_without_writes_end_no_wait() {
+        assert_eq!(
+            end(|second, report| report.pairs[0].agreed_ms_ago = Some(second * 1_000)),
+            None
+        );
+        assert_eq!(end(|_, report| report.digest = 1), None);
+    }
+}
