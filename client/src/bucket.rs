@@ -184,7 +184,9 @@ impl Bucket {
     ///
     /// ```no_run
     /// # async fn example(orders: quorate_client::Bucket) -> quorate_client::Result<()> {
-    /// let newest = orders.items("anna").reverse().limit(20).page().await?;
+    /// use futures_util::TryStreamExt;
+    ///
+    /// let newest: Vec<_> = orders.items("anna").reverse().limit(20).stream().try_collect().await?;
     /// let deleted = orders.items("anna").to("2025").delete().await?;
     /// # Ok(())
     /// # }

@@ -79,7 +79,7 @@
 //! }
 //! client.add("tags", "post1", "rust").send().await?;
 //! client.bucket("likes").increment("post1", 1).send().await?;
-//! let in_oslo = client.find("users", "by-city").eq("Oslo").limit(20).page().await?;
+//! let in_oslo = client.find("users", "by-city").eq("Oslo").count().await?;
 //! # Ok(())
 //! # }
 //! ```

@@ -1,9 +1,13 @@
 //! The work for a collection follows what is asked or what differs, not the size of the collection.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_core::runtime::event::Mark;
 use quorate_sim::{Options, oracle::merkle, story::Story};
-use quorate_wire::{QueryReply, QueryRequest, Range, Request, Response, Source};
+use quorate_wire::{
+    QueryReply, QueryRequest, Range, Request, Response, Source, WaitRequest, Watched,
+};
 
 const ITEMS: u32 = 600;
 const CHUNK: usize = 16;
@@ -28,9 +32,8 @@ fn in_order(story: &Story) -> Vec<u32> {
     items
 }
 
-/// Returns the first page of the collection, and how many rows its owners have sent for it.
-fn page(story: &mut Story, reverse: bool, limit: u32) -> (QueryReply, usize) {
-    let request = Request::Query(QueryRequest {
+fn query(story: &Story, reverse: bool, limit: u32) -> QueryRequest {
+    QueryRequest {
         bucket: story.world.options.bucket().to_owned(),
         source: Source::Items(story.world.workload.name(0).key),
         range: Range::default(),
@@ -39,7 +42,12 @@ fn page(story: &mut Story, reverse: bool, limit: u32) -> (QueryReply, usize) {
         limit,
         r: None,
         timeout_ms: 5_000,
-    });
+    }
+}
+
+/// Returns the first page of the collection, and how many rows its owners have sent for it.
+fn page(story: &mut Story, reverse: bool, limit: u32) -> (QueryReply, usize) {
+    let request = Request::Query(query(story, reverse, limit));
     let before = story.world.queries.rows;
     let answer = story.ask(story.owner(0, 0), request, 5_000);
     let Some(Response::Found(page)) = answer else {
@@ -105,6 +113,61 @@ fn an_owner_that_lacks_items_does_not_carry_a_page_past_them() {
         .iter()
         .map(|item| story.world.workload.name(*item).sort);
     assert!(page.items.into_iter().map(|item| item.sort).eq(sorts));
+}
+
+/// Returns a collection whose first item is followed by deleted ones only, which fill many pages.
+fn with_a_worked_off_queue(mut options: Options) -> Story {
+    options.limits.query_records_max = 20;
+    options.limits.tombstone_age = Duration::from_hours(1);
+    let mut story = with_a_collection(options);
+    let owner = story.owner(0, 0);
+    for item in in_order(&story).into_iter().skip(1) {
+        let seen = story.get(owner, item, 2).seen();
+        story.delete(owner, item, seen);
+    }
+    story
+}
+
+/// Waits for a change of the first two items, for half of `timeout_ms`. `None` if there is none.
+fn changed(story: &mut Story, seen: &QueryReply, timeout_ms: u32) -> Option<QueryReply> {
+    let request = Request::Wait(Box::new(WaitRequest {
+        watched: Watched::Items {
+            query: query(story, false, 2),
+            unless: seen.digest,
+        },
+        wait_ms: timeout_ms / 2,
+        timeout_ms,
+    }));
+    match story.ask(story.owner(0, 0), request, 9_000) {
+        Some(Response::Found(page)) => Some(page),
+        Some(Response::Unchanged) => None,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn a_waiter_sees_an_item_behind_many_pages_of_deleted_ones() {
+    let mut story = with_a_worked_off_queue(Options::calm(7));
+    let (short, _) = page(&mut story, false, 2);
+    assert!(short.items.len() == 1 && short.cursor.is_some());
+    assert_eq!(changed(&mut story, &short, 2_000), None);
+    let late = in_order(&story)[500];
+    story.put(story.owner(0, 1), late, None);
+    let full = changed(&mut story, &short, 2_000).expect("an item has come");
+    assert_eq!(full.items[0].sort, short.items[0].sort);
+    assert_eq!(full.items[1].sort, story.world.workload.name(late).sort);
+    assert_eq!(full.examined, 501);
+    assert_eq!(changed(&mut story, &full, 2_000), None);
+}
+
+#[test]
+fn a_waiter_that_has_no_time_for_all_deleted_items_gets_a_cursor() {
+    let mut options = Options::calm(8);
+    options.disk.read_mean = 10_000_000;
+    let mut story = with_a_worked_off_queue(options);
+    let (short, _) = page(&mut story, false, 2);
+    let part = changed(&mut story, &short, 600).expect("the rest is unknown");
+    assert!(part.cursor.is_some() && short.examined < part.examined);
 }
 
 /// Takes an item from one of its owners, and waits until it is back. `watch` looks ten times a second.

@@ -13,4 +13,5 @@ pub mod overlap;
 pub mod queries;
 pub mod redis;
 pub mod strong;
+pub mod terms;
 pub mod workload;

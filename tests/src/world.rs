@@ -293,7 +293,8 @@ impl World {
             options,
         };
         world.network.set_distances(&world.options.sites);
-        world.history.has_terms = world.options.data.indexed;
+        let data = &world.options.data;
+        world.history.term_kind = data.indexed.then_some(data.term_kind);
         world.trace.line(0, format_args!("{:?}", world.options));
         for node in 0..world.processes.len() {
             world.start(node);

@@ -182,7 +182,10 @@ export class Client {
     }
   }
 
-  /** Waits until a page of items differs from the one whose `tag` is `unless`; without it, for any item. */
+  /**
+   * Waits until a page of items differs from the one whose `tag` is `unless`; without it, for any item.
+   * If the node cannot pass all deleted items within the timeout, the page is short and has a cursor.
+   */
   async waitItems(
     bucket: string,
     key: T.Bytes,
@@ -299,8 +302,8 @@ function read(bucket: string, key: T.Bytes, { sort, r, pr, sites }: T.GetOptions
   return { method: "GET", path: pathOf("/kv", bucket, key), query: { sort, r, pr, sites }, expect: "found" };
 }
 
-function range(path: string, { eq, prefix, from, to, reverse, r }: T.FindOptions): Call {
-  return { method: "GET", path, query: { eq, prefix, from, to, reverse, r }, expect: "items" };
+function range(path: string, { eq, prefix, from, to, skipped, reverse, r }: T.FindOptions): Call {
+  return { method: "GET", path, query: { eq, prefix, from, to, skipped, reverse, r }, expect: "items" };
 }
 
 function waiting(call: Call, tag: string | undefined): Call {

@@ -99,11 +99,16 @@ export interface RangeOptions extends ListOptions {
 }
 
 export interface FindOptions extends Omit<RangeOptions, "prefix" | "from" | "to"> {
-  /** The exact term. */
+  /** The exact term. Give a number with more than 15 digits as a string, because JavaScript rounds it. */
   eq?: Bytes | number;
   prefix?: Bytes;
   from?: Bytes | number;
   to?: Bytes | number;
+  /**
+   * Finds, instead of a range, the keys that other queries may miss: a value is no JSON or has over 256 KiB,
+   * or its field has another type or over 64 elements.
+   */
+  skipped?: boolean;
 }
 
 export interface FeedOptions extends CallOptions {

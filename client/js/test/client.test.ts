@@ -140,6 +140,8 @@ describe("a client", { timeout: 300_000 }, () => {
     assert.deepEqual(await found("email", { eq: "" }), []);
     assert.deepEqual(await found("age", { from: 5 }), ["ben", "anna"]);
     await assert.rejects(found("email", { eq: undefined }), InvalidError);
+    await db.put("users", "dora", JSON.stringify({ age: "10" }));
+    assert.deepEqual(await found("age", { skipped: true }), ["dora"]);
     await db.dropIndex("users", "age");
     await assert.rejects(found("age", { eq: 9 }), { name: "NotFoundError", code: "unknown_index" });
     await db.dropBucket("users");

@@ -111,6 +111,8 @@ def test_buckets_and_indexes(db: Client) -> None:
         db.put("people", name, json.dumps({"age": age}))
     assert [hit.key for hit in db.find("people", "by-age", 10)] == ["ben"]
     assert [hit.key for hit in db.find("people", "by-age", start=0, stop=18)] == ["anna", "ben"]
+    db.put("people", "dora", json.dumps({"age": "10"}))
+    assert [hit.key for hit in db.find("people", "by-age", skipped=True)] == ["dora"]
     db.drop_index("people", "by-age")
     with pytest.raises(NotFound, match="by-age"):
         list(db.find("people", "by-age", 10))

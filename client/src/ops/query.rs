@@ -80,7 +80,7 @@ pub struct ItemPage {
     pub items: Vec<Item>,
     /// The cursor for the next page. The query has ended only when this is `None`.
     pub next: Option<Cursor>,
-    /// How many records the node looked at, deleted ones included: at most 10,000.
+    /// How many records the node looked at, deleted ones included: at most 10,000, unless it waited.
     pub examined: u32,
     digest: u64,
 }
@@ -144,6 +144,13 @@ impl Query {
         self
     }
 
+    /// Finds, instead of a range, the keys with a value that the index has skipped: it is no JSON or has over
+    /// 256 KiB, or its field has another type or over 64 elements. Other queries may miss these keys.
+    pub const fn skipped(mut self) -> Self {
+        self.request.range.skipped = true;
+        self
+    }
+
     /// Returns the items in descending order. That costs no more.
     pub const fn reverse(mut self) -> Self {
         self.request.reverse = true;
@@ -175,7 +182,8 @@ impl Query {
         self
     }
 
-    /// Fetches one page.
+    /// Fetches one page, which may be short or empty although more items follow. For the first `limit` items,
+    /// use [`next`](Self::next) or [`stream`](Self::stream).
     ///
     /// # Errors
     ///
@@ -190,6 +198,9 @@ impl Query {
 
     /// Fetches the page as soon as its items differ from those of `seen`, an earlier result of this query.
     /// Returns `None` if they have not within `wait`. Only collections can be waited for, not indexes.
+    ///
+    /// The node watches the first `limit` items, up to 1,000 or 1 MiB, however many deleted ones lie between.
+    /// If it cannot read that far within the timeout, it returns a shorter page with a cursor.
     ///
     /// # Errors
     ///
@@ -294,8 +305,11 @@ impl Query {
         Ok(count)
     }
 
-    /// Fetches the next page, and moves past it. `None` at the end.
+    /// Returns what `next` has left of its page, or else fetches the next one. `None` at the end.
     async fn next_page(&mut self) -> Result<Option<Vec<Item>>> {
+        if !self.fetched.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.fetched).into()));
+        }
         if self.limit == 0 {
             return Ok(None);
         }

@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{ErrorCode, Outcome, tools};
 use quorate_ring::{Placement, Token};
-use quorate_wire::{FeedReply, KeysReply, Request, Response};
+use quorate_wire::{FeedReply, FoundItem, KeysReply, QueryReply, Request, Response};
 
 use super::{
     LONG, handler, storing,
@@ -207,6 +207,29 @@ async fn a_slow_listing_goes_to_one_node_only() {
             .is_none()
     );
     assert_eq!(listings.load(Ordering::SeqCst), 1);
+}
+
+#[tokio::test]
+async fn a_query_passes_empty_pages_and_counts_what_it_has_fetched_already() {
+    let store = Store::default();
+    let cluster = Cluster::start(
+        1,
+        handler(move |_, request| {
+            let Request::Query(query) = request else {
+                return Reaction::Answer(store.answer(request));
+            };
+            let mut page = QueryReply::default();
+            if query.cursor.is_empty() {
+                page.cursor = Some("behind deleted items".into());
+            } else {
+                page.items = vec![FoundItem::default(); 3];
+            }
+            Reaction::Answer(Response::Found(page))
+        }),
+    );
+    let mut items = cluster.client(LONG).await.items("b", "k");
+    items.next().await.unwrap().unwrap();
+    assert_eq!(items.count().await.unwrap(), 2);
 }
 
 #[tokio::test]

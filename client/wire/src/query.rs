@@ -58,6 +58,10 @@ pub struct Range {
     /// The upper bound, excluded, whatever the direction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub to: Option<Bytes>,
+    /// Of an index, instead of any other condition: the keys with a value that it has skipped, whole or in
+    /// part. Other queries may miss these keys.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skipped: bool,
 }
 
 /// One page of a query. It may be empty although more follows.

@@ -299,7 +299,8 @@ pub enum Watched {
         /// The context of an earlier answer. Without one, the caller has seen no value.
         unless: Option<Bytes>,
     },
-    /// One page of a collection.
+    /// One page of a collection: its first `limit` items or 1 MiB, however many deleted ones lie between.
+    /// If time is too short to read that far, the answer is a shorter page with a cursor.
     Items {
         /// The read.
         query: QueryRequest,

@@ -243,15 +243,17 @@ fn values_that_have_expired_since_replace_nothing() {
     dev.ok(&["put", "default", "session", "old", "--ttl", "1s"]);
     dev.ok(&["backup", "b"]);
     sleep(Duration::from_millis(1_500)); // The ttl passes.
+    let dry = dev.ok(&["restore", "b", "--as", "again", "--dry-run"]).json;
+    assert_eq!(
+        [&dry["buckets"][0]["added"], &dry["buckets"][0]["expired"]],
+        [0, 1]
+    );
     dev.ok(&["put", "default", "session", "new"]);
     let restored = dev.ok(&["restore", "b", "--replace"]).json;
     assert_eq!(restored["buckets"][0]["expired"], 1);
     let said = dev.plain(&["restore", "b", "--merge"]).output().unwrap();
     let said = String::from_utf8(said.stdout).unwrap();
-    assert!(
-        said.contains("ok  1 keys have expired; every other"),
-        "{said}"
-    );
+    assert!(said.contains("nothing was restored: all 1 keys"), "{said}");
     assert_eq!(
         dev.ok(&["import", "default", "b/default.1.jsonl.gz"]).json["expired"],
         1

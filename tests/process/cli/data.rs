@@ -1,7 +1,7 @@
 //! Collections, counters and indexes on the command line, in imports and in backups.
 
 use quorate_harness::{Dev, ended, words};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 /// Runs a command that prints lines of JSON, and returns them.
 fn lines(dev: &Dev, line: &str) -> Vec<Value> {
@@ -123,6 +123,37 @@ fn an_index_is_right_through_a_ring_change_and_a_lost_disk() {
 
     dev.ok(&words("index drop orders by-total"));
     dev.refused(2, "unknown_index", &words("find orders by-total 1"));
+}
+
+#[test]
+fn an_index_shows_what_it_has_skipped_until_the_column_is_imported_as_numbers() {
+    let dev = Dev::start();
+    let import = |options: &str| {
+        let line = format!("import default - --format csv {options}");
+        let table =
+            b"id,card\nanna,89490200001234567891\nbert,89490200001234567892\ncleo,\ndora,lost\n";
+        ended(&dev.feed(&words(&line), table)).json
+    };
+    let keys = |line| {
+        lines(&dev, line)
+            .into_iter()
+            .map(|hit| hit["key"].clone())
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(import("--key id")["failed"], 0);
+    dev.ok(&words("index create default by-card /card --number"));
+    let built = dev.ok(&words("index wait default by-card")).json;
+    assert_eq!(built["skipped"], json!({ "count": 4, "exact": true }));
+    let found = dev.plain(&words("find default by-card")).output().unwrap();
+    assert!(found.stdout.is_empty());
+    assert!(String::from_utf8_lossy(&found.stderr).contains("--skipped"));
+
+    assert_eq!(import("--key id --number card")["errors"][0]["line"], 5);
+    assert_eq!(keys("find default by-card 89490200001234567891"), ["anna"]);
+    assert_eq!(keys("find default by-card --from 0"), ["anna", "bert"]);
+    assert_eq!(keys("find default by-card --skipped"), ["dora"]);
+    let listed = dev.ok(&words("index list default")).json;
+    assert_eq!(listed["indexes"][0]["skipped"]["count"], 1);
 }
 
 #[test]

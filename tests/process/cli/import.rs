@@ -46,6 +46,31 @@ fn files_that_only_look_like_keys_and_values_are_refused() {
     for (args, input, why) in [
         (&["default"][..], &snapshot[..], "Redis"),
         (&["default", "--format=tsv"], snapshot, "Redis"),
+        (
+            &["default"],
+            b"REDIS0011\xfa\x08aof-base\xc0\x01\0\x01k\x01v\xff\0\0\0\0\0\0\0\0",
+            "append-only",
+        ),
+        (
+            &["default", "--format=tsv"],
+            b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$3\r\na\tb\r\n",
+            "append-only",
+        ),
+        (
+            &["default"],
+            b"file a.aof.1.base.rdb seq 1 type b\n",
+            "append-only",
+        ),
+        (
+            &["default", "--key=id", "--number=n"],
+            b"{\"id\":1}\n",
+            "--number",
+        ),
+        (
+            &["default", "--key=id", "--number=n"],
+            b"id\tcity\n7\tOslo\n",
+            "no column",
+        ),
         (&["default"], b"PK\x03\x04\0\tx\n", "not text"),
         (&["default"], b"id\tcity\n7\tOslo\n", "--key"),
     ] {

@@ -135,7 +135,9 @@ fn the_story_of_two_sites_is_true() {
 
 #[test]
 fn the_recipes_for_modelling_data_work() {
-    act_on(&Dev::start(), &story(DATA, "Five recipes"));
+    let dev = Dev::start();
+    act_on(&dev, &story(DATA, "A queue"));
+    act_on(&dev, &story(DATA, "Five recipes"));
 }
 
 /// Stops the processes that a failed test has left running, when it is dropped.

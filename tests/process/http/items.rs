@@ -54,12 +54,63 @@ fn items_are_written_paged_and_found() {
         web.get("/index/chat/none?eq=bo", &[]).code(),
         "unknown_index"
     );
+    let skipped = web.get("/index/chat/by-author?skipped=true", &[]).json();
+    assert_eq!(skipped["items"].as_array().unwrap().len(), 1);
+    assert_eq!(skipped["items"][0]["sort"], "b");
+    assert_eq!(
+        web.get("/index/chat/by-author?eq=%ff", &[]).json()["items"],
+        json!([])
+    );
+    for refused in [
+        "/index/chat/by-author?skipped=true&eq=bo",
+        "/items/chat/room?skipped=true",
+    ] {
+        assert_eq!(web.get(refused, &[]).status, 400);
+    }
     assert_eq!(web.delete("/kv/chat/room?sort=a", &[]).status, 200);
     assert_eq!(
         web.get("/index/chat/by-author", &[]).json()["items"],
         json!([])
     );
     assert_eq!(web.put("/kv/default/k?sort=a", b"v", &[]).status, 400);
+}
+
+/// The worker of "A queue" in `data.md`. Each job sorts before all that came earlier.
+#[test]
+fn a_worker_gets_every_job_of_a_queue_in_whatever_order_they_arrive() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create jobs --sorted --mode strong"));
+    let producer = HttpClient::of(&dev, 1);
+    let worker = HttpClient::of(&dev, 2);
+    let jobs: Vec<_> = (10..30).map(|number| number.to_string()).collect();
+    let mut done = Vec::new();
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for job in jobs.iter().rev() {
+                assert_eq!(
+                    producer
+                        .put(&format!("/kv/jobs/mail?sort={job}"), b"job", &[])
+                        .status,
+                    200
+                );
+            }
+        });
+        while done.len() < jobs.len() {
+            let page = worker.get("/items/jobs/mail?wait=60s", &[]).json();
+            for item in page["items"].as_array().unwrap() {
+                let job = item["sort"].as_str().unwrap();
+                done.push(job.to_owned());
+                assert_eq!(
+                    worker
+                        .delete(&format!("/kv/jobs/mail?sort={job}"), &[])
+                        .status,
+                    200
+                );
+            }
+        }
+    });
+    done.sort();
+    assert_eq!(done, jobs);
 }
 
 #[test]

@@ -13,11 +13,11 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::versions::{Dot, RECENT_MIN, SEEN_MAX, Stamp};
-use quorate_wire::Condition;
+use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    clients::callers::CallerId,
+    clients::{callers::CallerId, terms},
     oracle::{retries::RECOGNISED, session::Established},
 };
 
@@ -193,13 +193,10 @@ pub struct History {
     pub collected_ops: BTreeSet<OpIndex>,
     /// The operations by their ids.
     pub named: BTreeMap<u128, OpIndex>,
-    /// True if values are JSON with the terms of an index.
-    pub has_terms: bool,
+    /// If set, values are JSON with terms of this kind.
+    pub term_kind: Option<TermKind>,
     search: u32,
 }
-
-/// The terms of values, in ascending order. Some are prefixes of others.
-pub const TERMS: [&str; 7] = ["", "a", "a\0", "a\0b", "ab", "b", "é"];
 
 impl History {
     /// Returns an empty history for this many keys.
@@ -223,13 +220,10 @@ impl History {
         let index = OpIndex(index);
         op.value = (!op.delete).then(|| value(index, op.value_bytes));
         if let Some(value) = &mut op.value
+            && let Some(kind) = self.term_kind
             && !self.terms(index, op.value_bytes).is_empty()
         {
-            let terms = self
-                .terms(index, op.value_bytes)
-                .join("\",\"")
-                .replace('\0', "\\u0000");
-            let json = format!(r#"{{"op":{},"terms":["{terms}"]}}"#, index.0);
+            let json = terms::json(kind, index.0, &self.terms(index, op.value_bytes));
             *value = format!("{json:0$}", op.value_bytes).into();
             op.value_bytes = value.len();
         }
@@ -242,13 +236,11 @@ impl History {
     pub fn terms(&self, index: OpIndex, bytes: usize) -> Vec<&'static str> {
         let hash = xxh3_64_with_seed(&index.0.to_le_bytes(), 1).to_le_bytes();
         let count = [1, 1, 1, 1, 2, 3, 0][usize::from(hash[0]) % 7];
-        let term = |byte: &u8| TERMS[usize::from(*byte) % TERMS.len()];
-        let is_indexed = self.has_terms && bytes < 10_000;
-        hash[1..]
-            .iter()
-            .take(if is_indexed { count } else { 0 })
-            .map(term)
-            .collect()
+        let Some(all) = self.term_kind.filter(|_| bytes < 10_000).map(terms::all) else {
+            return Vec::new();
+        };
+        let term = |byte: &u8| all[usize::from(*byte) % all.len()];
+        hash[1..].iter().take(count).map(term).collect()
     }
 
     /// Returns the operation with this number.

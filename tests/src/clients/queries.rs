@@ -4,12 +4,13 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use quorate_wire::{
-    BucketChange, IndexInfo, QueryReply, QueryRequest, Range, Request, Response, Source,
+    BucketChange, IndexInfo, QueryReply, QueryRequest, Range, Request, Response, Source, TermKind,
+    WaitRequest, Watched,
 };
 
 use crate::{
     clients::{
-        history::TERMS,
+        terms,
         workload::{Call, Heard, R_DEFAULT},
     },
     oracle::{
@@ -86,6 +87,7 @@ impl World {
             let index = IndexInfo {
                 name: INDEX.to_owned(),
                 pointer: "/terms".to_owned(),
+                kind: data.term_kind,
                 ..IndexInfo::default()
             };
             let change = if has_index {
@@ -98,7 +100,7 @@ impl World {
         let of_index = data.collections == 0 || has_index && self.queries.rng.chance(500_000);
         let mut request = self.some_query(of_index);
         request.r = *self.queries.rng.pick(&[None, None, None, Some(1), Some(3)]);
-        self.send_query(request);
+        self.send_query(request, None);
         let pause = 1 + self.queries.rng.exponential(INTERVAL);
         self.queue.plan(self.now + pause, Event::Query);
     }
@@ -113,21 +115,24 @@ impl World {
         let name = |rng: &mut Rng| {
             workload.name(u32::try_from(rng.index(keys)).expect("a run has few keys"))
         };
-        let mut bounds = [(); 2].map(|()| {
-            if of_index {
-                Bytes::from(*rng.pick(&TERMS))
-            } else {
-                name(rng).sort
-            }
-        });
-        bounds.sort();
+        let kind = self.options.data.term_kind;
+        let bounds = if of_index {
+            let all = terms::all(kind);
+            let mut ranks = [(); 2].map(|()| rng.index(all.len()));
+            ranks.sort_unstable();
+            ranks.map(|rank| Bytes::from(all[rank]))
+        } else {
+            let mut sorts = [(); 2].map(|()| name(rng).sort);
+            sorts.sort();
+            sorts
+        };
         let [low, high] = bounds.map(Some);
-        let range = match rng.below(6) {
+        let range = match rng.below(7) {
             0 => Range {
                 eq: high,
                 ..Range::default()
             },
-            1 => Range {
+            1 if !of_index || kind == TermKind::Text => Range {
                 prefix: high.map(|high| high.slice(..high.len().min(1 + rng.index(2)))),
                 ..Range::default()
             },
@@ -138,6 +143,10 @@ impl World {
             },
             3 => Range {
                 to: high,
+                ..Range::default()
+            },
+            4 => Range {
+                skipped: of_index,
                 ..Range::default()
             },
             _ => Range::default(),
@@ -158,7 +167,8 @@ impl World {
         }
     }
 
-    fn send_query(&mut self, request: QueryRequest) {
+    /// Asks for a page. With one that the client has `seen`, waits until the page differs.
+    fn send_query(&mut self, request: QueryRequest, seen: Option<&QueryReply>) {
         let (keys, r) = (
             (0..).take(self.options.workload.keys),
             request.r.unwrap_or(R_DEFAULT),
@@ -169,18 +179,28 @@ impl World {
         let call = Call::Query(Rc::new(Asked {
             request: request.clone(),
             reads,
+            seen: seen.cloned(),
         }));
         let (target, budget) = (
             self.queries.rng.index(self.processes.len()),
             u64::from(request.timeout_ms) * 1_000_000,
         );
-        let attempt = self
-            .workload
-            .attempt(0, target, budget, call, Request::Query(request));
+        let request = match seen {
+            None => Request::Query(request),
+            Some(page) => Request::Wait(Box::new(WaitRequest {
+                wait_ms: 100,
+                timeout_ms: request.timeout_ms,
+                watched: Watched::Items {
+                    query: request,
+                    unless: page.digest,
+                },
+            })),
+        };
+        let attempt = self.workload.attempt(0, target, budget, call, request);
         self.send_request(attempt);
     }
 
-    /// Lets a client that has received a page ask some node for the next one, or stop.
+    /// Lets a client that has received a page ask some node for the next one, wait for a change, or stop.
     pub(crate) fn query_heard(&mut self, asked: &Asked, heard: &Heard) {
         let Heard::Answer(response, _) = heard else {
             return;
@@ -189,15 +209,21 @@ impl World {
             return;
         };
         self.queries.last = Some(page.clone());
-        if let Some(cursor) = page
+        let may_wait = self.faulty && matches!(asked.request.source, Source::Items(_));
+        if may_wait && self.queries.rng.chance(250_000) {
+            self.send_query(asked.request.clone(), Some(page));
+        } else if let Some(cursor) = page
             .cursor
             .clone()
             .filter(|_| self.faulty && self.queries.rng.chance(700_000))
         {
-            self.send_query(QueryRequest {
-                cursor,
-                ..asked.request.clone()
-            });
+            self.send_query(
+                QueryRequest {
+                    cursor,
+                    ..asked.request.clone()
+                },
+                None,
+            );
         }
     }
 
@@ -205,12 +231,20 @@ impl World {
     /// and remove all stale entries.
     pub(crate) fn query_everything(&mut self) -> Ruling {
         if self.options.data.collections > 0 {
-            self.query_all(false)?;
+            self.query_all(false, Range::default())?;
         }
         let (mut fewest, mut idle) = (usize::MAX, 0);
         while self.options.data.indexed && self.broken.is_none() {
             if self.index_id().is_some() {
-                self.query_all(true)?;
+                for skipped in [false, true] {
+                    self.query_all(
+                        true,
+                        Range {
+                            skipped,
+                            ..Range::default()
+                        },
+                    )?;
+                }
             }
             self.run_until(self.now + SECOND / 2);
             let mut surplus = self.surplus_entries();
@@ -228,10 +262,10 @@ impl World {
         Ok(())
     }
 
-    fn query_all(&mut self, of_index: bool) -> Result<(), Broken> {
+    fn query_all(&mut self, of_index: bool, range: Range) -> Result<(), Broken> {
         let r = Some(self.options.replicas);
         let mut request = QueryRequest {
-            range: Range::default(),
+            range,
             limit: 50,
             r,
             ..self.some_query(of_index)
@@ -239,7 +273,7 @@ impl World {
         let mut failures = 0;
         while self.broken.is_none() {
             self.queries.last = None;
-            self.send_query(request.clone());
+            self.send_query(request.clone(), None);
             let limit = self.now + 2 * SECOND;
             while self.queries.last.is_none() && self.now < limit && self.broken.is_none() {
                 self.run_until(self.now + SECOND / 200);

@@ -1,5 +1,7 @@
 //! Draws whether the clients of a run use collections, indexes, counters, sets and feeds.
 
+use quorate_wire::TermKind;
+
 use super::Options;
 use crate::world::rng::Rng;
 
@@ -11,6 +13,8 @@ pub struct DataOptions {
     pub collections: usize,
     /// True if values are JSON, and an operator creates and drops an index on them.
     pub indexed: bool,
+    /// What that index holds.
+    pub term_kind: TermKind,
     /// True if further clients use counters and sets.
     pub counters: bool,
     /// If not zero, the buckets have feeds whose logs are kept for this many milliseconds, and consumers.
@@ -30,6 +34,8 @@ impl Options {
             counters: rng.chance(350_000),
             ..DataOptions::default()
         };
+        self.data.term_kind =
+            *Rng::new(self.seed, 0x7e63).pick(&[TermKind::Text, TermKind::Number]);
         let limits = &mut self.limits;
         limits.query_step_max = *rng.pick(&[1, 4, 16, limits.query_step_max]);
         limits.query_records_max = *rng.pick(&[4, 30, limits.query_records_max]);

@@ -1,5 +1,6 @@
 //! Indexes. On disk, a built index has at least the entries of all stored values, and in the end no others.
 //! An answer has no false hit, and no miss of a value that a quorum read must return.
+//! The same holds for the values that the index has skipped.
 
 use std::collections::BTreeSet;
 
@@ -12,11 +13,14 @@ use quorate_wire::{Name, QueryReply};
 
 use super::{
     Broken, Ruling, excuse_if,
-    pages::{Asked, is_wanted},
+    pages::Asked,
     session::{MOOT, Read},
 };
 use crate::{
-    clients::history::{OpIndex, Reuse, place},
+    clients::{
+        history::{OpIndex, Reuse, place},
+        terms,
+    },
     world::World,
 };
 
@@ -47,17 +51,28 @@ impl World {
             .terms(op, written.value_bytes)
             .into_iter()
             .filter(|_| !written.delete);
-        terms.map(move |term| (term, index::entry(id, term.as_bytes(), record)))
+        terms.map(move |term| {
+            let encoded = index::term(self.options.data.term_kind, term.as_bytes());
+            let encoded = encoded.expect("the terms of a run are of its kind");
+            (term, index::entry(id, &encoded, record))
+        })
+    }
+
+    /// Returns the entry that marks a key's value as skipped, if it needs one.
+    fn skipped_entry(&self, id: u64, key: u32, value: Option<&Bytes>) -> Option<Bytes> {
+        let record = &self.layout.record_keys[place(key)];
+        terms::is_skipped(value?).then(|| index::entry(id, index::SKIPPED, record))
     }
 
     /// Returns the entries that the records on a disk need. The operations say which terms they have.
     fn needed_entries(&self, node: usize, id: u64) -> BTreeSet<Bytes> {
         let mut needed = BTreeSet::new();
-        for record in (0..)
+        for (key, record) in (0..)
             .take(self.options.workload.keys)
-            .filter_map(|key| self.record(node, key))
+            .filter_map(|key| Some((key, self.record(node, key)?)))
         {
             for (_, version) in record.container.siblings() {
+                needed.extend(self.skipped_entry(id, key, version.value.as_ref()));
                 let op = self.history.find_number(version.op.id);
                 let op = op.filter(|op| {
                     version.value.is_some() && version.value == self.history.op(*op).value
@@ -108,10 +123,20 @@ impl World {
 
     /// Returns the places of an operation's terms in the range of a query.
     fn places(&self, asked: &Asked, op: OpIndex) -> impl Iterator<Item = Bytes> {
-        let wanted = self
-            .entries(0, op)
-            .filter(|(term, _)| is_wanted(&asked.request.range, term.as_bytes()));
-        wanted.map(|(_, entry)| entry.slice(size_of::<u64>()..))
+        let range = &asked.request.range;
+        let written = self.history.op(op);
+        let wanted = if range.skipped {
+            Vec::from_iter(self.skipped_entry(0, written.key, written.value.as_ref()))
+        } else {
+            let kind = self.options.data.term_kind;
+            let wanted = self
+                .entries(0, op)
+                .filter(|(term, _)| terms::is_wanted(kind, range, term));
+            wanted.map(|(_, entry)| entry).collect()
+        };
+        wanted
+            .into_iter()
+            .map(|entry| entry.slice(size_of::<u64>()..))
     }
 
     /// Checks a page of an index.

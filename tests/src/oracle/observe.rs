@@ -319,6 +319,7 @@ impl World {
             (Call::Query(asked), Response::Found(page)) => {
                 self.check_found(asked, page).map(|()| None)
             }
+            (Call::Query(asked), Response::Unchanged) => self.check_unchanged(asked).map(|()| None),
             (Call::Feed(polled), Response::Changes(page)) => {
                 self.check_changes(polled, page).map(|()| None)
             }

@@ -1,5 +1,5 @@
 //! Pages: a page has the items of its range in strict order, within its limits. Each item is a read for the
-//! other oracles, and so is each gap between them.
+//! other oracles, and so is each gap between them. A waiter that hears of no change has read its gaps again.
 //!
 //! The work follows the result: an owner sends at most one step of rows, and at most one chunk of keys.
 
@@ -18,6 +18,8 @@ use crate::world::World;
 
 const PROMISE: &str = "pages (P1, P3)";
 const WORK: &str = "work (P7)";
+/// A page is full with this many bytes.
+const PAGE_BYTES: usize = 1 << 20;
 
 /// The request for one page.
 #[derive(Debug)]
@@ -26,10 +28,12 @@ pub struct Asked {
     pub request: QueryRequest,
     /// For each key: what a read had to see when the request was sent.
     pub reads: Rc<[Read]>,
+    /// The page that the client has, if it waits for another.
+    pub seen: Option<QueryReply>,
 }
 
-/// True if a sort key or term meets all conditions of a range.
-pub(crate) fn is_wanted(range: &Range, bytes: &[u8]) -> bool {
+/// True if a sort key meets all conditions of a range.
+fn is_wanted(range: &Range, bytes: &[u8]) -> bool {
     range.eq.as_ref().is_none_or(|eq| eq == bytes)
         && range
             .prefix
@@ -84,7 +88,8 @@ impl World {
             .is_some_and(|end| !asked.is_ahead(end));
         if is_stuck
             || page.items.len() > request.limit as usize
-            || page.examined as usize > self.options.limits.query_records_max
+            || asked.seen.is_none()
+                && page.examined as usize > self.options.limits.query_records_max
         {
             return broken("the page is too long, or its cursor does not move".to_owned());
         }
@@ -116,6 +121,36 @@ impl World {
         }
         if !is_ordered || shown != page.items.len() {
             return broken("items are out of order, or out of the range".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Checks that no item is missing from the page that a waiter keeps. Unless that page is full, the
+    /// answer is about the whole range.
+    pub(crate) fn check_unchanged(&self, asked: &Asked) -> Ruling {
+        let request = &asked.request;
+        let (Some(seen), Source::Items(key)) = (&asked.seen, &request.source) else {
+            let detail = format!("{request:?} did not wait, and got no page");
+            return Err(Broken::new(PROMISE, self.now, detail));
+        };
+        let is_full = seen.items.len() == request.limit as usize
+            || seen.items.iter().map(FoundItem::bytes).sum::<usize>() >= PAGE_BYTES;
+        let last = seen.items.last().filter(|_| is_full);
+        for read in asked.reads.iter() {
+            let name = self.workload.name(read.key);
+            let is_gap = name.key == key
+                && is_wanted(&request.range, &name.sort)
+                && asked.is_ahead(&name.sort)
+                && last.is_none_or(|last| asked.precedes(&name.sort, &last.sort))
+                && seen.items.iter().all(|item| item.sort != name.sort);
+            if is_gap {
+                listing::left_out(
+                    &self.history,
+                    &self.session,
+                    &self.as_answered(read),
+                    self.now,
+                )?;
+            }
         }
         Ok(())
     }

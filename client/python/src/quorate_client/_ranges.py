@@ -42,12 +42,19 @@ def find(
     prefix: Data | None = None,
     start: Data | float | None = None,
     stop: Data | float | None = None,
+    skipped: bool = False,
     reverse: bool = False,
     limit: int | None = None,
     r: int | None = None,
 ) -> Stream[Got]:
-    """Yields the keys whose indexed field is `term`, or is in the range. `stop` is excluded."""
+    """Yields the keys whose indexed field is `term`, or is in the range. `stop` is excluded.
+
+    Numbers are compared exactly; give one that a float would round as `int` or `str`. With `skipped`, yields
+    instead the keys that such a query may miss: a value is no JSON or has over 256 KiB, or its field has
+    another type or over 64 elements.
+    """
     query = {"eq": term, "prefix": prefix, "from": start, "to": stop, "reverse": reverse, "r": r}
+    query["skipped"] = skipped
     return _pages(cluster, Request("GET", path("/index", bucket, index), query), limit, got_of)
 
 

@@ -6,12 +6,17 @@
 //!
 //! With a small R, reads also succeed on a node that is cut off. Its waiters end with `unavailable` and not
 //! with "unchanged", so that their callers ask another node.
+//!
+//! A page that has ended early, among deleted items, says nothing about the items behind them. The waiter
+//! reads on, and compares only a page that is full or reaches the end of its range.
 
 use std::time::Duration;
 
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, ErrorCode, Response, Source, Version, WaitRequest, Watched};
+use quorate_wire::{
+    ErrorBody, ErrorCode, QueryReply, Response, Source, Version, WaitRequest, Watched,
+};
 
 use super::page::end_of_waiting;
 use crate::{
@@ -19,7 +24,10 @@ use crate::{
         Class, Message,
         feed::{FeedMessage, Interest},
     },
-    query::{get, page::QueryOp},
+    query::{
+        get,
+        page::{QueryOp, is_short},
+    },
     quorum::{Nodes, Threshold},
     replica::OpKey,
     request::validate::{invalid, locate, open},
@@ -62,6 +70,10 @@ pub(crate) struct WaitOp {
     step: WaitStep,
     /// False for a conditional read, which needs only its R.
     waits: bool,
+    /// How many records this round's read of a page has examined.
+    examined: u32,
+    /// After this instant, that read does not go on behind a short page.
+    enough: Instant,
     until: Instant,
     deadline: Instant,
 }
@@ -105,6 +117,8 @@ impl WaitOp {
             earliest: cx.now.mono,
             step: WaitStep::Reading,
             waits: request.wait_ms > 0,
+            examined: 0,
+            enough: deadline,
             deadline,
         };
         op.listen(cx);
@@ -163,6 +177,13 @@ impl WaitOp {
             return self.wait();
         }
         self.step = WaitStep::Reading;
+        self.examined = 0;
+        self.enough = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
+        self.spawn_read(cx, None, spawn)
+    }
+
+    /// Starts the read, or the rest of it after a `short` page.
+    fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>, spawn: &mut Spawned) -> Flow {
         let origin = Origin::Query {
             query: self.key,
             number: 0,
@@ -172,8 +193,11 @@ impl WaitOp {
             Watched::Key { get, .. } => get::begin(cx, origin, get, self.deadline),
             Watched::Items { query, .. } => {
                 let key = cx.out.op_key();
-                QueryOp::start(cx, key, origin, query, self.deadline)
-                    .map(|op| (key, Box::new(op) as Box<dyn Operation>))
+                let op = match short {
+                    Some(page) => QueryOp::resume(cx, key, origin, query, page, self.deadline),
+                    None => QueryOp::start(cx, key, origin, query, self.deadline),
+                };
+                op.map(|op| (key, Box::new(op) as Box<dyn Operation>))
             }
         };
         match read {
@@ -206,6 +230,21 @@ impl WaitOp {
             }
         };
         is_same.then(|| got.siblings.iter().collect())
+    }
+
+    fn take_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply, spawn: &mut Spawned) -> Flow {
+        self.examined = self.examined.saturating_add(page.examined);
+        page.examined = self.examined;
+        let is_part =
+            matches!(&self.watched, Watched::Items { query, .. } if is_short(query, &page));
+        if !is_part {
+            self.take_answer(cx, Response::Found(page))
+        } else if cx.now.mono < self.enough {
+            self.spawn_read(cx, Some(page), spawn)
+        } else {
+            // Nobody knows whether the rest has changed. The cursor tells the caller so.
+            self.end(cx, Response::Found(page))
+        }
     }
 
     fn take_answer(&mut self, cx: &mut Cx<'_>, answer: Response) -> Flow {
@@ -286,6 +325,9 @@ impl Operation for WaitOp {
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
         if let Notice::Answered(_, answer) = notice {
+            if let Response::Found(page) = *answer {
+                return self.take_page(cx, page, spawn);
+            }
             self.take_answer(cx, *answer)
         } else if let Notice::Feed(from, round, answer) = notice {
             match (round == self.round, answer == FeedMessage::Rang) {

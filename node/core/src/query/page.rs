@@ -126,6 +126,27 @@ impl QueryOp {
         Ok(op)
     }
 
+    /// Starts to fill up a page of a collection that [is short](is_short), from its cursor on.
+    pub(crate) fn resume(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        origin: Origin,
+        request: &QueryRequest,
+        short: QueryReply,
+        deadline: Instant,
+    ) -> Result<Self, ErrorBody> {
+        let rest = QueryRequest {
+            cursor: short.cursor.unwrap_or_default(),
+            ..request.clone()
+        };
+        let mut op = Self::start(cx, key, origin, &rest, deadline)?;
+        op.page_bytes = short.items.iter().map(FoundItem::bytes).sum();
+        op.page.items = short.items;
+        op.page.digest = short.digest;
+        cx.hold(&mut op.origin, op.page_bytes)?;
+        Ok(op)
+    }
+
     /// Asks enough owners for the next rows: of an index, all of them.
     fn begin_step(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
         self.step.0 += 1;
@@ -524,6 +545,13 @@ impl QueryOp {
 fn digest_of(item: &FoundItem) -> u64 {
     let dots = || listed_digest(item.siblings.iter().map(|version| &version.dot));
     xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots))
+}
+
+/// True if a page has room for more items, and its range may have more.
+pub(crate) fn is_short(request: &QueryRequest, page: &QueryReply) -> bool {
+    page.cursor.is_some()
+        && page.items.len() < request.limit as usize
+        && page.items.iter().map(FoundItem::bytes).sum::<usize>() < PAGE_BYTES
 }
 
 fn bytes_of(got: &GetReply) -> usize {

@@ -94,6 +94,11 @@ impl Plan {
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
         let (source, index, wanted) = match &request.source {
             Source::Items(_) if !bucket.info.sorted => return Err(not_sorted(&bucket)),
+            Source::Items(_) if request.range.skipped => {
+                return Err(invalid(
+                    "skipped is for an index; a collection skips nothing",
+                ));
+            }
             Source::Items(key) => {
                 let (_, collection) = locate(cx, &request.bucket, key, &[])?;
                 let read = |bound: &Bytes| check_sort_key(bound).map(|()| bound.clone());
@@ -243,18 +248,38 @@ pub(super) enum Verdict {
 
 fn terms(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody> {
     let name = &index.name;
+    let skipped = Bytes::from_static(index::SKIPPED);
+    if range.skipped {
+        if [&range.eq, &range.prefix, &range.from, &range.to]
+            .into_iter()
+            .any(Option::is_some)
+        {
+            return Err(invalid(
+                "skipped values have no term; leave out eq, prefix, from and to",
+            ));
+        }
+        return Ok(Interval {
+            low: skipped,
+            high: None,
+        });
+    }
     if index.kind == TermKind::Number && range.prefix.is_some() {
         return Err(invalid(format!(
             "index {name:?} has numbers, which have no prefix; use from and to"
         )));
     }
-    Interval::of(range, |bound| {
+    let Interval { low, high } = Interval::of(range, |bound| {
         let term = index::term(index.kind, bound).map(Bytes::from);
         term.ok_or_else(|| {
             invalid(format!(
                 "index {name:?} has numbers; ask for one, such as 42 or -0.5"
             ))
         })
+    })?;
+    // No range reaches the entries of skipped values.
+    Ok(Interval {
+        low: low.min(skipped.clone()),
+        high: high.into_iter().chain([skipped]).min(),
     })
 }
 

@@ -5,6 +5,8 @@
 //! find it. A replica may stop its answer early, at a limit of records or bytes. Only the keys
 //! before the earliest such stop are used, because beyond it there may be no quorum.
 //!
+//! A page ends at its limit, at its time, or after many deleted and expired keys. So it may be empty.
+//!
 //! A damaged copy does not count towards the quorum. A key with too few sound copies is listed
 //! without a digest: only a read can tell whether it exists, and a backup must not miss it.
 
@@ -61,6 +63,8 @@ pub(crate) struct ScanOp {
     /// The distinct read quorums of the partitions that the listing is currently reading.
     quorums: BTreeSet<Quorum>,
     found: Vec<KeyItem>,
+    /// How many deleted and expired keys the page has passed.
+    dead: usize,
     again: Instant,
     /// The instant after which the page is returned even if it is not full.
     enough: Instant,
@@ -121,6 +125,7 @@ impl ScanOp {
             asked: BTreeSet::new(),
             quorums: BTreeSet::new(),
             found: Vec::new(),
+            dead: 0,
             again: deadline,
             enough: cx.now.mono + deadline.since(cx.now.mono) / 4 * 3,
             deadline,
@@ -175,7 +180,8 @@ impl ScanOp {
                 last: self.last,
                 after: self.after.clone(),
                 prefix: self.prefix.clone(),
-                limit: u32::try_from(self.limit).unwrap_or(u32::MAX),
+                // More dead keys are likely to follow those so far, so the steps grow with them.
+                limit: u32::try_from(self.limit + self.dead).unwrap_or(u32::MAX),
             });
             // The local node is asked by a message too, so that all scans go through the store.
             cx.out.send(node, Class::Data, message);
@@ -223,14 +229,17 @@ impl ScanOp {
         let mut last = end;
         let done = last.is_none();
         for (position, merged) in merged {
-            if self.found.len() >= self.limit {
+            if self.is_full(cx) {
                 let end = self.after.clone();
                 return self.end(cx, end);
             }
-            self.found.extend(self.item(cx, &position, &merged));
+            match self.item(cx, &position, &merged) {
+                Some(item) => self.found.push(item),
+                None => self.dead += 1,
+            }
             self.after = Some(position);
         }
-        if self.found.len() >= self.limit {
+        if self.is_full(cx) {
             let end = self.after.clone();
             return self.end(cx, end);
         }
@@ -254,6 +263,10 @@ impl ScanOp {
             );
         }
         self.ask_anew(cx)
+    }
+
+    fn is_full(&self, cx: &Cx<'_>) -> bool {
+        self.found.len() >= self.limit || self.dead >= cx.limits.query_records_max
     }
 
     /// Returns the entry of a key in the page. None if the key certainly has no value.

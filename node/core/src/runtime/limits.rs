@@ -46,7 +46,8 @@ pub struct Limits {
     /// Bytes that a replica reads for one answer to a listing. A few large values take as long as
     /// many small ones.
     pub listing_bytes_max: usize,
-    /// Records that a query examines for one page. Then it returns a cursor, even with no item.
+    /// Records that a query examines for one page, and deleted or expired keys that a listing passes. Then
+    /// it returns a cursor, even with no item.
     pub query_records_max: usize,
     /// Records that a query asks of an owner at once.
     pub query_step_max: usize,

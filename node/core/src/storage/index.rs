@@ -7,6 +7,9 @@
 //! A zero in a term is written as `0 ff`, so entries are ordered by term, and then as their records are.
 //! Entries are local to their node: they are never sent, hashed, hinted or backed up.
 //!
+//! A value that the index cannot hold whole gets the term [`SKIPPED`]. So an ordinary query counts and shows
+//! such values, with all its promises.
+//!
 //! The one invariant: once a node has built an index, it has *at least* the entries of all values that it
 //! stores. It may have more, because a query reads each record that an entry names.
 
@@ -14,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_wire::{IndexInfo, TermKind};
-use serde_json::{Number, value::RawValue};
+use serde_json::value::RawValue;
 
 use super::{
     command::{Table, Write},
@@ -23,12 +26,19 @@ use super::{
 };
 use crate::versions::Container;
 
-/// A value has at most this many terms in one index. Further elements of an array are not indexed.
+/// A value has at most this many terms in one index. Further elements of an array are skipped.
 pub const TERMS_MAX: usize = 64;
 /// An entry has at most this many bytes of its term. Queries compare the whole term with the value.
 pub const TERM_BYTES_MAX: usize = 256;
-/// Larger values are not indexed.
+/// Larger values are skipped.
 pub const VALUE_BYTES_MAX: usize = 256 << 10;
+/// The term of skipped values. It lies above all others: neither UTF-8 nor a number begins with this byte.
+pub const SKIPPED: &[u8] = &[0xff];
+
+// The first byte of the term of a number.
+const NEGATIVE: u8 = 1;
+const ZERO: u8 = 2;
+const POSITIVE: u8 = 3;
 
 /// The key in [`Table::Meta`] of the ids of the indexes that this node has built.
 pub const META_BUILT_KEY: &[u8] = b"indexes-built";
@@ -59,61 +69,97 @@ pub fn parse_built(value: &[u8]) -> BTreeSet<u64> {
 /// Checks a value. `None` if it is no JSON, or too large to be indexed. Only the way to an indexed field is
 /// parsed, so that a number out of range or half an emoji elsewhere does not hide the value.
 fn parse(value: &[u8]) -> Option<&RawValue> {
+    // The member of a set has nothing that an index could miss.
+    if value.is_empty() {
+        return Some(RawValue::NULL);
+    }
     serde_json::from_slice(Some(value).filter(|value| value.len() <= VALUE_BYTES_MAX)?).ok()
 }
 
 /// Returns the terms of a value, as bytes that are ordered like the terms.
 pub fn terms(index: &IndexInfo, value: &[u8]) -> Vec<Vec<u8>> {
-    parse(value).map_or_else(Vec::new, |json| terms_of(index, json).collect())
+    terms_of(index, parse(value))
 }
 
 fn elements(json: &RawValue) -> Option<Vec<&RawValue>> {
     serde_json::from_str(Some(json.get()).filter(|text| text.starts_with('['))?).ok()
 }
 
-/// Follows one step of a JSON pointer (RFC 6901).
-fn child<'a>(json: &'a RawValue, step: &str) -> Option<&'a RawValue> {
-    if let Some(elements) = elements(json) {
-        return elements.get(step.parse::<usize>().ok()?).copied();
-    }
-    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(json.get()).ok()?;
-    fields.remove(&step.replace("~1", "/").replace("~0", "~"))
+/// Returns the field that a JSON pointer (RFC 6901) names, as it is written. `None` if there is none.
+///
+/// # Errors
+///
+/// If an object on the way has a name that is not Unicode.
+pub fn field<'a>(json: &'a RawValue, pointer: &str) -> serde_json::Result<Option<&'a RawValue>> {
+    let mut steps = pointer.split('/').skip(1);
+    steps.try_fold(Some(json), |json, step| {
+        json.map_or(Ok(None), |json| child(json, step))
+    })
 }
 
-fn terms_of(index: &IndexInfo, json: &RawValue) -> impl Iterator<Item = Vec<u8>> {
-    let field = index.pointer.split('/').skip(1).try_fold(json, child);
-    let fields = field
+fn child<'a>(json: &'a RawValue, step: &str) -> serde_json::Result<Option<&'a RawValue>> {
+    if !json.get().starts_with('{') {
+        return Ok(elements(json).and_then(|all| all.get(step.parse::<usize>().ok()?).copied()));
+    }
+    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
+    Ok(fields.remove(&step.replace("~1", "/").replace("~0", "~")))
+}
+
+/// A field that is missing or null has no term, and does not count as skipped.
+fn terms_of(index: &IndexInfo, json: Option<&RawValue>) -> Vec<Vec<u8>> {
+    let Some(Ok(field)) = json.map(|json| field(json, &index.pointer)) else {
+        return vec![SKIPPED.into()];
+    };
+    let mut fields = field
         .and_then(elements)
         .unwrap_or_else(|| Vec::from_iter(field));
-    let term = |field: &RawValue| match index.kind {
+    fields.retain(|field| field.get() != "null");
+    let term = |field: &&RawValue| match index.kind {
         TermKind::Text => Some(serde_json::from_str::<String>(field.get()).ok()?.into()),
-        TermKind::Number => term(TermKind::Number, field.get().as_bytes()),
+        TermKind::Number => number_term(field),
     };
-    fields.into_iter().filter_map(term).take(TERMS_MAX)
+    let mut terms: Vec<_> = fields.iter().filter_map(term).take(TERMS_MAX).collect();
+    if terms.len() < fields.len() {
+        terms.push(SKIPPED.into());
+    }
+    terms
 }
 
 /// Returns the term for a bound of a query. `None` if an index of numbers is given something else.
 pub fn term(kind: TermKind, bound: &[u8]) -> Option<Vec<u8>> {
     match kind {
         TermKind::Text => Some(bound.into()),
-        TermKind::Number => number_term(&serde_json::from_slice(bound).ok()?),
+        TermKind::Number => number_term(serde_json::from_slice(bound).ok()?),
     }
 }
 
-/// Returns the nearest float, and then the distance of an integer from it. So integers of 64 bits stay
-/// distinct, and 5 equals 5.0.
-#[expect(
-    clippy::cast_possible_truncation,
-    reason = "the float is a whole number"
-)]
-fn number_term(number: &Number) -> Option<Vec<u8>> {
-    // Adding zero turns -0 into 0.
-    let nearest = number.as_f64()? + 0.0;
-    let rest = number.as_i128().map_or(0, |exact| exact - nearest as i128);
-    let bits = nearest.to_bits();
-    let ordered = if nearest < 0.0 { !bits } else { bits | 1 << 63 };
-    let rest = u16::try_from(rest + 0x8000).ok()?;
-    Some([&ordered.to_be_bytes()[..], &rest.to_be_bytes()].concat())
+/// Returns the sign, the decimal exponent and all significant digits. So no number is rounded, and 5 equals
+/// 5.0. `None` if this is no number, or its exponent has more than 32 bits.
+fn number_term(json: &RawValue) -> Option<Vec<u8>> {
+    let unsigned = json.get().trim_start_matches('-');
+    if !unsigned.starts_with(|first: char| first.is_ascii_digit()) {
+        return None;
+    }
+    let (mantissa, exponent) = unsigned.split_once(['e', 'E']).unwrap_or((unsigned, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = [whole, fraction].concat();
+    let digits = digits.trim_start_matches('0');
+    if digits.is_empty() {
+        return Some(vec![ZERO]);
+    }
+    let shift = i32::try_from(digits.len()).ok()? - i32::try_from(fraction.len()).ok()?;
+    let exponent = shift.checked_add(exponent.parse().ok()?)?;
+    let biased = exponent.abs_diff(i32::MIN).to_be_bytes();
+    let magnitude = biased
+        .into_iter()
+        .chain(digits.trim_end_matches('0').bytes());
+    Some(if json.get().starts_with('-') {
+        // The last byte puts -1.2 above -1.23.
+        let inverted = magnitude.map(|byte| !byte).chain([u8::MAX]);
+        [NEGATIVE].into_iter().chain(inverted).collect()
+    } else {
+        [POSITIVE].into_iter().chain(magnitude).collect()
+    })
 }
 
 /// Returns the beginning of all entries whose terms begin with `term`, or with as much of it as they keep.
@@ -156,10 +202,14 @@ pub fn entries(indexes: &[IndexInfo], key: &RecordKey, state: &Container) -> BTr
     let mut entries = BTreeSet::new();
     for json in state
         .siblings()
-        .filter_map(|(_, sibling)| parse(sibling.value.as_ref()?))
+        .filter_map(|(_, sibling)| sibling.value.as_deref().map(parse))
     {
         for index in indexes {
-            entries.extend(terms_of(index, json).map(|term| entry(index.id, &term, key)));
+            entries.extend(
+                terms_of(index, json)
+                    .iter()
+                    .map(|term| entry(index.id, term, key)),
+            );
         }
     }
     entries
@@ -193,8 +243,9 @@ mod tests {
 
     #[test]
     fn numbers_keep_their_order_and_their_last_digit() {
-        let ascending = "-1e300 -9223372036854775808 -9223372036854775807 -1.5 -1 0 1e-9 5 \
-                         9007199254740992 9007199254740993 18446744073709551615 1e20";
+        let ascending = "-1e400 -9223372036854775808 -9223372036854775807 -1.23 -1.2 -1 0 1e-400 0.1 \
+                         0.10000000000000000001 5 9007199254740992 9007199254740993.0 \
+                         89490200001234567891 89490200001234567892 1E+20";
         let terms: Vec<_> = ascending.split(' ').map(number).collect();
         assert!(terms.is_sorted_by(|a, b| a < b));
         assert_eq!((number("5.0"), number("-0.0")), (number("5"), number("0")));
@@ -202,26 +253,46 @@ mod tests {
     }
 
     #[test]
-    fn only_fitting_fields_give_terms() {
+    fn a_value_has_all_its_terms_or_counts_as_skipped() {
         let index = IndexInfo {
             pointer: "/a/b".into(),
             ..IndexInfo::default()
         };
         let of = |value: &str| terms(&index, value.as_bytes());
         assert_eq!(of(r#"{"a":{"b":"x"}}"#), [b"x"]);
-        assert_eq!(of(r#"{"a":{"b":["x",1,null,["z"],"y"]}}"#), [b"x", b"y"]);
-        for other in [
-            r#"{"a":{"b":1}}"#,
-            r#"{"a":1}"#,
-            "{",
-            "",
-            &"[".repeat(9_999),
-        ] {
-            assert!(of(other).is_empty(), "{other}");
+        assert_eq!(
+            of(r#"{"a":{"b":["x",1,null,["z"],"y"]}}"#),
+            [b"x", b"y", SKIPPED]
+        );
+        for absent in [r#"{"a":{"b":null}}"#, r#"{"a":{"b":[]}}"#, r#"{"a":1}"#, ""] {
+            assert!(of(absent).is_empty(), "{absent}");
         }
+        for unfit in [
+            r#"{"a":{"b":1}}"#,
+            r#"{"a":{"b":"\ud83d"}}"#,
+            r#"{"a":{"b":"x","\ud83d":1}}"#,
+            "{",
+            &"[".repeat(9_999),
+            &(" ".repeat(VALUE_BYTES_MAX) + "{}"),
+        ] {
+            assert_eq!(of(unfit), [SKIPPED], "{unfit}");
+        }
+        let array = |count| of(&format!(r#"{{"a":{{"b":{:?}}}}}"#, vec!["x"; count]));
+        assert_eq!(array(TERMS_MAX), [b"x"; TERMS_MAX]);
+        assert_eq!(array(TERMS_MAX + 6)[TERMS_MAX..], [SKIPPED]);
     }
 
     proptest! {
+        #[test]
+        fn numbers_compare_by_their_size_however_they_are_written(
+            pair in prop::array::uniform2((-120..120_i64, 0..4_u32)),
+        ) {
+            let sizes = pair.map(|(digits, exponent)| digits * 10_i64.pow(exponent));
+            let terms = pair.map(|(digits, exponent)| number(&format!("{digits}.0e{exponent}")));
+            prop_assert_eq!(terms[0].cmp(&terms[1]), sizes[0].cmp(&sizes[1]));
+            prop_assert_eq!(&terms[0], &number(&sizes[0].to_string()));
+        }
+
         #[test]
         fn entries_are_ordered_by_term_and_name_their_record(
             terms in prop::array::uniform2(vec(select(vec![0, 1, 255_u8]), 0..4)),
@@ -244,6 +315,6 @@ mod tests {
         let deep = "[".repeat(500) + &"]".repeat(500);
         let value =
             format!(r#" {{"bio":"\ud83d","n":1e400,"deep":{deep},"a/b":[0, ["x", 5, "y"]]}}"#);
-        assert_eq!(terms(&index, value.as_bytes()), [b"x", b"y"]);
+        assert_eq!(terms(&index, value.as_bytes()), [b"x", b"y", SKIPPED]);
     }
 }

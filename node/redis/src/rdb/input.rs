@@ -47,6 +47,9 @@ pub enum Damage {
     /// The input goes on after the checksum.
     #[error("more data follows its end, as in an append-only file")]
     Trailing,
+    /// The snapshot says that it is the first of the files of an append-only file.
+    #[error("it is only the base of an append-only file, and lacks the later writes")]
+    AppendOnlyBase,
     /// The input has failed.
     #[error("{0}")]
     Io(io::Error),

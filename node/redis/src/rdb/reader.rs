@@ -72,6 +72,7 @@ pub struct SnapshotReader<R> {
     /// The type of the last key's value, until the value has been read.
     unread: Option<u8>,
     is_verified: bool,
+    is_of_one_shard: bool,
 }
 
 impl<R: BufRead> SnapshotReader<R> {
@@ -89,6 +90,7 @@ impl<R: BufRead> SnapshotReader<R> {
             database: 0,
             unread: None,
             is_verified: false,
+            is_of_one_shard: false,
         })
     }
 
@@ -102,6 +104,11 @@ impl<R: BufRead> SnapshotReader<R> {
     /// Whether the snapshot has ended with a checksum that matches. A server may be set to write none.
     pub const fn is_verified(&self) -> bool {
         self.is_verified
+    }
+
+    /// Whether the entries so far show a node of a Redis Cluster. Redis before 7.4 leaves no such sign.
+    pub const fn is_of_one_shard(&self) -> bool {
+        self.is_of_one_shard
     }
 
     /// Passes the elements of the last key's value to `each`.
@@ -128,9 +135,19 @@ impl<R: BufRead> SnapshotReader<R> {
                 EXPIRY => expires_at_ms = Some(input.time_ms()?.unwrap_or(0)),
                 IDLE_TIME => input.skip_numbers(1)?,
                 DATABASE_SIZES => input.skip_numbers(2)?,
-                SLOT_SIZES => input.skip_numbers(3)?,
+                SLOT_SIZES => {
+                    self.is_of_one_shard = true;
+                    input.skip_numbers(3)?;
+                }
                 FREQUENCY => input.skip(1)?,
-                PROPERTY => drop((input.string()?, input.string()?)),
+                PROPERTY => {
+                    let name = input.string()?.unwrap_or_default();
+                    let value = input.string()?.unwrap_or_default();
+                    if name == "aof-base" && value != "0" {
+                        return Err(Damage::AppendOnlyBase);
+                    }
+                    self.is_of_one_shard |= name == "slot-info";
+                }
                 MODULE_DATA => break SnapshotEntry::ModuleData(skip_module(input)?),
                 FUNCTIONS => {
                     let code = input.string()?.unwrap_or_default();

@@ -394,3 +394,19 @@ proptest! {
         prop_assert_eq!(check(&changed).is_ok(), converted.is_ok());
     }
 }
+
+#[test]
+fn a_snapshot_that_has_only_a_part_of_the_data_is_recognised() {
+    let base = snapshot_of(&[b"\xfa\x08aof-base\xc0\x01"]);
+    assert!(matches!(check(&base), Err(Damage::AppendOnlyBase)));
+    for (entry, is_of_one_shard) in [
+        (&b"\xfa\x08aof-base\xc0\x00"[..], false),
+        (b"\xf4\x07\x01\x00", true),
+        (b"\xfa\x09slot-info\x057,1,0", true),
+    ] {
+        let snapshot = snapshot_of(&[entry]);
+        let mut reader = SnapshotReader::new(&snapshot[..]).unwrap();
+        assert_eq!(reader.next_entry().unwrap(), None);
+        assert_eq!(reader.is_of_one_shard(), is_of_one_shard);
+    }
+}

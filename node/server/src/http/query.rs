@@ -43,6 +43,9 @@ pub(super) struct Parameters {
     #[schemars(with = "String")]
     #[serde(rename = "to")]
     _to: IgnoredAny,
+    /// Of an index, instead of a range: true for the keys with a value that it has skipped.
+    #[schemars(with = "bool")]
+    skipped: String,
     /// True for descending order.
     #[schemars(with = "bool")]
     reverse: String,
@@ -96,7 +99,10 @@ async fn page(
     let query = QueryRequest {
         bucket,
         source: source.clone(),
-        range: range(request.uri())?,
+        range: range(
+            request.uri(),
+            parsed("skipped", &given.skipped)?.unwrap_or(false),
+        )?,
         reverse: parsed("reverse", &given.reverse)?.unwrap_or(false),
         cursor: cursor_of(&given.cursor)?,
         limit: parsed("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
@@ -148,7 +154,7 @@ async fn page(
     Ok(response)
 }
 
-fn range(uri: &axum::http::Uri) -> Result<Range, HttpError> {
+fn range(uri: &axum::http::Uri, skipped: bool) -> Result<Range, HttpError> {
     let (prefix, from, to) = (
         parameter(uri, "prefix")?,
         parameter(uri, "from")?,
@@ -162,6 +168,7 @@ fn range(uri: &axum::http::Uri) -> Result<Range, HttpError> {
         prefix: prefix.filter(given),
         from: from.filter(given),
         to: to.filter(given),
+        skipped,
     })
 }
 

@@ -22,6 +22,8 @@ pub(crate) enum BulkCommand {
         "import default default.jsonl",
         "import default users.jsonl --key id",
         "import orders orders.jsonl --key customer --sort date",
+        "import default dynamodb.json.gz --key /Item/id/S",
+        "import default cities.csv --key id --number latitude",
         "import default pairs.tsv --format tsv",
         "import redis dump.rdb",
         "import redis-3 dump.rdb --db 3",

@@ -1,9 +1,13 @@
 //! `quorate index`: creates, lists and drops secondary indexes, and waits for their builds.
 
-use std::time::{Duration, Instant};
+use std::{
+    fmt,
+    time::{Duration, Instant},
+};
 
+use futures_util::future::join_all;
 use quorate_client::Client;
-use quorate_wire::{ClusterStatus, ErrorCode, IndexInfo, TermKind};
+use quorate_wire::{ClusterStatus, ErrorCode, TermKind};
 use serde::Serialize;
 use serde_json::json;
 
@@ -19,6 +23,8 @@ use crate::cli::{
 };
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// No further page of skipped values is counted after this time.
+const COUNT_FOR: Duration = Duration::from_secs(3);
 
 /// Create, list and drop the secondary indexes of a bucket.
 #[derive(Debug, clap::Subcommand)]
@@ -39,7 +45,7 @@ pub(crate) enum IndexCommand {
         #[arg(long)]
         number: bool,
     },
-    /// Show the indexes of a bucket, and how far they are built.
+    /// Show the indexes of a bucket, how far they are built, and how many keys they have skipped.
     #[command(after_help = examples(&["index list users"]))]
     List {
         /// The bucket.
@@ -94,6 +100,49 @@ fn state(builders: &[Builder<'_>]) -> String {
     }
 }
 
+/// How many keys have a value that an index has skipped.
+#[derive(Clone, Copy, Default, Serialize)]
+struct SkippedKeys {
+    count: usize,
+    /// False if time or replicas were lacking, so that there may be more.
+    exact: bool,
+}
+
+impl SkippedKeys {
+    async fn of(client: &Client, bucket: &str, index: &str) -> Self {
+        let began = Instant::now();
+        let mut query = client.find(bucket, index).skipped();
+        let mut skipped = Self::default();
+        while !skipped.exact
+            && began.elapsed() < COUNT_FOR
+            && let Ok(page) = query.page().await
+        {
+            skipped.count += page.items.len();
+            match page.next {
+                Some(next) => query = query.after(&next),
+                None => skipped.exact = true,
+            }
+        }
+        skipped
+    }
+
+    fn advice(self, bucket: &str, index: &str) -> Option<String> {
+        let command = format!("{} find {bucket} {index} --skipped", program());
+        (self.count > 0)
+            .then(|| format!("{index} has skipped values of {self} keys; `{command}` shows them"))
+    }
+}
+
+impl fmt::Display for SkippedKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            count if self.exact => write!(f, "{count}"),
+            0 => f.write_str("unknown"),
+            count => write!(f, "at least {count}"),
+        }
+    }
+}
+
 impl IndexCommand {
     pub(super) async fn run(
         &self,
@@ -129,9 +178,14 @@ impl IndexCommand {
             Self::List { bucket } => list(client, bucket, out).await,
             Self::Wait { bucket, name } => {
                 wait(client, bucket, name, timeout).await?;
+                let skipped = SkippedKeys::of(client, bucket, name).await;
                 out.answer(
-                    json!({ "bucket": bucket, "name": name, "built": true }),
-                    || vec![format!("{name} is built")],
+                    json!({ "bucket": bucket, "name": name, "built": true, "skipped": skipped }),
+                    || {
+                        let mut lines = vec![format!("{name} is built")];
+                        lines.extend(skipped.advice(bucket, name));
+                        lines
+                    },
                 )
             }
             Self::Drop { bucket, name } => {
@@ -146,38 +200,41 @@ impl IndexCommand {
 }
 
 async fn list(client: &Client, bucket: &str, out: &mut Out) -> Result<(), Failure> {
-    let (indexes, status) = (
-        client.admin().bucket(bucket).await?.indexes,
-        client.admin().status().await?,
-    );
-    let shown = |IndexInfo {
-                     name,
-                     pointer,
-                     kind,
-                     ..
-                 }: &IndexInfo| {
-        let building = builders(&status, bucket, name);
-        let built = building.is_empty();
-        json!({ "name": name, "pointer": pointer, "kind": kind, "built": built, "building": building })
-    };
-    out.answer(
-        json!({ "bucket": bucket, "indexes": indexes.iter().map(shown).collect::<Vec<_>>() }),
-        || {
-            let rows = indexes.iter().map(|index| {
-                let state = state(&builders(&status, bucket, &index.name));
-                [
-                    index.name.clone(),
-                    index.pointer.clone(),
-                    index.kind.to_string(),
-                    state,
-                ]
-            });
-            table(
-                [Left("INDEX"), Left("FIELD"), Left("KIND"), Left("STATE")],
-                rows,
-            )
-        },
-    )
+    let indexes = client.admin().bucket(bucket).await?.indexes;
+    let status = client.admin().status().await?;
+    let counts = indexes
+        .iter()
+        .map(|index| SkippedKeys::of(client, bucket, &index.name));
+    let counted: Vec<_> = indexes.iter().zip(join_all(counts).await).collect();
+    let shown = counted.iter().map(|(index, skipped)| {
+        let building = builders(&status, bucket, &index.name);
+        json!({
+            "name": index.name, "pointer": index.pointer, "kind": index.kind,
+            "built": building.is_empty(), "building": building, "skipped": skipped,
+        })
+    });
+    let json = json!({ "bucket": bucket, "indexes": shown.collect::<Vec<_>>() });
+    out.answer(json, || {
+        let rows = counted.iter().map(|(index, skipped)| {
+            [
+                index.name.clone(),
+                index.pointer.clone(),
+                index.kind.to_string(),
+                skipped.to_string(),
+                state(&builders(&status, bucket, &index.name)),
+            ]
+        });
+        let mut lines = table(
+            ["INDEX", "FIELD", "KIND", "SKIPPED", "STATE"].map(Left),
+            rows,
+        );
+        lines.extend(
+            counted
+                .iter()
+                .filter_map(|(index, skipped)| skipped.advice(bucket, &index.name)),
+        );
+        lines
+    })
 }
 
 async fn wait(

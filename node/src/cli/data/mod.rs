@@ -86,6 +86,7 @@ pub(crate) enum DataCommand {
     #[command(after_help = examples(&[
         "find users by-city Oslo",
         "find users by-city --prefix O --limit 10",
+        "find users by-city --skipped",
     ]))]
     Find(FindArgs),
     /// Run a command while holding a lock in a strong bucket.
@@ -539,10 +540,10 @@ impl DeleteArgs {
             .delete(client, &self.target.bucket, &key, self.blind, out)
             .await?;
         // Who deletes the key of a collection often means all its items. Other buckets refuse this query.
-        let items = client.items(&self.target.bucket, &key.key).limit(1);
+        let mut items = client.items(&self.target.bucket, &key.key).limit(1);
         if key.sort.is_empty()
             && out.format() == OutputFormat::Table
-            && items.page().await.is_ok_and(|page| !page.items.is_empty())
+            && items.next().await.is_some_and(|item| item.is_ok())
         {
             note("the key still has items with sort keys; `items --delete` deletes them");
         }
@@ -716,6 +717,10 @@ impl KeysArgs {
             }
             let Some(next) = page.next else { break };
             keys = keys.after(&next);
+            if left == 0 && out.format() == OutputFormat::Table {
+                out.flush()?;
+                note("more keys may follow; a higher --limit shows them");
+            }
         }
         out.flush()?;
         still_exists(client, &bucket).await

@@ -81,6 +81,10 @@ pub(crate) struct FindArgs {
     /// The field's exact value. Without it and without bounds, all keys that have the field are found.
     #[arg(allow_negative_numbers = true)]
     value: Option<OsString>,
+    /// Find the keys that the index may miss: a value is no JSON or has over 256 KiB, or its field has
+    /// another type or over 64 elements.
+    #[arg(long, conflicts_with_all = ["value", "prefix", "from", "to"])]
+    skipped: bool,
     #[command(flatten)]
     query: QueryArgs,
 }
@@ -121,9 +125,24 @@ impl FindArgs {
         if let Some(value) = &self.value {
             query = query.eq(self.query.encoding.bytes(value)?);
         }
+        if self.skipped {
+            query = query.skipped();
+        }
         self.query
             .print(query, &Source::Index(self.index.clone()), out)
-            .await
+            .await?;
+        if !self.skipped && out.format() == OutputFormat::Table && self.has_skipped(client).await {
+            note("the index has skipped some values, so keys may be missing; --skipped shows them");
+        }
+        Ok(())
+    }
+
+    async fn has_skipped(&self, client: &Client) -> bool {
+        let mut query = client.find(&self.bucket, &self.index).skipped().limit(1);
+        if let Some(r) = self.query.r {
+            query = query.r(r);
+        }
+        query.next().await.is_some_and(|item| item.is_ok())
     }
 }
 

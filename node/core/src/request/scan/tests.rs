@@ -58,6 +58,22 @@ fn every_live_key_is_on_one_page() {
 }
 
 #[test]
+fn a_page_ends_among_many_deleted_keys_and_the_next_goes_on() {
+    let mut fixture = Fixture::new(1);
+    fixture.node.shared.cluster.limits.query_records_max = 3;
+    for number in 0..20 {
+        let key = format!("deleted-{number}");
+        let put = fixture.put(&key, |write| write.w = Some(1));
+        let seen = fixture.written(put).context.clone();
+        fixture.delete(&key, Some(seen));
+    }
+    let request = list(&mut fixture, Bytes::new());
+    let first = page(&fixture, request);
+    assert!(first.items.is_empty() && first.cursor.is_some());
+    pages_have_every_live_key(fixture);
+}
+
+#[test]
 fn an_answer_may_end_at_any_record() {
     let mut fixture = Fixture::new(1);
     fixture.node.shared.cluster.limits.listing_records_max = 1;

@@ -104,10 +104,11 @@ impl RestoreArgs {
         let goals = self.goals(client, &chain).await?;
         // Only some restores need their start time. `--replace` keeps values written after it. Writes to
         // last-write-wins buckets are backdated before it. Version numbers in strong buckets derive from it.
+        // A dry run tells by it which keys have expired.
         let is_timed = goals
             .iter()
             .any(|goal| goal.part.settings.mode != Mode::Siblings);
-        let start = if self.replace || (is_timed && !self.dry_run) {
+        let start = if self.replace || self.dry_run || is_timed {
             Some(RestoreStart::ask(client, began, retry_for).await?)
         } else {
             None
@@ -124,7 +125,7 @@ impl RestoreArgs {
             let restored = match apply {
                 Ok(apply) => tokio::select! {
                     biased;
-                    counts = self.restore(&chain, goal, apply, &tally, &mut sum) => counts,
+                    counts = Self::restore(&chain, goal, apply, start, &tally, &mut sum) => counts,
                     failure = self.stuck(client, &tally, keys), if retry_for.is_none() => Err(failure),
                 },
                 Err(failure) => Err(failure),
@@ -328,10 +329,10 @@ impl RestoreArgs {
     }
 
     async fn restore(
-        &self,
         chain: &BackupChain,
         goal: &Destination<'_>,
         apply: Option<Arc<RecordWriter>>,
+        start: Option<RestoreStart>,
         tally: &Arc<BulkTally>,
         sum: &mut BackupTotals,
     ) -> Result<RestoreCounts, Failure> {
@@ -356,7 +357,11 @@ impl RestoreArgs {
                 }
             };
             let Some(apply) = &apply else {
-                let outcome = check_limits(&planned, &record).map(|()| RecordResult::Added);
+                let outcome = if start.is_some_and(|start| record.has_expired(start.now_ms())) {
+                    Ok(RecordResult::Expired)
+                } else {
+                    check_limits(&planned, &record).map(|()| RecordResult::Added)
+                };
                 counts.take(Ok((record, outcome)), sum)?;
                 continue;
             };
@@ -423,7 +428,8 @@ impl RestoreArgs {
             }
             lines.extend(sum.lines());
             if exit == 0 && !self.dry_run {
-                lines.push(verdict(rows));
+                let whole = if self.bucket.is_empty() { "the backup" } else { "the chosen buckets" };
+                lines.push(verdict(rows, whole));
             }
             lines
         })?;
@@ -431,14 +437,19 @@ impl RestoreArgs {
     }
 }
 
-/// Returns the summary line that a restore without failures prints last.
-fn verdict(rows: &[(&str, RestoreCounts)]) -> String {
+/// Returns the summary line that a restore without failures prints last. `whole` names what it has read.
+fn verdict(rows: &[(&str, RestoreCounts)], whole: &str) -> String {
     let sum = |count: fn(&RestoreCounts) -> u64| {
         rows.iter().map(|(_, counts)| count(counts)).sum::<u64>()
     };
     let keys = match sum(|counts| counts.expired) {
-        0 => "every key of the backup is there".to_owned(),
-        expired => format!("{expired} keys have expired; every other key of the backup is there"),
+        0 => format!("every key of {whole} is there"),
+        expired
+            if sum(|counts| counts.added + counts.replaced + counts.same + counts.kept) == 0 =>
+        {
+            return format!("nothing was restored: all {expired} keys of {whole} have expired");
+        }
+        expired => format!("{expired} keys have expired; every other key of {whole} is there"),
     };
     match sum(|counts| counts.kept) {
         0 => format!("ok  {keys}, with its values"),

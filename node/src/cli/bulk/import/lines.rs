@@ -3,14 +3,13 @@
 //! In jsonl, a line is either a record as `export` writes it, or a value with its key in one field.
 //! In tsv, a line has key, tab and value; further tabs belong to the value. In csv, the first line
 //! names the columns, and each other row becomes a JSON object. With `--key`, tsv is read like csv.
-//! Columns that are missing at the end of a row are empty.
+//! Columns that are missing at the end of a row are empty. A cell is text, unless `--number` names its column.
 //!
 //! A line ends with LF or CRLF, and its other bytes are not changed. A byte order mark and empty
 //! lines are skipped. Files in UTF-16 or with CR alone are refused as a whole, because their lines
 //! would be misread.
 
 use std::{
-    collections::BTreeMap,
     io::{self, BufRead, BufReader},
     path::Path,
     sync::{
@@ -22,8 +21,9 @@ use std::{
 
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use quorate_wire::Name;
-use serde_json::{json, value::RawValue};
+use quorate_core::storage::index;
+use quorate_wire::{Name, TermKind};
+use serde_json::json;
 use tokio::sync::mpsc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
@@ -110,6 +110,8 @@ pub(crate) struct LineReader {
     pub(crate) field: Option<String>,
     /// The field or column that contains the sort key.
     pub(crate) sort: Option<String>,
+    /// The columns that contain numbers.
+    pub(crate) numbers: Vec<String>,
     /// The maximum length of a line in bytes. A longer value could not be stored.
     pub(crate) bytes_max: usize,
 }
@@ -218,16 +220,21 @@ impl LineReader {
         let unread = |error: csv::Error| Failure::usage(error.to_string());
         let names = table.headers().map_err(unread)?.clone();
         let column = |field: &str| {
-            names.iter().position(|name| name == field).ok_or_else(|| {
-                let names: Vec<&str> = names.iter().collect();
-                Failure::usage(format!(
-                    "there is no column {field:?} among {}",
-                    names.join(", ")
-                ))
-            })
+            names
+                .iter()
+                .position(|name| name == field || pointer_to(name) == field)
+                .ok_or_else(|| {
+                    let names: Vec<&str> = names.iter().collect();
+                    Failure::usage(format!(
+                        "there is no column {field:?} among {}",
+                        names.join(", ")
+                    ))
+                })
         };
         let key = column(self.field.as_deref().unwrap_or_default())?;
         let sort = self.sort.as_deref().map(column).transpose()?;
+        let numbers = self.numbers.iter().map(|name| column(name));
+        let numbers = numbers.collect::<Result<Vec<_>, _>>()?;
         let mut row = csv::StringRecord::new();
         loop {
             let parsed = match table.read_record(&mut row) {
@@ -240,9 +247,8 @@ impl LineReader {
                     row.len(),
                     names.len()
                 )),
-                Ok(true) => {
-                    name_in(&names, &row, key, sort).map(|name| (name, object(&names, &row)))
-                }
+                Ok(true) => name_in(&names, &row, key, sort)
+                    .and_then(|name| Ok((name, object(&names, &row, &numbers)?))),
                 Err(error) if matches!(error.kind(), csv::ErrorKind::Io(_)) => {
                     return Err(unread(error));
                 }
@@ -317,10 +323,20 @@ pub(super) fn unzipped(mut input: Box<dyn BufRead + Send>) -> io::Result<Box<dyn
     Ok(input)
 }
 
+/// Returns the JSON pointer to the field of this name.
+fn pointer_to(name: &str) -> String {
+    format!("/{}", name.replace('~', "~0").replace('/', "~1"))
+}
+
+/// Returns the text or the digits of a field, which is given by its name or by a JSON pointer.
 fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
-    let object: BTreeMap<String, &RawValue> =
-        serde_json::from_slice(line).map_err(|error| format!("this is no JSON object: {error}"))?;
-    let value = object.get(field);
+    let pointer = if field.starts_with('/') {
+        field.to_owned()
+    } else {
+        pointer_to(field)
+    };
+    let value = serde_json::from_slice(line).and_then(|json| index::field(json, &pointer));
+    let value = value.map_err(|error| format!("this is no JSON object: {error}"))?;
     let value = value.ok_or_else(|| format!("there is no field {field:?}"))?;
     match value.get().as_bytes() {
         [b'"', ..] => match serde_json::from_str::<String>(value.get()) {
@@ -331,6 +347,9 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
         // Keep the digits as written: as floating-point numbers, two long ids could become the
         // same key.
         digits @ [b'-' | b'0'..=b'9', ..] => Ok(Bytes::copy_from_slice(digits)),
+        [b'{', ..] => Err(format!(
+            "field {field:?} is an object; a JSON pointer names a field in it: {pointer}/NAME"
+        )),
         _ => Err(format!("field {field:?} is neither text nor a number")),
     }
 }
@@ -355,11 +374,39 @@ fn name_in(
     ))
 }
 
-/// Converts a row to a JSON object, and keeps the order of the columns.
-fn object(names: &csv::StringRecord, row: &csv::StringRecord) -> Bytes {
-    let fields = names.iter().zip(row.iter().chain(std::iter::repeat("")));
-    let fields = fields.map(|(name, value)| format!("{}:{}", json!(name), json!(value)));
-    format!("{{{}}}", fields.collect::<Vec<_>>().join(",")).into()
+/// Converts a row to a JSON object, and keeps the order of the columns. Those at `numbers` become numbers.
+fn object(
+    names: &csv::StringRecord,
+    row: &csv::StringRecord,
+    numbers: &[usize],
+) -> Result<Bytes, String> {
+    let mut fields = Vec::new();
+    for (at, name) in names.iter().enumerate() {
+        let cell = row.get(at).unwrap_or_default();
+        let value = if numbers.contains(&at) {
+            number(cell.trim())
+                .ok_or_else(|| format!("column {name:?} has {cell:?}, which is no number"))?
+        } else {
+            json!(cell).to_string()
+        };
+        fields.push(format!("{}:{value}", json!(name)));
+    }
+    Ok(format!("{{{}}}", fields.join(",")).into())
+}
+
+/// Returns a cell as a number of JSON, which allows neither `+5` nor `05` nor `.5`. No digit is rounded.
+fn number(cell: &str) -> Option<String> {
+    if cell.is_empty() {
+        return Some("null".to_owned());
+    }
+    cell.parse::<f64>().ok()?;
+    let sign = if cell.starts_with('-') { "-" } else { "" };
+    let digits = cell
+        .trim_start_matches(['+', '-', '0'])
+        .trim_end_matches('.');
+    let has_whole_part = digits.starts_with(|first: char| first.is_ascii_digit());
+    let json = [sign, if has_whole_part { "" } else { "0" }, digits].concat();
+    index::term(TermKind::Number, json.as_bytes()).map(|_| json)
 }
 
 fn utf16() -> Failure {
@@ -407,6 +454,7 @@ mod tests {
             format,
             field: (format != LineFormat::Tsv).then(|| "id".to_owned()),
             sort: None,
+            numbers: Vec::new(),
             bytes_max: 40,
         }
     }
@@ -462,6 +510,35 @@ mod tests {
             Err(&6),
         ];
         assert_eq!(keys.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn a_pointer_finds_the_key_in_exports_of_mongodb_and_dynamodb() {
+        let mongodb = br#"{"_id":{"$oid":"65a1"},"a/b":7}"#;
+        assert_eq!(field_of("/_id/$oid", mongodb).unwrap(), "65a1");
+        assert_eq!(field_of("a/b", mongodb).unwrap(), "7");
+        assert!(field_of("_id", mongodb).unwrap_err().contains("/_id/NAME"));
+        let dynamodb = br#"{"Item":{"id":{"N":"17"}}}"#;
+        assert_eq!(field_of("/Item/id/N", dynamodb).unwrap(), "17");
+        assert!(field_of("/Item/id/S", dynamodb).is_err());
+    }
+
+    #[test]
+    fn a_cell_becomes_a_number_with_all_its_digits_or_is_refused() {
+        let long = "89490200001234567891";
+        for (cell, json) in [
+            (long, long),
+            ("+007", "7"),
+            ("-.50", "-0.50"),
+            ("0", "0"),
+            ("1E-3", "1E-3"),
+            ("", "null"),
+        ] {
+            assert_eq!(number(cell).unwrap(), json);
+        }
+        for cell in ["NaN", "-inf", "1,5", "-", ".", "e5", "0-1", "0x10"] {
+            assert_eq!(number(cell), None, "{cell}");
+        }
     }
 
     #[test]

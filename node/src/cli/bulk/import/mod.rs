@@ -78,13 +78,17 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_enum)]
     format: Option<LineFormat>,
     /// Take the key from this field or column. The first line of tsv must then name the columns, as in
-    /// csv. Not needed for lines that export has written.
+    /// csv. A JSON pointer names a nested field: `/_id/$oid`. Not needed for lines that export has written.
     #[arg(long)]
     key: Option<String>,
-    /// Take the sort key from this field or column, for a sorted bucket. Sort keys are ordered as bytes, so
-    /// give numbers the same width.
+    /// Take the sort key from this field, JSON pointer or column, for a sorted bucket. Sort keys are ordered
+    /// as bytes, so give numbers the same width.
     #[arg(long, requires = "key")]
     sort: Option<String>,
+    /// Store this column of csv or tsv as a number instead of text, and its empty cells as null; may be given
+    /// several times. A row with anything else there fails.
+    #[arg(long, value_name = "COLUMN", requires = "key")]
+    number: Vec<String>,
     /// The database to take from a snapshot of Redis; without this option, database 0.
     #[arg(long, conflicts_with_all = ["format", "key"])]
     db: Option<u16>,
@@ -186,6 +190,12 @@ impl ImportArgs {
     /// Determines the format from the options and the first bytes. Refuses a file that would be
     /// misread.
     fn format(&self, begin: &[u8]) -> Result<LineFormat, Failure> {
+        if sniff::is_append_only(begin) {
+            return Err(Failure::usage(
+                "this belongs to an append-only file of Redis, which is not read; nothing was imported. \
+                 Fetch a snapshot: redis-cli --rdb dump.rdb",
+            ));
+        }
         let format = match self.format {
             Some(format) => format,
             None => LineFormat::guess(begin, &self.file)?,
@@ -204,6 +214,9 @@ impl ImportArgs {
             (LineFormat::Jsonl, None) if !looks_like_export(begin) => {
                 "the lines are not those of an export, so --key FIELD is needed: the field that \
                  contains the key"
+            }
+            (LineFormat::Jsonl, _) if !self.number.is_empty() => {
+                "--number is for csv and tsv, since lines of JSON are stored unchanged; nothing was imported"
             }
             (LineFormat::Csv, None) => "csv needs --key COLUMN, the column that contains the key",
             _ => return Ok(format),
@@ -241,6 +254,7 @@ impl ImportRun<'_> {
             format: self.args.format(input.fill_buf()?)?,
             field: self.args.key.clone(),
             sort: self.args.sort.clone(),
+            numbers: self.args.number.clone(),
             bytes_max: LINE_BYTES_MAX,
         };
         let mut source = LineSource::Values;

@@ -79,16 +79,21 @@ impl SnapshotFile {
             while reader.next_entry().map_err(unreadable)?.is_some() {
                 tally.done(1);
             }
-            Ok::<_, Failure>(reader.is_verified())
+            Ok::<_, Failure>(reader)
         });
         let checked = checked.await;
         progress.end().await;
-        let is_verified = checked?.map_err(|failure| Failure {
+        let reader = checked?.map_err(|failure| Failure {
             message: format!("{failure}; nothing was imported"),
             advice: Some("fetch a new snapshot: redis-cli --rdb dump.rdb".to_owned()),
             ..failure
         })?;
-        if !is_verified {
+        if reader.is_of_one_shard() {
+            note(
+                "the snapshot is of one shard of a Redis Cluster; import those of the other primaries too",
+            );
+        }
+        if !reader.is_verified() {
             note("the snapshot has no checksum, so damage within a value would go unnoticed");
         }
         Ok(())

@@ -11,6 +11,20 @@ pub(super) fn is_redis_snapshot(begin: &[u8]) -> bool {
     quorate_redis::rdb::is_snapshot(begin) && !is_text(begin)
 }
 
+/// Whether the file has the commands of an append-only file of Redis, or is the manifest of its parts.
+pub(super) fn is_append_only(begin: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(begin);
+    let mut lines = text.lines().filter(|line| !line.starts_with("#TS:"));
+    let first = lines.next().unwrap_or_default();
+    let is_length = |line: &str, mark| {
+        line.strip_prefix(mark)
+            .is_some_and(|rest| rest.parse::<u32>().is_ok())
+    };
+    let words: Vec<_> = first.split(' ').collect();
+    matches!(words[..], ["file", _, "seq", _, "type", ..])
+        || is_length(first, '*') && lines.next().is_some_and(|line| is_length(line, '$'))
+}
+
 /// Whether the bytes are UTF-8 without zeros. The last character may be incomplete.
 pub(super) fn is_text(begin: &[u8]) -> bool {
     let invalid = std::str::from_utf8(begin).err();

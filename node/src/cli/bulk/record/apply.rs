@@ -94,6 +94,28 @@ impl RestoreStart {
     }
 }
 
+/// Returns the cluster's time in Unix milliseconds, by which the values of a record expire. If the client
+/// does not know it and the record needs it, asks for `retry_for`, or without end.
+async fn time_for(
+    client: &Client,
+    record: &BulkRecord,
+    retry_for: Option<Duration>,
+) -> Result<u64, Failure> {
+    let known_ms = tools::time_ms(client);
+    if known_ms != 0
+        || record
+            .siblings
+            .iter()
+            .all(|value| value.expires_at_ms.is_none())
+    {
+        return Ok(known_ms);
+    }
+    let retry_for = retry_for.or(Some(Duration::MAX));
+    Ok(RestoreStart::ask(client, Instant::now(), retry_for)
+        .await?
+        .now_ms())
+}
+
 fn elapsed_ms(since: Instant) -> u64 {
     u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
@@ -149,9 +171,8 @@ impl RecordWriter {
                 self.bucket.name
             )));
         }
-        let now_ms = tools::time_ms(&self.client);
-        let expired = |sibling: &BulkSibling| sibling.expires_at_ms.is_some_and(|at| at <= now_ms);
-        if !record.siblings.is_empty() && record.siblings.iter().all(expired) {
+        let now_ms = time_for(&self.client, record, self.retry_for).await?;
+        if record.has_expired(now_ms) {
             return Ok(RecordResult::Expired);
         }
         let mut attempts = Attempts::new(tally, self.retry_for);
@@ -172,7 +193,8 @@ impl RecordWriter {
         }
         loop {
             let got = self.read(record, &mut attempts).await?;
-            let (missing, others) = compare(&got, &record.siblings);
+            let (mut missing, others) = compare(&got, &record.siblings);
+            missing.retain(|value| !value.has_expired(now_ms));
             let keeps = self.policy == ConflictPolicy::Keep || self.was_written_meanwhile(&got);
             let outcome = match (missing.len(), others) {
                 (0, 0) => return Ok(RecordResult::Same),

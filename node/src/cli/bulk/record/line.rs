@@ -31,6 +31,12 @@ pub(crate) struct BulkSibling {
     pub(crate) content_type: Option<ContentType>,
 }
 
+impl BulkSibling {
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        self.expires_at_ms.is_some_and(|at| at <= now_ms)
+    }
+}
+
 #[derive(Serialize)]
 struct RecordView<'a> {
     #[serde(flatten)]
@@ -119,6 +125,11 @@ impl BulkRecord {
             key,
             siblings: siblings.collect::<Result<_, String>>()?,
         })
+    }
+
+    /// True if the record has values, and all have expired.
+    pub(crate) fn has_expired(&self, now_ms: u64) -> bool {
+        !self.siblings.is_empty() && self.siblings.iter().all(|value| value.has_expired(now_ms))
     }
 
     /// The number of bytes of key and values.
