@@ -23,7 +23,7 @@ use crate::{
     storage::generations::{Generations, slot_of},
     versions::{
         Actor, Container, OpHash,
-        counter::{Answer, Counter, Increment},
+        counter::{Answer, Counter, End, Increment},
         digest,
     },
 };
@@ -171,6 +171,7 @@ fn folding() -> (Fixture, String) {
         op: OpHash::new(1),
         amount: 5,
     };
+    counter.enter_window(actor, End::NEVER);
     counter
         .count(actor, (increment, 1), true, 1, |_| Answer::Acknowledged)
         .unwrap();

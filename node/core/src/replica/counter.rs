@@ -10,7 +10,7 @@ use super::{
 };
 use crate::versions::{
     Container, Coordinated, Dot, VersionWrite,
-    counter::{Answer, Base, Counter, Increment, Uncounted},
+    counter::{Answer, Base, Counter, End, Increment, Uncounted},
 };
 
 /// The most increments without an acknowledgement that a node remembers. Then it ends all its shares.
@@ -58,9 +58,15 @@ impl Replica {
                 .get(&dot)
                 .map_or(Answer::Acknowledged, |answer| *answer)
         };
+        counter.expire(write.now_ms);
+        let fresh = counting.map_or(End::NEVER, |counting| {
+            counter.fresh_end(write.now_ms, counting.lifetime)
+        });
         // A share that cannot make its notes ends, and keeps its list instead.
         let newest = counter.newest_of(self.minter.uuid());
-        let goes_on = newest.is_none_or(|actor| !counter.lacks_notes_for(actor, answer));
+        let goes_on = newest.is_none_or(|actor| {
+            !counter.lacks_notes_for(actor, answer) && !counter.outlasts(actor, fresh)
+        });
         let actor = self
             .minter
             .actor(local.filter(|_| goes_on).map(Container::clock));
@@ -78,7 +84,10 @@ impl Replica {
             // If the counter has expired, this increment would be deleted with it.
             return Err(Refusal::Limit(Limit::ClocksCompared));
         }
-        counter.renew(write.now_ms, write.expires_at_ms);
+        if !counter.has_room_for(actor, counting.shares_max) {
+            return Err(Refusal::CounterFull);
+        }
+        counter.enter_window(actor, fresh);
         let dot = counter.count(
             actor,
             (increment, at_ms),

@@ -17,7 +17,9 @@ use crate::{
     message::RpcId,
     storage::{Ticket, format::Record, pieces},
     versions::{
-        Clock, Container, Dot, ReceiveError, Rule, VersionWrite, counter::Base, strong::Round,
+        Clock, Container, Dot, ReceiveError, Rule, VersionWrite,
+        counter::{Base, Lifetime},
+        strong::Round,
     },
 };
 
@@ -162,6 +164,10 @@ pub(crate) struct Counting {
     pub(crate) amount: i64,
     /// How many of its last increments the share lists.
     pub(crate) listed: usize,
+    /// How many shares of this node the counter may have.
+    pub(crate) shares_max: usize,
+    /// How long a window lasts that this increment begins.
+    pub(crate) lifetime: Lifetime,
 }
 
 /// A request to vote on the fold of a counter.

@@ -275,7 +275,8 @@ impl ScanOp {
         let is_sound = |node| self.answers.contains_key(&node) && !merged.damaged.contains(&node);
         let now_ms = cx.time_for(&merged.container);
         let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
-        let mut live = merged.container.live_values(now_ms.unwrap_or(0)).peekable();
+        let state = merged.container.at(now_ms.unwrap_or(0));
+        let mut live = state.live_values(now_ms.unwrap_or(0)).peekable();
         let (key, sort) = key.parts();
         (live.peek().is_some() || !is_sure).then(|| KeyItem {
             key,

@@ -21,7 +21,11 @@ use crate::{
     replica::{Counting, Effect, Precondition},
     runtime::context::Cx,
     storage::RecordKey,
-    versions::{Clock, Context, OpId, Stamp, strong::apply},
+    versions::{
+        Clock, Context, OpId, Stamp,
+        counter::{End, Lifetime},
+        strong::apply,
+    },
 };
 
 /// How a write has reached this node.
@@ -218,6 +222,7 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
     };
     let is_counter = parts.bucket.info.mode == Mode::Counter;
     let has_ttl = request.ttl_ms.is_some() || request.expires_at_ms.is_some();
+    let creates = request.update == Update::Increment && request.condition == Condition::IfAbsent;
     match request.update {
         _ if request.if_version.is_some() => refuse("is not strong: it knows no versions"),
         Update::Append | Update::Read | Update::Expire => {
@@ -234,16 +239,30 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
         Update::Renew => Ok(Effect::Renew),
         Update::Set if !is_counter => Ok(Effect::Version),
         Update::Add if !is_counter => Ok(Effect::Member),
-        _ if has_ttl => refuse("has counters, which take their ttl from the bucket"),
+        _ if has_ttl && !creates => refuse(
+            "has counters, which take their ttl from the bucket; only an increment with if-absent can have its own",
+        ),
         _ if request.condition == Condition::IfMatch => {
             refuse("has counters, which know no if-match")
         }
         Update::Increment => Ok(Effect::Count(Some(Counting {
             amount: amount(request.value.as_deref())?,
             listed: cx.limits.counter_listed,
+            shares_max: cx.limits.counter_shares_max,
+            lifetime: lifetime(&parts.bucket, request),
         }))),
         _ if request.value.is_some() => refuse("has counters: increment them, or delete them"),
         Update::Set | Update::Add => Ok(Effect::Count(None)),
+    }
+}
+
+/// Returns how long a window of a counter lasts, if this increment begins one.
+fn lifetime(bucket: &Bucket, request: &WriteRequest) -> Lifetime {
+    let ttl_ms = request.ttl_ms.unwrap_or(bucket.info.ttl_ms);
+    match request.expires_at_ms {
+        Some(at_ms) => Lifetime::Until(End(at_ms)),
+        None if ttl_ms == 0 => Lifetime::Until(End::NEVER),
+        None => Lifetime::Ttl(ttl_ms),
     }
 }
 

@@ -437,7 +437,9 @@ impl WriteOp {
             return self.wait();
         }
         let primaries = self.quorum.primaries(|node| self.stored.contains(&node));
-        let container = &stored.record.container;
+        // A new increment has just ended the old windows of its counter. A known retry has not.
+        let retried_ms = cx.cluster_time_ms().filter(|_| dot.is_none());
+        let container = stored.record.container.at(retried_ms.unwrap_or(0));
         let context = cx.cluster.context_key.seal(
             cx.cluster.id,
             &self.write.address,

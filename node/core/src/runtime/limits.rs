@@ -57,6 +57,8 @@ pub struct Limits {
     pub chunk_records: usize,
     /// How many of its last increments a share of a counter lists, to recognise their retries.
     pub counter_listed: usize,
+    /// Shares of one node in one counter. That node then refuses increments that need another.
+    pub counter_shares_max: usize,
     /// Requests that wait for a change, or for a page of a feed (`waiters`).
     pub waiters_max: usize,
     /// Operations of all nodes that this node rings at its next change.
@@ -134,6 +136,7 @@ impl Default for Limits {
             queries_max: 1_024,
             chunk_records: 512,
             counter_listed: 128,
+            counter_shares_max: 256,
             waiters_max: 16_384,
             listeners_max: 65_536,
             feed_bytes_max: 1 << 30,

@@ -218,8 +218,7 @@ impl Container {
     /// True if some value has a time to live.
     #[must_use]
     pub fn can_expire(&self) -> bool {
-        let mut values = self.live_values(0);
-        values.any(|(_, sibling)| sibling.expires_at_ms.is_some())
+        self.expires_at_ms().is_some()
     }
 
     /// Returns the clock, which covers all versions that this state has seen: live and superseded ones.
@@ -439,9 +438,12 @@ impl Container {
         Ok(changed)
     }
 
-    /// When the first of the values expires, in unix milliseconds.
+    /// When the first of the values, or the first window of a counter, expires, in unix milliseconds.
     #[must_use]
     pub fn expires_at_ms(&self) -> Option<u64> {
+        if let Some(counter) = self.counter() {
+            return counter.windows().into_keys().next()?.at_ms();
+        }
         let values = self.siblings.iter().map(|(_, sibling)| sibling);
         let mortal = values.filter(|sibling| sibling.value.is_some());
         mortal.filter_map(|sibling| sibling.expires_at_ms).min()

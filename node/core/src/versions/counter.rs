@@ -2,16 +2,18 @@
 //!
 //! | part | content | merge |
 //! |---|---|---|
-//! | [`Share`] of an actor | its count of dots `n`, its total, its last increments | higher `n` |
+//! | [`Share`] of an actor | its count of dots `n`, its total, its [`End`], its last increments | higher `n` |
 //! | [`Mark`] of a share | the `n` and total that a delete saw | higher `n` |
 //! | [`Note`] of an operation | the dots under which it was applied | union |
-//! | [`Base`] | the sum of the shares and notes that were folded | higher round |
-//! | `voted`, `wiped`, `deleted_ms`, `expires_ms` | two rounds and two times | maximum |
+//! | [`Base`] | for each end, the sum of the shares and notes that were folded | higher round |
+//! | `voted`, `wiped`, `deleted_ms`, `expired` | two rounds and two times | maximum |
 //!
 //! ```text
-//! value   = (base.sum if wiped < base.round) + Σ (share.total − mark.total) − Σ surplus of the notes
+//! value   = (base if wiped < base.round) + Σ (share.total − mark.total) − Σ surplus of the notes
 //! surplus = amount × (its dots above their marks − (1 if that is all of its dots))
 //! ```
+//!
+//! Each term has an end, and counts only while that is after `expired`.
 //!
 //! Only its actor changes a share, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). A
 //! duplicate is never taken out of a share: its note subtracts it. Sums wrap at 64 bits. No rule assumes a
@@ -22,6 +24,7 @@
 mod fold;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,14 +33,15 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-pub use self::fold::Base;
+pub use self::{
+    fold::Base,
+    window::{End, Lifetime, Windows},
+};
 use super::{
     dot::{Actor, Dot, OpHash},
     writers::{self, DatedOp, Retention, WRITERS_MAX},
 };
 
-/// No increment adds a share to a counter that has this many.
-pub const SHARES_MAX: usize = 256;
 /// No increment adds a note to a counter that has this many.
 pub const NOTES_MAX: usize = 2_048;
 /// A share lists at most this many increments besides its writer table, those in progress included. Further
@@ -98,8 +102,10 @@ pub struct Mark {
 pub struct Share {
     /// The newest state. A delete takes a dot too, but adds nothing.
     pub now: Mark,
-    /// The newest state that a delete has seen.
+    /// The newest state that a delete has seen, or that belongs to an earlier window.
     pub deleted: Mark,
+    /// When the increments after `deleted` expire.
+    pub end: End,
     /// The writer table and the last increments, ascending by dot. Never empty once there was one.
     pub listed: Arc<[Listed]>,
     /// The newest time of an increment that has left the writer table.
@@ -216,7 +222,7 @@ pub enum Uncounted {
     Reused,
     /// The retry is so old that the first attempt may have been forgotten.
     TooOld,
-    /// The counter has its maximum of shares or notes.
+    /// The counter has its maximum of notes.
     Full,
     /// Too many increments of this share are in progress.
     Busy,
@@ -241,42 +247,23 @@ pub struct Counter {
     pub wiped: FoldRound,
     /// When the last delete was sent, in unix milliseconds. The age of a tombstone counts from then.
     pub deleted_ms: u64,
-    /// When the counter expires, in unix milliseconds. Zero before the first increment; `u64::MAX` for never.
-    pub expires_ms: u64,
+    /// The latest end that a node has seen pass.
+    pub expired: End,
 }
 
 impl Counter {
-    /// Returns the value, or `None` if every increment is deleted.
+    /// Returns the value, or `None` if every increment is deleted or has [expired](Self::expire).
     #[must_use]
     pub fn value(&self) -> Option<i64> {
-        self.sum(self.shares.values(), self.notes.iter())
+        self.windows().into_values().reduce(i64::wrapping_add)
     }
 
-    /// Adds up the base, these shares and these notes. `None` if none of them is live.
-    fn sum<'a>(
-        &self,
-        shares: impl Iterator<Item = &'a Share>,
-        notes: impl Iterator<Item = (&'a Increment, &'a Note)>,
-    ) -> Option<i64> {
-        let base = self.base.sum.filter(|_| self.wiped < self.base.round);
-        let shares = shares.filter(|share| share.is_live()).map(Share::net);
-        let surplus = notes.map(|(increment, note)| self.surplus(increment.amount, note));
-        let surplus = surplus
-            .filter(|surplus| *surplus != 0)
-            .map(i64::wrapping_neg);
-        let parts = base.into_iter().chain(shares).chain(surplus);
-        parts.reduce(i64::wrapping_add)
-    }
-
-    /// Returns how much the copies of an increment count too much. It is deleted if any copy is.
-    fn surplus(&self, amount: i64, note: &Note) -> i64 {
-        let is_live = |dot: &&Dot| {
-            let share = self.shares.get(&dot.actor);
-            share.is_none_or(|share| share.deleted.n < dot.n)
-        };
-        let live = note.dots.iter().filter(is_live).count();
-        let extra = live - usize::from(live == note.dots.len());
-        amount.wrapping_mul(i64::try_from(extra).unwrap_or(i64::MAX))
+    /// True if `actor` has a share, or its data directory has fewer than `shares_max`. The shares of
+    /// other nodes do not count, so they never stop this one.
+    #[must_use]
+    pub fn has_room_for(&self, actor: Actor, shares_max: usize) -> bool {
+        let own = self.shares.keys().filter(|other| other.uuid == actor.uuid);
+        self.shares.contains_key(&actor) || own.count() < shares_max
     }
 
     /// Returns the newest time of an increment or delete, in unix milliseconds.
@@ -336,7 +323,7 @@ impl Counter {
         self.voted = self.voted.max(other.voted);
         self.wiped = self.wiped.max(other.wiped);
         self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
-        self.expires_ms = self.expires_ms.max(other.expires_ms);
+        self.expired = self.expired.max(other.expired);
     }
 
     /// Adds each listed copy of these increments to its note. Two copies without a note get one.
@@ -418,7 +405,7 @@ impl Counter {
         listed: usize,
         answer: impl Fn(Dot) -> Answer,
     ) -> Result<Dot, Uncounted> {
-        let sizes = (self.shares.len(), self.notes.len());
+        let notes_before = self.notes.len();
         let dot = self.next_dot(actor);
         let room = WRITERS_MAX.min(WRITERS_MAX * FULL_TABLES_MAX / self.shares.len());
         let share = self.shares.entry(actor).or_default();
@@ -438,8 +425,7 @@ impl Counter {
             let note = self.notes.entry(listed.increment).or_default();
             note.join(&Note::of(actor, listed));
         }
-        let has_room = self.shares.len() <= SHARES_MAX.max(sizes.0)
-            && self.notes.len() <= NOTES_MAX.max(sizes.1);
+        let has_room = self.notes.len() <= NOTES_MAX.max(notes_before);
         has_room.then_some(dot).ok_or(Uncounted::Full)
     }
 
@@ -493,20 +479,5 @@ impl Counter {
         }
         // A reader who saw the vote saw all that its round folds, even before the commit.
         self.wiped = self.wiped.max(seen.voted);
-    }
-
-    /// Deletes everything if the counter has expired at or before `now_ms`.
-    pub fn expire(&mut self, now_ms: u64) {
-        if (1..=now_ms).contains(&self.expires_ms) {
-            self.remove(&self.seen());
-        }
-    }
-
-    /// Prepares for an increment at `now_ms`: a counter that is new, deleted or expired gets a new end.
-    pub fn renew(&mut self, now_ms: u64, expires_at_ms: Option<u64>) {
-        self.expire(now_ms);
-        if self.value().is_none() {
-            self.expires_ms = self.expires_ms.max(expires_at_ms.unwrap_or(u64::MAX));
-        }
     }
 }

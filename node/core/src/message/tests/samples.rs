@@ -21,7 +21,11 @@ use crate::{
         feed::{LogPosition, LoggedName},
         trie::Prefix,
     },
-    versions::{Actor, Clock, Dot, Stamp, counter::Base, strong::Round},
+    versions::{
+        Actor, Clock, Dot, Stamp,
+        counter::{Base, End},
+        strong::Round,
+    },
 };
 
 const ID: RpcId = RpcId(0x0102);
@@ -111,7 +115,7 @@ fn data() -> Vec<Message> {
         TreeMessage::Chunks { sums: vec![6] },
     ];
     let base = Base {
-        sum: Some(-3),
+        sums: [(End(9), -3)].into(),
         upto_ms: 8,
         ..Base::default()
     };

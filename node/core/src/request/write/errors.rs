@@ -104,8 +104,8 @@ impl WriteOp {
             Refusal::CounterFull => (
                 ErrorCode::CounterFull,
                 format!(
-                    "counter {key} has too many shares or notes of retries; nothing was applied. They are \
-                     folded after tombstone_age, when all members are up"
+                    "counter {key} has too many shares of this node, or notes of retries; nothing was \
+                     applied. They are folded after tombstone_age, when all members are up"
                 ),
             ),
             Refusal::BehindContext => (

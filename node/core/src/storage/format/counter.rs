@@ -1,10 +1,10 @@
 //! The encoding of a counter.
 //!
 //! ```text
-//! shares: actor | newest state | deleted state | forgotten time | listed: (n, id, amount, time)
+//! shares: actor | newest state | deleted state | end | forgotten time | listed: (n, id, amount, time)
 //! notes:  id | amount | time | dots
-//! base:   sum? | actors | time | round
-//! voted | wiped | time of the last delete | expiry
+//! base:   (end, sum) of each window | actors | time | round
+//! voted | wiped | time of the last delete | latest end that has passed
 //! ```
 //!
 //! The `n` and the time of a listed increment are differences from the one before.
@@ -15,7 +15,7 @@ use quorate_ring::NodeUuid;
 use crate::versions::{
     Actor, Dot, OpHash,
     codec::{Malformed, Reader, put_count, put_signed, put_varint},
-    counter::{Base, Counter, FoldRound, Increment, Listed, Mark, Note, Share},
+    counter::{Base, Counter, End, FoldRound, Increment, Listed, Mark, Note, Share},
 };
 
 const ACTOR_BYTES: usize = 16 + 1;
@@ -24,7 +24,7 @@ const INCREMENT_BYTES: usize = OpHash::BYTES + 1;
 /// Estimates the size of the encoding.
 pub(super) fn bytes_likely(counter: &Counter) -> usize {
     let shares = counter.shares.values();
-    let shares: usize = shares.map(|share| 48 + 16 * share.listed.len()).sum();
+    let shares: usize = shares.map(|share| 56 + 16 * share.listed.len()).sum();
     shares + 40 * counter.notes.len() + 20 * counter.base.names.len() + 40
 }
 
@@ -45,8 +45,11 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
         }
     }
     let base = &counter.base;
-    put_count(out, base.sum.iter().len());
-    base.sum.iter().for_each(|sum| put_signed(out, *sum));
+    put_count(out, base.sums.len());
+    for (end, sum) in &base.sums {
+        put_end(out, *end);
+        put_signed(out, *sum);
+    }
     put_count(out, base.names.len());
     base.names.iter().for_each(|actor| put_actor(out, *actor));
     put_varint(out, base.upto_ms);
@@ -55,8 +58,7 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
         put_varint(out, round.number);
     }
     put_varint(out, counter.deleted_ms);
-    // Never is the usual time, and takes one byte so.
-    put_varint(out, counter.expires_ms.wrapping_add(1));
+    put_end(out, counter.expired);
 }
 
 pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
@@ -66,12 +68,12 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
     let notes = list(reader, INCREMENT_BYTES, |reader| {
         Ok((increment(reader)?, note(reader)?))
     })?;
-    let sum = list(reader, 1, Reader::signed)?;
+    let sums = list(reader, 2, |reader| Ok((end(reader)?, reader.signed()?)))?;
     let names = list(reader, ACTOR_BYTES, actor)?;
     let upto_ms = reader.varint()?;
     let is_canonical = shares.is_sorted_by(|a, b| a.0 < b.0)
         && notes.is_sorted_by(|a, b| a.0 < b.0)
-        && sum.len() <= 1;
+        && sums.is_sorted_by(|a, b| a.0 < b.0);
     if !is_canonical {
         return Err(Malformed);
     }
@@ -80,14 +82,14 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
         notes: notes.into_iter().collect(),
         base: Base {
             round: round(reader)?,
-            sum: sum.first().copied(),
+            sums: sums.into_iter().collect(),
             names,
             upto_ms,
         },
         voted: round(reader)?,
         wiped: round(reader)?,
         deleted_ms: reader.varint()?,
-        expires_ms: reader.varint()?.wrapping_sub(1),
+        expired: end(reader)?,
     })
 }
 
@@ -96,6 +98,7 @@ fn put_share(out: &mut BytesMut, share: &Share) {
         put_varint(out, mark.n);
         put_signed(out, mark.total);
     }
+    put_end(out, share.end);
     put_varint(out, share.forgotten_ms);
     put_count(out, share.listed.len());
     let mut before = (0, 0);
@@ -113,6 +116,7 @@ fn share(reader: &mut Reader<'_>) -> Result<Share, Malformed> {
         Ok(Mark { n, total })
     };
     let (now, deleted) = (mark()?, mark()?);
+    let end = end(reader)?;
     let forgotten_ms = reader.varint()?;
     let (mut n, mut at_ms) = (0_u64, 0_u64);
     let listed = list(reader, INCREMENT_BYTES, |reader| {
@@ -128,6 +132,7 @@ fn share(reader: &mut Reader<'_>) -> Result<Share, Malformed> {
     let share = Share {
         now,
         deleted,
+        end,
         listed: listed.into(),
         forgotten_ms,
     };
@@ -170,6 +175,15 @@ fn actor(reader: &mut Reader<'_>) -> Result<Actor, Malformed> {
     let uuid = NodeUuid::new(u128::from_be_bytes(reader.array()?));
     let epoch = reader.varint()?;
     Ok(Actor { uuid, epoch })
+}
+
+fn put_end(out: &mut BytesMut, end: End) {
+    // Never is the usual end, and takes one byte so.
+    put_varint(out, end.0.wrapping_add(1));
+}
+
+fn end(reader: &mut Reader<'_>) -> Result<End, Malformed> {
+    Ok(End(reader.varint()?.wrapping_sub(1)))
 }
 
 fn put_increment(out: &mut BytesMut, increment: Increment) {

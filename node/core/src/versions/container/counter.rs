@@ -3,12 +3,17 @@
 //! So the rest of the node sees one version: the decimal value, or a tombstone. The dot of that version
 //! holds a hash of the whole state. Digests, Merkle trees and read repair compare dots, and thus notice
 //! notes and marks too, which change without the clock.
+//!
+//! The version expires with the counter's last window. Its value changes when an earlier window ends, so
+//! whoever shows it to a client takes it from [`Container::at`].
+
+use std::borrow::Cow;
 
 use quorate_ring::NodeUuid;
 
 use super::{Container, ModeState, RecentOps, Sibling};
 use crate::versions::{
-    counter::Counter,
+    counter::{Counter, End},
     dot::{Actor, Dot, OpId},
 };
 
@@ -30,6 +35,7 @@ impl Container {
             let (actor, n) = (*actor, share.now.n);
             state.clock.insert(Dot { actor, n });
         }
+        let last_end = counter.windows().into_keys().next_back();
         let version = Sibling {
             value: counter.value().map(|value| value.to_string().into()),
             op: OpId {
@@ -38,7 +44,7 @@ impl Container {
             },
             request_hash: 0,
             written_at_ms: counter.touched_ms(),
-            expires_at_ms: Some(counter.expires_ms).filter(|at| (1..u64::MAX).contains(at)),
+            expires_at_ms: last_end.and_then(End::at_ms),
             content_type: None,
         };
         let n = counter.hash();
@@ -57,6 +63,17 @@ impl Container {
             return None;
         };
         Some(counter)
+    }
+
+    /// Returns this state without the windows of a counter that have ended by `now_ms`. Other modes hide
+    /// whole versions instead, and stay as they are.
+    #[must_use]
+    pub fn at(&self, now_ms: u64) -> Cow<'_, Self> {
+        let mut state = Cow::Borrowed(self);
+        if self.counter().is_some() && self.expires_at_ms().is_some_and(|at| at <= now_ms) {
+            state.to_mut().expire(now_ms);
+        }
+        state
     }
 
     /// Changes the counter, which is empty if the key is absent. Returns true if its state has changed.

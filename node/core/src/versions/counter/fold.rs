@@ -1,4 +1,5 @@
-//! Folding keeps a counter small: old notes, and the shares of actors that have ended, become one sum.
+//! Folding keeps a counter small: old notes, and the shares of actors that have ended, become one sum
+//! for each window.
 //!
 //! The owners agree only on that *part*. The rest of the counter may change all the time.
 
@@ -6,7 +7,7 @@ use quorate_ring::NodeUuid;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Counter, FoldRound, Increment, Note, Share};
+use super::{Counter, FoldRound, Increment, Note, Share, Windows};
 use crate::versions::dot::Actor;
 
 /// The sum of all that was folded.
@@ -14,8 +15,8 @@ use crate::versions::dot::Actor;
 pub struct Base {
     /// The round of the last fold; zero if there was none.
     pub round: FoldRound,
-    /// The sum. `None` if every folded increment was deleted.
-    pub sum: Option<i64>,
+    /// The sums. Empty if every folded increment was deleted or had expired.
+    pub sums: Windows,
     /// The shares that the last fold took, ascending. Merges drop them. Older states are fenced off.
     pub names: Vec<Actor>,
     /// The notes up to this time, in unix milliseconds, are folded, and are never made again.
@@ -47,7 +48,7 @@ impl Counter {
             upto_ms,
             ..Base::default()
         };
-        base.sum = self.sum(self.folded_shares(&base), self.folded_notes(&base));
+        base.sums = self.sums(self.folded_shares(&base), self.folded_notes(&base));
         let is_news = !base.names.is_empty() || self.folded_notes(&base).next().is_some();
         is_news.then_some(base)
     }
@@ -76,8 +77,8 @@ impl Counter {
     #[must_use]
     pub fn part(&self, base: &Base) -> Option<u128> {
         let is_at_rest = |actor: &Actor| self.is_at_rest(*actor, base.upto_ms);
-        let sum = self.sum(self.folded_shares(base), self.folded_notes(base));
-        if !base.names.iter().all(is_at_rest) || sum != base.sum {
+        let sums = self.sums(self.folded_shares(base), self.folded_notes(base));
+        if !base.names.iter().all(is_at_rest) || sums != base.sums {
             return None;
         }
         let mut hash = Xxh3::new();
@@ -101,7 +102,7 @@ impl Counter {
         is_promised
     }
 
-    /// Returns a hash of the whole state. The dot of a share stands for its list.
+    /// Returns a hash of the whole state. The dot of a share stands for its list and its end.
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut hash = Xxh3::new();
@@ -116,7 +117,7 @@ impl Counter {
             hash_round(&mut hash, round);
         }
         hash.update(&self.deleted_ms.to_le_bytes());
-        hash.update(&self.expires_ms.to_le_bytes());
+        hash.update(&self.expired.0.to_le_bytes());
         hash.digest()
     }
 }

@@ -1,7 +1,7 @@
 //! Plays histories of one counter on the owners A, B, C and the fallbacks F, G, without any quorum.
 //!
 //! Beside each state travels the plain truth: the operations that it has seen, and those that a delete had
-//! seen. The value must be the sum of the others, each once.
+//! seen. The value must be the sum of the others, each once, until the first of its copies expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +23,8 @@ struct Held {
     state: Option<Container>,
     seen: BTreeSet<u32>,
     removed: BTreeSet<u32>,
+    /// The end that each copy of an operation got when it was applied.
+    ends: BTreeSet<(End, u32)>,
     generation: u64,
 }
 
@@ -33,6 +35,15 @@ impl Held {
             .and_then(Container::counter)
             .cloned()
             .unwrap_or_default()
+    }
+
+    fn read(&self, now_ms: u64) -> Option<i64> {
+        let state = self.state.as_ref()?.at(now_ms);
+        let (_, version) = state.live_values(now_ms).next()?;
+        str::from_utf8(version.value.as_ref()?)
+            .unwrap()
+            .parse()
+            .ok()
     }
 
     fn store(&mut self, counter: Counter) {
@@ -59,8 +70,9 @@ struct World {
     sent: BTreeMap<u32, bool>,
     retired: u32,
     listed: usize,
-    /// The time by which counters expire, if they do.
-    now_ms: Option<u64>,
+    /// The time by which counters expire.
+    now_ms: u64,
+    lifetime: Lifetime,
 }
 
 fn amount(op: u32) -> i64 {
@@ -84,7 +96,8 @@ impl World {
             sent: BTreeMap::new(),
             retired: 0,
             listed,
-            now_ms: None,
+            now_ms: 1,
+            lifetime: Lifetime::Until(End::NEVER),
         };
         for step in history
             .split("; ")
@@ -92,14 +105,17 @@ impl World {
         {
             world.step(&step.split(' ').collect::<Vec<_>>());
             for (_, held) in &world.nodes {
+                let ended = held.ends.iter().filter(|(end, _)| end.0 <= world.now_ms);
+                let expired: BTreeSet<u32> = ended.map(|(_, op)| *op).collect();
                 let sum = held
                     .seen
                     .difference(&held.removed)
+                    .filter(|op| !expired.contains(op))
                     .copied()
                     .map(amount)
                     .sum::<i64>();
                 assert_eq!(
-                    held.counter().value().unwrap_or(0),
+                    held.read(world.now_ms).unwrap_or(0),
                     sum,
                     "at {step:?} of {history:?}: {held:?}"
                 );
@@ -145,13 +161,16 @@ impl World {
             "collect" => self.nodes[..OWNERS]
                 .iter_mut()
                 .for_each(|(_, held)| held.forget()),
-            "time" => self.now_ms = words[1].parse().ok(),
+            "tick" => self.now_ms += 1,
+            "ttl" => {
+                self.lifetime = words[1]
+                    .parse()
+                    .map_or(Lifetime::Until(End::NEVER), Lifetime::Ttl)
+            }
             "expire" => {
-                let (held, now_ms) = (&mut self.nodes[node(1)].1, self.now_ms.unwrap());
-                held.state
-                    .as_mut()
-                    .unwrap()
-                    .change_counter(|counter| counter.expire(now_ms));
+                if let Some(state) = &mut self.nodes[node(1)].1.state {
+                    state.expire(self.now_ms);
+                }
             }
             other => panic!("{other} is no step"),
         }
@@ -176,13 +195,15 @@ impl World {
             return;
         }
         *self.sent.entry(op).or_default() |= !is_retry && outcome.is_none();
-        let (actor, _) = minter
-            .actor(held.state.as_ref().map(Container::clock))
-            .unwrap();
-        counter.renew(
-            self.now_ms.unwrap_or(0),
-            self.now_ms.map(|now_ms| now_ms + 2),
-        );
+        counter.expire(self.now_ms);
+        let fresh = counter.fresh_end(self.now_ms, self.lifetime);
+        let newest = counter.newest_of(minter.uuid());
+        let goes_on = newest.is_none_or(|actor| !counter.outlasts(actor, fresh));
+        let clock = held.state.as_ref().map(Container::clock);
+        let (actor, _) = minter.actor(clock.filter(|_| goes_on)).unwrap();
+        counter.enter_window(actor, fresh);
+        let end = counter.shares[&actor].end;
+        assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
         let answer = |dot| {
             if self.unanswered.contains(&dot) {
                 Answer::Missing
@@ -196,6 +217,7 @@ impl World {
         let mut new = held.clone();
         new.store(counter);
         new.seen.insert(op);
+        new.ends.insert((end, op));
         self.unanswered.extend(outcome.map(|_| dot));
         if outcome == Some("cut") {
             self.message = new;
@@ -256,6 +278,7 @@ impl World {
         }
         held.state = Some(merged);
         held.seen.extend(&message.seen);
+        held.ends.extend(&message.ends);
         held.removed.extend(&message.removed);
     }
 
@@ -300,7 +323,7 @@ impl World {
     }
 
     fn value(&self) -> Option<i64> {
-        self.nodes[0].1.counter().value()
+        self.nodes[0].1.read(self.now_ms)
     }
 }
 
@@ -329,7 +352,12 @@ histories! {
     a_delete_needs_all_that_its_context_saw: "add B 1; add A 2; read B; delete A",
     a_context_from_before_a_vote_is_refused: "add F 1; handoff F A; read A; FOLD; delete B; commit C",
     a_delete_that_saw_the_vote_removes_its_base: "add F 1; handoff F A; FOLD; commit C; read A; delete A",
-    the_later_expiry_wins: "time 1; add A 1; time 3; add C 2; settle; expire C",
+    an_expired_count_does_not_join_a_later_window: "ttl 1; add A 1; tick; add C 2",
+    a_share_leaves_its_count_in_the_old_window: "ttl 1; add A 1; settle; tick; add A 2",
+    an_increment_ends_with_its_first_copy: "ttl 2; add B 1 unknown; tick; retry A 1; settle; tick",
+    a_shorter_ttl_holds_for_new_increments: "add A 1; settle; ttl 1; add A 2; add B 3; tick",
+    a_fold_keeps_the_windows_apart:
+        "ttl 2; add F 1; tick; add G 2; handoff F A; handoff G A; FOLD; commit A; tick; tick",
     only_old_increments_are_folded: "retry A 1; settle; fold; commit A; add F 1",
     a_commit_needs_a_record_with_its_vote:
         "add F 1; handoff F A; FOLD; commit A; read A; delete A; settle; collect; commit B",
@@ -357,8 +385,12 @@ fn the_share_on_which_an_owner_counts_is_not_folded() {
         1,
     );
     assert_eq!(
-        world.agreed.iter().map(|base| base.sum).collect::<Vec<_>>(),
-        [Some(amount(2))]
+        world
+            .agreed
+            .iter()
+            .map(|base| base.sums[&End::NEVER])
+            .collect::<Vec<_>>(),
+        [amount(2)]
     );
 }
 
@@ -369,6 +401,28 @@ fn a_deleted_counter_has_no_value_and_counts_again_from_zero() {
         World::play("add A 1; read A; delete A; delete A; add A 2", 9).value(),
         Some(amount(2))
     );
+}
+
+#[test]
+fn the_ttl_runs_from_the_first_increment_and_a_delete_starts_it_afresh() {
+    let value = |history| World::play(history, 9).value();
+    assert_eq!(value("ttl 2; add A 1; settle; tick; add B 2; tick"), None);
+    assert_eq!(
+        value("add A 1; ttl 1; read A; delete A; add A 2; tick"),
+        None
+    );
+    assert_eq!(
+        value("ttl 2; add A 1; tick; read A; delete A; add A 2; tick"),
+        Some(amount(2))
+    );
+}
+
+#[test]
+fn a_slow_clock_neither_shows_nor_joins_a_window_that_has_ended() {
+    let world = World::play("ttl 2; add A 1; settle; tick; tick; expire A", 9);
+    let (_, held) = &world.nodes[1];
+    assert_eq!(held.read(1), None);
+    assert_eq!(held.counter().fresh_end(1, Lifetime::Ttl(2)), End(5));
 }
 
 fn steps() -> impl Strategy<Value = String> {
@@ -387,6 +441,12 @@ fn steps() -> impl Strategy<Value = String> {
         "take X",
         "settle",
         "restart X",
+        "tick",
+        "tick",
+        "expire X",
+        "ttl 1",
+        "ttl 3",
+        "ttl none",
         "read X",
         "delete X",
         "read X; delete X",
