@@ -28,7 +28,7 @@
 //! | 6, 33, 44 | `gc` |
 //! | 7, 34, 48 once more | `quarantine` |
 //! | 34 of a node that left | `gc` |
-//! | 41 | no story: the counter oracle in every run with counters |
+//! | 41 | `counters`, and the counter oracle in every run with counters |
 //! | waiters, and the cursors of feeds | `feeds` |
 //! | the work of queries and of comparing collections | `collections` |
 //!
@@ -45,6 +45,7 @@ mod buckets;
 mod clients;
 mod clocks;
 mod collections;
+mod counters;
 mod cuts;
 mod deltas;
 mod feeds;

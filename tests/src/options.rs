@@ -5,7 +5,7 @@
 //! `nemesis`), so every failure of an oracle is a bug.
 
 mod basics;
-mod data;
+pub(crate) mod data;
 mod extras;
 mod faults;
 mod features;

@@ -648,6 +648,7 @@ impl World {
                     if matches!(event, NodeEvent::RingChanged { .. }) {
                         self.adopted(node, machine.view().config());
                     }
+                    self.check_end(node, &machine, &event);
                     stops |= self.check_event(node, &event);
                 }
             }

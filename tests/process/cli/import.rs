@@ -16,6 +16,36 @@ fn import(dev: &Dev, args: &[&str], input: &[u8]) -> Ended {
 }
 
 #[test]
+fn counters_are_imported_from_tables_and_restored_with_their_ends() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create quota --mode counter"));
+    let value = |key| dev.ok(&["get", "quota", key]).values().concat();
+    for _ in 0..2 {
+        assert_eq!(import(&dev, &["quota"], b"anna\t7\nben\t-2\n").exit, 0);
+    }
+    assert_eq!([value("anna"), value("ben")], ["7", "-2"]);
+
+    dev.ok(&words("bucket set quota --ttl 1h"));
+    let csv = words("quota --format csv --key name");
+    let mixed = import(&dev, &csv, b"used,name\n30,anna\n1.5,ben\n").json;
+    assert_eq!([&mixed["imported"], &mixed["failed"]], [1, 1]);
+    let ambiguous = import(&dev, &csv, b"used,name,age\n1,anna,2\n");
+    assert_eq!(ambiguous.json["failed"], 1);
+    assert_eq!([value("anna"), value("ben")], ["30", "-2"]);
+
+    let export = || String::from_utf8(dev.output(&["export", "quota"]).stdout).unwrap();
+    let saved = export();
+    assert_eq!(saved.matches("expires_at_ms").count(), 1, "{saved}");
+    dev.ok(&words("backup saved"));
+    dev.ok(&words("increment quota anna"));
+    dev.ok(&words("delete quota ben"));
+    dev.ok(&words("restore saved --bucket quota --merge"));
+    assert_eq!([value("anna"), value("ben")], ["31", "-2"]);
+    dev.ok(&words("restore saved --bucket quota --replace"));
+    assert_eq!(export(), saved);
+}
+
+#[test]
 fn a_repeated_import_renews_values_and_brings_back_those_that_were_changed() {
     let dev = Dev::start();
     for mode in ["siblings", "lww", "strong"] {

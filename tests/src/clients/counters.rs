@@ -1,6 +1,10 @@
 //! Clients of counters and sets. They repeat unanswered writes through other nodes, delete with old
 //! contexts, and renew members.
 
+mod expiry;
+
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use quorate_core::storage::{RecordKey, format};
 use quorate_ring::Token;
@@ -8,6 +12,7 @@ use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Update, W
 
 use crate::{
     clients::workload::{Call, Heard},
+    faults::nemesis::Fault,
     options::Options,
     oracle::{
         Broken, Ruling,
@@ -27,6 +32,8 @@ const SECOND: u64 = 1_000_000_000;
 const INTERVAL: u64 = SECOND / 25;
 /// How many counters and how many members are in use at a time.
 const IN_USE: usize = 3;
+/// A counter is in use for this many increments. The rest come one by one, after deletes and expiries.
+const BUSY_INCREMENTS: usize = 22;
 const ATTEMPTS_MAX: u32 = 4;
 /// The upper 64 bits of the operation ids.
 const ID_TAG: u128 = 0x436f_756e_7465_7221 << 64;
@@ -69,6 +76,8 @@ pub(crate) struct CounterClients {
     /// `tombstone_age`, in nanoseconds.
     age: u64,
     pub(crate) folds: u64,
+    /// When each node last adopted a configuration.
+    adopted_at: BTreeMap<usize, u64>,
 }
 
 fn name(counter: usize) -> String {
@@ -100,6 +109,7 @@ impl CounterClients {
             looked: Vec::new(),
             age: nanos(options.limits.tombstone_age),
             folds: 0,
+            adopted_at: BTreeMap::new(),
         }
     }
 
@@ -118,15 +128,19 @@ impl CounterClients {
         ]
     }
 
+    fn operation(&self, op_id: u128) -> Option<&Operation> {
+        self.operations
+            .get(usize::try_from(op_id.checked_sub(ID_TAG)?).ok()?)
+    }
+
     /// Returns the increment with this operation id, and when it was first sent.
     fn increment(&mut self, op_id: u128) -> Option<(&mut Increment, u64)> {
-        let operation = self
-            .operations
-            .get(usize::try_from(op_id.checked_sub(ID_TAG)?).ok()?)?;
+        let operation = self.operation(op_id)?;
+        let began = operation.began;
         let Deed::Increment(counter, k) = operation.deed else {
             return None;
         };
-        Some((&mut self.counters[counter][k], operation.began))
+        Some((&mut self.counters[counter][k], began))
     }
 
     /// Notes that a node has applied an operation.
@@ -157,7 +171,7 @@ impl World {
         }
         let clients = &mut self.counters;
         let place = clients.rng.index(IN_USE);
-        if clients.counters[clients.in_use[place]].len() == INCREMENTS_MAX {
+        if clients.counters[clients.in_use[place]].len() >= BUSY_INCREMENTS {
             clients.in_use[place] = clients.counters.len();
             clients.counters.push(Vec::new());
         }
@@ -201,6 +215,9 @@ impl World {
             }
             16..24 => self.some_add(place),
             _ => {
+                let is_late =
+                    clients.rng.chance(250_000) && clients.counters[any].len() < INCREMENTS_MAX;
+                let counter = if is_late { any } else { counter };
                 let k = clients.counters[counter].len();
                 clients.counters[counter].push(Increment::default());
                 let (value, update) = (
@@ -221,6 +238,8 @@ impl World {
         if self.options.classes.bit_rot && self.counters.rng.chance(10_000) {
             self.damage_counter(any);
         }
+        self.change_counter_ttl();
+        self.cut_from_owners(counter);
         let pause = 1 + self.counters.rng.exponential(INTERVAL);
         self.queue.plan(self.now + pause, Event::Count);
     }
@@ -374,8 +393,12 @@ impl World {
                 let seen = clients.counters[counter]
                     .iter_mut()
                     .zip(counter::digits(value));
-                seen.filter(|(_, count)| *count > 0)
-                    .for_each(|(increment, _)| establish(&mut increment.gone_since));
+                for (increment, _) in seen.filter(|(_, count)| *count > 0) {
+                    establish(&mut increment.gone_since);
+                    for owner in owners_with(response) {
+                        increment.deleted_on.entry(owner.clone()).or_insert(now);
+                    }
+                }
             }
             Deed::Add(member, number) => {
                 establish(&mut clients.members[member].added[number].owed_since);
@@ -386,6 +409,7 @@ impl World {
     }
 
     fn check_counted_read(&mut self, op: usize, got: &GetReply) -> Ruling {
+        let during_ms = self.true_ms(self.counters.operations[op].began)..=self.true_ms(self.now);
         let (clients, at) = (&mut self.counters, self.now);
         let operation = &mut clients.operations[op];
         operation.is_answered = true;
@@ -422,6 +446,7 @@ impl World {
             value,
             sure_before,
             forgets,
+            during_ms,
             at,
         }
         .check(&clients.counters[number])
@@ -445,6 +470,21 @@ impl World {
             name(counter).into(),
         );
         Some((key, owners.collect()))
+    }
+
+    /// Sometimes cuts a node off from the owners of a counter for long. It still reaches the other nodes.
+    fn cut_from_owners(&mut self, counter: usize) {
+        if self.options.classes.odd_partitions
+            && self.counters.rng.chance(2_000)
+            && let Some((_, owners)) = self.counter_place(counter)
+        {
+            let node = self.counters.rng.index(self.processes.len());
+            let others = owners.into_iter().filter(|owner| *owner != node);
+            let links = others.flat_map(|owner| [(node, owner), (owner, node)]);
+            let fault = Fault::Cut(links.collect(), 15 * SECOND);
+            self.trace.line(self.now, format_args!("fault: {fault:?}"));
+            self.inject(fault);
+        }
     }
 
     /// Damages the record of a counter, always on the same owner.
@@ -492,6 +532,7 @@ impl World {
             return Ok(());
         }
         self.read_each_counter()?;
+        self.outlive_counters();
         let limit = self.now + self.counters.age + 120 * SECOND;
         while let Some(detail) = self
             .unfolded_counter()
@@ -536,6 +577,17 @@ impl World {
             format!("the counters {open:?} cannot be read"),
             self.now,
         ))
+    }
+}
+
+/// Returns the names of owners that certainly have a write on their disks.
+fn owners_with(response: &Response) -> &[String] {
+    if let Response::Written(reply) = response
+        && reply.hinted == 0
+    {
+        &reply.durable_on
+    } else {
+        &[]
     }
 }
 

@@ -5,6 +5,9 @@ use quorate_wire::TermKind;
 use super::Options;
 use crate::world::rng::Rng;
 
+/// The ttls that counters get, in milliseconds; zero is none.
+pub(crate) const COUNTER_TTLS_MS: [u64; 6] = [0, 0, 1_000, 3_000, 6_000, 12_000];
+
 /// Which kinds of data the clients of a run use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DataOptions {
@@ -17,6 +20,10 @@ pub struct DataOptions {
     pub term_kind: TermKind,
     /// True if further clients use counters and sets.
     pub counters: bool,
+    /// The first ttl of the counters, in milliseconds; zero is none.
+    pub counter_ttl_ms: u64,
+    /// True if an operator changes that ttl.
+    pub counter_ttl_changes: bool,
     /// If not zero, the buckets have feeds whose logs are kept for this many milliseconds, and consumers.
     pub feed_ms: u64,
     /// True if an operator turns the feed off and on.
@@ -50,6 +57,9 @@ impl Options {
         } else {
             limits.feed_bytes_max
         };
+        limits.counter_shares_max = *rng.pick(&[6, 6, limits.counter_shares_max]);
+        self.data.counter_ttl_ms = *rng.pick(&COUNTER_TTLS_MS);
+        self.data.counter_ttl_changes = rng.chance(400_000);
         self
     }
 }

@@ -1,12 +1,23 @@
 //! Counters: a read has each increment that its quorum promises, once, and none that a delete has removed.
+//! An increment counts until the end that it got when it was applied, and never again. That end fits the ttl.
 //!
 //! Increment number k of a key adds (-4)^k. So the digits of a value say how often each one counts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::RangeInclusive,
+};
+
+use quorate_core::versions::counter::End;
 
 use super::{Broken, Ruling, excuse_if};
 
 const PROMISE: &str = "counter (P1, P4, P6)";
 /// A key takes this many increments, so that its value fits into 64 bits.
 pub const INCREMENTS_MAX: usize = 30;
+/// How far a node's view of the cluster's time may be off, in milliseconds: the timeout of its request for
+/// the time of others.
+const SKEW_MS: u64 = 2_000;
 
 /// What is known of one increment.
 #[derive(Clone, Debug, Default)]
@@ -25,6 +36,56 @@ pub struct Increment {
     pub may_be_deleted: bool,
     /// Since when no read of two replicas may see it.
     pub gone_since: Option<u64>,
+    /// The owners that have a delete of it on their disks, by name, and since when.
+    pub deleted_on: BTreeMap<String, u64>,
+    /// The ends of its copies.
+    pub ends: BTreeSet<End>,
+}
+
+/// A new copy of an increment.
+#[derive(Debug)]
+pub struct Applied<'a> {
+    /// The end that it got.
+    pub end: End,
+    /// From its first attempt until now, in unix milliseconds.
+    pub during_ms: RangeInclusive<u64>,
+    /// The ttls that its coordinator may have used; zero is none.
+    pub ttls_ms: BTreeSet<u64>,
+    /// The name of its coordinator.
+    pub node: &'a str,
+    /// The coordinator still has the deletes that it stored before this time.
+    pub knows_deletes_before: u64,
+}
+
+impl Applied<'_> {
+    /// Checks that the copy has a whole ttl, or has joined one of the `others` that still counts and ends
+    /// sooner.
+    pub fn check(&self, others: &[Increment], at: u64) -> Ruling {
+        let earliest_ms = self.during_ms.start() - SKEW_MS;
+        let latest_ms = self.during_ms.end() + SKEW_MS;
+        let may_count = |other: &Increment| {
+            let deleted = other.deleted_on.get(self.node);
+            // The second copy of a deleted increment keeps its window open, with a sum of zero.
+            other.copies > 1 || deleted.is_none_or(|since| self.knows_deletes_before <= *since)
+        };
+        let mut window = others.iter().filter(|other| other.ends.contains(&self.end));
+        let joins = earliest_ms < self.end.0 && window.any(may_count);
+        let fits = |ttl_ms: &u64| {
+            let after = |ms: u64| {
+                if *ttl_ms == 0 {
+                    End::NEVER
+                } else {
+                    End(ms + ttl_ms)
+                }
+            };
+            self.end <= after(latest_ms) && (joins || after(earliest_ms) <= self.end)
+        };
+        if self.ttls_ms.iter().any(fits) {
+            return Ok(());
+        }
+        let detail = format!("an increment has a wrong end: {self:?}");
+        Err(Broken::new(PROMISE, at, detail))
+    }
 }
 
 /// Returns what increment number `k` adds.
@@ -55,6 +116,8 @@ pub struct Counted<'a> {
     pub sure_before: u64,
     /// True if shares list so few increments that they forget some.
     pub forgets: bool,
+    /// From the start of the read until its answer, in unix milliseconds.
+    pub during_ms: RangeInclusive<u64>,
     /// When the read was answered.
     pub at: u64,
 }
@@ -69,7 +132,15 @@ impl Counted<'_> {
                 digits.get(k).copied().unwrap_or(0),
                 increments.get(k).unwrap_or(&none),
             );
-            let least = i64::from(holds(known.owed_since) && !known.may_be_deleted);
+            let may_be_over = known
+                .ends
+                .iter()
+                .any(|end| end.0 <= self.during_ms.end() + SKEW_MS);
+            let is_over = known
+                .ends
+                .iter()
+                .all(|end| end.0 < self.during_ms.start() - SKEW_MS);
+            let least = i64::from(holds(known.owed_since) && !known.may_be_deleted && !may_be_over);
             let most = i64::from(known.open > 0 && known.copies > 0 && !holds(known.gone_since));
             let is_repeated = known.open > 0 && known.copies > 1 && count <= known.copies.into();
             let is_excused = || {
@@ -83,7 +154,10 @@ impl Counted<'_> {
                     "a share forgot an acknowledged increment",
                 )
             };
-            if count < least || most < count && !(is_repeated && is_excused()) {
+            if count < least
+                || is_over && count > 0
+                || most < count && !(is_repeated && is_excused())
+            {
                 let detail = format!(
                     "increment {k} of {} counts {count} times: {known:?}",
                     self.key

@@ -242,6 +242,7 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
         let options = BucketOptions {
             mode: Some(mode),
             sorted: Some(sorted),
+            ttl_ms: (mode == Mode::Counter).then_some(run.data.counter_ttl_ms),
             placement: (mode == Mode::Strong && run.sites.is_on())
                 .then(|| STRONG_PLACEMENT.to_owned()),
             sloppy: (mode != Mode::Strong).then_some(sloppy),

@@ -133,6 +133,7 @@ pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
 
 /// Records on disk that this node no longer holds records from its previous ring membership.
 pub(crate) fn come_back(cx: &mut Cx<'_>) {
+    cx.replica.fallback_shares.clear();
     let generations = &mut cx.replica.generations;
     let left = generations.left_at();
     generations.come_back();

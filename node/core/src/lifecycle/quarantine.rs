@@ -178,6 +178,7 @@ impl Directory {
         self.quarantine.records += kept.count() as u64;
         if then.is_none() {
             // After this last page, no record from an earlier ring membership is left.
+            cx.replica.fallback_shares.clear();
             let generations = &mut cx.replica.generations;
             generations.come_back();
             writes.push(Write::meta(META_GENERATIONS_KEY, generations.to_bytes()));

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     storage::format,
-    versions::{Container, Coordinated, ExpiredLimits, OpId, coordinate, receive},
+    versions::{Container, Coordinated, ExpiredLimits, OpId, coordinate},
 };
 
 impl Replica {
@@ -44,11 +44,12 @@ impl Replica {
         location: &Location,
         mut intent: Intent,
     ) -> Result<(Done, Waits), Refusal> {
+        self.recall_delivered(location, &mut intent);
         let suspect = entry.latest.is_suspect();
         let merged = match (&entry.latest, &intent.base) {
             (Held::Unreadable, None) => return Err(Refusal::Unreadable),
             (latest, Some(base)) => {
-                let received = receive(latest.container(), base.clone(), &mut self.minter)?;
+                let received = self.receive(location, latest.container(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays
                 // absent.
                 let nothing = received.container.clock().is_empty();
@@ -84,7 +85,7 @@ impl Replica {
         let mut named = SmallVec::<[OpId; 2]>::from_slice(&intent.write.context.seen);
         named.push(intent.write.op);
         let coordinated = match intent.effect {
-            Effect::Count(counting) => self.count(seen, &intent.write, counting)?,
+            Effect::Count(counting) => self.count(location, seen, &intent.write, counting)?,
             Effect::Version | Effect::Member | Effect::Renew => {
                 coordinate(rest.as_ref().or(others), &mut self.minter, intent.write)
             }

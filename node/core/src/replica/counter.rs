@@ -4,13 +4,15 @@ use quorate_wire::Limit;
 
 use super::{
     Replica,
+    fallback_shares::LastWrite,
     held::hold,
-    job::{ActiveKey, Caller, Counting, FoldVote, Refusal, Waits},
+    job::{ActiveKey, Caller, Counting, FoldVote, Intent, Refusal, Waits},
     location::Location,
 };
 use crate::versions::{
-    Container, Coordinated, Dot, VersionWrite,
+    Actor, Container, Coordinated, Dot, ReceiveError, Received, Rule, VersionWrite,
     counter::{Answer, Base, Counter, End, Increment, Uncounted},
+    receive, receive_under,
 };
 
 /// The most increments without an acknowledgement that a node remembers. Then it ends all its shares.
@@ -20,6 +22,7 @@ impl Replica {
     /// Applies an increment, or a delete if there is no `counting`, to the merged state of the key.
     pub(super) fn count(
         &mut self,
+        location: &Location,
         local: Option<&Container>,
         write: &VersionWrite,
         counting: Option<Counting>,
@@ -52,51 +55,110 @@ impl Replica {
             self.renew_epochs();
             self.unanswered.clear();
         }
-        let unanswered = &self.unanswered;
-        let answer = |dot| {
-            unanswered
-                .get(&dot)
-                .map_or(Answer::Acknowledged, |answer| *answer)
-        };
         counter.expire(write.now_ms);
         let fresh = counting.map_or(End::NEVER, |counting| {
             counter.fresh_end(write.now_ms, counting.lifetime)
         });
-        // A share that cannot make its notes ends, and keeps its list instead.
-        let newest = counter.newest_of(self.minter.uuid());
-        let goes_on = newest.is_none_or(|actor| {
-            !counter.lacks_notes_for(actor, answer) && !counter.outlasts(actor, fresh)
-        });
-        let actor = self
-            .minter
-            .actor(local.filter(|_| goes_on).map(Container::clock));
-        let (actor, rule) = actor.map_err(|_| Refusal::Limit(Limit::EpochLease))?;
-        let minted = |dot, counter| Coordinated::Minted {
-            dot,
-            container: Container::of_counter(counter),
-            rule,
-        };
-        let Some((increment, counting)) = increment.zip(counting) else {
+        let (actor, rule) = self.counting_actor(location, local, &counter, fresh)?;
+        let dot = if let Some((increment, counting)) = increment.zip(counting) {
+            if write.now_ms == 0 && local.is_some_and(Container::can_expire) {
+                // This increment might join a window that has ended.
+                return Err(Refusal::Limit(Limit::ClocksCompared));
+            }
+            if !counter.has_room_for(actor, counting.shares_max) {
+                return Err(Refusal::CounterFull);
+            }
+            counter.enter_window(actor, fresh);
+            let dot = counter.count(
+                actor,
+                (increment, at_ms),
+                write.repeated,
+                counting.listed,
+                |dot| self.answer_to(dot),
+            )?;
+            self.unanswered.insert(dot, Answer::Open);
+            dot
+        } else {
             counter.deleted_ms = counter.deleted_ms.max(at_ms);
-            return Ok(minted(counter.next_dot(actor), counter));
+            counter.next_dot(actor)
         };
-        if write.now_ms == 0 && local.is_some_and(Container::can_expire) {
-            // If the counter has expired, this increment would be deleted with it.
-            return Err(Refusal::Limit(Limit::ClocksCompared));
+        if location.is_hint() {
+            let generation = self.generation(location.key.token);
+            let last = LastWrite {
+                dot,
+                generation,
+                at_ms,
+            };
+            self.fallback_shares.wrote(&location.key, last);
         }
-        if !counter.has_room_for(actor, counting.shares_max) {
-            return Err(Refusal::CounterFull);
+        let container = Container::of_counter(counter);
+        Ok(Coordinated::Minted {
+            dot,
+            container,
+            rule,
+        })
+    }
+
+    /// Returns the actor of a write that must end by `fresh`, and why it is a new one.
+    fn counting_actor(
+        &mut self,
+        location: &Location,
+        local: Option<&Container>,
+        counter: &Counter,
+        fresh: End,
+    ) -> Result<(Actor, Option<Rule>), Refusal> {
+        let proof;
+        let clock = if location.is_hint() {
+            let generation = self.generation(location.key.token);
+            proof =
+                local.and_then(|hint| self.fallback_shares.proof(&location.key, generation, hint));
+            proof.as_ref()
+        } else {
+            local.map(Container::clock)
+        };
+        let uuid = self.minter.uuid();
+        let clock = clock.filter(|clock| {
+            let (epoch, _) = clock.highest(uuid);
+            let actor = Actor { uuid, epoch };
+            // A share that cannot make its notes ends, and keeps its list instead.
+            let lacks_notes = counter.lacks_notes_for(actor, |dot| self.answer_to(dot));
+            !lacks_notes && !counter.outlasts(actor, fresh)
+        });
+        let actor = self.minter.actor(clock);
+        actor.map_err(|_| Refusal::Limit(Limit::EpochLease))
+    }
+
+    fn answer_to(&self, dot: Dot) -> Answer {
+        let answer = self.unanswered.get(&dot);
+        answer.copied().unwrap_or(Answer::Acknowledged)
+    }
+
+    /// Merges a received state into the local one. The hint of a counter needs no new actor for that: a
+    /// fallback does not rely on it to know its last dot.
+    pub(super) fn receive(
+        &mut self,
+        location: &Location,
+        local: Option<&Container>,
+        incoming: Container,
+    ) -> Result<Received, ReceiveError> {
+        if location.is_hint() && incoming.counter().is_some() {
+            return receive_under(None, local, incoming, &mut self.minter);
         }
-        counter.enter_window(actor, fresh);
-        let dot = counter.count(
-            actor,
-            (increment, at_ms),
-            write.repeated,
-            counting.listed,
-            answer,
-        )?;
-        self.unanswered.insert(dot, Answer::Open);
-        Ok(minted(dot, counter))
+        receive(local, incoming, &mut self.minter)
+    }
+
+    /// Lets the write of a fallback build on the hint that it has delivered last, if that is of a counter.
+    pub(super) fn recall_delivered(&self, location: &Location, intent: &mut Intent) {
+        if !location.is_hint() {
+            return;
+        }
+        let generation = self.generation(location.key.token);
+        let at_ms = intent.write.written_at_ms;
+        let kept = self.fallback_shares.kept(&location.key, generation, at_ms);
+        if let Some(kept) = kept.and_then(Container::counter) {
+            let base = intent.base.get_or_insert_default();
+            base.change_counter(|counter| counter.merge(kept));
+        }
     }
 
     /// Notes how the write with this dot has ended, if it is an increment.

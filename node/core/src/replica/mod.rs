@@ -20,6 +20,7 @@ mod counter;
 mod damage;
 mod entries;
 mod expiry;
+mod fallback_shares;
 mod held;
 mod hint_queries;
 mod hints;
@@ -48,6 +49,7 @@ use self::{
     cache::RecordCache,
     damage::Damages,
     expiry::expire,
+    fallback_shares::FallbackShares,
     held::hold,
     hints::HintIndex,
     job::{ActiveKey, Callers, NextWrite, StoreWork, Waits, WriteInFlight, next_ticket},
@@ -63,7 +65,7 @@ use crate::{
         scan::Occupancy,
         trie::leaf_of,
     },
-    versions::{Dot, Minter, counter::Answer, receive},
+    versions::{Dot, Minter, counter::Answer},
 };
 
 pub(crate) use self::{
@@ -112,6 +114,7 @@ pub(crate) struct Replica {
     /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
     /// so they must become notes when they leave the list of their share.
     unanswered: BTreeMap<Dot, Answer>,
+    pub(crate) fallback_shares: FallbackShares,
     /// For each Merkle leaf, how many writes of its records are in progress.
     writing: BTreeMap<u32, usize>,
     /// The store commands in progress, by command id: their purpose, record, and size in bytes.
@@ -151,6 +154,7 @@ impl Replica {
             occupancy: Occupancy::default(),
             indexed: BTreeMap::new(),
             unanswered: BTreeMap::new(),
+            fallback_shares: FallbackShares::new(limits.hints_max),
             writing: BTreeMap::new(),
             tickets: <_>::default(),
             store_bytes: 0,
@@ -782,7 +786,7 @@ impl Replica {
         if merge.incoming.strong().is_some() || local.is_some_and(|held| held.strong().is_some()) {
             return self.copy(entry, location, merge);
         }
-        let received = match receive(local, merge.incoming, &mut self.minter) {
+        let received = match self.receive(location, local, merge.incoming) {
             Ok(received) => received,
             Err(error) => {
                 self.refuse_for(caller, location.clone(), error.into());

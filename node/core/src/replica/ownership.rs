@@ -70,6 +70,9 @@ impl Replica {
         caller: Caller,
         record: &Bytes,
     ) {
+        if let Some(hint) = entry.durable.container().filter(|_| location.is_hint()) {
+            self.fallback_shares.keep(&location.key, hint, record.len());
+        }
         self.take_out(tickets, entry, location, caller, record, None);
     }
 

@@ -284,6 +284,14 @@ fn begin_write(
     };
     let key = cx.out.op_key();
     let role = match (coordinator_role(cx, &write, arrival), origin) {
+        (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
+            if passes_on(cx, &write, node) =>
+        {
+            let coordinators = Coordinators::before_this_fallback(cx, write.address).without(node);
+            let op = ForwardOp::new(key, origin, original, coordinators, deadline);
+            operations.run(key, op.start(cx)?);
+            return Ok(());
+        }
         (Some(role), _) => role,
         (None, Origin::Peer { node, rpc }) => {
             // The two nodes have different rings. The refusal makes the node with the older ring
@@ -303,6 +311,15 @@ fn begin_write(
     operations.run(key, op);
     operations.spawn(first_read);
     Ok(())
+}
+
+/// True if this fallback asks the owners before it coordinates a write from `sender`. An owner keeps its
+/// actor for a key, whereas a fallback needs new ones, which stay in the key's clock.
+fn passes_on(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
+    let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
+    let owners = cx.cluster.near_owners(&write.address);
+    // This node sends a write to itself only after it has asked them.
+    sender != cx.cluster.me && owners.iter().any(may_answer)
 }
 
 /// Returns the role in which this node coordinates a write, or None if another node should.

@@ -6,6 +6,9 @@
 //! since the first replica may have executed the write. If no replica is left and the quorum is
 //! sloppy, the next node along the ring coordinates as a fallback, unless all replicas have
 //! answered.
+//!
+//! A fallback may reach replicas that the forwarding node does not. It asks them in the same way, and
+//! itself last. It asks no other fallback, so a write is passed on only once.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -47,13 +50,20 @@ pub(crate) struct ClientWrite {
     pub(crate) request: WriteRequest,
 }
 
+/// The fallbacks that may coordinate a write when no owner does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fallbacks {
+    None,
+    InReach,
+    ThisNode,
+}
+
 /// The nodes that may coordinate a write.
 #[derive(Debug)]
 pub(crate) struct Coordinators {
     address: RecordKey,
     owners: Vec<NodeId>,
-    /// True if a fallback may coordinate when no owner does.
-    sloppy: bool,
+    fallbacks: Fallbacks,
     /// True if the key is strongly consistent. The owner that was its last Paxos proposer is then asked
     /// first.
     is_strong: bool,
@@ -67,9 +77,21 @@ impl Coordinators {
         Self {
             owners: cx.cluster.near_owners(&address),
             address,
-            sloppy,
+            fallbacks: if sloppy {
+                Fallbacks::InReach
+            } else {
+                Fallbacks::None
+            },
             is_strong: false,
             is_slow_here: false,
+        }
+    }
+
+    /// Returns the owners of a key for which this node was asked as a fallback, and then this node.
+    pub(crate) fn before_this_fallback(cx: &Cx<'_>, address: RecordKey) -> Self {
+        Self {
+            fallbacks: Fallbacks::ThisNode,
+            ..Self::eventual(cx, address, false)
         }
     }
 
@@ -217,7 +239,7 @@ impl ForwardOp {
         // Fallbacks come after every owner was tried, and only if some owner has not answered at
         // all.
         let is_away = |node: &NodeId| !self.refused.contains(node);
-        if self.coordinators.sloppy
+        if self.coordinators.fallbacks == Fallbacks::InReach
             && order.iter().all(|node| self.times(*node) > 0)
             && replicas.iter().any(is_away)
         {
@@ -226,6 +248,9 @@ impl ForwardOp {
                     .fallbacks_in_reach(&self.coordinators.address, replicas),
             );
             order.retain(|node| may(node));
+        }
+        if self.coordinators.fallbacks == Fallbacks::ThisNode && may(&cx.cluster.me) {
+            order.push(cx.cluster.me);
         }
         order.into_iter().min_by_key(|node| self.times(*node))
     }
@@ -375,7 +400,10 @@ impl Operation for ForwardOp {
             return Flow::Over;
         }
         if let Response::Error(error) = &response
-            && matches!(error.code, ErrorCode::Overloaded | ErrorCode::Unavailable)
+            && matches!(
+                error.code,
+                ErrorCode::Overloaded | ErrorCode::Unavailable | ErrorCode::CounterFull
+            )
         {
             self.tried.retain(|tried| *tried != question);
             self.refused.push(from);
@@ -448,6 +476,10 @@ impl Operation for ForwardOp {
             self.again = self.deadline;
         }
         self.wait()
+    }
+
+    fn is_forwarded(&self) -> bool {
+        self.coordinators.fallbacks == Fallbacks::ThisNode
     }
 
     /// Looks up the owners again after a ring change.

@@ -453,6 +453,8 @@ impl WriteOp {
             // Leave expired values out of the write's reply, as a read would.
             Some(*dot) == own || sibling.value.is_none() || sibling.is_live_value(now_ms)
         });
+        // The retry of an increment gets a number even if the counter has expired since.
+        let is_increment = matches!(self.write.effect, Effect::Count(Some(_)));
         let reply = WriteReply {
             context,
             siblings: siblings
@@ -466,7 +468,10 @@ impl WriteOp {
             time_ms: now_ms,
             version: None,
             resent: self.write.is_resent,
-            number: container.counter().and_then(Counter::value),
+            number: container
+                .counter()
+                .and_then(Counter::value)
+                .or(is_increment.then_some(0)),
         };
         self.note_answer(cx, Answer::Acknowledged);
         cx.reply(self.origin, Response::Written(reply));
@@ -502,6 +507,13 @@ impl WriteOp {
         // The forwarding node has asked another coordinator by now, which may have applied the write.
         self.write.timing.note_delay();
         self.ask_first(cx, spawn)
+    }
+
+    /// True if another coordinator may accept a write that the local replica has refused.
+    fn is_for_another(&self, cx: &Cx<'_>, refusal: &Refusal) -> bool {
+        let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
+        let has_other = self.quorum.owners().iter().any(is_other);
+        *refusal == Refusal::Unreadable || *refusal == Refusal::CounterFull && has_other
     }
 
     /// Forwards the client's write to another replica. This node has not applied it.
@@ -571,11 +583,14 @@ impl Operation for WriteOp {
                 delta,
             }) => {
                 if let Some(dot) = dot {
+                    let counter = stored.record.container.counter();
+                    let share = counter.and_then(|counter| counter.shares.get(&dot.actor));
                     cx.out.event(Event::Minted {
                         key: self.write.address.clone(),
                         dot,
                         op: self.write.op,
                         stamp: self.stamp_of(dot, &stored.record.container),
+                        end: share.map(|share| share.end),
                         rule,
                     });
                 }
@@ -616,7 +631,7 @@ impl Operation for WriteOp {
                     // still store it.
                     return self.wait();
                 }
-                if refusal == Refusal::Unreadable
+                if self.is_for_another(cx, &refusal)
                     && let Some(request) = self.request.take()
                 {
                     let others = self.coordinators(cx).without(cx.cluster.me);

@@ -6,7 +6,7 @@ use quorate_wire::Limit;
 
 use crate::{
     storage::RecordKey,
-    versions::{Container, Dot, OpId, Rule, Stamp},
+    versions::{Container, Dot, OpId, Rule, Stamp, counter::End},
 };
 
 /// Something that happened in a node.
@@ -22,6 +22,8 @@ pub enum Event {
         op: OpId,
         /// The version's timestamp, in last-write-wins buckets.
         stamp: Option<Stamp>,
+        /// The end of the dot's share, in buckets of counters.
+        end: Option<End>,
         /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
         rule: Option<Rule>,
     },

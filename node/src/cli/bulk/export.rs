@@ -74,11 +74,9 @@ impl ExportArgs {
     ) -> Result<u8, Failure> {
         let (tally, mut losses) = (BulkTally::default(), TsvLosses::default());
         let bucket = client.admin().bucket(&self.bucket).await?;
-        if (bucket.sorted || bucket.mode == quorate_wire::Mode::Counter)
-            && self.format == ExportFormat::Tsv
-        {
+        if bucket.sorted && self.format == ExportFormat::Tsv {
             return Err(Failure::usage(
-                "tsv has no place for sort keys and counters; export this bucket as jsonl",
+                "tsv has no place for sort keys; export this bucket as jsonl",
             ));
         }
         let mut pages = Pages::new(

@@ -309,7 +309,7 @@ async fn put(
             .content_type(version.content_type.clone()),
     };
     let mut put = put.sort(&row.sort).op_id(op_id);
-    if let Some(ttl) = ttl_ms.filter(|_| mode != Mode::Counter) {
+    if let Some(ttl) = ttl_ms {
         put = put.ttl(Duration::from_millis(ttl.max(1)));
     }
     // In the other modes, the write would change the current value, so write only if the key has none.

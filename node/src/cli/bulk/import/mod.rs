@@ -11,6 +11,7 @@
 //!
 //! The keys of a snapshot of Redis are written like the lines of an export.
 
+mod count;
 mod left_out;
 mod lines;
 mod snapshot;
@@ -62,6 +63,8 @@ const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
 const RESUME: &str = "import the same lines again. Until then, some keys may lack siblings";
 
 /// Write each line of a file to a bucket, replacing the values of its key, also those from earlier lines.
+///
+/// In a bucket of counters, a line sets its counter. With --key, the count is the only other column.
 ///
 /// A snapshot of Redis or Valkey (dump.rdb) is recognised, and checked before anything is written. Its keys
 /// keep their types and expiry. The import names what it leaves out, such as streams, and then exits with 2.
@@ -316,6 +319,12 @@ impl ImportRun<'_> {
                 client.clone(),
                 &self.bucket,
                 source,
+                self.args
+                    .key
+                    .iter()
+                    .chain(&self.args.sort)
+                    .cloned()
+                    .collect(),
                 self.retry_for,
                 tally.clone(),
             )

@@ -16,13 +16,13 @@ use std::{
 };
 
 use quorate_client::{Client, Context, OpId, Put, tools};
-use quorate_wire::{BucketInfo, ErrorCode, Name};
+use quorate_wire::{BucketInfo, ErrorCode, Mode, Name};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::lines::ImportLine;
+use super::{count::count_in, lines::ImportLine};
 use crate::cli::{
     bulk::{
-        record::{BulkRecord, ConflictPolicy, RecordResult, RecordWriter},
+        record::{BulkRecord, ConflictPolicy, CounterExpiry, RecordResult, RecordWriter},
         retry::Attempts,
         tally::BulkTally,
     },
@@ -68,8 +68,11 @@ pub(super) struct ImportWorker {
     /// The seed from which the import derives its operation ids: the bucket's name, plus a random id
     /// if the bucket has a time to live.
     scope: Vec<u8>,
-    /// Writes lines that `export` produced, each a key with all its siblings. `None` for other input.
+    /// Writes lines that `export` produced, each a key with all its siblings, and counters. `None` for other
+    /// input.
     apply: Option<RecordWriter>,
+    /// The fields or columns that contain the key and the sort key.
+    key_fields: Vec<String>,
     retry_for: Option<Duration>,
     tally: Arc<BulkTally>,
     /// How many input lines each key has had so far, indexed by the key's hash. A hash collision
@@ -83,10 +86,12 @@ impl ImportWorker {
         client: Client,
         bucket: &BucketInfo,
         source: LineSource,
+        key_fields: Vec<String>,
         retry_for: Option<Duration>,
         tally: Arc<BulkTally>,
     ) -> Self {
-        let apply = (source != LineSource::Values).then(|| RecordWriter {
+        let writes_records = source != LineSource::Values || bucket.mode == Mode::Counter;
+        let apply = writes_records.then(|| RecordWriter {
             client: client.clone(),
             bucket: bucket.clone(),
             policy: ConflictPolicy::Replace,
@@ -104,6 +109,7 @@ impl ImportWorker {
             scope,
             bucket: bucket.name.clone(),
             apply,
+            key_fields,
             retry_for,
             tally,
             seen: HashMap::new(),
@@ -163,6 +169,9 @@ impl ImportWorker {
     }
 
     async fn write(&mut self, line: &ImportLine, nth: u32) -> Result<bool, Failure> {
+        if let (Some(apply), LineSource::Values) = (&self.apply, self.source) {
+            return self.set_counter(apply, line).await.map(|_| true);
+        }
         if let Some(apply) = &self.apply {
             let record = BulkRecord::parse(&line.value).map_err(Failure::usage)?;
             if matches!(
@@ -184,6 +193,27 @@ impl ImportWorker {
             }
         }
         self.replace(line, nth).await.map(|()| true)
+    }
+
+    async fn set_counter(
+        &self,
+        apply: &RecordWriter,
+        line: &ImportLine,
+    ) -> Result<RecordResult, Failure> {
+        let count = count_in(&line.value, &self.key_fields).map_err(Failure::usage)?;
+        let record = BulkRecord {
+            key: line.key.clone(),
+            siblings: Vec::new(),
+        };
+        let mut attempts = Attempts::new(&self.tally, self.retry_for);
+        apply
+            .set_counter(
+                &record,
+                count.trim_ascii(),
+                CounterExpiry::OfBucket,
+                &mut attempts,
+            )
+            .await
     }
 
     fn put(&self, line: &ImportLine) -> Put {

@@ -155,6 +155,9 @@ macro_rules! send {
     }};
 }
 
+// This module comes after the macro, which it uses.
+pub(super) mod counter;
+
 impl RecordWriter {
     /// Writes a record to the bucket. A client's concurrent write is not lost: it stays as a sibling,
     /// or in a strong bucket causes another read of the key. In a last-write-wins bucket, the client's
@@ -177,7 +180,10 @@ impl RecordWriter {
         }
         let mut attempts = Attempts::new(tally, self.retry_for);
         if let (Mode::Counter, [value]) = (self.bucket.mode, &record.siblings[..]) {
-            return self.count(record, value, &mut attempts).await;
+            let expiry = counter::CounterExpiry::At(value.expires_at_ms);
+            return self
+                .set_counter(record, &value.value, expiry, &mut attempts)
+                .await;
         }
         // Most keys have no value yet, so try `if_absent` first, which saves a read. A backdated
         // write to a last-write-wins bucket cannot do that: it would lose to a newer tombstone unless
@@ -214,39 +220,6 @@ impl RecordWriter {
                 let others = record.siblings.iter().skip(1);
                 self.add(record, others, &mut attempts).await?;
                 return Ok(outcome);
-            }
-        }
-    }
-
-    /// Gives an empty counter its value. One that counts already cannot be set: no write replaces increments.
-    async fn count(
-        &self,
-        record: &BulkRecord,
-        value: &BulkSibling,
-        attempts: &mut Attempts<'_>,
-    ) -> Result<RecordResult, Failure> {
-        let (bucket, key) = (self.client.bucket(&self.bucket.name), &record.key);
-        let add = bucket
-            .increment(&key.key, amount(&value.value)?)
-            .sort(&key.sort)
-            .sloppy(false)
-            .if_absent();
-        loop {
-            match self.read(record, attempts).await?.siblings.first() {
-                None if self.dry_run
-                    || settled(send!(self.op_id(record), attempts, add.clone()))? =>
-                {
-                    return Ok(RecordResult::Added);
-                }
-                None => {}
-                Some(live) if live.value.as_ref() == Some(&value.value) => {
-                    return Ok(RecordResult::Same);
-                }
-                Some(_) if self.policy == ConflictPolicy::Keep => return Ok(RecordResult::Kept),
-                Some(_) => {
-                    let message = "the counter has another value; only an empty one can be set";
-                    return Err(Failure::new(ErrorCode::Conflict, message));
-                }
             }
         }
     }

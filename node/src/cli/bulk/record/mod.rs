@@ -5,7 +5,10 @@ mod line;
 mod pages;
 
 pub(crate) use self::{
-    apply::{ConflictPolicy, RecordResult, RecordWriter, RestoreStart, amount, check_limits},
+    apply::{
+        ConflictPolicy, RecordResult, RecordWriter, RestoreStart, amount, check_limits,
+        counter::CounterExpiry,
+    },
     line::{BulkRecord, BulkSibling, name},
     pages::{Outline, Pages, ValuePage, still_exists},
 };

@@ -1,0 +1,153 @@
+//! Lets a fallback go on with its share of a counter, so that shares grow with faults, not with requests.
+//!
+//! An owner proves by its record that it knows all its increments. A hint is a poor proof: it is deleted
+//! after each delivery, and comes back with the next write of another node. Each time, the rules of
+//! [`versions`](crate::versions) would begin a new share. So a fallback remembers its last dot in memory, and
+//! goes on from any state that has this dot. Forgetting is always safe: it costs one share.
+//!
+//! A share may be folded once its hint is gone. Every fold first raises the write generation of all members,
+//! so a share ends when its generation changes.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    storage::RecordKey,
+    versions::{Clock, Container, Dot},
+};
+
+/// A delivered hint is not used again after this many milliseconds without a write. It may have increments
+/// that the owners have deleted since.
+const IDLE_MAX_MS: u64 = 60_000;
+/// The most bytes of delivered hints. Beyond that, all are forgotten.
+const DELIVERED_BYTES_MAX: usize = 16 << 20;
+/// The overhead of a delivered hint in memory, in bytes.
+const ENTRY_BYTES: usize = 2_048;
+
+/// The last write that this node has coordinated for a counter, as a fallback.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LastWrite {
+    pub(super) dot: Dot,
+    /// The write generation of the key at that time.
+    pub(super) generation: u64,
+    /// When it was first sent, in unix milliseconds.
+    pub(super) at_ms: u64,
+}
+
+/// The shares on which this node counts as a fallback.
+#[derive(Debug, Default)]
+pub(crate) struct FallbackShares {
+    /// The writes that are in a hint.
+    hinted: BTreeMap<RecordKey, LastWrite>,
+    hinted_max: usize,
+    /// The writes whose hint was delivered, each with that hint.
+    delivered: BTreeMap<RecordKey, (LastWrite, Container)>,
+    /// The bytes that have entered `delivered` since it was last cleared.
+    delivered_bytes: usize,
+}
+
+impl FallbackShares {
+    /// Returns an empty table for a node that keeps at most `hints_max` hints.
+    pub(super) fn new(hints_max: usize) -> Self {
+        Self {
+            hinted_max: hints_max,
+            ..Self::default()
+        }
+    }
+
+    /// Ends all shares. A node outside the ring must do that, because it hears of no fold.
+    pub(crate) fn clear(&mut self) {
+        *self = Self::new(self.hinted_max);
+    }
+
+    /// Remembers a write that has just entered a hint.
+    pub(super) fn wrote(&mut self, key: &RecordKey, write: LastWrite) {
+        self.delivered.remove(key);
+        self.hinted.insert(key.detached(), write);
+        if self.hinted.len() > self.hinted_max {
+            self.hinted.pop_first();
+        }
+    }
+
+    /// Keeps a hint of this many `bytes` that leaves the disk, if it has the last write of its key.
+    pub(super) fn keep(&mut self, key: &RecordKey, hint: &Container, bytes: usize) {
+        let last = self.hinted.get(key).copied();
+        let Some(last) = last.filter(|last| hint.clock().covers(last.dot)) else {
+            return;
+        };
+        self.hinted.remove(key);
+        if self.delivered_bytes > DELIVERED_BYTES_MAX {
+            self.delivered.clear();
+            self.delivered_bytes = 0;
+        }
+        self.delivered_bytes += ENTRY_BYTES + key.key.len() + bytes;
+        self.delivered.insert(key.detached(), (last, hint.clone()));
+    }
+
+    /// Returns the delivered hint on which a write from `at_ms` can build.
+    pub(super) fn kept(&self, key: &RecordKey, generation: u64, at_ms: u64) -> Option<&Container> {
+        let last = self.last_write(key, generation)?;
+        let (_, hint) = self.delivered.get(key)?;
+        (at_ms.saturating_sub(last.at_ms) <= IDLE_MAX_MS).then_some(hint)
+    }
+
+    /// Returns a clock with only the last dot of this node, if its share can go on from `state`.
+    pub(super) fn proof(
+        &self,
+        key: &RecordKey,
+        generation: u64,
+        state: &Container,
+    ) -> Option<Clock> {
+        let last = self.last_write(key, generation)?;
+        let mut clock = Clock::new();
+        clock.insert(last.dot);
+        state.clock().covers(last.dot).then_some(clock)
+    }
+
+    fn last_write(&self, key: &RecordKey, generation: u64) -> Option<&LastWrite> {
+        let delivered = self.delivered.get(key).map(|(last, _)| last);
+        let last = self.hinted.get(key).or(delivered)?;
+        (last.generation == generation).then_some(last)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::NodeUuid;
+
+    use super::*;
+    use crate::{
+        storage::BucketId,
+        versions::{Actor, counter::Counter},
+    };
+
+    #[test]
+    fn a_share_goes_on_only_from_its_last_dot_and_before_any_fold() {
+        let key = RecordKey::new(1, BucketId(1), "k".into());
+        let actor = Actor {
+            uuid: NodeUuid::new(7),
+            epoch: 1,
+        };
+        let mut counter = Counter::default();
+        counter.next_dot(actor);
+        let older = Container::of_counter(counter.clone());
+        let dot = counter.next_dot(actor);
+        let hint = Container::of_counter(counter);
+        let mut shares = FallbackShares::new(1);
+        shares.wrote(
+            &key,
+            LastWrite {
+                dot,
+                generation: 5,
+                at_ms: 0,
+            },
+        );
+        assert_eq!(shares.proof(&key, 5, &older), None);
+        shares.keep(&key, &older, 0);
+        shares.keep(&key, &hint, 0);
+        assert_eq!(shares.kept(&key, 5, IDLE_MAX_MS), Some(&hint));
+        assert_eq!(shares.kept(&key, 5, IDLE_MAX_MS + 1), None);
+        assert!(shares.proof(&key, 5, &hint).is_some());
+        assert_eq!(shares.proof(&key, 6, &hint), None);
+        assert_eq!(shares.kept(&key, 6, 0), None);
+    }
+}

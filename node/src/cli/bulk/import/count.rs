@@ -1,0 +1,28 @@
+//! Finds the count in a line that is imported into a bucket of counters.
+
+use bytes::Bytes;
+use serde_json::{Map, Value};
+
+/// Returns the text of the count. `key_fields` are the fields or JSON pointers of key and sort key. Without
+/// any, `value` is the count. Otherwise it is a JSON object, and the count is its only other field.
+pub(super) fn count_in(value: &Bytes, key_fields: &[String]) -> Result<Bytes, String> {
+    if key_fields.is_empty() {
+        return Ok(value.clone());
+    }
+    let mut fields: Map<String, Value> =
+        serde_json::from_slice(value).map_err(|error| error.to_string())?;
+    for field in key_fields {
+        let outermost = field
+            .strip_prefix('/')
+            .and_then(|path| path.split('/').next());
+        fields.remove(outermost.unwrap_or(field));
+    }
+    match fields.values().collect::<Vec<_>>()[..] {
+        [Value::String(text)] => Ok(text.clone().into()),
+        [other] => Ok(other.to_string().into()),
+        _ => Err(format!(
+            "a counter needs exactly one column beside its key, with the count; the line has {:?}, and was not imported",
+            fields.keys().collect::<Vec<_>>()
+        )),
+    }
+}

@@ -1,0 +1,273 @@
+//! The ends of counters, and their shares in partial network partitions.
+
+use quorate_core::{
+    storage::{RecordKey, format},
+    versions::counter::Counter,
+};
+use quorate_sim::{Options, story::Story, world::clock::unix_ms};
+use quorate_wire::{
+    BucketChange, BucketOptions, Condition, GetReply, GetRequest, Mode, Request, Response, Update,
+    WriteReply, WriteRequest,
+};
+
+const BUCKET: &str = "hits";
+
+/// Five nodes and one counter, which begins at 1.
+struct Hits {
+    story: Story,
+    owners: Vec<usize>,
+    fallbacks: Vec<usize>,
+}
+
+impl Hits {
+    fn new(ttl_ms: u64) -> Self {
+        let mut options = Options::calm(1);
+        options.limits.counter_shares_max = 2;
+        let mut hits = Self {
+            story: Story::with(options),
+            owners: Vec::new(),
+            fallbacks: Vec::new(),
+        };
+        hits.change(BucketChange::Create(BucketOptions {
+            mode: Some(Mode::Counter),
+            sloppy: Some(true),
+            ttl_ms: Some(ttl_ms),
+            ..BucketOptions::default()
+        }));
+        hits.add(0, 1);
+        (hits.owners, hits.fallbacks) = (0..5).partition(|node| hits.stored(*node).is_some());
+        hits
+    }
+
+    fn change(&mut self, change: BucketChange) {
+        self.story.ask(0, change.of(BUCKET).within(5_000), 5_000);
+        self.story.wait(1_000);
+    }
+
+    fn set_ttl(&mut self, ttl_ms: u64) {
+        self.change(BucketChange::Set(BucketOptions {
+            ttl_ms: Some(ttl_ms),
+            ..BucketOptions::default()
+        }));
+    }
+
+    fn request(&self) -> WriteRequest {
+        WriteRequest {
+            bucket: BUCKET.to_owned(),
+            key: "key".into(),
+            op_id: u128::from(self.story.world.now)
+                .to_be_bytes()
+                .to_vec()
+                .into(),
+            timeout_ms: 5_000,
+            ..WriteRequest::default()
+        }
+    }
+
+    fn increment(&self, amount: i64) -> WriteRequest {
+        WriteRequest {
+            value: Some(amount.to_string().into()),
+            update: Update::Increment,
+            ..self.request()
+        }
+    }
+
+    /// Sends a write that must succeed, and leaves the time to deliver its hints.
+    fn write(&mut self, node: usize, request: Request) -> WriteReply {
+        let answer = self.story.ask(node, request, 5_000);
+        let Some(Response::Written(reply)) = answer else {
+            panic!("{answer:?}")
+        };
+        self.story.wait(500);
+        reply
+    }
+
+    fn add(&mut self, node: usize, amount: i64) -> WriteReply {
+        self.write(node, Request::Put(self.increment(amount)))
+    }
+
+    fn delete(&mut self) {
+        let context = self.get().context;
+        self.write(
+            0,
+            Request::Delete(WriteRequest {
+                context,
+                ..self.request()
+            }),
+        );
+    }
+
+    fn get(&mut self) -> GetReply {
+        let get = GetRequest {
+            bucket: BUCKET.to_owned(),
+            key: "key".into(),
+            r: Some(3),
+            timeout_ms: 5_000,
+            ..GetRequest::default()
+        };
+        let answer = self.story.ask(0, Request::Get(get), 5_000);
+        let Some(Response::Got(got)) = answer else {
+            panic!("{answer:?}")
+        };
+        got
+    }
+
+    fn value(&mut self) -> Option<i64> {
+        let value = self.get().siblings.pop()?.value?;
+        String::from_utf8_lossy(&value).parse().ok()
+    }
+
+    fn stored(&self, node: usize) -> Option<Counter> {
+        let objects = self.story.world.processes[node]
+            .disk
+            .objects()
+            .unwrap_or_default();
+        objects.iter().find_map(|(key, bytes)| {
+            let record = format::decode(&RecordKey::parse(key)?, bytes).ok()?;
+            record.container.counter().cloned()
+        })
+    }
+
+    fn shares(&self) -> usize {
+        self.stored(self.owners[0])
+            .map_or(0, |counter| counter.shares.len())
+    }
+
+    /// Cuts the links between two groups, and waits until they have noticed.
+    fn cut(&mut self, some: &[usize], others: &[usize]) {
+        for one in some {
+            for other in others {
+                self.story.world.network.set_cut(*one, *other, true);
+                self.story.world.network.set_cut(*other, *one, true);
+            }
+        }
+        self.story.wait(5_000);
+    }
+
+    fn heal(&mut self) {
+        self.story.world.network.mend();
+        self.story.wait(10_000);
+    }
+
+    /// Lets the fallbacks count 1 while they reach no owner, and deliver their hints.
+    fn count_on_fallbacks(&mut self) {
+        self.cut(&self.fallbacks.clone(), &self.owners.clone());
+        assert_eq!(self.add(self.fallbacks[0], 1).primaries, 0);
+        self.heal();
+        let mut processes = self.story.world.processes.iter();
+        assert!(processes.all(|process| process.disk.hints().is_empty()));
+    }
+}
+
+#[test]
+fn a_node_that_has_missed_a_window_does_not_bring_its_count_back() {
+    let mut hits = Hits::new(20_000);
+    let away = hits.owners[2];
+    hits.cut(&[away], &hits.owners.clone()[..2]);
+    hits.add(hits.owners[0], 100);
+    hits.story.wait(15_000);
+    assert_eq!(hits.add(away, 10).number, Some(10));
+    hits.heal();
+    assert_eq!(hits.value(), Some(10));
+}
+
+#[test]
+fn a_deleted_counter_begins_anew_with_the_present_ttl() {
+    for old_ttl_ms in [0, 3_600_000] {
+        let mut hits = Hits::new(old_ttl_ms);
+        hits.set_ttl(3_000);
+        hits.delete();
+        hits.add(0, 10);
+        assert_eq!(hits.value(), Some(10));
+        hits.story.wait(2_600);
+        assert_eq!(hits.value(), None);
+    }
+}
+
+#[test]
+fn a_shorter_ttl_ends_the_new_increments_and_leaves_the_old() {
+    let mut hits = Hits::new(0);
+    let owner = hits.owners[0];
+    hits.add(owner, 1);
+    hits.set_ttl(3_000);
+    let increment = Request::Put(hits.increment(10));
+    assert_eq!(hits.write(owner, increment.clone()).number, Some(12));
+    hits.story.wait(2_600);
+    assert_eq!(hits.value(), Some(2));
+    assert_eq!(hits.write(owner, increment).number, Some(2));
+}
+
+#[test]
+fn only_the_increment_that_creates_a_counter_names_its_end() {
+    let mut hits = Hits::new(60_000);
+    hits.delete();
+    let node = hits.fallbacks[0];
+    let expires_at_ms = Some(unix_ms(hits.story.world.now) + 9_000);
+    let mut named = WriteRequest {
+        expires_at_ms,
+        ..hits.increment(7)
+    };
+    let refused = hits.story.ask(node, Request::Put(named.clone()), 5_000);
+    assert!(matches!(refused, Some(Response::Error(_))), "{refused:?}");
+    named.condition = Condition::IfAbsent;
+    hits.write(node, Request::Put(named));
+    assert_eq!(hits.add(hits.owners[1], 1).number, Some(8));
+    assert_eq!(hits.get().siblings[0].expires_at_ms, expires_at_ms);
+}
+
+#[test]
+fn a_fallback_that_reaches_an_owner_passes_the_write_on() {
+    let mut hits = Hits::new(0);
+    // The first fallback counts by itself when it is cut off. The second one asks the first.
+    let mut sums = Vec::new();
+    for node in hits.fallbacks.clone() {
+        hits.cut(&[node], &hits.owners.clone());
+        let hinted = (0..10).map(|_| hits.add(node, 1).hinted);
+        sums.push(hinted.sum::<u8>());
+        hits.heal();
+    }
+    sums.sort_unstable();
+    assert_eq!(sums, [0, 20]);
+    assert_eq!(hits.value(), Some(21));
+    assert!(hits.shares() <= 4);
+}
+
+#[test]
+fn a_fallback_keeps_its_share_while_links_flap() {
+    let mut hits = Hits::new(0);
+    for _ in 0..4 {
+        hits.count_on_fallbacks();
+    }
+    assert_eq!(hits.value(), Some(5));
+    assert_eq!(hits.shares(), 2);
+}
+
+#[test]
+fn hints_that_pass_a_fallback_with_a_share_add_no_shares() {
+    let mut hits = Hits::new(0);
+    hits.count_on_fallbacks();
+    let owners = hits.owners.clone();
+    hits.cut(&owners[..1], &owners[1..]);
+    for _ in 0..10 {
+        assert!(hits.add(owners[0], 1).hinted > 0);
+        hits.add(owners[1], 1);
+    }
+    hits.heal();
+    assert_eq!(hits.value(), Some(22));
+    assert!(hits.shares() <= 4);
+}
+
+#[test]
+fn a_node_with_too_many_shares_lets_another_one_count() {
+    let mut hits = Hits::new(0);
+    let owner = hits.owners[0];
+    for _ in 0..5 {
+        hits.story.world.crash(owner, Some(1));
+        hits.story.wait(5_000);
+        for node in 0..5 {
+            hits.add(node, 1);
+        }
+    }
+    assert_eq!(hits.value(), Some(26));
+    assert_eq!(hits.shares(), 4);
+}
