@@ -66,6 +66,7 @@ mod sites;
 mod slow_reads;
 mod storage;
 mod strong;
+mod tokens;
 
 const KEY: u32 = 0;
 

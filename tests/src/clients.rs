@@ -14,4 +14,5 @@ pub mod queries;
 pub mod redis;
 pub mod strong;
 pub mod terms;
+pub(crate) mod tokens;
 pub mod workload;

@@ -52,6 +52,7 @@ pub mod sites;
 pub mod sizes;
 pub mod stamps;
 pub mod strong_availability;
+pub(crate) mod tokens;
 pub mod votes;
 
 use std::fmt;

@@ -89,6 +89,7 @@ pub fn run(options: Options, print: bool) -> Report {
     world.probe_overlap();
     world.plan_drain();
     world.plan_define();
+    world.take_some_token();
     world.plan_strong();
     world.plan_loss();
     world.plan_border();
@@ -131,6 +132,7 @@ impl World {
         }
         self.discard_dead_disks();
         self.forget_dead_spares();
+        self.take_last_tokens();
         let mut rounds = 0;
         loop {
             if self.broken.is_some() {
@@ -425,6 +427,7 @@ impl World {
         }
         self.check_pieces()?;
         self.check_vacated()?;
+        self.check_dropped()?;
         self.compare_buckets()?;
         self.check_the_dead()?;
         let mut live: BTreeMap<u32, Vec<OpIndex>> = BTreeMap::new();
@@ -466,6 +469,7 @@ impl World {
         for (name, count) in [
             ("deaths", self.deaths),
             ("definitions", self.bucket_changes.history.changes()),
+            ("tokens", self.tokens.oracle.count()),
             ("lost", net.lost),
             ("cut", net.cut),
             ("doubled", net.doubled),

@@ -43,6 +43,7 @@ use crate::{
         queries::Queries,
         redis::RedisQueues,
         strong::StrongClients,
+        tokens::TokenClients,
         workload::{Attempt, Call, Heard, Workload},
     },
     faults::{nemesis::Nemesis, node_loss::NodeLoss},
@@ -170,6 +171,7 @@ pub struct World {
     pub(crate) node_loss: NodeLoss,
     /// Creates, changes and drops buckets.
     pub(crate) bucket_changes: BucketChanges,
+    pub(crate) tokens: TokenClients,
     /// Clients of strong keys.
     pub(crate) strong: StrongClients,
     /// Clients of counters and sets.
@@ -272,6 +274,7 @@ impl World {
             drains: Drains::new(&options),
             node_loss: NodeLoss::new(&options),
             bucket_changes: BucketChanges::new(&options),
+            tokens: TokenClients::new(&options),
             strong: StrongClients::new(&options, layout.strong),
             counters: CounterClients::new(&options),
             queries: Queries::new(options.seed),
@@ -350,6 +353,7 @@ impl World {
             Event::Overlap => self.probe_overlap(),
             Event::Drain => self.drain_some(),
             Event::Define => self.define_some(),
+            Event::Token => self.take_some_token(),
             Event::Strong(client) => self.strong_operation(client),
             Event::Command(node, key, waiter) => self.command(node, key, waiter),
             Event::Answer(node, life, key, response) => {

@@ -18,7 +18,7 @@ interface SiblingJson extends BytesJson<"value"> {
 export interface KeyJson extends BytesJson<"key" | "sort"> {
   siblings: SiblingJson[];
   context?: string;
-  // A number holds any version: the largest ones are times in microseconds, far below 2^53.
+  // A number holds any version: the largest ones are near the time in microseconds, below 2^53.
   version?: number;
 }
 

@@ -65,8 +65,8 @@ impl Keys {
         self
     }
 
-    /// Continues an earlier listing of this bucket from its [`KeyPage::next`]. A cursor is only a
-    /// position, so passing a cursor from another bucket causes no error.
+    /// Continues an earlier listing of this bucket from its [`KeyPage::next`]. A cursor of another
+    /// bucket, also of a dropped one with this name, fails with `invalid_argument`.
     pub fn after(mut self, cursor: &Cursor) -> Self {
         self.request.cursor = cursor.as_bytes().clone();
         self

@@ -158,6 +158,15 @@ pub struct BucketPlacement {
     pub rule: PlacementRule,
 }
 
+/// A bound of all versions of strong keys in a cluster. A backup keeps it, and a restore goes above it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionBound {
+    /// Tells the cluster from all others, also from one with the same certificates.
+    pub incarnation: u64,
+    /// Until the next epoch, every version is below the Unix time in microseconds plus this number.
+    pub lead: u64,
+}
+
 /// The settings of a bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -202,10 +211,14 @@ pub struct BucketInfo {
     pub siblings_warn: u32,
     /// Number of siblings at which nodes refuse blind writes (writes without a context) to a key.
     pub siblings_max: u32,
-    /// In a strong (linearizable) bucket: all writes get a version number above this one. Restoring a
-    /// backup raises it.
+    /// In a strong (linearizable) bucket: all writes get a version number above this one. It rises
+    /// wherever earlier versions may be lost: at a restore, after a drop, and when a node loses its data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version_floor: Option<u64>,
+    /// The bound of the cluster's versions; set only in the answer to `Show`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(skip))]
+    pub version_bound: Option<VersionBound>,
     /// The id of the bucket; set only in the answer to `Show`. A bucket that is dropped and
     /// created again gets another id.
     #[serde(default, skip_serializing_if = "Option::is_none")]

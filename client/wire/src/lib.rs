@@ -27,7 +27,7 @@ mod words;
 
 pub use bucket::{
     BucketChange, BucketInfo, BucketOptions, BucketPlacement, BucketRequest, IndexInfo, Mode,
-    TermKind,
+    TermKind, VersionBound,
 };
 pub use codec::{DecodeError, decode_body};
 pub use content_type::{BadContentType, ContentType};

@@ -282,6 +282,7 @@ fn bucket() -> BucketInfo {
         value_bytes_max: 1 << 20,
         siblings_warn: 25,
         version_floor: None,
+        version_bound: None,
         siblings_max: 100,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{fs, io::Write as _, path::Path, process::Stdio, thread::sleep, time::Duration};
 
-use quorate_harness::{Dev, ended, wait_until};
+use quorate_harness::{Dev, ended, wait_until, words};
 use serde_json::json;
 
 /// Returns the sorted lines of an export.
@@ -49,6 +49,40 @@ fn a_backup_of_format_1_is_restored() {
     let cache = dev.ok(&["bucket", "show", "cache"]).json;
     assert_eq!((&cache["mode"], &cache["r"]), (&json!("lww"), &json!(1)));
     assert_eq!(cache["ttl_ms"], 3_153_600_000_000_u64);
+}
+
+/// Release 0.2.0 has made this fixture. Never regenerate it either.
+#[test]
+fn a_backup_of_0_2_0_is_restored_with_all_modes_and_its_index() {
+    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("cli/backup-format-1/0.2.0");
+    let dev = Dev::start();
+    dev.ok(&["restore", fixture.to_str().unwrap()]);
+
+    let chat = [
+        r#"{"key":"members","sort":"bo","siblings":[{"value":""}]}"#,
+        concat!(
+            r#"{"key":"room","sort":"a","#,
+            r#""siblings":[{"value":"{\"by\":\"bo\"}","content_type":"application/json"}]}"#
+        ),
+        r#"{"key":"room","sort":"b","siblings":[{"value":"one"},{"value":"two"}]}"#,
+    ];
+    assert_eq!(export(&dev, "chat"), chat);
+    let page = concat!(
+        r#"{"key":"home","#,
+        r#""siblings":[{"value":"<p>","expires_at_ms":4952167502968,"content_type":"text/html"}]}"#
+    );
+    assert_eq!(export(&dev, "pages"), [page]);
+    let lock = r#"{"key":"report","siblings":[{"value":"anna","expires_at_ms":4952167503201}]}"#;
+    assert_eq!(export(&dev, "locks"), [lock]);
+    assert!(dev.ok(&words("get locks report")).json["version"].as_u64() > Some(1 << 50));
+    assert_eq!(dev.ok(&words("get hits home")).values(), ["7"]);
+    let show = |name| dev.ok(&["bucket", "show", name]).json;
+    assert_eq!(show("pages")["mode"], "lww");
+    assert_eq!(show("hits")["mode"], "counter");
+    assert_eq!(show("chat")["feed_ms"], 3_600_000);
+    dev.ok(&words("index wait chat by-author"));
+    let found = dev.output(&words("find chat by-author bo")).stdout;
+    assert!(String::from_utf8(found).unwrap().contains("room"));
 }
 
 #[test]

@@ -23,6 +23,23 @@ fn wait_for_blocked(redis: &mut Redis, count: usize) {
 }
 
 #[test]
+fn a_watch_and_a_scan_end_with_their_bucket() {
+    let dev = Dev::of(1);
+    let [mut present, mut absent, mut other] = [(); 3].map(|()| Redis::ready(&dev, 1));
+    (0..120).for_each(|key| assert_eq!(other.ask(&format!("SET {key} old")), "+OK"));
+    let scan = format!("SCAN {}", other.ask("SCAN 0")[0].as_str().unwrap());
+    assert!(other.ask(&scan).is_array());
+    assert_eq!(present.ask("WATCH 0"), "+OK");
+    assert_eq!(absent.ask("WATCH none"), "+OK");
+    dev.ok(&words("bucket drop redis --yes"));
+    dev.ok(&words("bucket create redis --mode strong"));
+    assert_eq!(other.ask("SET 0 new"), "+OK");
+    assert_eq!(last_of(&mut present, "MULTI, SET 0 x, EXEC"), Value::Null);
+    assert_eq!(last_of(&mut absent, "MULTI, SET none x, EXEC"), Value::Null);
+    assert!(begins(&other.ask(&scan), "-ERR invalid cursor"));
+}
+
+#[test]
 fn the_writes_of_a_pipeline_take_effect_in_order() {
     const ROUNDS: usize = 200;
     let dev = Dev::start();

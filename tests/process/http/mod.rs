@@ -6,6 +6,7 @@ mod busy;
 mod feed;
 mod hanging_reads;
 mod items;
+mod saved;
 pub(crate) mod tls;
 mod values;
 

@@ -9,6 +9,7 @@ use crate::{
     oracle::{
         Ruling,
         buckets::{Buckets, Wish},
+        tokens::BUCKETS,
     },
     world::{Event, World, rng::Rng},
 };
@@ -48,7 +49,7 @@ impl BucketChanges {
     fn wish(&mut self) -> Request {
         self.mark += 1;
         let kind = self.rng.index(6);
-        let name = format!("b{}", self.rng.below(2));
+        let name = (*self.rng.pick(&BUCKETS)).to_owned();
         let options = BucketOptions {
             value_bytes_max: Some(self.mark),
             ..BucketOptions::default()
@@ -56,10 +57,15 @@ impl BucketChanges {
         let change = match kind {
             0..=2 => BucketChange::Create(BucketOptions {
                 n: Some(*self.rng.pick(&[1, 2, 3])),
-                mode: self.rng.chance(300_000).then_some(Mode::Lww),
+                mode: Some(*self.rng.pick(&[
+                    Mode::Siblings,
+                    Mode::Lww,
+                    Mode::Strong,
+                    Mode::Strong,
+                ])),
                 ..options
             }),
-            3 | 4 => BucketChange::Set(options),
+            3 => BucketChange::Set(options),
             _ => BucketChange::Drop,
         };
         self.history.asked(Wish {

@@ -3,6 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
+use quorate_core::request::listing_position;
 use quorate_wire::{KeysReply, KeysRequest, Request};
 
 use crate::{
@@ -52,7 +53,10 @@ impl World {
                 &self.layout.record_keys[place(read.key)],
             );
             let cursor = Bytes::from([&record.token.to_be_bytes(), &record.key[..]].concat());
-            let is_within = page.cursor.as_ref().is_none_or(|end| cursor <= end);
+            let is_within = page
+                .cursor
+                .as_ref()
+                .is_none_or(|end| cursor <= listing_position(end));
             if is_within && !page.items.iter().any(|item| item.name() == name) {
                 listing::left_out(&self.history, &self.session, read, self.now)?;
             }

@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_ring::Token;
+use quorate_ring::{ClusterConfig, Token};
 use quorate_wire::{
     Condition, ErrorCode, FeedPart, FeedRequest, GetRequest, Limit, QueryRequest, Range, Request,
     Response, Source, Update, WriteRequest,
 };
 
 use quorate_core::{
+    cluster::buckets::Catalogue,
     message::{BucketId, Message},
     storage::{Table, format},
 };
@@ -24,7 +25,7 @@ use crate::{
     options::{DataOptions, Options, STRONG_BUCKET, StrongOptions},
     oracle::{
         Broken, Ruling,
-        linear::{Deed, Register, Told, Wanted},
+        linear::{Deed, RaisedFloor, Register, Told, Wanted},
         strong_availability,
     },
     world::{Event, World, layout::TOKEN_SEED, rng::Rng},
@@ -89,6 +90,7 @@ pub struct StrongClients {
     next: u32,
     options: StrongOptions,
     bucket: Option<BucketId>,
+    floors: Vec<RaisedFloor>,
     /// Nodes on whose disks strong keys were damaged.
     pub(crate) harmed: BTreeSet<usize>,
     /// If set, clients send all requests to this node instead of a random one.
@@ -120,6 +122,7 @@ impl StrongClients {
             next: 0,
             options: strong,
             bucket,
+            floors: Vec::new(),
             harmed: BTreeSet::new(),
             target: None,
             rng: Rng::new(options.seed, 0x5317),
@@ -133,8 +136,20 @@ impl StrongClients {
     }
 
     /// Checks that the history of every key is linearizable.
-    pub(crate) fn check(&self) -> Ruling {
-        self.registers.iter().try_for_each(Register::check)
+    pub(crate) fn check(&mut self) -> Ruling {
+        for register in &mut self.registers {
+            register.floors.clone_from(&self.floors);
+            register.check()?;
+        }
+        Ok(())
+    }
+
+    /// Notes the version floor of the strong bucket in a new configuration.
+    pub(crate) fn adopted(&mut self, config: &ClusterConfig, at: u64) {
+        let catalogue = Catalogue::from_bytes(&config.buckets).ok();
+        let floor = catalogue.and_then(|all| all.find(STRONG_BUCKET).ok()?.info.version_floor);
+        self.floors
+            .extend(floor.map(|version| RaisedFloor { version, at }));
     }
 
     /// Ends the misbehaviour of strong clients, and the delays of Paxos messages.

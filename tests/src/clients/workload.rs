@@ -86,6 +86,8 @@ pub enum Call {
     Operate,
     /// A change of a bucket, with the unique number (mark) that identifies the change.
     Define(u32),
+    /// A request to a bucket whose history breaks, with its number.
+    Token(usize),
     /// An operation on a strong key: its client, and its number.
     Strong(usize, u32),
     /// A request that a node sends for its queued Redis commands. The fields are the index of the strong key,
@@ -700,6 +702,7 @@ impl Workload {
             Call::Write(index) => history.op(*index).key,
             Call::Operate
             | Call::Define(_)
+            | Call::Token(_)
             | Call::Reuse(_)
             | Call::List(_)
             | Call::Query(_)

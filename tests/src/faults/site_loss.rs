@@ -4,12 +4,14 @@
 //! has replicas elsewhere, and no majority of a strong key's owners fits into the site. The site's clients
 //! get no more answers, and what only they were told is owed to no later read. A write may be lost if only
 //! this site has acknowledged it, and no other site had it when the site died.
+//!
+//! The buckets of `oracle::tokens` are the exception: they lose their home site, and even all replicas.
 
 use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::{Change, Partition, Placement, Ring, SiteCounts};
 use quorate_wire::{BucketInfo, Mode, StagedChange};
 
-use crate::{clients::history::OpIndex, options::sites::SITES, world::World};
+use crate::{clients::history::OpIndex, options::sites::SITES, oracle::tokens, world::World};
 
 /// True if the replicas in `site` answer the clients in `clients`.
 fn serves(ring: &Ring, placement: Placement, site: usize, clients: usize) -> bool {
@@ -38,6 +40,9 @@ impl World {
         let (rings, buckets) = (self.rings_in_force(), catalogue.list());
         let outlives = |ring: &Ring, site: usize| {
             let is_safe = |bucket: &BucketInfo| {
+                if tokens::BUCKETS.contains(&&bucket.name[..]) {
+                    return true;
+                }
                 if bucket.mode == Mode::Strong {
                     let all = || ring.site_owners(Partition(0), bucket.placement());
                     let count = all().map(|owners| owners.nodes.len()).sum();
@@ -90,10 +95,17 @@ impl World {
             .filter(|rule| rule.counts.in_site(SITES[site]) > 0)
             .filter_map(|rule| {
                 let left = rule.counts.iter().filter(|(name, _)| *name != SITES[site]);
-                let left: Vec<_> = left
+                let mut left: Vec<_> = left
                     .map(|(name, count)| format!("{name}={count}"))
                     .collect();
-                // No bucket uses a placement that has no other site.
+                if left.is_empty() && tokens::BUCKETS.contains(&&rule.name[..]) {
+                    left.extend(
+                        ring.sites()
+                            .find(|other| *other != SITES[site])
+                            .map(|other| format!("{other}=1")),
+                    );
+                }
+                // No other bucket uses a placement that has no other site.
                 let (name, counts) = (
                     rule.name.clone(),
                     left.join(",").parse::<SiteCounts>().ok()?,

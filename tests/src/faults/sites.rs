@@ -59,7 +59,11 @@ impl World {
         let sites = &self.options.sites;
         let number = match attempt.call {
             _ if sites.clients_in.is_empty() => return,
-            Call::Operate | Call::Define(_) | Call::Strong(..) | Call::Queue(..) => return,
+            Call::Operate
+            | Call::Define(_)
+            | Call::Token(_)
+            | Call::Strong(..)
+            | Call::Queue(..) => return,
             Call::Write(index) | Call::Reuse(index) => index.at(),
             Call::Read(_) => usize::try_from(attempt.serial).unwrap_or(0),
             Call::List(_) | Call::Query(_) | Call::Count(_) | Call::Feed(_) => 0,

@@ -25,6 +25,9 @@ pub struct SiteOptions {
     pub counts: String,
     /// The counts of [`STRONG_PLACEMENT`] at the start.
     pub strong_counts: String,
+    /// The counts of up to two more strong buckets, whose home sites may be lost. Each has a placement of its
+    /// own name.
+    pub homes: Vec<String>,
     /// How much longer a message takes between two sites, in nanoseconds.
     pub delay: u64,
     /// The sites whose nodes the clients ask. Empty if each request goes where a script sends it.
@@ -155,6 +158,17 @@ impl Options {
                 .clients_in
                 .rotate_left(rng.index(nodes_in.len() - 1));
             self.workload.conditional = 0;
+            let first = SITES[self.sites.clients_in[0]];
+            for &site in &self.sites.clients_in[1..] {
+                let home = SITES[site];
+                self.sites
+                    .homes
+                    .push(if nodes_in[site] > 1 && rng.chance(600_000) {
+                        format!("{home}=2,{first}=1")
+                    } else {
+                        format!("{home}=1")
+                    });
+            }
         }
         self
     }

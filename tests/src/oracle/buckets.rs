@@ -42,6 +42,14 @@ pub struct Buckets {
     epoch: u64,
 }
 
+/// Returns what only a client may change of a bucket. The cluster raises the floor by itself.
+fn settings(bucket: &BucketInfo) -> BucketInfo {
+    BucketInfo {
+        version_floor: None,
+        ..bucket.clone()
+    }
+}
+
 impl Buckets {
     /// Returns the configuration epoch of the newest bucket change that a node has confirmed to a client.
     #[must_use]
@@ -79,7 +87,7 @@ impl Buckets {
         let before = std::mem::replace(&mut self.known, now);
         let changed: Vec<String> = names
             .into_iter()
-            .filter(|name| before.get(name) != self.known.get(name))
+            .filter(|name| before.get(name).map(settings) != self.known.get(name).map(settings))
             .filter(|name| self.wishes.values().any(|wish| wish.name == *name))
             .collect();
         let fail = |detail: String| Err(Broken::new(PROMISE, at, detail));

@@ -413,6 +413,7 @@ impl World {
             | Call::Count(_)
             | Call::Feed(_)
             | Call::Define(_)
+            | Call::Token(_)
             | Call::Strong(..)
             | Call::Queue(..) => return None,
         };

@@ -109,6 +109,15 @@ struct AnswerMoment {
     concurrent: Vec<u32>,
 }
 
+/// A floor that the members have agreed on for the versions of the bucket.
+#[derive(Clone, Copy, Debug)]
+pub struct RaisedFloor {
+    /// The floor.
+    pub version: u64,
+    /// When the first node adopted it, in simulated nanoseconds.
+    pub at: u64,
+}
+
 /// The operations and answers on one strong key, for the linearizability check.
 #[derive(Debug, Default)]
 pub struct Register {
@@ -122,6 +131,8 @@ pub struct Register {
     read: BTreeSet<Bytes>,
     /// True if any answer told its client the key's version number.
     has_versions: bool,
+    /// The floors of the bucket, in ascending order.
+    pub(crate) floors: Vec<RaisedFloor>,
 }
 
 impl RegisterState {
@@ -329,6 +340,23 @@ impl Register {
         }
     }
 
+    /// Returns the possible states and answers after an operation that takes effect by the time `at`. A write
+    /// raises the version by one, or above a floor that is agreed on by then.
+    fn outcomes(&self, before: &RegisterState, deed: &Deed, at: u64) -> Vec<(RegisterState, Told)> {
+        let mut ends = before.after(deed);
+        let mut floors = self.floors.iter();
+        if let Some(floor) = floors.find(|floor| before.version < floor.version && floor.at <= at) {
+            for (mut state, told) in ends.clone() {
+                if state.exact && state.version != before.version {
+                    state.version = floor.version + 1;
+                    state.exact = false;
+                    ends.push((state, told));
+                }
+            }
+        }
+        ends
+    }
+
     /// Pushes every prefix that is one operation longer onto the search's stack, the likeliest one last.
     fn extend(&self, mut prefix: Prefix, answer: &AnswerMoment, stack: &mut Vec<Prefix>) {
         if let Ok(place) = prefix.early.binary_search(&answer.op) {
@@ -344,7 +372,11 @@ impl Register {
             else {
                 continue;
             };
-            for (mut state, due) in prefix.state.after(deed).into_iter().rev() {
+            for (mut state, due) in self
+                .outcomes(&prefix.state, deed, answer.at)
+                .into_iter()
+                .rev()
+            {
                 self.blur(&mut state);
                 let is_possible = match self.told.get(&op) {
                     Some(told) => fits(&due, told) && told.version().is_none_or(|v| state.learn(v)),

@@ -247,6 +247,8 @@ impl World {
                 self.message_oracle.decided(config.epoch.get());
                 self.layout.follow(config);
                 self.borders.adopted(config);
+                self.tokens.oracle.adopted(config);
+                self.strong.adopted(config, self.now);
                 // Only ring changes alter the buckets of a run with placements.
                 if !self.options.sites.is_on() {
                     let ruling = self.bucket_changes.history.adopted(config, self.now);
@@ -313,6 +315,9 @@ impl World {
                 self.check_definition(*mark, response)?;
                 Ok(None)
             }
+            (Call::Token(number), _) => self
+                .check_token(*number, &attempt.request, response)
+                .map(|()| None),
             (Call::List(reads), Response::Keys(page)) => {
                 self.check_page(reads, page).map(|()| None)
             }

@@ -59,7 +59,7 @@ pub struct Borders {
 }
 
 /// Returns the bucket of the record to which an entry of the store belongs.
-fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
+pub(super) fn bucket_of(table: Table, key: &Bytes) -> Option<BucketId> {
     match table {
         Table::Objects => RecordKey::parse(key).map(|key| key.bucket),
         Table::Hints => RecordKey::parse_hint(key).map(|(_, key)| key.bucket),

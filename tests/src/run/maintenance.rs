@@ -14,7 +14,7 @@ use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
 use crate::{
     clients::history::place,
     options::{Extras, Options, STRONG_BUCKET},
-    oracle::{Ruling, maintenance},
+    oracle::{Ruling, maintenance, tokens},
     world::{
         Event, World,
         layout::{COUNTER_BUCKET, SET_BUCKET},
@@ -219,6 +219,7 @@ impl World {
             let mut found = page.differences.iter();
             let waits = found.any(|found| {
                 found.what == Defect::Suspect
+                    || tokens::BUCKETS.contains(&&found.bucket[..])
                     || [STRONG_BUCKET, COUNTER_BUCKET, SET_BUCKET].contains(&&found.bucket[..])
             });
             if waits && self.now < limit {

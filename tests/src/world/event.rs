@@ -78,6 +78,8 @@ pub enum Event {
     Drain,
     /// A client creates, changes or drops a bucket.
     Define,
+    /// A client uses a bucket whose history breaks.
+    Token,
     /// A client begins an operation on a strong key.
     Strong(usize),
     /// A Redis command for a strong key arrives at a node.

@@ -19,6 +19,7 @@ use quorate_ring::{
 use quorate_wire::{BucketOptions, Mode, name};
 
 use crate::options::{LWW_BUCKET, Options, SORTED_BUCKET, STRONG_BUCKET};
+use crate::oracle::tokens;
 
 /// The name of the bucket of counters.
 pub const COUNTER_BUCKET: &str = "counters";
@@ -199,6 +200,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
 pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;
     let mut catalogue = Catalogue::founding(ring.replicas_limit());
+    catalogue.incarnate(0);
     let placed = ring
         .placement(PLACEMENT)
         .map(|id| (DEFAULT_BUCKET.to_owned(), id));
@@ -267,6 +269,16 @@ pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
             .create(author, OVERLAP, &options, ring)
             .expect("the quorums fit the placement");
     }
+    for name in tokens::BUCKETS.into_iter().take(run.sites.homes.len()) {
+        let options = BucketOptions {
+            mode: Some(Mode::Strong),
+            placement: Some(name.to_owned()),
+            ..BucketOptions::default()
+        };
+        catalogue
+            .create(author, name, &options, ring)
+            .expect("the ring has that placement");
+    }
     catalogue
 }
 
@@ -287,7 +299,8 @@ fn found(names: &[String], sites: &SiteOptions) -> Ring {
         (STRONG_PLACEMENT, &sites.strong_counts),
     ];
     let overlap = overlap.iter().map(|counts| (OVERLAP, counts));
-    for (name, counts) in placements.into_iter().chain(overlap) {
+    let homes = tokens::BUCKETS.into_iter().zip(&sites.homes);
+    for (name, counts) in placements.into_iter().chain(overlap).chain(homes) {
         let counts = counts.parse().expect("the counts of a run are good");
         staged.stage(NodeId::new(0), Change::Placement(name.to_owned(), counts));
     }

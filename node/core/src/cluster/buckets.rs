@@ -9,6 +9,9 @@
 //! dropped bucket, and a higher id to a bucket that this node has not heard of yet. A member that
 //! was away, however long, can therefore tell which data it must delete.
 //!
+//! The counters begin at a random number, the cluster's *incarnation*. So no other cluster has the same ids,
+//! not even one that is founded again with the same certificates. Contexts, tags and cursors rely on that.
+//!
 //! Not decided here: when a change is proposed (`rebalance::buckets`), and which nodes must have
 //! the change before the client gets its reply (`rebalance::define`).
 
@@ -27,7 +30,8 @@ use quorate_wire::{
 };
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::{message::BucketId, quorum::QuorumSettings};
+use super::floors::{FLOOR_MAX, VersionHistory};
+use crate::{message::BucketId, quorum::QuorumSettings, versions::strong::apply::BucketFloor};
 
 /// Maximum number of buckets in a cluster.
 pub const BUCKETS_MAX: usize = 1_024;
@@ -46,10 +50,6 @@ pub const DEFAULT_BUCKET: &str = "default";
 
 /// How many replicas a bucket has unless its creator gives another number.
 pub const REPLICAS: u8 = 3;
-
-/// The highest `version_floor` of a bucket (the number above which its keys' versions start). The
-/// limit keeps versions from overflowing.
-const VERSION_FLOOR_MAX: u64 = 1 << 62;
 
 const FORMAT: u16 = 1;
 /// The id of the default bucket. It is above the ids of all created buckets.
@@ -105,6 +105,9 @@ impl Bucket {
 struct CatalogueEntry {
     #[serde(rename = "b")]
     id: u64,
+    /// See [`BucketFloor::generation`].
+    #[serde(rename = "g")]
+    floor_generation: u64,
     /// The bucket's name and settings, shared with the requests in progress.
     #[serde(
         rename = "i",
@@ -114,6 +117,32 @@ struct CatalogueEntry {
     info: Arc<BucketInfo>,
 }
 
+impl CatalogueEntry {
+    fn new(id: u64, info: BucketInfo) -> Self {
+        Self {
+            id,
+            floor_generation: 0,
+            info: Arc::new(info),
+        }
+    }
+
+    fn floor(&self) -> BucketFloor {
+        BucketFloor {
+            version: self.info.version_floor.unwrap_or(0),
+            generation: self.floor_generation,
+        }
+    }
+
+    /// Raises the version floor to at least `wanted`.
+    fn raise(&mut self, history: &mut VersionHistory, wanted: Option<u64>) {
+        if let Some(wanted) = wanted.filter(|wanted| self.floor().version < *wanted) {
+            let floor = history.raise(self.floor(), wanted);
+            Arc::make_mut(&mut self.info).version_floor = Some(floor.version);
+            self.floor_generation = floor.generation;
+        }
+    }
+}
+
 fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<BucketInfo>, D::Error> {
     BucketInfo::deserialize(deserializer).map(Arc::new)
 }
@@ -121,6 +150,8 @@ fn shared<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Arc<BucketInfo>,
 #[derive(Serialize, Deserialize)]
 struct Encoded {
     format: u16,
+    incarnation: Option<u64>,
+    history: VersionHistory,
     made: BTreeMap<u64, u64>,
     entries: Vec<CatalogueEntry>,
 }
@@ -131,6 +162,9 @@ pub struct Catalogue {
     entries: BTreeMap<String, CatalogueEntry>,
     /// Maps the number of each node that has created buckets to the counter in the last id that it assigned.
     made: BTreeMap<u64, u64>,
+    /// Tells this cluster from all others. The first change of a bucket chooses it.
+    incarnation: Option<u64>,
+    history: VersionHistory,
     /// The buckets by id. Derived from `entries`.
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
     /// While a ring change has switched its reads but not ended: the buckets as they are in the old ring.
@@ -163,6 +197,7 @@ fn default_info(name: &str) -> BucketInfo {
         siblings_warn: 25,
         siblings_max: 100,
         version_floor: None,
+        version_bound: None,
     }
 }
 
@@ -202,10 +237,7 @@ impl Catalogue {
         let mut info = default_info(DEFAULT_BUCKET);
         let n = info.n.min(replicas_limit.max(1));
         fit(&mut info, n);
-        let entry = CatalogueEntry {
-            id: DEFAULT_ID,
-            info: Arc::new(info),
-        };
+        let entry = CatalogueEntry::new(DEFAULT_ID, info);
         Self::of(vec![entry], BTreeMap::new())
     }
 
@@ -277,6 +309,8 @@ impl Catalogue {
         let mut catalogue = Self {
             entries: entries.collect(),
             made,
+            incarnation: None,
+            history: VersionHistory::default(),
             by_id: BTreeMap::new(),
             in_old_ring: BTreeMap::new(),
         };
@@ -348,9 +382,9 @@ impl Catalogue {
     }
 
     /// Returns a strongly consistent bucket's version floor: every write to a key gets a higher version.
-    pub(crate) fn version_floor(&self, id: BucketId) -> u64 {
-        let info = self.by_id.get(&id);
-        info.and_then(|info| info.version_floor).unwrap_or(0)
+    pub(crate) fn version_floor(&self, id: BucketId) -> BucketFloor {
+        let entry = self.name(id).and_then(|name| self.entries.get(name));
+        entry.map(CatalogueEntry::floor).unwrap_or_default()
     }
 
     /// True if there is a bucket in which the last write wins.
@@ -434,10 +468,11 @@ impl Catalogue {
         apply(&mut info, options);
         check(&info, replicas_limit)?;
         let sorted = if info.sorted { BucketId::SORTED } else { 0 };
-        let entry = CatalogueEntry {
-            id: self.new_id(author) | sorted,
-            info: Arc::new(info.clone()),
-        };
+        let mut entry = CatalogueEntry::new(self.new_id(author) | sorted, info);
+        let is_successor = entry.info.mode == Mode::Strong && self.history.may_have_had(name);
+        let ceiling = is_successor.then(|| self.history.ceiling());
+        entry.raise(&mut self.history, options.version_floor.max(ceiling));
+        let info = BucketInfo::clone(&entry.info);
         self.entries.insert(name.to_owned(), entry);
         self.index();
         Ok(info)
@@ -477,7 +512,8 @@ impl Catalogue {
     /// Returns an id that no bucket and no index has had.
     fn new_id(&mut self, author: NodeId) -> u64 {
         let maker = author.get() % MAKERS;
-        let made = self.made.entry(maker).or_default();
+        let first = self.incarnation();
+        let made = self.made.entry(maker).or_insert(first);
         *made += 1;
         maker << COUNT_BITS | *made
     }
@@ -580,6 +616,10 @@ impl Catalogue {
         info.feed_starts += u32::from(info.feed_ms == 0 && options.feed_ms > Some(0));
         apply(&mut info, options);
         check(&info, replicas_limit)?;
+        if let Some(entry) = self.entries.get_mut(name) {
+            entry.raise(&mut self.history, options.version_floor);
+            info.version_floor = entry.info.version_floor;
+        }
         Ok(self.replace(info))
     }
 
@@ -592,6 +632,9 @@ impl Catalogue {
         let info = Arc::unwrap_or_clone(self.find(name)?.info);
         if name == DEFAULT_BUCKET {
             return Err(invalid("the bucket \"default\" always exists"));
+        }
+        if info.mode == Mode::Strong {
+            self.history.note_drop(name);
         }
         self.entries.remove(name);
         self.index();
@@ -613,6 +656,8 @@ impl Catalogue {
     pub fn to_bytes(&self) -> Bytes {
         let encoded = Encoded {
             format: FORMAT,
+            incarnation: self.incarnation,
+            history: self.history.clone(),
             made: self.made.clone(),
             entries: self.entries.values().cloned().collect(),
         };
@@ -636,7 +681,11 @@ impl Catalogue {
             check_name(&entry.info.name).map_err(|_| BadCatalogue)?;
             check(&entry.info, u8::MAX).map_err(|_| BadCatalogue)?;
         }
-        Ok(Self::of(encoded.entries, encoded.made))
+        Ok(Self {
+            incarnation: encoded.incarnation,
+            history: encoded.history,
+            ..Self::of(encoded.entries, encoded.made)
+        })
     }
 }
 
@@ -687,6 +736,9 @@ fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), ErrorBody> 
 /// Refuses options that do not fit the bucket's mode: a strong bucket has no quorums or siblings to
 /// configure.
 fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), ErrorBody> {
+    if options.version_floor > Some(FLOOR_MAX) {
+        return Err(invalid(format!("version_floor is at most {FLOOR_MAX}")));
+    }
     let quorums = [options.r, options.w, options.pr, options.pw];
     let siblings = options.siblings_warn.or(options.siblings_max);
     let set = quorums.iter().any(Option::is_some) || options.sloppy.is_some() || siblings.is_some();
@@ -709,7 +761,6 @@ fn apply(info: &mut BucketInfo, options: &BucketOptions) {
     info.value_bytes_max = options.value_bytes_max.unwrap_or(info.value_bytes_max);
     info.siblings_warn = options.siblings_warn.unwrap_or(info.siblings_warn);
     info.siblings_max = options.siblings_max.unwrap_or(info.siblings_max);
-    info.version_floor = options.version_floor.max(info.version_floor);
 }
 
 fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
@@ -727,11 +778,6 @@ fn check(info: &BucketInfo, replicas_limit: u8) -> Result<(), ErrorBody> {
         return Err(invalid(format!(
             "value_bytes_max is 1 to {VALUE_BYTES_MAX}, not {}",
             info.value_bytes_max
-        )));
-    }
-    if info.version_floor > Some(VERSION_FLOOR_MAX) {
-        return Err(invalid(format!(
-            "version_floor is at most {VERSION_FLOOR_MAX}"
         )));
     }
     if info.siblings_max == 0 || info.siblings_max > SIBLINGS_MAX {
@@ -755,5 +801,6 @@ pub fn check_quorum(name: &str, value: u8, min: u8, n: u8) -> Result<(), ErrorBo
     Ok(())
 }
 
+mod history;
 #[cfg(test)]
 pub(crate) mod tests;

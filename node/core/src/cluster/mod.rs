@@ -36,6 +36,7 @@ use crate::{
 
 pub(crate) mod addresses;
 pub mod buckets;
+mod floors;
 pub(crate) mod heartbeats;
 pub mod hedging;
 pub(crate) mod hybrid_clock;

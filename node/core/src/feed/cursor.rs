@@ -51,6 +51,10 @@ pub(super) struct Followed {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct FeedCursor {
     pub(super) interest: Interest,
+    /// The incarnation of the cluster that has made the cursor.
+    incarnation: u64,
+    /// The last forced change up to the cursor's epoch.
+    forced_in: RingEpoch,
     /// How often the bucket's feed had been turned on after its creation.
     starts: u32,
     /// True if joining nodes may have received records before the feed was on. Their logs lack those.
@@ -77,9 +81,9 @@ pub(super) fn resync(why: &str) -> ErrorBody {
     ErrorBody::new(ErrorCode::Resync, message)
 }
 
-/// Binds a cursor to its cluster and to the name of its bucket.
-fn checksum(cluster: &Cluster, bucket: &str, body: &[u8]) -> [u8; 8] {
-    let seed = xxh3_64_with_seed(bucket.as_bytes(), xxh3_64(&cluster.id.to_le_bytes()));
+/// Binds a cursor to the name of its bucket. A whole cursor of another cluster must not look damaged.
+fn checksum(bucket: &str, body: &[u8]) -> [u8; 8] {
+    let seed = xxh3_64(bucket.as_bytes());
     xxh3_64_with_seed(body, seed).to_le_bytes()
 }
 
@@ -103,11 +107,11 @@ impl FeedCursor {
             ));
         }
         let parts = request.cursor.split_last_chunk();
-        let body = parts.filter(|(body, sum)| checksum(cluster, &request.bucket, body) == **sum);
+        let body = parts.filter(|(body, sum)| checksum(&request.bucket, body) == **sum);
         let cursor = body.and_then(|(body, _)| decode_body::<Self>(body).ok());
         let mut cursor = cursor
             .filter(Self::is_sound)
-            .ok_or_else(|| invalid("the cursor is damaged, or of another bucket or cluster"))?;
+            .ok_or_else(|| invalid("the cursor is damaged, or of another bucket"))?;
         if let Some((first, last)) = part {
             if !cursor.interest.covers(first) || !cursor.interest.covers(last) {
                 return Err(invalid(
@@ -152,6 +156,8 @@ impl FeedCursor {
                 first,
                 last,
             },
+            incarnation: cluster.catalogue.incarnation(),
+            forced_in: cluster.catalogue.forced_in(),
             starts: bucket.info.feed_starts,
             has_unlogged_copies: bucket.info.feed_starts > 0
                 && cluster.config.phase == Phase::Moving,
@@ -188,6 +194,16 @@ impl FeedCursor {
     /// Brings the cursor to this node's epoch. Fails if it can no longer be followed.
     pub(super) fn update(&mut self, cluster: &Cluster, bucket: &Bucket) -> Result<(), ErrorBody> {
         let config = &cluster.config;
+        // These two come first: the epoch of such a cursor may never arrive here.
+        if self.incarnation != cluster.catalogue.incarnation() {
+            return Err(resync("the cursor is of another cluster"));
+        }
+        let forced_in = cluster.catalogue.forced_in();
+        if self.forced_in < forced_in && forced_in <= self.epoch {
+            return Err(resync(
+                "a forced change has given up the nodes that made the cursor",
+            ));
+        }
         if config.epoch < self.epoch {
             let message = "this node has not yet learnt the configuration of the cursor; try again";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
@@ -209,6 +225,7 @@ impl FeedCursor {
         if followed.any(|(_, history)| self.epoch < history.vacated) {
             return Err(resync("a placement has left the site since"));
         }
+        self.forced_in = forced_in;
         // The bucket may have fewer replicas now.
         self.retired_max = self.retired_max.min(retired_max(cluster, bucket));
         if config.retired(site) >= self.retired_max {
@@ -272,12 +289,12 @@ impl FeedCursor {
     }
 
     /// Returns the bytes for the consumer.
-    pub(super) fn seal(&mut self, cluster: &Cluster, bucket: &str, digests: &[u64]) -> Bytes {
+    pub(super) fn seal(&mut self, bucket: &str, digests: &[u64]) -> Bytes {
         self.digests.extend(digests);
         self.digests
             .drain(..self.digests.len().saturating_sub(DIGESTS_KEPT));
         let mut bytes = rmp_serde::to_vec(self).expect("writing to memory cannot fail");
-        bytes.extend(checksum(cluster, bucket, &bytes));
+        bytes.extend(checksum(bucket, &bytes));
         bytes.into()
     }
 }

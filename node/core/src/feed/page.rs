@@ -448,9 +448,7 @@ impl FeedOp {
             return self.fail_without_majority(cx);
         }
         let mut page = std::mem::take(&mut self.page);
-        page.cursor = self
-            .cursor
-            .seal(cx.cluster, &self.request.bucket, &page.digests);
+        page.cursor = self.cursor.seal(&self.request.bucket, &page.digests);
         cx.reply(self.origin, Response::Changes(page));
         Flow::Over
     }

@@ -37,7 +37,7 @@ use crate::{
         operation::{Flow, Operation, Spawned},
     },
     storage::RecordKey,
-    versions::{Context, Stamp},
+    versions::{BadContext, Context, Stamp},
 };
 
 /// The longest pause between two reads. The items of a key share their listeners, so a busy collection rings
@@ -60,8 +60,8 @@ pub(crate) struct WaitOp {
     origin: Origin,
     watched: Watched,
     address: RecordKey,
-    /// What the caller has seen of a key.
-    known: Context,
+    /// What the caller has seen of a key. `None` if that was in an earlier bucket or cluster.
+    known: Option<Context>,
     round: u8,
     confirmed: Nodes,
     has_rung: bool,
@@ -100,9 +100,16 @@ impl WaitOp {
                 }
             },
         };
-        let known = unless
-            .map(|sealed| open(cx, &address, sealed))
-            .transpose()?;
+        let cluster = cx.cluster;
+        let is_foreign = |sealed| {
+            cluster.context_key.open(cluster.id, &address, sealed) == Err(BadContext::NotOurs)
+        };
+        let known = match unless {
+            // An error would stop the caller for good. It gets the present state, and a good context.
+            Some(sealed) if is_foreign(sealed) => None,
+            Some(sealed) => Some(open(cx, &address, sealed)?),
+            None => Some(Context::default()),
+        };
         let deadline = cx.cluster.deadline(request.timeout_ms);
         let mut op = Self {
             key,
@@ -110,7 +117,7 @@ impl WaitOp {
             until: end_of_waiting(cx, request.wait_ms, deadline),
             watched: request.watched,
             address,
-            known: known.unwrap_or_default(),
+            known,
             round: 0,
             confirmed: Nodes::new(),
             has_rung: false,
@@ -216,9 +223,10 @@ impl WaitOp {
         let Response::Got(got) = answer else {
             return None;
         };
+        let known = self.known.as_ref()?;
         let is_same = match got.version {
             // A key that is deleted or collected is what a caller without a context has seen.
-            Some(version) => self.known.stamp.map_or(got.siblings.is_empty(), |known| {
+            Some(version) => known.stamp.map_or(got.siblings.is_empty(), |known| {
                 known == Stamp::new(version)
             }),
             None => {
@@ -226,7 +234,7 @@ impl WaitOp {
                     .context
                     .as_ref()
                     .map(|sealed| open(cx, &self.address, sealed));
-                context.transpose().ok()?.unwrap_or_default().shown == self.known.shown
+                context.transpose().ok()?.unwrap_or_default().shown == known.shown
             }
         };
         is_same.then(|| got.siblings.iter().collect())

@@ -318,7 +318,7 @@ fn floor_of(cx: &Cx<'_>, address: &RecordKey, container: &Container) -> u64 {
         .map_or(0, |ballot| ballot.round.stamp.get());
     container
         .strong()
-        .map_or(0, |strong| strong.version.saturating_sub(floor).max(stamp))
+        .map_or(0, |strong| floor.generation_for(strong.version).max(stamp))
 }
 
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.

@@ -315,6 +315,8 @@ pub struct ForwardRequest {
     pub principal: Principal,
     /// Time left until the client's deadline.
     pub budget: Duration,
+    /// The bucket that the write's name stands for at the sender.
+    pub bucket: BucketId,
     /// The write; a delete if it has no value.
     pub write: WriteRequest,
     /// True if the receiver should coordinate as a fallback for a replica that is down or

@@ -404,7 +404,7 @@ impl QueryOp {
                     version: got.version,
                 };
                 self.page_bytes += item.bytes();
-                self.page.digest = self.page.digest.wrapping_add(digest_of(&item));
+                self.page.digest = self.page.digest.wrapping_add(digest_of(&item, &record));
                 self.page.items.push(item);
             }
             Verdict::Passed => {}
@@ -542,9 +542,11 @@ impl QueryOp {
 }
 
 /// Hashes what a waiter compares. The dot of a strong item changes without a write.
-fn digest_of(item: &FoundItem) -> u64 {
+/// Versions repeat in another cluster, but bucket ids do not.
+fn digest_of(item: &FoundItem, record: &RecordKey) -> u64 {
     let dots = || listed_digest(item.siblings.iter().map(|version| &version.dot));
-    xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots))
+    let state = xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots));
+    xxh3_64_with_seed(&record.bucket.0.to_le_bytes(), state)
 }
 
 /// True if a page has room for more items, and its range may have more.

@@ -6,20 +6,24 @@
 //! Not decided here: when a change is complete (`define`), and how a node that was away learns of
 //! it (`progress`, like any other configuration).
 
-use quorate_ring::{ClusterConfig, Phase};
+use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{
     BucketChange, BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
 };
 
 use crate::{
     lifecycle::directory::Directory,
-    rebalance::{change::RingChange, define::CatalogueOp, voting::VotersUp},
+    rebalance::{change::RingChange, define::CatalogueOp, floors::catalogue_for, voting::VotersUp},
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
         operation::Operations,
     },
 };
+
+fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
+    RingEpoch::new(cx.cluster.config.epoch.get() + 1)
+}
 
 impl RingChange {
     /// Proposes the change of buckets that has waited longest. If another proposal is in progress,
@@ -67,7 +71,7 @@ impl RingChange {
     ) -> Result<(ClusterConfig, BucketInfo), ErrorBody> {
         let (me, ring) = (cx.cluster.me, &cx.cluster.ring);
         let limit = ring.replicas_limit();
-        let mut next = cx.cluster.catalogue.clone();
+        let mut next = catalogue_for(cx, next_epoch(cx));
         let info = match change {
             BucketChange::Create(options) => next.create(me, name, options, ring)?,
             BucketChange::Set(options) => next.set(name, options, limit)?,
@@ -126,6 +130,8 @@ impl RingChange {
                 let bucket = catalogue.find(&name)?;
                 let mut info = (*bucket.info).clone();
                 info.id = Some(bucket.id.0);
+                info.version_bound =
+                    Some(catalogue.version_bound(next_epoch(cx), cx.guessed_time_ms()));
                 cx.reply(origin, Response::Bucket(info));
             }
             BucketRequest::Change { name, change } => {

@@ -6,6 +6,7 @@ pub(crate) mod change;
 mod cleanup;
 pub(crate) mod configuration;
 pub(crate) mod define;
+mod floors;
 pub mod paxos;
 mod progress;
 mod pulling;

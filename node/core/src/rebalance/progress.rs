@@ -11,6 +11,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Voter};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::floors::after_loss;
 use crate::{
     cluster::{Cluster, takes_part},
     lifecycle::{directory::Directory, generations},
@@ -206,10 +207,15 @@ impl RingChange {
             return;
         }
         let uuid = |node| self.uuid_of(cx, directory, node);
+        // No member is suspended during a change, so new owners may have copied from an emptied directory.
+        let is_lost = |named: &Voter| uuid(named.node) != named.uuid;
+        let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
         let next = if !replaced.is_empty() {
             config.naming(&replaced, config.note.clone())
         } else if config.phase == Phase::Moving {
             config.switched(uuid)
+        } else if directories.any(is_lost) {
+            after_loss(cx, config.settled(uuid))
         } else {
             config.settled(uuid)
         };

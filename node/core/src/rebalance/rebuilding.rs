@@ -21,7 +21,7 @@ use crate::{
         directory::Directory,
         rebuild::{Rebuild, tasks},
     },
-    rebalance::change::RingChange,
+    rebalance::{change::RingChange, floors::after_loss},
     runtime::{context::Cx, event::Event, operation::Operations},
     sync::pull::{PullOp, pulls_max},
 };
@@ -62,7 +62,8 @@ impl RingChange {
         } else if cx.must_rebuild() {
             if self.proposing.is_none() {
                 let note = format!("{} is being rebuilt", cx.cluster.name(me));
-                self.propose_alone(cx, &config.suspending(&[me], note));
+                let next = after_loss(cx, config.suspending(&[me], note));
+                self.propose_alone(cx, &next);
             }
         } else {
             self.name_founders(cx, directory, &config);
@@ -75,7 +76,11 @@ impl RingChange {
         let (node, uuid) = (cx.cluster.me, cx.replica.identity().uuid);
         if self.proposing.is_none() {
             let words = "the only member is named".to_owned();
-            self.propose_alone(cx, &config.naming(&[Voter { node, uuid }], words));
+            let mut next = config.naming(&[Voter { node, uuid }], words);
+            if config.directory(node) != Some(NodeUuid::ANY) {
+                next = after_loss(cx, next);
+            }
+            self.propose_alone(cx, &next);
         }
     }
 

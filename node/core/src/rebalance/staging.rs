@@ -13,7 +13,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{
-    Change, ClusterConfig, Member, Move, NodeId, NodeUuid, Phase, Plan, PlanError, Staged,
+    Change, ClusterConfig, Member, Move, NodeId, NodeUuid, Phase, Plan, PlanError, RingEpoch,
+    Staged,
 };
 use quorate_wire::{
     BucketInfo, ErrorBody, ErrorCode, Limit, PlanMove, PlanNode, Response, RingPlan, RingRequest,
@@ -25,7 +26,7 @@ use super::warnings::PlanWarnings;
 use crate::{
     lifecycle::directory::Directory,
     message::{Principal, RpcId, ring::RingMessage},
-    rebalance::{change::RingChange, stage::StageOp, voting::VotersUp},
+    rebalance::{change::RingChange, floors::catalogue_for, stage::StageOp, voting::VotersUp},
     runtime::{
         context::{Cx, Origin},
         event::Event,
@@ -242,10 +243,18 @@ impl RingChange {
         }
         let uuid = |node| self.uuid_of(cx, directory, node);
         let stable = cx.cluster.config.ended(uuid);
-        let mut catalogue = cx.cluster.catalogue.clone();
+        let epoch = RingEpoch::new(stable.epoch.get() + 1);
+        let mut catalogue = catalogue_for(cx, epoch);
         catalogue.regroup(&plan.old, &plan.buckets);
+        if request.force.is_some() {
+            catalogue.note_force(epoch);
+        }
+        let is_loss = request.force.is_some() || !plan.dead.is_empty();
+        if is_loss {
+            catalogue.raise_floors();
+        }
         let mut config = plan.begin(&stable, note, uuid);
-        if !config.ring.rules().is_empty() {
+        if is_loss || !config.ring.rules().is_empty() {
             config.buckets = catalogue.to_bytes().into();
         }
         let voters = self.voters_up(cx, directory, &stable);

@@ -207,10 +207,7 @@ impl Replica {
         }
         let ballot = Ballot { round, n: n + 1 };
         let version_min = self.generations.of(slot_of(location.key.token));
-        let floor = apply::VersionFloor {
-            bucket: proposal.version_floor,
-            generation: version_min,
-        };
+        let floor = proposal.version_floor.of_key(version_min);
         let (next, answers) =
             apply::apply(&base, ballot, floor, &proposal.commands, proposal.now_ms);
         let next = next

@@ -10,7 +10,7 @@ use crate::versions::{
     Container,
     strong::{
         Ballot, Round,
-        apply::{OpAnswer, StrongCommand},
+        apply::{BucketFloor, OpAnswer, StrongCommand},
     },
 };
 
@@ -26,8 +26,8 @@ pub(crate) struct Proposal {
     pub(crate) epoch_min: RingEpoch,
     /// The highest Paxos round that another replica is known to have promised.
     pub(crate) above: Option<Round>,
-    /// The bucket's lower bound for version numbers. It is set when a bucket is restored.
-    pub(crate) version_floor: u64,
+    /// The bucket's lower bound for version numbers.
+    pub(crate) version_floor: BucketFloor,
     pub(crate) now_ms: u64,
     /// False if the node cannot trust its wall clock. The replica then refuses proposals that need
     /// `now_ms`.

@@ -14,7 +14,7 @@ use quorate_wire::{
 use crate::{
     cluster::buckets::check_quorum,
     feed::{page::FeedOp, wait::WaitOp},
-    message::{ForwardRequest, Principal, Role},
+    message::{BucketId, ForwardRequest, Principal, Role, RpcId},
     query::{self, page::QueryOp},
     request::{
         KEYS_PAGE_MAX,
@@ -239,6 +239,7 @@ pub(crate) fn begin_forwarded(
         id: rpc,
         principal,
         budget,
+        bucket: meant,
         write,
         is_fallback,
         generation,
@@ -249,6 +250,9 @@ pub(crate) fn begin_forwarded(
     let deadline = cx.now.mono + budget.min(cx.limits.timeout_max);
     let origin = Origin::Peer { node: from, rpc };
     if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
+        if bucket.id != meant {
+            return refuse_other_bucket(cx, from, rpc, meant);
+        }
         let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
         // The sender's write generation is outdated: it has missed a tombstone collection. Refuse the
         // write, which might bring a deleted value back.
@@ -265,6 +269,17 @@ pub(crate) fn begin_forwarded(
     if let Err(error) = begin_write(cx, operations, origin, write, arrival, deadline) {
         cx.reply(origin, Response::Error(error));
     }
+}
+
+/// Refuses a forwarded write for the bucket `meant`, whose name stands for another bucket here. A late write
+/// must not enter the successor of its bucket, and a new one must not be lost with the predecessor.
+fn refuse_other_bucket(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, meant: BucketId) {
+    if !cx.cluster.catalogue.is_dropped(meant) {
+        return cx.refuse_stale(from, rpc);
+    }
+    let message = "the bucket was dropped and created again; nothing was applied. Try again";
+    let error = ErrorBody::new(ErrorCode::Unavailable, message);
+    cx.reply(Origin::Peer { node: from, rpc }, Response::Error(error));
 }
 
 /// Validates a write, and then coordinates it or forwards it.
@@ -380,7 +395,11 @@ fn begin_keys(
     let after = if keys.cursor.is_empty() {
         None
     } else {
-        Some(parse_cursor(bucket.id, keys.cursor).ok_or_else(|| invalid("that is not a cursor"))?)
+        Some(parse_cursor(
+            cx.cluster.ring.seed(),
+            bucket.id,
+            &keys.cursor,
+        )?)
     };
     let key = cx.out.op_key();
     let deadline = cx.cluster.deadline(keys.timeout_ms);

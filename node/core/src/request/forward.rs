@@ -207,6 +207,7 @@ impl ForwardOp {
             id,
             principal: self.principal.clone(),
             budget: self.deadline.since(cx.now.mono),
+            bucket: self.coordinators.address.bucket,
             write: self.write.clone(),
             is_fallback: !self.coordinators.owners.contains(&node),
             generation: cx

@@ -23,6 +23,8 @@ pub use quorate_wire::name::KEY_BYTES_MAX;
 
 use crate::versions::{Dot, Sibling};
 
+pub use scan::{listing_cursor, listing_position};
+
 /// Maximum number of keys in one page.
 pub const KEYS_PAGE_MAX: u32 = 1_000;
 

@@ -82,17 +82,43 @@ pub(crate) struct ScanArguments {
     pub(crate) after: Option<RecordKey>,
 }
 
-/// Encodes the position at which a page ended: the token in big-endian order, then the key.
-pub(crate) fn cursor(position: &RecordKey) -> Bytes {
-    let mut out = BytesMut::with_capacity(8 + position.key.len());
+/// Returns the end of each cursor of a bucket. The ring's seed tells the default buckets of clusters apart.
+fn cursor_suffix(seed: u32, bucket: BucketId) -> [u8; 8] {
+    (bucket.0 ^ u64::from(seed)).to_be_bytes()
+}
+
+/// Returns the cursor of a listing that has ended at `position`, in a ring with this seed.
+#[must_use]
+pub fn listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
+    let mut out = BytesMut::with_capacity(16 + position.key.len());
     out.put_u64(position.token);
     out.put_slice(&position.key);
+    out.put_slice(&cursor_suffix(seed, position.bucket));
     out.freeze()
 }
 
-/// Decodes a position that [`cursor`] has encoded.
-pub(crate) fn parse_cursor(bucket: BucketId, mut bytes: Bytes) -> Option<RecordKey> {
-    (bytes.len() >= 8).then(|| RecordKey::new(bytes.get_u64(), bucket, bytes))
+/// Returns the position in the cursor of a listing: the token in big-endian order, then the key.
+#[must_use]
+pub fn listing_position(cursor: &Bytes) -> Bytes {
+    cursor.slice(..cursor.len().saturating_sub(8))
+}
+
+/// Decodes a cursor of [`listing_cursor`], or a bare token at which a listing begins.
+pub(crate) fn parse_cursor(
+    seed: u32,
+    bucket: BucketId,
+    cursor: &Bytes,
+) -> Result<RecordKey, ErrorBody> {
+    let mut position = match cursor.len() {
+        8 => cursor.clone(),
+        16.. if cursor.ends_with(&cursor_suffix(seed, bucket)) => listing_position(cursor),
+        _ => {
+            let message = "the cursor is damaged, or of another bucket, an earlier one of this name, or \
+                           another cluster; begin again without it";
+            return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+        }
+    };
+    Ok(RecordKey::new(position.get_u64(), bucket, position))
 }
 
 impl ScanOp {
@@ -288,7 +314,7 @@ impl ScanOp {
     fn end(&mut self, cx: &mut Cx<'_>, position: Option<RecordKey>) -> Flow {
         let reply = KeysReply {
             items: std::mem::take(&mut self.found),
-            cursor: position.as_ref().map(cursor),
+            cursor: position.map(|position| listing_cursor(cx.cluster.ring.seed(), &position)),
         };
         cx.reply(self.origin, Response::Keys(reply));
         Flow::Over

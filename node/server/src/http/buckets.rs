@@ -161,6 +161,10 @@ async fn ask(
 }
 
 fn answer(status: StatusCode, bucket: BucketInfo) -> Response {
-    let shown = BucketInfo { id: None, ..bucket };
+    let shown = BucketInfo {
+        id: None,
+        version_bound: None,
+        ..bucket
+    };
     (status, Json(view::json(BucketView::new(&shown)))).into_response()
 }

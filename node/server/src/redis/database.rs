@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_client::Context;
+use quorate_core::request::listing_position;
 use quorate_redis::{
     command::{self, Joined, join},
     glob,
@@ -32,8 +33,10 @@ const PAGE: u32 = 1_000;
 const PAGE_MIN: u32 = 100;
 
 /// The low bits of a ring token that the cursor of `SCAN` leaves out. Many clients keep it in a float, which
-/// is exact up to 2^53.
-const CURSOR_SHIFT: u32 = 11;
+/// is exact up to 2^53, and 16 of those bits stand for the bucket.
+const CURSOR_SHIFT: u32 = 27;
+/// A cursor of `SCAN` and the id of its bucket leave the same remainder by this prime.
+const CURSOR_MODULUS: u64 = 65_521;
 
 /// One page of keys in the order of their ring tokens, and the token at which the next page begins
 /// (zero after the last page).
@@ -116,9 +119,10 @@ impl RedisSession {
             ..KeysRequest::default()
         });
         let answer = self.front.keys.ask(request).await;
-        let Response::Keys(reply) = answer.map_err(|error| reply_of(&error))? else {
+        let Response::Keys(mut reply) = answer.map_err(|error| reply_of(&error))? else {
             return Err(unexpected());
         };
+        reply.cursor = reply.cursor.as_ref().map(listing_position);
         // A listing resumes after the cursor's key, or at the cursor's ring token if it has no key.
         let next = |cursor: &Bytes| {
             let token = u64::from_be_bytes(*cursor.first_chunk()?);
@@ -231,8 +235,16 @@ impl RedisSession {
     }
 
     async fn scan(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let from = number(&rest[0]).filter(|cursor| cursor.leading_zeros() >= CURSOR_SHIFT);
-        let from = from.ok_or_else(|| Reply::error("invalid cursor"))?;
+        let given = number(&rest[0])
+            .filter(|given| (given / CURSOR_MODULUS).leading_zeros() >= CURSOR_SHIFT);
+        let given = given.ok_or_else(|| Reply::error("invalid cursor"))?;
+        let remainder = self.front.keys.bucket_id(database).await? % CURSOR_MODULUS;
+        if given != 0 && given % CURSOR_MODULUS != remainder {
+            let message =
+                "invalid cursor: it is of another or an earlier database; begin again with 0";
+            return Err(Reply::error(message));
+        }
+        let from = given / CURSOR_MODULUS;
         let (mut limit, mut pattern, mut kind) = (10, None, None);
         for option in rest[1..].chunks(2) {
             let [name, value] = option else {
@@ -266,6 +278,11 @@ impl RedisSession {
         }
         let buffers = &self.front.host.buffers;
         let keys: Vec<_> = keys.into_iter().map(|key| buffers.hold(key)).collect();
+        let next = if next == 0 {
+            0
+        } else {
+            next * CURSOR_MODULUS + remainder
+        };
         let next = Reply::text(next.to_string());
         Ok(Reply::Array(vec![next, Reply::strings(&keys)]))
     }

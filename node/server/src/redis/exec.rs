@@ -44,6 +44,7 @@ impl RedisSession {
             Watch::Nothing => {
                 let bucket = self.database().await?;
                 bucket.kind.check_plain("watch")?;
+                let bucket_id = self.front.keys.bucket_id(&bucket).await?;
                 let version = self.read(&bucket, key.clone()).await?.version;
                 let version =
                     version.ok_or_else(|| Reply::error("WATCH needs a bucket in strong mode"))?;
@@ -51,6 +52,7 @@ impl RedisSession {
                     database,
                     key,
                     version,
+                    bucket_id,
                 }
             }
         };
@@ -68,7 +70,18 @@ impl RedisSession {
             Watch::Key { database, .. } if database != self.who.database => {
                 return Err(several_keys("and WATCH was in another database"));
             }
-            Watch::Key { key, version, .. } => (Some(key), Some(version)),
+            Watch::Key {
+                key,
+                version,
+                bucket_id,
+                ..
+            } => {
+                let database = self.database().await?;
+                if self.front.keys.bucket_id(&database).await? != bucket_id {
+                    return Ok(PendingReply::Ready(Reply::NilArray));
+                }
+                (Some(key), Some(version))
+            }
             Watch::Nothing => (None, None),
         };
         let Transaction {

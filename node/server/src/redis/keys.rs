@@ -338,6 +338,17 @@ impl KeyQueues {
         Ok(database)
     }
 
+    /// Returns the present id of a database's bucket. A bucket that is created again has another.
+    pub(super) async fn bucket_id(&self, database: &Database) -> Result<u64, Reply> {
+        let name = database.bucket.clone();
+        let request = BucketRequest::Show { name }.within(TIMEOUT_MS);
+        let answer = self.ask(request).await.map_err(|error| reply_of(&error))?;
+        let Response::Bucket(info) = answer else {
+            return Err(unexpected());
+        };
+        info.id.ok_or_else(unexpected)
+    }
+
     /// Returns the numbers of the databases whose buckets exist.
     pub(super) async fn used(&self) -> Result<Vec<u32>, Reply> {
         let request = BucketRequest::List.within(TIMEOUT_MS);

@@ -37,6 +37,8 @@ pub(super) enum Watch {
         database: u32,
         key: Bytes,
         version: u64,
+        /// The id of the bucket. An absent key has the version 0 in every bucket.
+        bucket_id: u64,
     },
     /// `WATCH` failed. Many clients do not look at its reply, so `EXEC` must fail too.
     Failed,
@@ -159,6 +161,7 @@ mod tests {
             database: 0,
             key: "a".into(),
             version: 1,
+            bucket_id: 1,
         };
         let atomic = "set a 1, publish c m, eval x 1 a, blpop a 0, mget a, eval x 0";
         assert_eq!(queue(atomic, &watch, RedisMulti::Refuse), Ok(false));

@@ -258,6 +258,7 @@ impl BucketCommand {
             Self::Set { name, settings } => return set(client, name, settings.into(), out).await,
             Self::Show { name } => BucketInfo {
                 id: None,
+                version_bound: None,
                 ..client.admin().bucket(name).await?
             },
             Self::List => {

@@ -1,5 +1,6 @@
 //! Settings of buckets, and how catalogues are stored.
 
+use quorate_ring::RingEpoch;
 use quorate_wire::{BucketOptions, Mode};
 
 use super::*;
@@ -123,4 +124,97 @@ fn quorums_out_of_range_are_refused() {
         ..BucketOptions::default()
     };
     assert!(catalogue.create(A, "b", &options, &ring_for(5)).is_ok());
+}
+
+fn create_strong(catalogue: &mut Catalogue, name: &str, version_floor: Option<u64>) -> Option<u64> {
+    let options = BucketOptions {
+        mode: Some(Mode::Strong),
+        version_floor,
+        ..BucketOptions::default()
+    };
+    catalogue
+        .create(A, name, &options, &ring_for(3))
+        .unwrap()
+        .version_floor
+}
+
+#[test]
+fn a_dropped_name_goes_on_above_a_restored_floor_although_the_clocks_fall() {
+    let mut catalogue = Catalogue::founding(3);
+    catalogue.advance(RingEpoch::new(3), 5_000);
+    assert_eq!(
+        create_strong(&mut catalogue, "locks", Some(1 << 51)),
+        Some(1 << 51)
+    );
+    catalogue.drop_bucket("locks").unwrap();
+    let mut catalogue = Catalogue::from_bytes(&catalogue.to_bytes()).unwrap();
+    catalogue.advance(RingEpoch::new(1_003), 0);
+    assert_eq!(
+        create_strong(&mut catalogue, "locks", None),
+        Some((1 << 51) + (1_000 << 32))
+    );
+    assert_eq!(create_strong(&mut catalogue, "new", None), None);
+}
+
+#[test]
+fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
+    let mut catalogue = Catalogue::founding(3);
+    catalogue.advance(RingEpoch::new(3), 5);
+    let mut forced = catalogue.clone();
+    forced.note_force(RingEpoch::new(3));
+    assert_eq!(
+        create_strong(&mut forced, "new", None),
+        Some((67 << 32) + 5_000)
+    );
+    for number in 0..=crate::cluster::floors::DROPPED_MAX {
+        assert_eq!(
+            create_strong(&mut catalogue, &number.to_string(), None),
+            None
+        );
+        catalogue.drop_bucket(&number.to_string()).unwrap();
+    }
+    assert_eq!(
+        create_strong(&mut catalogue, "0", None),
+        Some((3 << 32) + 5_000)
+    );
+}
+
+#[test]
+fn a_small_floor_stays_above_the_collected_versions() {
+    let mut catalogue = Catalogue::founding(3);
+    create_strong(&mut catalogue, "locks", None);
+    catalogue.advance(RingEpoch::new(9), 0);
+    let options = BucketOptions {
+        version_floor: Some(5),
+        ..BucketOptions::default()
+    };
+    assert_eq!(
+        catalogue.set("locks", &options, 3).unwrap().version_floor,
+        Some(9 << 32)
+    );
+}
+
+#[test]
+fn no_clock_and_no_client_brings_versions_beyond_the_numbers_of_javascript() {
+    let mut catalogue = Catalogue::founding(3);
+    create_strong(&mut catalogue, "locks", None);
+    catalogue.advance(RingEpoch::new(1_000_000), u64::MAX);
+    assert!(catalogue.raise_floors());
+    assert!(catalogue.find("locks").unwrap().info.version_floor < Some(1 << 53));
+    let options = BucketOptions {
+        version_floor: Some(1 << 53),
+        ..BucketOptions::default()
+    };
+    assert!(catalogue.set("locks", &options, 3).is_err());
+}
+
+#[test]
+fn two_clusters_share_no_bucket_id() {
+    let [first, second] = [1 << 20, u64::MAX].map(|random| {
+        let mut catalogue = Catalogue::founding(3);
+        catalogue.incarnate(random);
+        create_strong(&mut catalogue, "locks", None);
+        catalogue.find("locks").unwrap().id
+    });
+    assert_ne!(first, second);
 }

@@ -51,7 +51,7 @@ fn page(fixture: &mut Fixture, cursor: Bytes, limit: u32) -> Result<FeedReply, E
 
 /// Asks for a page with these bytes as the body of the cursor. Returns whether the page is current.
 fn forged(fixture: &mut Fixture, body: &[u8]) -> Result<bool, ErrorCode> {
-    let sum = checksum(&fixture.node.shared.cluster, BUCKET, body);
+    let sum = checksum(BUCKET, body);
     page(fixture, [body, &sum].concat().into(), 10).map(|page| page.current)
 }
 
@@ -66,8 +66,9 @@ fn a_forged_field_gives_an_error_or_a_feed_that_becomes_current() {
             ..log.clone()
         }));
     }
-    let forgeries: [(Forgery, _); 15] = [
+    let forgeries: [(Forgery, _); 16] = [
         (|_| {}, Ok(true)),
+        (|it| it.incarnation += 1, Err(Resync)),
         (|it| it.logs.clear(), Ok(true)),
         (|it| it.logs[0].directory = Some(7), Ok(true)),
         (|it| it.logs[0].listing = Some("no key".into()), Ok(true)),
@@ -131,4 +132,20 @@ fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
             assert!(is_clear, "{byte:#x} at {at}: {answer:?}");
         }
     }
+}
+
+#[test]
+fn a_forced_change_ends_only_the_cursors_of_epochs_that_it_has_replaced() {
+    let (mut fixture, mut cursor) = following();
+    let forced = RingEpoch::new(cursor.epoch.get() + 1);
+    fixture.node.shared.cluster.catalogue.note_force(forced);
+    assert_eq!(
+        forged(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
+        Ok(true)
+    );
+    cursor.epoch = forced;
+    assert_eq!(
+        forged(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
+        Err(ErrorCode::Resync)
+    );
 }

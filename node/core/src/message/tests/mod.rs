@@ -195,6 +195,7 @@ fn messages() -> impl Strategy<Value = Message> {
                 name,
                 role: Role::Admin,
             },
+            bucket: BucketId(1),
             budget: Duration::from_micros(u64::from(budget)),
             write: WriteRequest {
                 value: Some(value),

@@ -315,6 +315,7 @@ fn rare() -> Vec<Message> {
                 name: "ann".to_owned(),
                 role: Role::Write,
             },
+            bucket: BucketId(1),
             budget: Duration::from_millis(4_999),
             write: write(),
             is_fallback: false,

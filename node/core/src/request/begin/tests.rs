@@ -51,9 +51,18 @@ fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
         name: "test".to_owned(),
         role: Role::Write,
     };
+    let bucket = fixture
+        .node
+        .shared
+        .cluster
+        .catalogue
+        .find(&write.bucket)
+        .unwrap()
+        .id;
     fixture.hear(
         2,
         Message::Forward(ForwardRequest {
+            bucket,
             id: RpcId(9),
             principal,
             budget: Duration::from_secs(5),

@@ -44,13 +44,36 @@ pub enum Condition {
     Absent,
 }
 
-/// Lower bounds for version numbers, so that a key never repeats a number after a restore or after its
+/// The lower bound of the versions that writes to a strong bucket get.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BucketFloor {
+    pub(crate) version: u64,
+    /// The first write generation of the epoch that set the floor. The floor covers all earlier ones.
+    pub(crate) generation: u64,
+}
+
+impl BucketFloor {
+    /// Returns the bounds for a key with this write generation.
+    pub(crate) const fn of_key(self, generation: u64) -> VersionFloor {
+        VersionFloor {
+            bucket: self.version,
+            generation: generation.saturating_sub(self.generation),
+        }
+    }
+
+    /// Returns the write generation from which a new key begins at `version` or above.
+    pub(crate) const fn generation_for(self, version: u64) -> u64 {
+        version.saturating_sub(self.version) + self.generation
+    }
+}
+
+/// Lower bounds for version numbers, so that a key never repeats a number after its history was lost or its
 /// tombstone was collected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct VersionFloor {
-    /// A number above all versions in the cluster from which the bucket was restored.
+    /// A number above all versions that may have been lost.
     pub bucket: u64,
-    /// The key's write generation, a counter that each tombstone collection raises. Its sum with the
+    /// How far tombstone collections have raised the key's write generation since then. Its sum with the
     /// field `bucket` is above the version number of every collected tombstone.
     pub generation: u64,
 }
@@ -207,9 +230,8 @@ impl NextState {
         self.value = value;
         self.expires_at_ms = expires_at_ms;
         self.written_at_ms = now_ms;
-        // A key restored from a backup keeps its old version number until its first write, so that
-        // conditional writes still match. That write jumps above all version numbers of the backed-up
-        // cluster.
+        // A key below the floor keeps its version until its next write, so that the holder of a lock can
+        // still renew it. That write jumps above all versions that may have been lost.
         if self.strong.version < self.floor.bucket {
             self.strong.version = self.floor.first();
         }

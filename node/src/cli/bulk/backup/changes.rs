@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, iter, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::{Client, Cursor, tools};
+use quorate_core::{message::BucketId, request::listing_cursor, storage::RecordKey};
 use quorate_ring::Token;
 use quorate_wire::{BucketInfo, KeyItem, Name, name};
 
@@ -98,7 +99,11 @@ pub(super) fn listing<'a>(
             } else {
                 key.clone()
             };
-            let cursor = [&token.get().to_be_bytes(), &stored[..]].concat().into();
+            let id = BucketId(bucket.id.unwrap_or_default());
+            let cursor = listing_cursor(
+                chain.newest().seed,
+                &RecordKey::new(token.get(), id, stored),
+            );
             (KeyItem { key, sort, digest }, cursor)
         },
     )

@@ -391,6 +391,13 @@ impl BucketCopy {
         // Wait for the writing thread even if reading failed, because the caller may then delete the
         // files that this thread is writing.
         let (read, written) = (reading.await, writing.await);
+        if read
+            .as_ref()
+            .is_err_and(|failure| failure.code == ErrorCode::InvalidArgument)
+        {
+            // A bucket that was created again refuses the cursor.
+            still_exists(client, &settings).await?;
+        }
         read?;
         written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
     }

@@ -15,7 +15,7 @@ use quorate_core::{
 };
 use quorate_ring::Ring;
 use quorate_server::view::{self, data::BucketKeyView};
-use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Name};
+use quorate_wire::{BucketInfo, BucketOptions, ErrorCode, IndexInfo, Mode, Name, VersionBound};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -46,6 +46,8 @@ const WRITES: usize = 128;
 const BYTES: u64 = 64 << 20;
 /// The maximum number of keys that are listed because they could not be written.
 const FAILURES_SHOWN: usize = 10;
+/// For how many epochs after its backup a restore allows. Each may have raised versions by 2^32.
+const LATER_EPOCHS: u64 = 256;
 
 /// Bring the buckets of a backup into this cluster.
 #[derive(Debug, clap::Args)]
@@ -267,14 +269,17 @@ impl RestoreArgs {
         let settings = &goal.part.settings;
         let is_plain = !(self.merge || self.replace || self.dry_run);
         let is_default = goal.name == DEFAULT_BUCKET && settings.name == DEFAULT_BUCKET;
-        // Version numbers in a strong bucket serve as fencing tokens, so they must exceed all that
-        // the old cluster issued, even after the backup. So start them above the current time in
-        // microseconds. Also start above the backup's own minimum, in case a fast clock set that.
-        let strong = began.filter(|_| settings.mode == Mode::Strong && !self.dry_run);
-        let above_backup = settings
-            .version_floor
-            .map_or(0, |old| old.saturating_add(1 << 40));
-        let version_floor = strong.map(|began| began.version_floor().max(above_backup));
+        let version_floor = match began.filter(|_| settings.mode == Mode::Strong && !self.dry_run) {
+            Some(began) => {
+                let here = client.admin().bucket(DEFAULT_BUCKET).await?.version_bound;
+                Some(floor_above(
+                    settings,
+                    here.unwrap_or_default(),
+                    began.now_ms(),
+                ))
+            }
+            None => None,
+        };
         let bucket = match &goal.bucket {
             None if self.dry_run => return Ok(None),
             None => {
@@ -592,6 +597,25 @@ async fn create(
         })
 }
 
+/// Returns a number above all versions that the cluster of a backup has given out, also after the backup.
+/// Versions are fencing tokens. `here` is the bound of the cluster that gets the bucket.
+fn floor_above(backup: &BucketInfo, here: VersionBound, now_ms: u64) -> u64 {
+    let now_us = now_ms.saturating_mul(1_000);
+    let lead = match backup.version_bound {
+        // The cluster knows its own epochs. A margin would add up with each restore.
+        Some(then) if then.incarnation == here.incarnation => {
+            return now_us.saturating_add(here.lead);
+        }
+        Some(then) => then.lead,
+        None => 0,
+    };
+    // The backup's own floor is the higher one if this cluster's clocks are behind.
+    let known = now_us
+        .saturating_add(lead)
+        .max(backup.version_floor.unwrap_or(0));
+    known.saturating_add(LATER_EPOCHS << 32)
+}
+
 /// Raises the version floor of an existing strong bucket: the number above which new versions start.
 async fn raise(
     client: &Client,
@@ -640,5 +664,27 @@ fn options(info: &BucketInfo) -> BucketOptions {
         siblings_warn: Some(info.siblings_warn),
         siblings_max: Some(info.siblings_max),
         ..common
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_floor_covers_the_epochs_of_the_backup_and_has_a_margin_only_in_another_cluster() {
+        let bound = |incarnation, epoch: u64| VersionBound {
+            incarnation,
+            lead: epoch << 32,
+        };
+        let backup = BucketInfo {
+            version_bound: Some(bound(1, 1_000)),
+            ..BucketInfo::default()
+        };
+        assert_eq!(floor_above(&backup, bound(2, 3), 7), (1_256 << 32) + 7_000);
+        assert_eq!(
+            floor_above(&backup, bound(1, 5_000), 7),
+            (5_000 << 32) + 7_000
+        );
     }
 }

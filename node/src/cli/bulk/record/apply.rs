@@ -85,13 +85,6 @@ impl RestoreStart {
     pub(crate) fn now_ms(self) -> u64 {
         self.ms + elapsed_ms(self.at)
     }
-
-    /// Returns a version number for strong buckets that exceeds every version issued so far: the
-    /// start time in microseconds. That suffices because no key is written once per microsecond.
-    /// JavaScript still represents the number exactly.
-    pub(crate) const fn version_floor(self) -> u64 {
-        self.ms.saturating_mul(1_000)
-    }
 }
 
 /// Returns the cluster's time in Unix milliseconds, by which the values of a record expire. If the client

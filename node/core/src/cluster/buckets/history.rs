@@ -1,0 +1,61 @@
+//! What the catalogue knows of the cluster's past: its incarnation, and the bound of its versions.
+
+use quorate_ring::RingEpoch;
+use quorate_wire::{Mode, VersionBound};
+
+use super::{COUNT_BITS, Catalogue};
+
+impl Catalogue {
+    /// Makes the cluster's incarnation of a random number, unless it has one.
+    pub fn incarnate(&mut self, random: u64) {
+        // The counters of ids begin here, and keep at least half of their range.
+        self.incarnation
+            .get_or_insert(random % (1 << (COUNT_BITS - 1)));
+    }
+
+    /// Returns the number that tells this cluster from all others; zero until a bucket is changed.
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.incarnation.unwrap_or(0)
+    }
+
+    /// Dates the changes that follow: they are proposed for `epoch`, at `now_ms` in Unix milliseconds.
+    pub(crate) fn advance(&mut self, epoch: RingEpoch, now_ms: u64) {
+        self.history.advance(epoch, now_ms);
+    }
+
+    /// Raises the floor of each strong bucket above all versions so far. False if there is no such bucket.
+    pub(crate) fn raise_floors(&mut self) -> bool {
+        let ceiling = self.history.ceiling();
+        let mut has_strong = false;
+        for entry in self.entries.values_mut() {
+            if entry.info.mode == Mode::Strong {
+                entry.raise(&mut self.history, Some(ceiling));
+                has_strong = true;
+            }
+        }
+        self.index();
+        has_strong
+    }
+
+    /// Notes that the change for `epoch` is forced.
+    pub(crate) fn note_force(&mut self, epoch: RingEpoch) {
+        self.history.note_force(epoch);
+    }
+
+    /// Returns the epoch of the last forced change; zero if there was none.
+    pub(crate) const fn forced_in(&self) -> RingEpoch {
+        self.history.forced_in
+    }
+
+    /// Returns the bound of all versions before the epoch `next`, for a backup.
+    pub(crate) fn version_bound(&self, next: RingEpoch, now_ms: u64) -> VersionBound {
+        let mut history = self.history.clone();
+        history.advance(next, now_ms);
+        VersionBound {
+            incarnation: self.incarnation(),
+            lead: history
+                .ceiling()
+                .saturating_sub(now_ms.saturating_mul(1_000)),
+        }
+    }
+}

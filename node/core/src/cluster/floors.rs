@@ -1,0 +1,96 @@
+//! Keeps the versions of strong keys rising where their history may be lost: they are fencing tokens.
+//!
+//! Nobody knows the last version of a lost key, but there is a bound. A version rises by one with each write,
+//! and no key is written once per microsecond. After a tombstone is collected, it jumps to the write
+//! generation, which grows by 2^32 with each epoch. So every version in the cluster is below the *ceiling*:
+//!
+//! ```text
+//! time in microseconds + 2^32 * next epoch + offset
+//! ```
+//!
+//! Where history may be lost, a bucket's *floor* is raised to the ceiling, and later writes get versions
+//! above the floor. The epoch alone covers 2^31 writes of a key, so a wrong clock does no harm below that.
+//!
+//! Not decided here: which configurations raise the floors (`rebalance::floors`).
+
+use std::collections::BTreeSet;
+
+use quorate_ring::RingEpoch;
+use serde::{Deserialize, Serialize};
+
+use crate::versions::strong::apply::BucketFloor;
+
+/// The highest floor that a client or a clock can cause. That leaves a million epochs until 2^53, above which
+/// the numbers of JavaScript are not exact.
+pub(super) const FLOOR_MAX: u64 = 1 << 52;
+/// How many names of dropped strong buckets the cluster remembers.
+pub(super) const DROPPED_MAX: usize = 256;
+/// For how many epochs a forced change allows, on which the lost majority may have agreed by itself.
+const UNSEEN_EPOCHS: u64 = 64;
+
+/// What bounds all versions that the cluster has given out. The members agree on it with the buckets.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct VersionHistory {
+    /// The latest time of a change of the buckets, in Unix microseconds. It never falls.
+    time_us: u64,
+    /// The first write generation of that change's epoch.
+    generation: u64,
+    /// What restores and forced changes have added to the ceiling.
+    offset: u64,
+    /// The names of dropped strong buckets.
+    dropped: BTreeSet<String>,
+    /// True if `dropped` may lack names.
+    has_forgotten: bool,
+    /// The epoch of the last forced change; zero if there was none.
+    pub(super) forced_in: RingEpoch,
+}
+
+impl VersionHistory {
+    /// Moves on to a change that is proposed for `epoch`.
+    pub(super) fn advance(&mut self, epoch: RingEpoch, now_ms: u64) {
+        let now_us = now_ms.saturating_mul(1_000).min(FLOOR_MAX);
+        self.time_us = self.time_us.max(now_us);
+        self.generation = epoch.get() << 32;
+    }
+
+    /// Returns a number above all versions of earlier epochs.
+    pub(super) const fn ceiling(&self) -> u64 {
+        self.time_us + self.generation + self.offset
+    }
+
+    /// Returns a floor of at least `wanted` that replaces `old`, and lifts the ceiling to it.
+    pub(super) fn raise(&mut self, old: BucketFloor, wanted: u64) -> BucketFloor {
+        let above_collected = old.version + self.generation.saturating_sub(old.generation);
+        let version = wanted.max(above_collected);
+        self.offset += version.saturating_sub(self.ceiling());
+        BucketFloor {
+            version,
+            generation: self.generation,
+        }
+    }
+
+    /// Notes that a strong bucket is dropped.
+    pub(super) fn note_drop(&mut self, name: &str) {
+        self.dropped.insert(name.to_owned());
+        if self.dropped.len() > DROPPED_MAX {
+            self.forget_names();
+        }
+    }
+
+    /// Notes a forced change. The lost majority may have had epochs and buckets that no survivor knows.
+    pub(super) fn note_force(&mut self, epoch: RingEpoch) {
+        self.forced_in = epoch;
+        self.offset += UNSEEN_EPOCHS << 32;
+        self.forget_names();
+    }
+
+    fn forget_names(&mut self) {
+        self.dropped.clear();
+        self.has_forgotten = true;
+    }
+
+    /// True if an earlier bucket of this name may have given out versions.
+    pub(super) fn may_have_had(&self, name: &str) -> bool {
+        self.has_forgotten || self.dropped.contains(name)
+    }
+}

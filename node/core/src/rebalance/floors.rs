@@ -1,0 +1,30 @@
+//! Decides which configurations raise the version floors of strong buckets (`cluster::floors`).
+//!
+//! A key's version can fall only if all owners that accepted it have lost their data. No node can tell
+//! whether that has happened: one owner may be rebuilt from another whose loss is not known yet. So each
+//! configuration that gives up a data directory raises all floors. The floors are part of that configuration,
+//! so nobody decides without the directory and with an old floor.
+
+use quorate_ring::{ClusterConfig, RingEpoch};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{cluster::buckets::Catalogue, runtime::context::Cx};
+
+/// Returns the catalogue in force, prepared for a change that is proposed for `epoch`.
+pub(super) fn catalogue_for(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
+    let mut catalogue = cx.cluster.catalogue.clone();
+    // The id of a data directory is random.
+    catalogue.incarnate(xxh3_64(&cx.replica.identity().uuid.get().to_le_bytes()));
+    // A forced change cannot wait until a majority has confirmed the time.
+    catalogue.advance(epoch, cx.guessed_time_ms());
+    catalogue
+}
+
+/// Returns a configuration that gives up a data directory, with raised floors.
+pub(super) fn after_loss(cx: &Cx<'_>, mut config: ClusterConfig) -> ClusterConfig {
+    let mut catalogue = catalogue_for(cx, config.epoch);
+    if catalogue.raise_floors() {
+        config.buckets = catalogue.to_bytes().into();
+    }
+    config
+}

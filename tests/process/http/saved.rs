@@ -1,0 +1,86 @@
+//! Tags and cursors that a client has saved, after their bucket or their cluster was replaced.
+
+use std::fs;
+
+use quorate_harness::{Dev, words};
+
+use super::ask::HttpClient;
+
+/// What a client has saved of the bucket `flags`.
+struct Saved {
+    /// Paths, each with its `ETag`.
+    tags: [(&'static str, String); 2],
+    /// Paths with a cursor, each with the status that it gets from another bucket.
+    cursors: [(String, u16); 4],
+}
+
+/// Creates and fills the bucket `flags`, always by the same steps.
+fn fill(dev: &Dev) -> Saved {
+    for line in [
+        "bucket create flags --sorted --mode strong --feed 1h",
+        "index create flags state /state",
+        r#"put flags shop --sort a {"state":"on"}"#,
+        r#"put flags shop --sort b {"state":"on"}"#,
+        "index wait flags state",
+    ] {
+        dev.insist(&words(line));
+    }
+    let web = HttpClient::of(dev, 1);
+    let tags = ["/items/flags/shop", "/kv/flags/shop?sort=a"].map(|path| {
+        let tag = web.get(path, &[]).header("etag").unwrap().to_owned();
+        assert_eq!(web.get(path, &[("If-None-Match", &tag)]).status, 304);
+        (path, tag)
+    });
+    let paths = [
+        ("/items/flags/shop", 400),
+        ("/index/flags/state", 400),
+        ("/kv/flags", 400),
+        ("/feed/flags", 410),
+    ];
+    let cursors = paths.map(|(path, status)| {
+        let page = web.get(&format!("{path}?limit=1"), &[]).json();
+        let next = format!("{path}?cursor={}", page["cursor"].as_str().unwrap());
+        assert_eq!(web.get(&next, &[]).status, 200);
+        (next, status)
+    });
+    Saved { tags, cursors }
+}
+
+fn assert_void(dev: &Dev, saved: &Saved) {
+    let web = HttpClient::of(dev, 1);
+    for (path, tag) in &saved.tags {
+        assert_eq!(
+            web.get(path, &[("If-None-Match", tag)]).status,
+            200,
+            "{path}"
+        );
+    }
+    let (path, tag) = &saved.tags[1];
+    assert_eq!(
+        web.put(path, b"", &[("If-Match", tag)]).code(),
+        "bad_context"
+    );
+    for (path, status) in &saved.cursors {
+        assert_eq!(web.get(path, &[]).status, *status, "{path}");
+    }
+}
+
+#[test]
+fn no_tag_or_cursor_matches_after_a_drop_or_in_a_new_cluster_with_the_same_certificates() {
+    let dev = Dev::of(1);
+    let first = fill(&dev);
+    dev.ok(&words("bucket drop flags --yes"));
+    let second = fill(&dev);
+    assert_void(&dev, &first);
+    let follow = words("feed flags --cursor-file cursor --until-current");
+    assert!(dev.output(&follow).status.success());
+
+    dev.ok(&words("dev stop"));
+    fs::remove_dir_all(dev.path("node1/data")).unwrap();
+    fs::remove_file(dev.path("node1/node.joined")).unwrap();
+    assert_eq!(dev.up().exit, 0);
+    fill(&dev);
+    assert_void(&dev, &first);
+    assert_void(&dev, &second);
+    assert_eq!(dev.output(&follow).status.code(), Some(6), "resync");
+}
