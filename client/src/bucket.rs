@@ -267,8 +267,8 @@ impl Bucket {
     /// [`ttl`](Put::ttl) or [`never_expires`](Put::never_expires) says. Fails with
     /// [`NotFound`](crate::ErrorCode::NotFound) if there is no value.
     ///
-    /// In a strong bucket this is atomic. With siblings it writes the value again, so it outlives a
-    /// concurrent put or delete, and different siblings must be merged first. Other buckets refuse it.
+    /// In a strong bucket this is atomic. With siblings, a put or delete that has read the value still
+    /// replaces it, and different siblings must be merged first. Other buckets refuse it.
     pub fn renew(&self, key: impl AsRef<[u8]>) -> Put {
         // A session must not add its context, which would be a condition.
         let put = self.put(key, Bytes::new()).context(None);

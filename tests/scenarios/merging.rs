@@ -2,12 +2,12 @@
 
 use quorate_core::{
     storage::{RecordKey, Table, format},
-    versions::Container,
+    versions::{Container, listed_digest},
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
 use quorate_wire::{
-    BucketChange, BucketOptions, ErrorCode, GetRequest, IndexInfo, Mode, Request, Response, Update,
-    WriteRequest,
+    BucketChange, BucketOptions, ErrorCode, GetReply, GetRequest, IndexInfo, Mode, Request,
+    Response, Update, WriteRequest,
 };
 
 /// Returns a cluster in which all nodes own the keys of the bucket `merged`.
@@ -66,15 +66,81 @@ fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> Container {
 #[test]
 fn a_member_that_is_added_again_has_one_value() {
     let mut story = with_a_bucket(Mode::Siblings, true);
-    for op in 1..5 {
-        assert_eq!(
-            apply(&mut story, Update::Add, op, false).siblings().count(),
-            1
-        );
+    for op in 1..12 {
+        let held = apply(&mut story, Update::Add, op, false);
+        assert_eq!(held.siblings().len(), usize::from(op).min(8));
+        assert_eq!(read(&mut story, 2).siblings.len(), 1);
     }
 }
 
-/// One side removes the first attempt of an add. On the other, its retry replaces another add.
+/// Reads the key from `r` replicas, through the first node.
+fn read(story: &mut Story, r: u8) -> GetReply {
+    let get = GetRequest {
+        bucket: "merged".to_owned(),
+        key: "key".into(),
+        r: Some(r),
+        timeout_ms: 5_000,
+        ..GetRequest::default()
+    };
+    let Some(Response::Got(got)) = story.ask(0, Request::Get(get), 5_000) else {
+        panic!("the key is read")
+    };
+    got
+}
+
+/// Deletes what a read has seen, through the first node.
+fn remove(story: &mut Story, seen: GetReply) {
+    let delete = WriteRequest {
+        value: None,
+        context: seen.context,
+        ..write(Update::Set, 99, false)
+    };
+    let answer = story.ask(0, Request::Delete(delete), 5_000);
+    assert!(matches!(answer, Some(Response::Written(_))), "{answer:?}");
+}
+
+/// The first attempt of an add stays on a node that is cut off. The others apply its retry, and remove it.
+#[test]
+fn a_removed_member_does_not_return_with_the_first_attempt_of_its_add() {
+    for earlier in [1, 10] {
+        let mut story = with_a_bucket(Mode::Siblings, true);
+        for op in 1..=earlier {
+            apply(&mut story, Update::Add, op, false);
+        }
+        story.world.isolate(4);
+        let first = WriteRequest {
+            w: Some(1),
+            ..write(Update::Add, 20, false)
+        };
+        let first = story.ask(4, Request::Put(first), 5_000);
+        assert!(matches!(first, Some(Response::Written(_))), "{first:?}");
+        apply(&mut story, Update::Add, 20, true);
+        let seen = read(&mut story, 3);
+        remove(&mut story, seen);
+        story.world.network.mend();
+        story.wait(20_000);
+        assert_eq!(read(&mut story, 5).siblings, []);
+    }
+}
+
+#[test]
+fn a_renewal_changes_the_digest_of_a_value_and_does_not_save_it_from_a_delete() {
+    let mut story = with_a_bucket(Mode::Siblings, false);
+    apply(&mut story, Update::Set, 1, false);
+    let seen = read(&mut story, 5);
+    let renewal = WriteRequest {
+        ttl_ms: Some(600_000),
+        ..write(Update::Renew, 2, false)
+    };
+    story.ask(1, Request::Put(renewal), 5_000);
+    let renewed = read(&mut story, 5).siblings;
+    assert_eq!(renewed[0].dot, seen.siblings[0].dot);
+    assert_ne!(listed_digest(&renewed), listed_digest(&seen.siblings));
+    remove(&mut story, seen);
+    assert_eq!(read(&mut story, 5).siblings, []);
+}
+
+/// One side removes the first attempt of an add. On the other, its retry meets another add.
 #[test]
 fn an_add_that_no_removal_has_seen_stays() {
     let mut story = with_a_bucket(Mode::Siblings, true);
@@ -106,20 +172,7 @@ fn an_add_that_no_removal_has_seen_stays() {
     );
     story.world.network.mend();
     story.wait(20_000);
-    let get = GetRequest {
-        bucket: "merged".to_owned(),
-        key: "key".into(),
-        r: Some(5),
-        timeout_ms: 5_000,
-        ..GetRequest::default()
-    };
-    let Some(Response::Got(got)) = story.ask(0, Request::Get(get), 5_000) else {
-        panic!("the member is read")
-    };
-    assert!(
-        got.siblings.iter().any(|version| version.value.is_some()),
-        "{got:?}"
-    );
+    assert_eq!(read(&mut story, 5).siblings.len(), 1);
 }
 
 /// A node that has missed a write asks the others before it renews.

@@ -88,27 +88,6 @@ pub struct Classes {
 }
 
 impl Classes {
-    /// Returns whether these fault classes can make a quorum of replicas unreachable for a while.
-    #[must_use]
-    pub const fn cuts_off(&self) -> bool {
-        self.crash
-            || self.power_cut
-            || self.pause
-            || self.partition
-            || self.slow_disk
-            || self.hanging_reads
-            || self.fsync_error
-            || self.clog
-            || self.odd_partitions
-            || self.overload
-            || self.ambush
-            || self.brownout
-            || self.straggler
-            || self.disk_loss
-            || self.missed_replacement
-            || self.crash_in_quarantine
-    }
-
     /// Returns whether single records are damaged or lost, on one replica of each key.
     #[must_use]
     pub const fn harm_records(&self) -> bool {

@@ -5,6 +5,7 @@
 //! nobody reads them. Then every key is read from all its replicas, the Merkle trees must agree,
 //! and the last oracles check the final state.
 
+mod last_writes;
 pub(crate) mod maintenance;
 pub mod replay;
 pub mod shrink;
@@ -104,6 +105,10 @@ pub fn run(options: Options, print: bool) -> Report {
             0
         }
     };
+    if world.broken.is_none() {
+        let ruling = world.write_everything();
+        world.rule(ruling);
+    }
     world.report(rounds)
 }
 
@@ -158,6 +163,7 @@ impl World {
         self.read_strong()?;
         self.strong.check()?;
         self.read_counters()?;
+        self.read_members()?;
         self.agree()?;
         // Wait until nodes have dropped their unanswered repair requests, which time out after ten seconds.
         self.run_until(self.now + 12 * SECOND);

@@ -89,9 +89,9 @@ export class Client {
   }
 
   /**
-   * Gives a value a new time to live; `NotFoundError` if there is none. Only in a strong bucket is that
-   * atomic: with siblings, a renewal survives a racing put or delete. Other modes refuse it.
-   * With siblings, the answer has the renewed value in `others`, because you may not have read it.
+   * Gives a value a new time to live; `NotFoundError` if there is none. It never undoes a put or a delete.
+   * The bucket must be strong, or keep siblings. With siblings, the answer has the renewed value in
+   * `others`, and an empty context, because you may not have read it.
    */
   async renew(bucket: string, key: T.Bytes, ttl: number, options: T.WriteOptions = {}): Promise<T.Written> {
     return this.#write(operation("renew", bucket, key, { ...options, ttl }), options);

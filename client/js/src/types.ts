@@ -158,7 +158,7 @@ export interface Name {
 export interface Item extends Name, Got {}
 
 export interface Written {
-  /** Covers this write and all of `others`. Merge those before you write with it. */
+  /** For the next write of the key. Empty if there are `others`: it replaces nothing then, so read first. */
   context: string;
   /** The values of other writers that stand beside this write. */
   others: Buffer[];

@@ -105,7 +105,10 @@ export const itemOf = (json: KeyJson): Item => ({ ...nameOf(json), ...gotOf(json
 export function writtenOf(json: WrittenJson): Written {
   const siblings = json.siblings.filter((sibling) => sibling.op_id !== json.op_id);
   const others = gotOf({ siblings }).values;
-  return { context: json.context, others, version: json.version, opId: json.op_id };
+  // The node's context covers all values of the key. A write with it would replace values never read.
+  // That of a strong key is only a condition.
+  const context = others.length > 0 && json.version === undefined ? "" : json.context;
+  return { context, others, version: json.version, opId: json.op_id };
 }
 
 export function settingsJson({ ttl, feed, ...rest }: BucketSettings): string {

@@ -431,6 +431,8 @@ pub(crate) enum Shortcut {
     Deletes,
     /// The command needs to know only whether the key has a value, so siblings do not stop it.
     Presence,
+    /// The command changes only when the value expires.
+    Renews,
     /// The command adds this amount to a number.
     Adds(i64),
 }
@@ -450,6 +452,9 @@ impl KeyCommand {
             ("set", 3) if is_unit(&rest[1]) && is_ttl(&rest[2]) => Shortcut::Replaces,
             ("setex" | "psetex", _) if is_ttl(&rest[0]) => Shortcut::Replaces,
             ("del" | "unlink", _) => Shortcut::Deletes,
+            ("expire" | "expireat" | "pexpire" | "pexpireat" | "persist" | "getex", _) => {
+                Shortcut::Renews
+            }
             ("incr", _) => Shortcut::Adds(1),
             ("decr", _) => Shortcut::Adds(-1),
             ("incrby", _) => by(number()),

@@ -375,7 +375,7 @@ impl<W> KeyQueue<W> {
             done.extend(jobs.into_iter().map(|job| job.waiter).zip(answers));
             return None;
         }
-        let write = WriteRequest {
+        let mut write = WriteRequest {
             value: entry.value.as_ref().map(Value::encode),
             expires_at_ms: entry.expires_at_ms,
             if_version: base.version,
@@ -384,6 +384,12 @@ impl<W> KeyQueue<W> {
         };
         self.written = write.value.as_ref().map_or(0, Bytes::len);
         let is_delete = entry.value.is_none();
+        // A put of the same value would survive a concurrent delete.
+        if self.mode == Mode::Siblings && !is_delete && jobs.iter().all(only_renews) {
+            write.update = Update::Renew;
+            write.value = Some(Bytes::new());
+            write.ttl_ms = write.expires_at_ms.is_none().then_some(0);
+        }
         self.phase = QueuePhase::Writing(jobs, answers, entry);
         Some(if is_delete {
             Request::Delete(write)
@@ -433,7 +439,9 @@ impl<W> KeyQueue<W> {
             (
                 QueuePhase::Writing(jobs, ..) | QueuePhase::Adding(jobs, _),
                 Response::Error(error),
-            ) if error.code == ErrorCode::Conflict => return self.lost(jobs, env, done),
+            ) if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) => {
+                return self.lost(jobs, env, done);
+            }
             // The batch has made the value too large. Retry its commands one at a time, so that only
             // the culprit fails.
             (QueuePhase::Writing(jobs, ..), Response::Error(error))
@@ -535,6 +543,13 @@ pub fn attempt(
     undone
 }
 
+/// Returns true if the submission changes at most when the key expires.
+fn only_renews<W>(job: &Submission<W>) -> bool {
+    job.steps
+        .iter()
+        .all(|step| !step.writes || step.known == Shortcut::Renews)
+}
+
 /// Returns true if the submission's first command works whatever the key's value is.
 fn needs_no_value<W>(job: &Submission<W>) -> bool {
     let first = job.steps.first();
@@ -582,7 +597,11 @@ fn additions<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
     let number = |job: &Submission<W>| match &job.steps[..] {
         [step] => match step.known {
             Shortcut::Adds(number) => Some(number),
-            Shortcut::Nothing | Shortcut::Replaces | Shortcut::Deletes | Shortcut::Presence => None,
+            Shortcut::Nothing
+            | Shortcut::Replaces
+            | Shortcut::Deletes
+            | Shortcut::Presence
+            | Shortcut::Renews => None,
         },
         _ => None,
     };

@@ -2,6 +2,7 @@
 //!
 //! Most tests check durability: at the end, each key holds its last acknowledged write.
 
+mod contexts;
 mod counters;
 mod directories;
 mod handoff;

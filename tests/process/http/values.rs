@@ -119,7 +119,9 @@ fn a_ttl_is_renewed_without_the_value() {
         let id = ("X-Quorate-Op-Id", "00000000000000000000000000000001");
         assert_eq!(renew("5h", &[matching, id]).status, 200);
         assert!(first < expiry().unwrap());
-        assert_eq!(renew("9h", &[matching]).status, 412);
+        // Only in a strong bucket does a renewal make a new version.
+        let status = if path.contains("exact") { 412 } else { 200 };
+        assert_eq!(renew("9h", &[matching]).status, status);
         assert_eq!(renew("0", &[]).status, 200);
         assert_eq!(expiry(), None);
         assert_eq!(renew("5h", &[matching, id]).status, 200);
@@ -133,6 +135,7 @@ fn a_ttl_is_renewed_without_the_value() {
         assert_eq!(web.delete(path, &[]).status, 200);
         assert_eq!(renew("1h", &[]).status, 404);
         assert_eq!(put().status, 200);
+        assert_eq!(renew("9h", &[matching]).status, 412);
         assert_eq!(renew("1ms", &[]).status, 200);
         wait_until("the value has expired", || web.get(path, &[]).status == 404);
     }
@@ -144,8 +147,8 @@ fn a_ttl_is_renewed_without_the_value() {
     assert_eq!(web.post(&at_version, b"").status, 200);
     assert_eq!(web.post(&at_version, b"").status, 412);
 
-    // Equal siblings, as racing renewals leave them, become one. Different ones all stay.
-    for (value, status, siblings) in [(b"a", 200, "1"), (b"a", 200, "1"), (b"b", 409, "2")] {
+    // Equal siblings are renewed together. Different ones must be merged first.
+    for (value, status, siblings) in [(b"a", 200, "1"), (b"a", 200, "2"), (b"b", 409, "3")] {
         assert_eq!(web.put("/kv/default/k", value, &[]).status, 200);
         assert_eq!(
             other.post("/kv/default/k?op=renew&ttl=1h", b"").status,

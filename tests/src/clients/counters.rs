@@ -2,6 +2,7 @@
 //! contexts, and renew members.
 
 mod expiry;
+pub(crate) mod members;
 
 use std::collections::BTreeMap;
 
@@ -10,6 +11,7 @@ use quorate_core::storage::{RecordKey, format};
 use quorate_ring::Token;
 use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Update, WriteRequest};
 
+use self::members::{Look, Members, SET_KEY};
 use crate::{
     clients::workload::{Call, Heard},
     faults::nemesis::Fault,
@@ -17,7 +19,7 @@ use crate::{
     oracle::{
         Broken, Ruling,
         counter::{self, Counted, INCREMENTS_MAX, Increment},
-        sets::{self, Added, Left, Member},
+        sets,
     },
     world::{
         Event, World,
@@ -49,7 +51,7 @@ enum Deed {
     /// The add, put or renewal with this number.
     Add(usize, usize),
     Look(usize),
-    Remove,
+    Remove(Look),
 }
 
 #[derive(Debug)]
@@ -68,11 +70,9 @@ pub(crate) struct CounterClients {
     operations: Vec<Operation>,
     counters: Vec<Vec<Increment>>,
     in_use: [usize; IN_USE],
-    members: [Member; IN_USE],
+    pub(crate) members: Members,
     /// Reads that a delete may use: the counter, its value and the context.
     read: Vec<(usize, i64, Bytes)>,
-    /// Reads that a remove may use: the member, when it was read, and the context.
-    looked: Vec<(usize, u64, Bytes)>,
     /// `tombstone_age`, in nanoseconds.
     age: u64,
     pub(crate) folds: u64,
@@ -91,7 +91,7 @@ fn target(is_counter: bool, number: usize) -> (String, Bytes, Bytes) {
     } else {
         (
             SET_BUCKET.to_owned(),
-            "set".into(),
+            SET_KEY.into(),
             number.to_string().into(),
         )
     }
@@ -106,7 +106,6 @@ impl CounterClients {
             in_use: std::array::from_fn(|at| at),
             members: <_>::default(),
             read: Vec::new(),
-            looked: Vec::new(),
             age: nanos(options.limits.tombstone_age),
             folds: 0,
             adopted_at: BTreeMap::new(),
@@ -182,7 +181,7 @@ impl World {
         let (deed, request) = match clients.rng.below(40) {
             0..6 => (Deed::Read(counter), self.count_read(true, counter)),
             6..10 => (Deed::Read(any), self.count_read(true, any)),
-            10..14 => (Deed::Look(place), self.count_read(false, place)),
+            10..14 => self.some_look(place),
             14 if !clients.read.is_empty() => {
                 let (counter, value, context) = clients.rng.pick(&clients.read).clone();
                 for (increment, count) in clients.counters[counter]
@@ -200,20 +199,8 @@ impl World {
                     }),
                 )
             }
-            15 if !clients.looked.is_empty() => {
-                let (member, at, context) = clients.rng.pick(&clients.looked).clone();
-                clients.members[member].removed_until =
-                    clients.members[member].removed_until.max(at);
-                let context = Some(context);
-                (
-                    Deed::Remove,
-                    Request::Delete(WriteRequest {
-                        context,
-                        ..self.count_write(false, member)
-                    }),
-                )
-            }
-            16..24 => self.some_add(place),
+            15 | 16 if !clients.members.looks.is_empty() => self.some_remove(),
+            17..24 => self.some_add(place),
             _ => {
                 let is_late =
                     clients.rng.chance(250_000) && clients.counters[any].len() < INCREMENTS_MAX;
@@ -242,30 +229,6 @@ impl World {
         self.cut_from_owners(counter);
         let pause = 1 + self.counters.rng.exponential(INTERVAL);
         self.queue.plan(self.now + pause, Event::Count);
-    }
-
-    fn some_add(&mut self, member: usize) -> (Deed, Request) {
-        let (left, value, update) = match self.counters.rng.below(20) {
-            0 => (Left::Value, "value", Update::Set),
-            1..7 => (Left::Either, "", Update::Renew),
-            _ => (Left::Member, "", Update::Add),
-        };
-        let added = &mut self.counters.members[member].added;
-        added.push(Added {
-            began: self.now,
-            left,
-            owed_since: None,
-        });
-        let deed = Deed::Add(member, added.len() - 1);
-        (
-            deed,
-            Request::Put(WriteRequest {
-                value: Some(value.into()),
-                update,
-                ttl_ms: Some(0),
-                ..self.count_write(false, member)
-            }),
-        )
     }
 
     pub(super) fn client_timeout_ms(&self) -> u32 {
@@ -400,10 +363,12 @@ impl World {
                     }
                 }
             }
-            Deed::Add(member, number) => {
-                establish(&mut clients.members[member].added[number].owed_since);
+            Deed::Add(..) | Deed::Remove(_) => {
+                if has_majority && let Response::Written(reply) = response {
+                    clients.members.establish(&deed, reply, now);
+                }
             }
-            Deed::Read(_) | Deed::Look(_) | Deed::Remove => {}
+            Deed::Read(_) | Deed::Look(_) => {}
         }
         Ok(())
     }
@@ -424,11 +389,7 @@ impl World {
             .filter_map(|version| version.value.as_deref())
             .collect();
         if let Deed::Look(member) = operation.deed {
-            keep(
-                &mut clients.looked,
-                got.context.clone().map(|context| (member, at, context)),
-            );
-            return clients.members[member].check(&values, sure_before, at);
+            return self.check_look(member, got, sure_before);
         }
         let Deed::Read(number) = operation.deed else {
             return Ok(());

@@ -152,6 +152,11 @@ impl StrongClients {
             .extend(floor.map(|version| RaisedFloor { version, at }));
     }
 
+    /// Returns how many keys were used.
+    pub(crate) const fn key_count(&self) -> usize {
+        self.registers.len()
+    }
+
     /// Ends the misbehaviour of strong clients, and the delays of Paxos messages.
     pub(crate) const fn calm_down(&mut self) {
         self.options.late = 0;

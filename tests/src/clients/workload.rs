@@ -677,7 +677,8 @@ impl Workload {
         op.seen.is_none() && !op.delete && self.rng.chance(self.options.reuse)
     }
 
-    fn retarget(&mut self, mut attempt: Attempt, target: usize) -> Attempt {
+    /// Addresses an attempt to another node.
+    pub(crate) fn retarget(&mut self, mut attempt: Attempt, target: usize) -> Attempt {
         attempt.target = target;
         self.waiting.insert(attempt.serial, attempt.clone());
         attempt

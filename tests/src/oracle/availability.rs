@@ -13,7 +13,7 @@ use quorate_wire::{ErrorBody, ErrorCode, GetReply, Limit};
 
 use super::{Broken, Ruling};
 
-const PROMISE: &str = "availability";
+pub(crate) const PROMISE: &str = "availability";
 /// A request that takes longer than this many nanoseconds counts as having waited for an unreachable node.
 const STALL: u64 = 1_000_000_000;
 

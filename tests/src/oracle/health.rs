@@ -2,14 +2,15 @@
 //! request had to succeed.
 
 mod feed;
+mod hindrance;
 mod strong;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_ring::Phase;
 use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
+use self::hindrance::{Refusals, Route, is_for_the_set};
 use crate::{
     clients::{history::place, workload::Call},
     oracle::{
@@ -63,6 +64,8 @@ pub struct Health {
     ring_changed: u64,
     /// The serial numbers of the requests that clients have cancelled.
     cancelled: BTreeSet<u64>,
+    /// The excused refusals that no success has followed yet.
+    refusals: BTreeMap<Route, Refusals>,
     /// The number of requests that succeeded while enough nodes were healthy, so that a failure would have
     /// been a bug.
     pub owed: u64,
@@ -99,6 +102,7 @@ impl Health {
             changed: 0,
             ring_changed: 0,
             cancelled: BTreeSet::new(),
+            refusals: BTreeMap::new(),
             owed: 0,
         }
     }
@@ -182,8 +186,7 @@ impl World {
 
     /// Returns a group of nodes that have been running and could all reach each other since the given
     /// time. The group grows from `node`, and prefers the key's replicas.
-    fn healthy_around(&self, node: usize, key: u32, since: u64) -> Vec<usize> {
-        let owners = &self.owners_near(node, key);
+    fn healthy_around(&self, node: usize, owners: &[usize], since: u64) -> Vec<usize> {
         let others = (0..self.processes.len())
             .filter(|other| !owners.contains(other) && self.is_near(node, *other));
         let mut healthy: Vec<usize> = Vec::new();
@@ -223,16 +226,27 @@ impl World {
         } else {
             None
         };
-        let Some((key, healthy, needed)) = self.promised(node, waiting) else {
-            let is_plain = is_read || matches!(waiting.attempt.call, Call::Write(_));
-            if error.is_some() && is_plain {
-                excuse(
-                    "availability",
-                    "refused in a lossy network, under load, or just after a change",
-                );
+        if is_for_the_set(&waiting.attempt.request) {
+            return self.check_set_refusal(node, waiting, error);
+        }
+        let Some(key) = self.plain_key(&waiting.attempt.call) else {
+            return;
+        };
+        let route = Route::of(node, Some(key), waiting);
+        if error.is_none() {
+            self.health.refusals.remove(&route);
+        }
+        let enough = |settled| {
+            let counts = self.promised(node, key, waiting, settled);
+            counts.filter(|(healthy, needed)| healthy.suffices(*needed))
+        };
+        let Some((healthy, needed)) = enough(SETTLED) else {
+            if error.is_some() && enough(0).is_some() {
+                excuse("availability", "a node or a link has just recovered");
             }
             return;
         };
+        let hindrance = self.hindrance(node, &self.owners_near(node, key), waiting);
         match error {
             Some(error) if self.is_lost_in_a_crowd(&waiting.attempt.call, error) => {
                 excuse("availability", "the key has too many siblings");
@@ -244,11 +258,14 @@ impl World {
                 );
             }
             Some(error) => {
+                if let Some(hindrance) = hindrance {
+                    return self.excuse_refusal(route, hindrance, error);
+                }
                 let name = &self.processes[node].name;
                 let ruling = refused(name, key, healthy, needed, error, self.now);
                 self.rule(ruling);
             }
-            None if healthy.suffices(needed) => {
+            None if hindrance.is_none() => {
                 self.health.owed += 1;
                 self.check_stall(node, key, waiting);
             }
@@ -298,8 +315,7 @@ impl World {
 
     /// Returns the nodes that a read can count on: replicas that this node can reach, whether or not they can
     /// reach each other, and in a sloppy bucket one other member for each replica that is dead or cut off.
-    fn readers(&self, node: usize, read: &Read, began: u64) -> Count {
-        let since = began - SETTLED;
+    fn readers(&self, node: usize, read: &Read, began: u64, since: u64) -> Count {
         // A majority read repairs stale replicas before it answers, so it needs replicas whose disks accept
         // writes.
         let owners = &self.owners_near(node, read.key);
@@ -386,26 +402,11 @@ impl World {
         }
     }
 
-    /// Returns the key of a request, the nodes that were healthy during it, and the nodes that it
-    /// needs. Returns `None` if the request may fail whatever their health.
-    fn promised(&self, node: usize, waiting: &Waiting) -> Option<(u32, Count, Count)> {
-        let attempt = &waiting.attempt;
-        let began = waiting.deadline.saturating_sub(attempt.budget);
-        let newest = self.rings.newest();
-        let settled = newest.phase == Phase::Stable && self.health.ring_changed + SETTLED < began;
-        if !self.options.delivers_in_time()
-            || !self.options.has_usual_limits()
-            || attempt.budget < BUDGET_MIN
-            || began < SETTLED
-            || !settled
-            || self.health.cancelled.contains(&attempt.serial)
-        {
-            return None;
-        }
-        let since = began - SETTLED;
-        let key = match &attempt.call {
-            Call::Read(read) => read.key,
-            Call::Write(index) => self.history.op(*index).key,
+    /// Returns the key that a call reads or writes, if it is in the main bucket of the run.
+    fn plain_key(&self, call: &Call) -> Option<u32> {
+        match call {
+            Call::Read(read) => Some(read.key),
+            Call::Write(index) => Some(self.history.op(*index).key),
             Call::Reuse(_)
             | Call::Operate
             | Call::List(_)
@@ -415,21 +416,31 @@ impl World {
             | Call::Define(_)
             | Call::Token(_)
             | Call::Strong(..)
-            | Call::Queue(..) => return None,
-        };
+            | Call::Queue(..) => None,
+        }
+    }
+
+    /// Returns the nodes that were healthy from `settled` nanoseconds before a request on, and the nodes that
+    /// it needs. Returns `None` if the request may fail whatever their health.
+    fn promised(
+        &self,
+        node: usize,
+        key: u32,
+        waiting: &Waiting,
+        settled: u64,
+    ) -> Option<(Count, Count)> {
+        let attempt = &waiting.attempt;
+        let began = waiting.deadline.saturating_sub(attempt.budget);
+        let since = began.checked_sub(settled)?;
+        let newest = self.rings.newest();
         // A site answers by itself what asks for no other site, in a bucket with three replicas there.
         let is_local =
             self.sites_of(node, attempt) != u8::MAX && self.owners_near(node, key).len() == 3;
         if self.options.sites.is_on() && !is_local {
             return None;
         }
-        let all = self.healthy_around(node, key, since);
-        // The request may fail if a reachable node hit a resource limit meanwhile, because it may have needed
-        // that node.
-        let busy = |node: &usize| self.health.refused_at[*node].is_some_and(|at| began <= at);
-        let mut heard =
-            (0..self.processes.len()).filter(|at| self.hear_each_other(node, *at, since));
-        if !all.contains(&node) || heard.any(|node| busy(&node)) {
+        let all = self.healthy_around(node, &self.owners_near(node, key), since);
+        if !all.contains(&node) {
             return None;
         }
         if let Call::Read(read) = &attempt.call {
@@ -437,7 +448,7 @@ impl World {
                 nodes: usize::from(read.r).min(self.layout.owners[place(key)].len()),
                 replicas: 1,
             };
-            return Some((key, self.readers(node, read, began), needed));
+            return Some((self.readers(node, read, began, since), needed));
         }
         let members = newest.ring.members();
         let is_member = |node: usize| {
@@ -491,6 +502,6 @@ impl World {
             nodes: w,
             replicas: if op.sloppy { pw } else { w },
         };
-        Some((key, healthy, needed))
+        Some((healthy, needed))
     }
 }

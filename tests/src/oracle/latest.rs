@@ -78,9 +78,20 @@ impl Latest {
         listing: &Listing,
         shown: &[OpIndex],
     ) -> Ruling {
-        if excuse_if(session.is_moot(read), PROMISE, MOOT) {
+        let ruling = Self::is_current(history, session, read, listing, shown);
+        if ruling.is_err() && excuse_if(session.is_moot(read), PROMISE, MOOT) {
             return Ok(());
         }
+        ruling
+    }
+
+    fn is_current(
+        history: &History,
+        session: &Session,
+        read: &Read,
+        listing: &Listing,
+        shown: &[OpIndex],
+    ) -> Ruling {
         for &index in &listing.ops {
             let replaced = history.op(index).replaced;
             if let Some((at, w, sites)) = replaced

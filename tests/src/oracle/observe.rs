@@ -33,7 +33,7 @@ use crate::{
     options::Extras,
     oracle::{
         Broken, Listing, Ruling, availability, bounds, causality, conditional, contexts,
-        durability, excuse, excuse_if, idempotence, identity, merkle, outcome, phantom, pieces,
+        durability, excuse_if, idempotence, identity, merkle, outcome, phantom, pieces,
         session::Read, sizes,
     },
     process::{CLUSTER, CONTEXT_SECRET},
@@ -66,6 +66,7 @@ impl World {
         match event {
             NodeEvent::Minted { key, op, .. } if key.bucket != self.layout.bucket => {
                 self.counters.minted(op.id, self.now);
+                self.counters.members.minted(key, op.id);
                 false
             }
             NodeEvent::Reached(mark) => {
@@ -335,11 +336,7 @@ impl World {
             )
             | (Call::Operate | Call::Queue(..), _) => Ok(None),
             (Call::Reuse(index), Response::Written(_)) => {
-                if self.remembers_operations(self.history.op(*index).key) {
-                    idempotence::reused(&self.history, *index, self.deaths, self.now)?;
-                } else {
-                    excuse(idempotence::PROMISE, "an id is reused in a run with faults");
-                }
+                idempotence::reused(&self.history, *index, self.deaths, self.now)?;
                 Ok(None)
             }
             (Call::Write(index), Response::Written(reply)) => {
@@ -464,22 +461,6 @@ impl World {
     pub(crate) fn excuses_copy(&self, promise: &'static str, node: usize, key: u32) -> bool {
         let is_damaged = self.rotted.contains(&(node, key));
         excuse_if(is_damaged, promise, "a copy was damaged")
-    }
-
-    /// Returns whether replicas must remember the latest operation ids of a key, and so recognise retries.
-    /// They need not if a replica lost its record or has a full disk, if faults can make a quorum
-    /// unreachable, or if the ring changes, because a former replica may then forward writes late.
-    fn remembers_operations(&self, key: u32) -> bool {
-        let classes = &self.options.classes;
-        let damaged = |node| self.rotted.contains(&(node, key));
-        !classes.disk_full
-            && !classes.clock
-            && !classes.cuts_off()
-            && self.network.counts.cut == 0
-            && self.options.ring_interval.is_none()
-            && !self.layout.owners[place(key)]
-                .iter()
-                .any(|&node| damaged(node))
     }
 
     /// Returns the replicas that have acknowledged a write. The oracles reckon with three replicas. Of more,

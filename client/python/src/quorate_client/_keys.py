@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Callable, Mapping
+from types import EllipsisType
 from typing import Literal, TypedDict, Unpack
 
 from ._call import (
@@ -115,16 +116,19 @@ def delete(
     bucket: str,
     key: Data,
     *,
-    context: str | None = None,
+    context: str | EllipsisType | None = ...,
     if_match: Got | None = None,
     if_version: int | None = None,
     r: int | None = None,
     again: str | None = None,
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
-    """Deletes the values that `context` has seen. Without a context or a condition, it reads first."""
+    """Deletes the values that `context` has seen. Without a context or a condition, it reads first.
+
+    A `context` of None, as answers give it, has seen nothing. With siblings, it deletes nothing.
+    """
     has_read = False
-    if not context and if_match is None and if_version is None:
+    if context is ... and if_match is None and if_version is None:
         # The read happens here, once. If each attempt read anew, a retry could delete a newer value.
         deadline = time.monotonic() + cluster.seconds(options.get("timeout"))
         got = yield from get(cluster, bucket, key, **_for_read(options, r))
@@ -133,7 +137,7 @@ def delete(
             if again:
                 raise InvalidArgument("a delete with `again` needs the context of its first attempt")
             context, has_read = got.context, True
-    headers = _conditions(context, if_match, if_absent=False)
+    headers = _conditions(context if isinstance(context, str) else None, if_match, if_absent=False)
     blind = (not headers and if_version is None) or None
     request = _write("DELETE", bucket, key, {**options, "if_version": if_version, "blind": blind}, again)
     request.headers = headers
@@ -281,7 +285,7 @@ def renew(
 ) -> Steps[Written]:
     """Lets the key's value expire `ttl` seconds from now. Raises `NotFound` if there is none.
 
-    The bucket must be strong, or keep siblings. With siblings, a renewal outlives a racing delete, and
+    The bucket must be strong, or keep siblings. A renewal never undoes a put or a delete. With siblings,
     it reads other replicas even with `w=1`. Its answer then has no context: you have not read the value.
     """
     return _send(cluster, _write("POST", bucket, key, {**options, "op": "renew", "ttl": _ttl(ttl)}, again))

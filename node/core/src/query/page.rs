@@ -544,7 +544,7 @@ impl QueryOp {
 /// Hashes what a waiter compares. The dot of a strong item changes without a write.
 /// Versions repeat in another cluster, but bucket ids do not.
 fn digest_of(item: &FoundItem, record: &RecordKey) -> u64 {
-    let dots = || listed_digest(item.siblings.iter().map(|version| &version.dot));
+    let dots = || listed_digest(&item.siblings);
     let state = xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots));
     xxh3_64_with_seed(&record.bucket.0.to_le_bytes(), state)
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use quorate_wire::Limit;
 
-use super::job::{Intent, Precondition, Refusal};
+use super::job::{Effect, Intent, Precondition, Refusal};
 use crate::versions::Container;
 
 pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Refusal> {
@@ -55,7 +55,17 @@ fn check_siblings(local: &Container, intent: &Intent, bytes: usize) -> Result<()
     let clock = &intent.write.context.clock;
     let (mut count, mut held) = (0, 0);
     let (mut replaced, mut replaced_bytes) = (0, 0);
+    // Adds limit their own number, and a member is one value to others. Only blind puts of the empty value
+    // could pile up.
+    let mut members_counted = match (intent.effect, bytes) {
+        (Effect::Member, _) => 0..0,
+        (_, 0) => 0..usize::MAX,
+        _ => 0..1,
+    };
     for (dot, sibling) in local.live_values(intent.write.now_ms) {
+        if sibling.is_member() && !clock.covers(dot) && members_counted.next().is_none() {
+            continue;
+        }
         let size = sibling.value.as_ref().map_or(0, Bytes::len);
         count += 1;
         held += size;
@@ -88,7 +98,7 @@ mod tests {
 
     fn intent(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) -> Intent {
         Intent {
-            effect: crate::replica::job::Effect::Version,
+            effect: Effect::Version,
             write: write(id, value),
             base: None,
             generation: 0,
@@ -156,6 +166,18 @@ mod tests {
         assert_eq!(check(Some(&two), &large), too_large(4, 9));
         large.write.context = two.context();
         check(Some(&two), &large).unwrap();
+    }
+
+    #[test]
+    fn the_adds_of_a_member_are_one_sibling_and_never_refuse_another() {
+        let mut minter = minter(1);
+        let one = put(None, &mut minter, 1, &[], Some(""));
+        let two = put(Some(&one), &mut minter, 2, &[], Some(""));
+        check(Some(&two), &intent(3, Some("tea"), false, 2)).unwrap();
+        let mut third = intent(3, Some(""), false, 1);
+        assert_eq!(check(Some(&two), &third), Err(Refusal::TooManySiblings(2)));
+        third.effect = Effect::Member;
+        check(Some(&two), &third).unwrap();
     }
 
     #[test]

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     storage::format,
-    versions::{Container, Coordinated, ExpiredLimits, OpId, coordinate},
+    versions::{Coordinated, ExpiredLimits, OpId, coordinate},
 };
 
 impl Replica {
@@ -71,22 +71,24 @@ impl Replica {
         let is_member = intent.effect == Effect::Member;
         let others = seen
             .filter(|_| is_member)
-            .and_then(Container::without_members);
-        let replaces_members = others.is_some();
+            .and_then(|local| local.without_old_adds(&intent.write));
         let others = others.as_ref().or(seen);
-        admission::check(others, &intent)?;
+        admission::check(seen, &intent)?;
+        let now_ms = intent.write.now_ms;
         let kept = ExpiredLimits {
             count: intent.siblings_max,
             bytes: intent.siblings_bytes_max,
         };
-        let rest = others.and_then(|local| local.without_spent(intent.write.now_ms, kept));
+        let rest = others.and_then(|local| local.without_spent(now_ms, kept));
         let is_known = seen.is_some_and(|local| local.knows(intent.write.op).is_some());
         let retry = is_known.then(|| intent.write.clone());
         let mut named = SmallVec::<[OpId; 2]>::from_slice(&intent.write.context.seen);
         named.push(intent.write.op);
         let coordinated = match intent.effect {
             Effect::Count(counting) => self.count(location, seen, &intent.write, counting)?,
-            Effect::Version | Effect::Member | Effect::Renew => {
+            // A renewal leaves no version, so it must not drop the tombstones that stand for other writes.
+            Effect::Renew => coordinate(seen, &mut self.minter, intent.write),
+            Effect::Version | Effect::Member => {
                 coordinate(rest.as_ref().or(others), &mut self.minter, intent.write)
             }
         };
@@ -96,9 +98,8 @@ impl Replica {
                 mut container,
                 rule,
             } => {
-                // Each attempt of a renewal, too, may replace other versions.
-                if replaces_members || is_renewal {
-                    container.set_apart(dot);
+                if is_renewal {
+                    container.renew_with(dot, now_ms);
                 }
                 // The owners are unlikely to include what a fallback holds.
                 let before = seen.filter(|_| !location.is_hint() && container.counter().is_none());

@@ -150,9 +150,9 @@ pub(crate) struct Intent {
 pub(crate) enum Effect {
     /// Adds a version, in place of those that the context covers.
     Version,
-    /// Like `Version`, but also in place of the empty values that the coordinator has.
+    /// Like `Version`, but also in place of the oldest adds of a member that has many.
     Member,
-    /// Writes the key's value again, with the write's expiry.
+    /// Gives the key's value the write's expiry, and adds no version.
     Renew,
     /// Increments a counter, or with `None` deletes what the context has seen of it.
     Count(Option<Counting>),

@@ -644,7 +644,7 @@ pub(crate) fn feed_digest(ringers: &[NodeId], key: &RecordKey, state: &Container
 
 fn got_at(cx: &Cx<'_>, key: &RecordKey, state: &Container, now_ms: u64) -> GetReply {
     let state = state.at(now_ms);
-    let live = state.live_values(now_ms);
+    let live = state.shown_values(now_ms);
     let cluster = cx.cluster;
     let seal = || {
         cluster

@@ -302,12 +302,13 @@ impl ScanOp {
         let now_ms = cx.time_for(&merged.container);
         let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
         let state = merged.container.at(now_ms.unwrap_or(0));
-        let mut live = state.live_values(now_ms.unwrap_or(0)).peekable();
+        let mut live = state.shown_values(now_ms.unwrap_or(0)).peekable();
         let (key, sort) = key.parts();
         (live.peek().is_some() || !is_sure).then(|| KeyItem {
             key,
             sort,
-            digest: is_sure.then(|| listed_digest(live.map(|(dot, _)| dot.to_string()))),
+            digest: is_sure
+                .then(|| listed_digest(live.map(|(dot, value)| super::version(dot, value, false)))),
         })
     }
 

@@ -193,7 +193,7 @@ fn eventual(
         effect,
         is_resent: request.resent,
         precondition: match request.condition {
-            // A renewal replaces what it finds, so its context can only be a condition.
+            // A renewal replaces nothing, so its context can only be a condition.
             Condition::None if effect == Effect::Renew && request.context.is_some() => {
                 Precondition::Match
             }
@@ -231,10 +231,9 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
         Update::Increment if !is_counter => refuse(
             "is not strong and has no counters: an increment needs the mode counter or strong",
         ),
-        // A renewal writes the old value again. With a newer timestamp, it would erase a racing put.
-        Update::Renew if parts.bucket.is_lww() => refuse(
-            "keeps the last write, so a renewal could undo a put: put the value again with a ttl",
-        ),
+        Update::Renew if parts.bucket.is_lww() => {
+            refuse("keeps the last write, and knows no renewals: put the value again with a ttl")
+        }
         Update::Renew if is_counter => refuse("has counters, which only an increment renews"),
         Update::Renew => Ok(Effect::Renew),
         Update::Set if !is_counter => Ok(Effect::Version),

@@ -398,7 +398,7 @@ impl WriteOp {
 
     /// Emits a warning event if the key has many siblings.
     fn warn(&self, cx: &mut Cx<'_>, container: &Container) {
-        let count = container.live_values(cx.guessed_time_ms()).count();
+        let count = container.shown_values(cx.guessed_time_ms()).count();
         let level = self.write.bucket.info.siblings_warn as usize;
         // Warn only at multiples of the threshold. A warning for each write would fill the log.
         if count > 0 && count.is_multiple_of(level.max(1)) {
@@ -446,19 +446,14 @@ impl WriteOp {
             &container.context_at(cx.cluster_time_ms().unwrap_or(0)),
         );
         let own = *dot;
-        // The context covers a renewed value, which its caller has not sent and may not know.
-        let sent = own.filter(|_| self.write.effect != Effect::Renew);
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
-        let siblings = container.siblings().filter(|(dot, sibling)| {
-            // Leave expired values out of the write's reply, as a read would.
-            Some(*dot) == own || sibling.value.is_none() || sibling.is_live_value(now_ms)
-        });
+        let siblings = container.shown_to_writer(self.write.op, own, now_ms);
         // The retry of an increment gets a number even if the counter has expired since.
         let is_increment = matches!(self.write.effect, Effect::Count(Some(_)));
         let reply = WriteReply {
             context,
             siblings: siblings
-                .map(|(dot, s)| version(dot, s, Some(dot) != sent))
+                .map(|(dot, s)| version(dot, s, Some(dot) != own))
                 .collect(),
             durable_on: cx.cluster.names(self.durable.iter().copied()),
             stored_on: cx.cluster.names(self.everywhere()),

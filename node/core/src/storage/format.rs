@@ -58,6 +58,7 @@ const HAS_EXPIRY: u8 = 2;
 /// The version's value is the next piece.
 const HAS_PIECE: u8 = 4;
 const HAS_CONTENT_TYPE: u8 = 8;
+const HAS_RENEWAL: u8 = 16;
 
 /// A value of this many bytes is a piece if it has siblings, because it will probably outlast a write.
 const SIBLING_PIECE_BYTES: usize = 512;
@@ -334,14 +335,22 @@ fn put_sibling(out: &mut BytesMut, container: &Container, dot: Dot, sibling: &Si
         .content_type
         .as_ref()
         .map_or(0, |_| HAS_CONTENT_TYPE);
+    let renewed = if sibling.renewed_at_ms == 0 {
+        0
+    } else {
+        HAS_RENEWAL
+    };
 
-    out.put_u8(value | expiry | typed);
+    out.put_u8(value | expiry | typed | renewed);
     out.put_u64_le(sibling.op.principal);
     out.put_u128_le(sibling.op.id);
     out.put_u64_le(sibling.request_hash);
     codec::put_varint(out, sibling.written_at_ms);
     if let Some(at) = sibling.expires_at_ms {
         codec::put_varint(out, at);
+    }
+    if renewed != 0 {
+        codec::put_varint(out, sibling.renewed_at_ms);
     }
     if let Some(content_type) = &sibling.content_type {
         codec::put_count(out, content_type.as_str().len());
@@ -470,10 +479,16 @@ fn read_siblings(
         let written_at_ms = reader.varint()?;
         let has_expiry = flags & HAS_EXPIRY != 0;
         let expires_at_ms = has_expiry.then(|| reader.varint()).transpose()?;
+        let renewed_at_ms = match flags & HAS_RENEWAL {
+            0 => 0,
+            _ => Some(reader.varint()?)
+                .filter(|at| *at != 0)
+                .ok_or(Malformed)?,
+        };
         let is_typed = flags & HAS_CONTENT_TYPE != 0;
         let content_type = is_typed.then(|| read_content_type(reader)).transpose()?;
 
-        let value = match flags & !(HAS_EXPIRY | HAS_CONTENT_TYPE) {
+        let value = match flags & !(HAS_EXPIRY | HAS_CONTENT_TYPE | HAS_RENEWAL) {
             0 => None,
             HAS_VALUE => {
                 let length = reader.count(1)?;
@@ -492,6 +507,7 @@ fn read_siblings(
             request_hash,
             written_at_ms,
             expires_at_ms,
+            renewed_at_ms,
         };
         siblings.push((Dot { actor, n }, sibling));
     }

@@ -15,7 +15,9 @@
 mod counter;
 mod delta;
 mod latest;
+mod members;
 mod recent;
+mod renewal;
 mod siblings;
 mod strong;
 
@@ -47,10 +49,12 @@ pub struct Sibling {
     pub op: OpId,
     /// Hash of the request that wrote the version, to distinguish a retry from a reused operation id.
     pub request_hash: u64,
-    /// When the write was applied, in unix milliseconds. Never used to order versions.
+    /// When the write was applied, in unix milliseconds. It never decides between values.
     pub written_at_ms: u64,
     /// When the value expires, in unix milliseconds.
     pub expires_at_ms: Option<u64>,
+    /// When the value was last renewed, in unix milliseconds; zero if never. It rises with each renewal.
+    pub renewed_at_ms: u64,
 }
 
 impl Sibling {
@@ -65,22 +69,16 @@ impl Sibling {
         self.value.is_none() && self.expires_at_ms.is_some()
     }
 
-    /// True if both are the same version, even if one of them has expired and lost its value.
+    /// True if both are the same version, even if one of them was renewed, or has expired and lost its value.
     fn is_same_version(&self, other: &Self) -> bool {
-        if self.is_expired_form() == other.is_expired_form() {
-            return self == other;
-        }
-        let rest = |sibling: &Self| {
-            let Self {
-                op,
-                request_hash,
-                written_at_ms,
-                expires_at_ms,
-                ..
-            } = *sibling;
-            (op, request_hash, written_at_ms, expires_at_ms)
-        };
-        rest(self) == rest(other) && self.content_type == other.content_type
+        let is_renewed = self.renewed_at_ms > 0 || other.renewed_at_ms > 0;
+        let is_expired = self.is_expired_form() || other.is_expired_form();
+        self.op == other.op
+            && self.request_hash == other.request_hash
+            && self.written_at_ms == other.written_at_ms
+            && self.content_type == other.content_type
+            && (is_renewed || self.expires_at_ms == other.expires_at_ms)
+            && (is_expired || self.value == other.value)
     }
 }
 
@@ -315,11 +313,11 @@ impl Container {
             Some(_) => super::context::short_hash(sibling.value.as_deref().unwrap_or_default(), 0),
             None => super::context::short_hash(
                 &dot.actor.uuid.get().to_le_bytes(),
-                dot.actor.epoch.rotate_left(32) ^ dot.n,
+                dot.actor.epoch.rotate_left(32) ^ dot.n ^ sibling.renewed_at_ms.rotate_left(16),
             ),
         };
         let shown = self
-            .live_values(now_ms)
+            .shown_values(now_ms)
             .map(hash)
             .reduce(|a, b| a.wrapping_add(b).max(1));
         Context {
@@ -338,8 +336,8 @@ impl Container {
         }
     }
 
-    /// Returns a copy with every value replaced by an empty one, for scans and digest reads. A counter stays
-    /// whole.
+    /// Returns a copy with every value replaced by one zero byte, for scans and digest reads. Empty values
+    /// stay, so that members can be told from other values. A counter stays whole.
     #[must_use]
     pub fn without_values(&self) -> Self {
         let mut stripped = self.clone();
@@ -348,12 +346,14 @@ impl Container {
             .iter_mut()
             .filter(|_| self.counter().is_none())
         {
-            sibling.value = sibling.value.as_ref().map(|_| Bytes::new());
+            if let Some(value) = sibling.value.as_mut().filter(|value| !value.is_empty()) {
+                *value = Bytes::from_static(&[0]);
+            }
         }
         stripped
     }
 
-    /// Merges this state with a digest: a state with empty values. None if the result needs a value
+    /// Merges this state with a digest: a state without its values. None if the result needs a value
     /// that this state does not have.
     ///
     /// # Errors
@@ -364,6 +364,9 @@ impl Container {
         if other.counter().is_some() {
             other.sync(self)?;
             return Ok(Some(other));
+        }
+        if self.lacks_renewed_value(digest) {
+            return Ok(None);
         }
         for (dot, sibling) in &mut other.siblings {
             if sibling.value.is_none() {

@@ -2,10 +2,13 @@
 //!
 //! Remembered operation ids are left out, because each replica forgets them at its own time. A
 //! version counts with its dot, and with whether it still has a value. That is enough: a dot names
-//! only one version, and each replica removes expired values at its own time.
+//! only one version, a renewal raises the clock, and each replica removes expired values at its own time.
+
+use std::borrow::Borrow;
 
 use bytes::{BufMut as _, BytesMut};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use quorate_wire::Version;
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use super::{codec, container::Container};
 
@@ -22,10 +25,18 @@ pub(crate) fn digest(container: &Container) -> u128 {
     xxh3_128(&out)
 }
 
-/// Returns a key's digest for a key listing: a hash of the dots of its live values, in the form that
-/// clients see and in any order. A client can compute the same digest from the answer to a read.
-pub fn listed_digest(dots: impl Iterator<Item: AsRef<[u8]>>) -> u64 {
-    dots.fold(0, |sum, dot| sum.wrapping_add(xxh3_64(dot.as_ref())))
+/// Returns a key's digest for a key listing: a hash of the dots and expiries of its values, in any order.
+/// A client can compute the same digest from the answer to a read.
+pub fn listed_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
+    values.into_iter().fold(0, |sum, value| {
+        let Version {
+            dot, expires_at_ms, ..
+        } = value.borrow();
+        sum.wrapping_add(xxh3_64_with_seed(
+            dot.as_bytes(),
+            expires_at_ms.unwrap_or(0),
+        ))
+    })
 }
 
 #[cfg(test)]

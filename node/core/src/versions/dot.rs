@@ -97,6 +97,17 @@ impl OpHash {
 }
 
 impl OpId {
+    /// Returns the time of the first attempt of a write that was applied at `applied_ms`, in unix
+    /// milliseconds. That is `applied_ms` itself if the id has no date of the day before.
+    pub(super) fn first_sent_ms(self, applied_ms: u64) -> u64 {
+        const DAY_MS: u64 = 24 * 3_600 * 1_000;
+        let credible = applied_ms.saturating_sub(DAY_MS)..=applied_ms;
+        match IdParts::of(self.id) {
+            IdParts::Numbered { date_ms, .. } if credible.contains(&date_ms) => date_ms,
+            IdParts::Numbered { .. } | IdParts::Timed { .. } | IdParts::Opaque => applied_ms,
+        }
+    }
+
     /// Returns the hash under which a key remembers this id.
     #[must_use]
     #[expect(

@@ -261,6 +261,7 @@ pub fn coordinate_under(
         content_type: write.content_type,
         op: write.op,
         request_hash: write.request_hash,
+        renewed_at_ms: 0,
         written_at_ms: write.written_at_ms,
         expires_at_ms: write.expires_at_ms,
     };

@@ -102,6 +102,28 @@ fn job(waiter: usize, text: &str) -> Submission<usize> {
     }
 }
 
+#[test]
+fn with_siblings_a_new_expiry_is_a_renewal_and_a_racing_delete_wins() {
+    for (command, update) in [
+        ("expire k 9", Update::Renew),
+        ("getex k ex 9", Update::Renew),
+        ("persist k", Update::Renew),
+        ("set k v ex 9", Update::Set),
+    ] {
+        let mut register = Register::default();
+        run(&mut register, &["set k v ex 5"]);
+        let mut env = Env::new(1);
+        env.time_ms = Some(1_000);
+        let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Siblings);
+        queue.push(job(0, command));
+        let read = queue.advance(None, &mut env).ask.unwrap();
+        let write = queue.advance(Some(register.answer(&read)), &mut env).ask;
+        assert!(matches!(write, Some(Request::Put(put)) if put.update == update));
+        let deleted = Response::Error(ErrorBody::new(ErrorCode::NotFound, "no value"));
+        assert_eq!(queue.advance(Some(deleted), &mut env).ask, Some(read));
+    }
+}
+
 /// Runs commands one after the other.
 fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
     let mut env = Env::new(1);

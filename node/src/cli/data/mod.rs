@@ -178,8 +178,7 @@ pub(crate) struct PutArgs {
     content_type: Option<ContentType>,
 }
 
-/// Give a value a new time to live. In a bucket with siblings, the value outlives a put or delete that races
-/// with this command; in a strong bucket it does not.
+/// Give a value a new time to live. This never undoes a put or a delete.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RenewArgs {
     #[command(flatten)]

@@ -44,21 +44,33 @@ impl World {
             self.strong.owed_in_changes += u64::from(!self.rings.is_stable());
             return;
         };
-        let is_busy = self
-            .health
-            .refused_at
-            .iter()
-            .flatten()
-            .any(|at| *at >= began);
+        let is_busy = self.has_met_a_limit(node, key, began);
         // `check_date` judges whether the key may have forgotten the write.
         if is_refusal(error)
             && error.limit != Some(Limit::RememberedOperations)
-            && !excuse_if(is_busy, PROMISE, "a node has met one of its limits")
+            && !excuse_if(is_busy, PROMISE, "the asked node or an owner is at a limit")
         {
             let (name, config) = (&self.processes[node].name, self.rings.newest());
             let broken = refused(name, key, config, error, self.now);
             self.rule(Err(broken));
         }
+    }
+
+    /// Returns whether `node`, or an owner of the key, has met one of its limits since the request `began`.
+    fn has_met_a_limit(&self, node: usize, key: &Bytes, began: u64) -> bool {
+        let token = Token::of(TOKEN_SEED, STRONG_BUCKET, key);
+        let owns = |other: usize| {
+            let configs = self.rings.since(began.saturating_sub(SETTLED));
+            let mut rings = configs.flat_map(|config| config.old.iter().chain([&config.ring]));
+            let id = self.processes[other].id;
+            rings.any(|ring| {
+                ring.owners(token, self.layout.strong_placement)
+                    .contains(&id)
+            })
+        };
+        (0..self.processes.len())
+            .filter(|other| self.health.refused_at[*other].is_some_and(|at| began <= at))
+            .any(|other| other == node || owns(other))
     }
 
     /// Returns whether the key had a healthy majority of owners in each ring, under every configuration

@@ -27,6 +27,9 @@ impl World {
             return;
         };
         self.collected_at = self.now;
+        if *gone {
+            self.counters.members.collected(key, self.now);
+        }
         if key.bucket != self.layout.bucket {
             // Skip strong keys: for them, the linearizability check detects a wrong garbage collection.
             return;

@@ -313,13 +313,7 @@ fn the_digest_of_a_key_is_that_of_a_read() {
     for _ in 0..3 {
         fixture.put("cart", |write| write.w = Some(1));
         let (listing, read) = (list(&mut fixture, Bytes::new()), fixture.get("cart", 1));
-        let digest = listed_digest(
-            fixture
-                .got(read)
-                .siblings
-                .iter()
-                .map(|version| &version.dot),
-        );
+        let digest = listed_digest(&fixture.got(read).siblings);
         assert_eq!(page(&fixture, listing).items[0].digest, Some(digest));
         assert!(digests.insert(digest), "every write changes it");
     }

@@ -43,6 +43,7 @@ impl Container {
                 id: 0,
             },
             request_hash: 0,
+            renewed_at_ms: 0,
             written_at_ms: counter.touched_ms(),
             expires_at_ms: last_end.and_then(End::at_ms),
             content_type: None,

@@ -95,6 +95,9 @@ impl Container {
         if local.siblings().any(|(dot, _)| !self.clock.covers(dot)) {
             return false;
         }
+        if local.lacks_renewed_value(self) {
+            return false;
+        }
         for (dot, sibling) in &mut self.siblings {
             if sibling.value.is_none() || !base.covers(*dot) {
                 continue;

@@ -8,7 +8,6 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Container, ExpiredLimits, ModeState, Sibling, Superseded, superseded};
 use crate::versions::{
@@ -31,10 +30,14 @@ impl Container {
     /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
     /// with the lowest dot survives.
     pub(super) fn sync_siblings(&mut self, other: &Self, gone: &mut Superseded) -> bool {
+        let renewals = self.renewals_with(other);
         let (mut new, mut expired) = (Vec::new(), false);
         for (dot, their) in &other.siblings {
             match self.position(*dot) {
-                Some(at) if their.is_expired_form() => {
+                Some(at)
+                    if their.is_expired_form()
+                        && their.expiry_rank() == self.siblings[at].1.expiry_rank() =>
+                {
                     expired |= self.siblings[at].1.value.take().is_some();
                 }
                 Some(_) => {}
@@ -58,10 +61,11 @@ impl Container {
             self.siblings.append(&mut new);
             self.siblings.sort_by_key(|(dot, _)| *dot);
         }
+        let renewed = self.adopt(&renewals);
         if expired || (added > 0 && kept > 0) {
             self.collapse();
         }
-        kept < before || added > 0 || expired
+        kept < before || added > 0 || expired || renewed
     }
 
     /// The index of the version with this dot.
@@ -130,38 +134,8 @@ impl Container {
         self.without(&gone)
     }
 
-    /// Returns a copy without the empty values, which say that an item is a member of its set. Returns
-    /// `None` if there are none, and in the other modes.
-    #[must_use]
-    pub(crate) fn without_members(&self) -> Option<Self> {
-        let is_empty =
-            |(_, sibling): &&(_, Sibling)| sibling.value.as_ref().is_some_and(Bytes::is_empty);
-        let gone: Vec<_> = self.siblings.iter().filter(is_empty).collect();
-        self.without(&gone)
-    }
-
-    /// Gives the version under `dot` an operation id of its own, and remembers its request as superseded.
-    ///
-    /// An add replaces what its coordinator holds, so each attempt of one request may replace other members.
-    /// If its version were dropped as the duplicate of another attempt, nothing would stand for those.
-    pub(crate) fn set_apart(&mut self, dot: Dot) {
-        let Some((_, sibling)) = self.position(dot).map(|at| &mut self.siblings[at]) else {
-            return;
-        };
-        self.recent
-            .remember(superseded(sibling, sibling.written_at_ms));
-        self.recent.forget_oldest();
-        let name = [
-            sibling.op.id,
-            dot.actor.uuid.get(),
-            dot.actor.epoch.into(),
-            dot.n.into(),
-        ];
-        sibling.op.id = xxh3_128(name.map(u128::to_le_bytes).as_flattened());
-    }
-
     /// Returns a copy in which these versions are superseded.
-    fn without(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
+    pub(super) fn without(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
         if gone.is_empty() || self.mode != ModeState::Siblings {
             return None;
         }

@@ -205,6 +205,7 @@ impl NextState {
                 id: 0,
             },
             request_hash: 0,
+            renewed_at_ms: 0,
             written_at_ms: 0,
             expires_at_ms: None,
             content_type: None,
@@ -399,6 +400,7 @@ impl NextState {
             content_type: self.content_type,
             op: self.op,
             request_hash: self.request_hash,
+            renewed_at_ms: 0,
             written_at_ms: self.written_at_ms,
             expires_at_ms: self.expires_at_ms,
         };

@@ -10,5 +10,6 @@ mod latest;
 mod laws;
 mod leases;
 mod model;
+mod removals;
 pub(crate) mod sample;
 mod spent;

@@ -105,7 +105,7 @@ pub(crate) fn clock() -> impl Strategy<Value = Clock> {
 
 fn sibling() -> impl Strategy<Value = Sibling> {
     let value = prop::option::of(prop::collection::vec(any::<u8>(), 0..50).prop_map(Bytes::from));
-    let times = (any::<u64>(), prop::option::of(any::<u64>()));
+    let times = (any::<u64>(), prop::option::of(any::<u64>()), 0..2_u64);
     let content_type =
         prop::option::of("[!-~]{1,20}|[a-z]{255}".prop_map(|text| text.parse().unwrap()));
     let parts = (value, content_type, op_id(), any::<u64>(), times);
@@ -116,6 +116,7 @@ fn sibling() -> impl Strategy<Value = Sibling> {
         request_hash,
         written_at_ms: times.0,
         expires_at_ms: times.1,
+        renewed_at_ms: times.2,
     })
 }
 

@@ -273,7 +273,7 @@ impl<'a> ValueReader<'a> {
                     // Compute the key's digest from the values just read. The digest in the listing
                     // may describe another state of the key, and the next incremental backup would
                     // then skip a change.
-                    let digest = listed_digest(got.siblings.iter().map(|version| &version.dot));
+                    let digest = listed_digest(&got.siblings);
                     let record = BulkRecord::new(key.clone(), got.siblings);
                     let outline = Outline {
                         digest,

@@ -78,6 +78,7 @@ fn record(n: u64) -> Record {
             id: u128::from(n),
         },
         request_hash: 1,
+        renewed_at_ms: 0,
         written_at_ms: 1,
         expires_at_ms: None,
         content_type: None,

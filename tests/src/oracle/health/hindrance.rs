@@ -1,0 +1,183 @@
+//! Decides whether a request may fail although enough nodes are healthy, and for how long.
+//!
+//! A lost message or a full queue explains one refusal. It does not explain that a node goes on refusing a
+//! key, so success must follow soon.
+
+use quorate_core::cluster::buckets::Catalogue;
+use quorate_ring::{Phase, Token};
+use quorate_wire::{ErrorBody, Request};
+
+use super::{BUDGET_MIN, Degree, SETTLED};
+use crate::{
+    clients::counters::members::SET_KEY,
+    oracle::{Broken, availability::PROMISE, excuse},
+    process::Waiting,
+    world::{
+        World,
+        layout::{SET_BUCKET, TOKEN_SEED},
+    },
+};
+
+/// A node must not refuse a key this often in a row, if that takes longer than `SETTLED`.
+const REFUSALS_MAX: u32 = 8;
+/// A shorter timeout, in nanoseconds, may never suffice.
+const BUDGET_HOPELESS: u64 = 500_000_000;
+
+/// Why a request may fail although enough nodes are healthy.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Hindrance {
+    /// Each further attempt may fail as well.
+    Lasting(&'static str),
+    /// Success must follow soon.
+    Passing(&'static str),
+}
+
+/// The requests of which one must succeed soon: the reads, or the writes, of one key through one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Route {
+    node: usize,
+    /// The number of the key; `None` for the set.
+    key: Option<u32>,
+    is_read: bool,
+}
+
+impl Route {
+    pub(super) const fn of(node: usize, key: Option<u32>, waiting: &Waiting) -> Self {
+        let is_read = matches!(waiting.attempt.request, Request::Get(_));
+        Self { node, key, is_read }
+    }
+}
+
+/// The excused refusals since the last success on a route.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Refusals {
+    since: u64,
+    count: u32,
+}
+
+impl World {
+    /// Returns what may have hindered a request to `node`, for a key with these owners.
+    pub(super) fn hindrance(
+        &self,
+        node: usize,
+        owners: &[usize],
+        waiting: &Waiting,
+    ) -> Option<Hindrance> {
+        use Hindrance::{Lasting, Passing};
+        let options = &self.options;
+        let attempt = &waiting.attempt;
+        let began = waiting.deadline.saturating_sub(attempt.budget);
+        let since = began.saturating_sub(SETTLED);
+        let healthy = self.healthy_around(node, owners, since);
+        let is_changing =
+            self.rings.newest().phase != Phase::Stable || since <= self.health.ring_changed;
+        let is_narrow = options.net.busy > 0 || options.net.bandwidth > 0;
+        let is_far = options.sites.is_on() || self.network.has_slow_links();
+        let serves =
+            |owner: &usize| healthy.contains(owner) && self.is_well(*owner, Degree::HasRoom, since);
+        let needs_fallback = options.sloppy && !owners.iter().all(serves);
+        let is_busy = |other: usize| {
+            (other == node || owners.contains(&other) || needs_fallback)
+                && self.hear_each_other(node, other, since)
+                && self.health.refused_at[other].is_some_and(|at| began <= at)
+        };
+        let mut nodes = 0..self.processes.len();
+        Some(if self.health.cancelled.contains(&attempt.serial) {
+            Lasting("the client has cancelled the request")
+        } else if attempt.budget < BUDGET_HOPELESS || is_far && attempt.budget < BUDGET_MIN {
+            Lasting("the timeout is too short for the links")
+        } else if is_narrow {
+            Lasting("the links are too narrow for the load")
+        } else if is_changing && !nodes.clone().all(|other| serves(&other)) {
+            Lasting("the ring changes while a node is away")
+        } else if is_changing {
+            Passing("the ring changes, and success follows soon")
+        } else if !options.has_usual_limits() || nodes.any(is_busy) {
+            Passing("a node of the request is at a limit, and success follows soon")
+        } else if !options.delivers_in_time() || attempt.budget < BUDGET_MIN {
+            Passing("a message is lost or late, and success follows soon")
+        } else {
+            return None;
+        })
+    }
+
+    /// Excuses a refusal, unless success is overdue.
+    pub(super) fn excuse_refusal(&mut self, route: Route, hindrance: Hindrance, error: &ErrorBody) {
+        let reason = match hindrance {
+            Hindrance::Lasting(reason) => return excuse(PROMISE, reason),
+            Hindrance::Passing(reason) => reason,
+        };
+        let first = Refusals {
+            since: self.now,
+            count: 0,
+        };
+        let refusals = self.health.refusals.entry(route).or_insert(first);
+        refusals.count += 1;
+        if refusals.count < REFUSALS_MAX || self.now < refusals.since + SETTLED {
+            return excuse(PROMISE, reason);
+        }
+        let detail =
+            format!("{route:?} has only {refusals:?}, although enough nodes are healthy: {error}");
+        self.rule(Err(Broken::new(PROMISE, self.now, detail)));
+    }
+
+    /// Checks that a node answers a request for the set if it reaches a healthy majority of the owners. With
+    /// sites, it must reach them all. `error` is the refusal, if there is one.
+    pub(super) fn check_set_refusal(
+        &mut self,
+        node: usize,
+        waiting: &Waiting,
+        error: Option<&ErrorBody>,
+    ) {
+        let route = Route::of(node, None, waiting);
+        let Some(error) = error else {
+            self.health.refusals.remove(&route);
+            return;
+        };
+        let Some(since) = waiting
+            .deadline
+            .checked_sub(waiting.attempt.budget + SETTLED)
+        else {
+            return;
+        };
+        let owners = self.set_owners();
+        let healthy = self.healthy_around(node, &owners, since);
+        let stores = |owner: &&usize| {
+            healthy.contains(owner) && self.is_well(**owner, Degree::HasRoom, since)
+        };
+        // The last reads of a run ask all replicas.
+        let needed = if self.options.sites.is_on() || !self.faulty {
+            owners.len()
+        } else {
+            owners.len() / 2 + 1
+        };
+        if !healthy.contains(&node) || owners.iter().filter(stores).count() < needed {
+            return;
+        }
+        if let Some(hindrance) = self.hindrance(node, &owners, waiting) {
+            return self.excuse_refusal(route, hindrance, error);
+        }
+        let name = &self.processes[node].name;
+        let request = &waiting.attempt.request;
+        let detail =
+            format!("{name} refused {request:?}, although enough owners are healthy: {error}");
+        self.rule(Err(Broken::new(PROMISE, self.now, detail)));
+    }
+
+    fn set_owners(&self) -> Vec<usize> {
+        let config = self.rings.newest();
+        let catalogue = Catalogue::from_bytes(&config.buckets).expect("nodes have adopted it");
+        let bucket = catalogue.find(SET_BUCKET).expect("the run has sets");
+        let token = Token::of(TOKEN_SEED, SET_BUCKET, SET_KEY.as_bytes());
+        let owners = config.ring.owners(token, bucket.info.placement());
+        (0..self.processes.len())
+            .filter(|node| owners.contains(&self.processes[*node].id))
+            .collect()
+    }
+}
+
+/// True if the request reads or writes a member of the set.
+pub(super) fn is_for_the_set(request: &Request) -> bool {
+    matches!(request, Request::Get(get) if get.bucket == SET_BUCKET)
+        || matches!(request, Request::Put(write) | Request::Delete(write) if write.bucket == SET_BUCKET)
+}
