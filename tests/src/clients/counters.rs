@@ -4,10 +4,10 @@
 mod expiry;
 pub(crate) mod members;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_core::storage::{RecordKey, format};
+use quorate_core::storage::{RecordKey, Table, format};
 use quorate_ring::Token;
 use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Update, WriteRequest};
 
@@ -76,11 +76,13 @@ pub(crate) struct CounterClients {
     /// `tombstone_age`, in nanoseconds.
     age: u64,
     pub(crate) folds: u64,
+    /// The records of counters that were damaged, by node and token.
+    pub(crate) damaged: BTreeSet<(usize, u64)>,
     /// When each node last adopted a configuration.
     adopted_at: BTreeMap<usize, u64>,
 }
 
-fn name(counter: usize) -> String {
+pub(crate) fn name(counter: usize) -> String {
     format!("counter-{counter}")
 }
 
@@ -108,6 +110,7 @@ impl CounterClients {
             read: Vec::new(),
             age: nanos(options.limits.tombstone_age),
             folds: 0,
+            damaged: BTreeSet::new(),
             adopted_at: BTreeMap::new(),
         }
     }
@@ -125,6 +128,11 @@ impl CounterClients {
             ),
             ("folds", self.folds),
         ]
+    }
+
+    /// Returns how many counters the clients have used.
+    pub(crate) const fn count(&self) -> usize {
+        self.counters.len()
     }
 
     fn operation(&self, op_id: u128) -> Option<&Operation> {
@@ -335,6 +343,13 @@ impl World {
             if let Deed::Increment(counter, k) = deed {
                 clients.counters[counter][k].open -=
                     u32::from(error.code != ErrorCode::UnknownOutcome);
+                if error.code == ErrorCode::CounterFull {
+                    return counter::full(
+                        self.most_shares(counter),
+                        self.options.limits.counter_shares_max,
+                        now,
+                    );
+                }
             }
             let request = &clients.operations[op].request;
             let renews = matches!(request, Request::Put(put) if put.update == Update::Renew);
@@ -461,7 +476,31 @@ impl World {
             );
             self.processes[node].disk.rot(&key.store_key());
             self.strong.harmed.insert(node);
+            self.counters.damaged.insert((node, key.token));
         }
+    }
+
+    /// Returns the most shares that one node has in a counter, among all records and hints.
+    fn most_shares(&self, counter: usize) -> usize {
+        let Some((key, _)) = self.counter_place(counter) else {
+            return 0;
+        };
+        let mut epochs: BTreeMap<_, BTreeSet<u64>> = BTreeMap::new();
+        for process in &self.processes {
+            let record = process.disk.synced(Table::Objects, &key.store_key());
+            let hints = process.disk.hints().into_iter();
+            let hints = hints.filter_map(|hint| process.disk.synced(Table::Hints, &hint));
+            // The checksum refuses the hints of other keys.
+            for held in hints
+                .chain(record)
+                .filter_map(|bytes| format::decode(&key, &bytes).ok())
+            {
+                for (actor, _) in held.container.clock().iter() {
+                    epochs.entry(actor.uuid).or_default().insert(actor.epoch);
+                }
+            }
+        }
+        epochs.values().map(BTreeSet::len).max().unwrap_or(0)
     }
 
     /// Returns a counter that has a note, or more shares than owners, on the disk of one of them.
@@ -471,7 +510,7 @@ impl World {
             owners.iter().find_map(|node| {
                 let bytes = self.processes[*node]
                     .disk
-                    .synced(quorate_core::storage::Table::Objects, &key.store_key())?;
+                    .synced(Table::Objects, &key.store_key())?;
                 let record = format::decode(&key, &bytes).ok()?;
                 let counter = record.container.counter()?;
                 let is_large = counter.shares.len() > owners.len() || !counter.notes.is_empty();

@@ -169,6 +169,20 @@ impl Counted<'_> {
     }
 }
 
+/// Checks that a counter is full only for a node with too many shares of its own. `stored` is the most that
+/// one node has on the disks; its newest may not be there yet.
+pub(crate) fn full(stored: usize, shares_max: usize, at: u64) -> Ruling {
+    if excuse_if(
+        shares_max <= stored + 1,
+        PROMISE,
+        "a node has its maximum of shares",
+    ) {
+        return Ok(());
+    }
+    let detail = format!("a counter is full, and no node has more than {stored} shares");
+    Err(Broken::new(PROMISE, at, detail))
+}
+
 /// Reports a counter that cannot be read, or is not folded, although all faults have ended.
 pub(crate) fn restless(detail: String, at: u64) -> Broken {
     Broken::new(PROMISE, at, detail)

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Request, Response};
 
-use self::hindrance::{Refusals, Route, is_for_the_set};
+use self::hindrance::{Refusals, Route, set_or_counter};
 use crate::{
     clients::{history::place, workload::Call},
     oracle::{
@@ -226,13 +226,13 @@ impl World {
         } else {
             None
         };
-        if is_for_the_set(&waiting.attempt.request) {
-            return self.check_set_refusal(node, waiting, error);
+        if let Some(target) = set_or_counter(&waiting.attempt.request) {
+            return self.check_majority_refusal(node, target, waiting, error);
         }
         let Some(key) = self.plain_key(&waiting.attempt.call) else {
             return;
         };
-        let route = Route::of(node, Some(key), waiting);
+        let route = Route::of(node, key.into(), waiting);
         if error.is_none() {
             self.health.refusals.remove(&route);
         }

@@ -11,7 +11,7 @@ use quorate_wire::{Request, Response, Update, WriteRequest};
 use super::SECOND;
 use crate::{
     clients::{
-        counters::members::SET_KEY,
+        counters::{self, members::SET_KEY},
         history::{Op, place},
         strong,
         workload::{Attempt, Call, Heard},
@@ -19,7 +19,11 @@ use crate::{
     options::STRONG_BUCKET,
     oracle::{Broken, Ruling, availability},
     process::{CLUSTER, CONTEXT_SECRET},
-    world::{World, layout::SET_BUCKET, rng::nanos},
+    world::{
+        World,
+        layout::{COUNTER_BUCKET, SET_BUCKET},
+        rng::nanos,
+    },
 };
 
 /// How many writes are sent together.
@@ -35,6 +39,7 @@ enum Target {
     Plain(u32),
     Strong(usize),
     Member(usize),
+    Counter(usize),
 }
 
 impl World {
@@ -47,6 +52,7 @@ impl World {
         }
         if self.options.data.counters {
             targets.extend((0..self.counters.members.count()).map(Target::Member));
+            targets.extend((0..self.counters.count()).map(Target::Counter));
         }
         for node in 0..self.processes.len() {
             if self.node_loss.dead.contains(&node) {
@@ -111,6 +117,12 @@ impl World {
             Target::Strong(number) => {
                 STRONG_BUCKET.clone_into(&mut write.bucket);
                 write.key = strong::name(number);
+            }
+            Target::Counter(number) => {
+                COUNTER_BUCKET.clone_into(&mut write.bucket);
+                write.key = counters::name(number).into();
+                write.value = Some("0".into());
+                write.update = Update::Increment;
             }
             Target::Member(number) => {
                 SET_BUCKET.clone_into(&mut write.bucket);

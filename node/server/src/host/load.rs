@@ -61,6 +61,7 @@ impl Host {
             id
         });
         PendingResponse {
+            write: None,
             host: self.clone(),
             id,
             answer,

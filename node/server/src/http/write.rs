@@ -102,7 +102,7 @@ pub(super) async fn put(
     if query.by.is_some() && !matches!(query.op, Some(UpdateName::Increment)) {
         return Err(HttpError::bad("by is what op=increment adds"));
     }
-    let mut write = prepare(web, &target, &query, request.headers())?;
+    let mut write = prepare(&target, &query, request.headers())?;
     if query.op.is_none() {
         let given = text(request.headers(), &header::CONTENT_TYPE)?.filter(|text| !text.is_empty());
         let parsed = given
@@ -135,7 +135,7 @@ pub(super) async fn delete(
     if query.ttl.is_some() || query.op.is_some() || query.by.is_some() {
         return Err(HttpError::bad("a delete has no ttl, op or by"));
     }
-    let mut write = prepare(web, &target, &query, request.headers())?;
+    let mut write = prepare(&target, &query, request.headers())?;
     if write.context.is_none()
         && !query.blind
         && write.condition == Condition::None
@@ -158,7 +158,6 @@ pub(super) async fn delete(
 }
 
 fn prepare(
-    web: &Web,
     target: &KeyPath,
     query: &WriteQuery,
     headers: &HeaderMap,

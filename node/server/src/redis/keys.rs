@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use bytes::Bytes;
 use quorate_core::message::{Principal, Role};
 use quorate_redis::{
     Env,

@@ -9,12 +9,11 @@ use quorate_wire::{ErrorBody, Request};
 
 use super::{BUDGET_MIN, Degree, SETTLED};
 use crate::{
-    clients::counters::members::SET_KEY,
     oracle::{Broken, availability::PROMISE, excuse},
     process::Waiting,
     world::{
         World,
-        layout::{SET_BUCKET, TOKEN_SEED},
+        layout::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
     },
 };
 
@@ -36,13 +35,13 @@ pub(super) enum Hindrance {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Route {
     node: usize,
-    /// The number of the key; `None` for the set.
-    key: Option<u32>,
+    /// The number of the key, or the token of a set or a counter.
+    key: u64,
     is_read: bool,
 }
 
 impl Route {
-    pub(super) const fn of(node: usize, key: Option<u32>, waiting: &Waiting) -> Self {
+    pub(super) const fn of(node: usize, key: u64, waiting: &Waiting) -> Self {
         let is_read = matches!(waiting.attempt.request, Request::Get(_));
         Self { node, key, is_read }
     }
@@ -121,15 +120,16 @@ impl World {
         self.rule(Err(Broken::new(PROMISE, self.now, detail)));
     }
 
-    /// Checks that a node answers a request for the set if it reaches a healthy majority of the owners. With
-    /// sites, it must reach them all. `error` is the refusal, if there is one.
-    pub(super) fn check_set_refusal(
+    /// Checks that a node answers a request for a set or a counter if it reaches a healthy majority of the
+    /// owners. With sites, it must reach them all. `error` is the refusal, if there is one.
+    pub(super) fn check_majority_refusal(
         &mut self,
         node: usize,
+        (bucket, token): (&str, Token),
         waiting: &Waiting,
         error: Option<&ErrorBody>,
     ) {
-        let route = Route::of(node, None, waiting);
+        let route = Route::of(node, token.get(), waiting);
         let Some(error) = error else {
             self.health.refusals.remove(&route);
             return;
@@ -140,10 +140,13 @@ impl World {
         else {
             return;
         };
-        let owners = self.set_owners();
+        let owners = self.owners_in(bucket, token);
         let healthy = self.healthy_around(node, &owners, since);
+        let is_counter = bucket == COUNTER_BUCKET;
         let stores = |owner: &&usize| {
-            healthy.contains(owner) && self.is_well(**owner, Degree::HasRoom, since)
+            !self.counters.damaged.contains(&(**owner, token.get()))
+                && healthy.contains(owner)
+                && self.is_well(**owner, Degree::HasRoom, since)
         };
         // The last reads of a run ask all replicas.
         let needed = if self.options.sites.is_on() || !self.faulty {
@@ -153,6 +156,14 @@ impl World {
         };
         if !healthy.contains(&node) || owners.iter().filter(stores).count() < needed {
             return;
+        }
+        // Such a delete is judged by the counter, not refused for want of nodes.
+        let is_delete = matches!(waiting.attempt.request, Request::Delete(_));
+        if is_counter && is_delete && error.message.contains("was folded since") {
+            return excuse(
+                PROMISE,
+                "a fold has outdated the context of a repeated delete",
+            );
         }
         if let Some(hindrance) = self.hindrance(node, &owners, waiting) {
             return self.excuse_refusal(route, hindrance, error);
@@ -164,11 +175,10 @@ impl World {
         self.rule(Err(Broken::new(PROMISE, self.now, detail)));
     }
 
-    fn set_owners(&self) -> Vec<usize> {
+    fn owners_in(&self, bucket: &str, token: Token) -> Vec<usize> {
         let config = self.rings.newest();
         let catalogue = Catalogue::from_bytes(&config.buckets).expect("nodes have adopted it");
-        let bucket = catalogue.find(SET_BUCKET).expect("the run has sets");
-        let token = Token::of(TOKEN_SEED, SET_BUCKET, SET_KEY.as_bytes());
+        let bucket = catalogue.find(bucket).expect("the run has the bucket");
         let owners = config.ring.owners(token, bucket.info.placement());
         (0..self.processes.len())
             .filter(|node| owners.contains(&self.processes[*node].id))
@@ -176,8 +186,15 @@ impl World {
     }
 }
 
-/// True if the request reads or writes a member of the set.
-pub(super) fn is_for_the_set(request: &Request) -> bool {
-    matches!(request, Request::Get(get) if get.bucket == SET_BUCKET)
-        || matches!(request, Request::Put(write) | Request::Delete(write) if write.bucket == SET_BUCKET)
+/// Returns the bucket and the token of a request that reads or writes a set or a counter.
+pub(super) fn set_or_counter(request: &Request) -> Option<(&str, Token)> {
+    let (bucket, key) = if let Request::Get(get) = request {
+        (get.bucket.as_str(), &get.key)
+    } else if let Request::Put(write) | Request::Delete(write) = request {
+        (write.bucket.as_str(), &write.key)
+    } else {
+        return None;
+    };
+    let is_one = [SET_BUCKET, COUNTER_BUCKET].contains(&bucket);
+    is_one.then(|| (bucket, Token::of(TOKEN_SEED, bucket, key)))
 }
