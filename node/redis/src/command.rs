@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{
     commands::{Apply, Env, hashes, integer, keys, lists, sets, sorted, strings},
     resp::{ARGUMENT_BYTES_MAX, Reply, Words, held_by},
-    value::KeyState,
+    value::{KeyState, Value},
 };
 
 /// How a multi-key command combines the replies for its keys.
@@ -493,6 +493,22 @@ impl KeyCommand {
         }
     }
 
+    /// Returns the step of `COPY` on its destination. `stored` is the source's value as the bucket holds it.
+    #[must_use]
+    pub fn copy_of(stored: Bytes, expires_at_ms: Option<u64>, replaces: bool) -> Self {
+        Self::custom(true, stored.len(), move |entry, _| {
+            if entry.value.is_some() && !replaces {
+                return Reply::flag(false);
+            }
+            let Some(value) = Value::decode(&stored) else {
+                return Reply::error("the source looks like a collection, but is damaged");
+            };
+            entry.store(value);
+            entry.expires_at_ms = expires_at_ms;
+            Reply::flag(true)
+        })
+    }
+
     /// Returns the command of this name on one key. `None` if there is no such command.
     #[must_use]
     pub fn named(name: &str, rest: Words) -> Option<Self> {
@@ -534,7 +550,6 @@ impl KeyCommand {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::value::Value;
 
     #[test]
     fn an_error_for_one_key_does_not_deny_what_happened_to_others() {

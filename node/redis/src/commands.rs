@@ -41,6 +41,8 @@ pub struct Env {
     pub time_ms: Option<u64>,
     /// The bucket's time to live for values without an expiry, in milliseconds.
     pub ttl_ms: Option<u64>,
+    /// The size of the largest value that the bucket takes, in bytes.
+    pub value_bytes_max: usize,
     /// A script or transaction that has not ended by then is undone, and runs again later.
     pub deadline: Option<Arc<dyn Deadline>>,
     rng: Pcg64Mcg,
@@ -61,6 +63,7 @@ impl Env {
         Self {
             time_ms: None,
             ttl_ms: None,
+            value_bytes_max: usize::MAX,
             deadline: None,
             rng: Pcg64Mcg::seed_from_u64(seed),
         }

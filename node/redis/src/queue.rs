@@ -41,6 +41,8 @@ const LIGHT_MAX: usize = 256 << 10;
 /// The most bytes of the replies of one transaction. Commands that share a write stop at this size too; the
 /// others get the next write.
 pub const REPLIES_BYTES_MAX: usize = 16 << 20;
+/// The most bytes that a command adds to a value besides its arguments, such as the digits of a sum.
+const GROWTH_BYTES_MAX: usize = 512;
 /// The timeout of each read or write that a key's queue sends to the Quorate node, in milliseconds.
 pub const TIMEOUT_MS: u32 = 5_000;
 
@@ -84,6 +86,8 @@ struct Base {
     entry: KeyState,
     version: Option<u64>,
     context: Option<Bytes>,
+    /// The error for commands that need the value, if the key has siblings or a damaged value.
+    unreadable: Option<Reply>,
 }
 
 #[derive(Debug)]
@@ -113,8 +117,8 @@ pub struct KeyQueue<W> {
     /// How many of the next commands or transactions run one at a time instead of in a batch, to find
     /// the one that makes the value too large.
     singly: usize,
-    /// The size in bytes of the last value that this queue wrote.
-    written: usize,
+    /// The size in bytes of the last value that this queue read or wrote.
+    value_bytes: usize,
     /// Takes the memory for a recipient's replies. Returns false if there is no room.
     hold: fn(&mut W, usize) -> bool,
     /// Why the submission that is being read for was put off.
@@ -135,7 +139,7 @@ impl<W> KeyQueue<W> {
             losses: 0,
             first_loss_ms: None,
             singly: 0,
-            written: 0,
+            value_bytes: 0,
             hold: |_, _| true,
             lack: None,
         }
@@ -167,7 +171,7 @@ impl<W> KeyQueue<W> {
     /// thread that serves requests.
     #[must_use]
     pub fn is_light(&self, answer: Option<&Response>) -> bool {
-        let (mut bytes, mut begun) = (self.written, &[][..]);
+        let (mut bytes, mut begun) = (self.value_bytes, &[][..]);
         match (&self.phase, answer) {
             (QueuePhase::Reading(jobs), Some(Response::Got(reply))) => {
                 let values = reply.siblings.iter().filter_map(|only| only.value.as_ref());
@@ -329,10 +333,31 @@ impl<W> KeyQueue<W> {
         }
         let mut answers = Vec::with_capacity(jobs.len());
         let mut bytes = 0;
+        let mut size_bound = self.value_bytes;
+        let is_unknown = !was_read && base.version.is_none();
         for job in &mut jobs {
-            if bytes > REPLIES_BYTES_MAX {
+            // No command may see a state that it would not find after the earlier ones alone: neither a value
+            // that the node refuses, nor the unread key after a `SET` that failed.
+            let is_invalid = if entry.changed {
+                !fits(&entry, &mut size_bound, env.value_bytes_max)
+            } else {
+                is_unknown && !answers.is_empty()
+            };
+            if is_invalid || bytes > REPLIES_BYTES_MAX {
                 break;
             }
+            if let Some(error) = &base.unreadable
+                && !entry.changed
+                && needs_value(job, self.mode)
+            {
+                answers.push(Err(error.clone()));
+                continue;
+            }
+            size_bound += job
+                .steps
+                .iter()
+                .map(|step| step.bytes + GROWTH_BYTES_MAX)
+                .sum::<usize>();
             let is_same = |watched| base.version == Some(watched) && !entry.changed;
             if job.watched.is_some_and(|watched| !is_same(watched)) {
                 answers.push(Ok(None));
@@ -382,7 +407,7 @@ impl<W> KeyQueue<W> {
             context: base.context,
             ..self.write()
         };
-        self.written = write.value.as_ref().map_or(0, Bytes::len);
+        self.value_bytes = write.value.as_ref().map_or(0, Bytes::len);
         let is_delete = entry.value.is_none();
         // A put of the same value would survive a concurrent delete.
         if self.mode == Mode::Siblings && !is_delete && jobs.iter().all(only_renews) {
@@ -407,17 +432,7 @@ impl<W> KeyQueue<W> {
         let phase = std::mem::replace(&mut self.phase, QueuePhase::Idle);
         match (phase, answer) {
             (QueuePhase::Reading(jobs), Response::Got(reply)) => {
-                let (base, problem) = self.base(reply);
-                let (jobs, refused) = if problem.is_some() {
-                    jobs.into_iter().partition(needs_no_value)
-                } else {
-                    (jobs, Vec::new())
-                };
-                if let Some(problem) = problem {
-                    fail(refused, &problem, done);
-                }
-                // If the key has siblings or a damaged value, only the commands that do not need
-                // the value are left.
+                let base = self.base(reply);
                 return self.apply(jobs, base, env, true, done);
             }
             (QueuePhase::Writing(jobs, answers, entry), Response::Written(reply)) => {
@@ -473,27 +488,27 @@ impl<W> KeyQueue<W> {
         None
     }
 
-    /// Converts a read into the key's state. Also returns an error if the key has siblings or a damaged
-    /// value; it can then only be deleted.
-    fn base(&self, reply: GetReply) -> (Base, Option<Reply>) {
-        let mut problem = conflict(&self.name.sort, &reply.siblings);
+    /// Converts a read into the key's state.
+    fn base(&mut self, reply: GetReply) -> Base {
+        let mut unreadable = conflict(&self.name.sort, &reply.siblings);
         let mut entry = KeyState::default();
         if let Some(first) = reply.siblings.into_iter().next() {
+            self.value_bytes = first.value.as_ref().map_or(0, Bytes::len);
             entry.expires_at_ms = first.expires_at_ms;
             entry.value = first.value.map(|bytes| {
                 Value::decode(&bytes).unwrap_or_else(|| {
                     let message = "the value looks like a collection, but is damaged";
-                    problem.get_or_insert_with(|| Reply::error(message));
+                    unreadable.get_or_insert_with(|| Reply::error(message));
                     Value::String(bytes)
                 })
             });
         }
-        let base = Base {
+        Base {
             entry,
             version: reply.version,
             context: reply.context.filter(|_| self.mode != Mode::Strong),
-        };
-        (base, problem)
+            unreadable,
+        }
     }
 }
 
@@ -550,10 +565,23 @@ fn only_renews<W>(job: &Submission<W>) -> bool {
         .all(|step| !step.writes || step.known == Shortcut::Renews)
 }
 
-/// Returns true if the submission's first command works whatever the key's value is.
-fn needs_no_value<W>(job: &Submission<W>) -> bool {
-    let first = job.steps.first();
-    first.is_some_and(|step| matches!(step.known, Shortcut::Deletes | Shortcut::Presence))
+/// Returns true if the submission's first command is refused on siblings or a damaged value.
+fn needs_value<W>(job: &Submission<W>, mode: Mode) -> bool {
+    job.steps.first().is_none_or(|step| match step.known {
+        Shortcut::Deletes | Shortcut::Presence => false,
+        // On a strong key, this command alone would not even read.
+        Shortcut::Replaces => mode != Mode::Strong,
+        Shortcut::Nothing | Shortcut::Adds(_) | Shortcut::Renews => true,
+    })
+}
+
+/// Returns true if the encoded value has at most `most` bytes. Encoding is costly, so it happens only if
+/// `size_bound` is larger, and then makes that bound exact.
+fn fits(entry: &KeyState, size_bound: &mut usize, most: usize) -> bool {
+    if *size_bound > most {
+        *size_bound = entry.value.as_ref().map_or(0, |value| value.encode().len());
+    }
+    *size_bound <= most
 }
 
 /// Returns the error for a command that needs the value of a record with these siblings, if it has none. The
@@ -588,7 +616,7 @@ fn after(entry: KeyState, reply: &WriteReply) -> Base {
     Base {
         entry,
         version: reply.version,
-        context: None,
+        ..Base::default()
     }
 }
 

@@ -17,6 +17,7 @@ mod redis_failover;
 mod redis_promises;
 mod redis_recursion;
 mod redis_relay;
+mod redis_writes;
 mod restart;
 mod salvage;
 mod sites;

@@ -146,12 +146,21 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
 
 /// Queues all commands at once and runs them. Returns their replies, and the number of node requests.
 fn together(register: &mut Register, commands: &[&str]) -> (Vec<Replies>, usize) {
+    together_at(Some(1_000), register, commands)
+}
+
+fn together_at(
+    time_ms: Option<u64>,
+    register: &mut Register,
+    commands: &[&str],
+) -> (Vec<Replies>, usize) {
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for command in commands {
         queue.push(job(0, command));
     }
     let (mut env, mut answers, mut requests, mut response) = (Env::new(1), Vec::new(), 0, None);
-    env.time_ms = Some(1_000);
+    env.time_ms = time_ms;
+    env.value_bytes_max = VALUE_BYTES_MAX;
     loop {
         let turn = queue.advance(response, &mut env);
         answers.extend(turn.done.into_iter().map(|(_, answers)| answers));
@@ -349,6 +358,26 @@ fn a_transaction_runs_only_if_the_watched_version_is_still_there() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
+
+    /// Also with a value that is damaged or becomes too large, and on a node that does not know the time.
+    #[test]
+    fn commands_that_share_a_write_do_what_they_do_one_by_one(
+        first in prop::sample::select(vec![&b"7"[..], b"9223372036854775806", b"\xc1Rh"]),
+        time_ms in prop::option::of(Just(1_000)),
+        commands in prop::collection::vec(prop::sample::select(vec![
+            "set k 1", "setex k 9 2", "append k 3", "setrange k 9999 x", "incr k", "del k", "strlen k",
+            "rpush k a", "ttl k",
+        ]), 2..6),
+    ) {
+        let register = || Register { value: Some(first.into()), ..Register::default() };
+        let mut shared = register();
+        let mut single = register();
+        let (replies, _) = together_at(time_ms, &mut shared, &commands);
+        let alone = commands.chunks(1).flat_map(|one| together_at(time_ms, &mut single, one).0);
+        prop_assert_eq!(replies, alone.collect::<Vec<_>>());
+        prop_assert_eq!(shared.value, single.value);
+        prop_assert_eq!(shared.expires_at_ms, single.expires_at_ms);
+    }
 
     /// Two nodes push to one list and add to its length. Answers may be lost.
     #[test]

@@ -6,19 +6,20 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_client::Context;
 use quorate_core::request::listing_position;
 use quorate_redis::{
-    command::{self, Joined, join},
+    command::{self, Joined, KeyCommand, join},
     glob,
     queue::{TIMEOUT_MS, conflicting, reply_of},
     resp::{Reply, held_by},
 };
 use quorate_wire::{
-    Condition, ErrorCode, GetReply, GetRequest, KeysRequest, Name, Request, Response, WriteRequest,
+    ErrorCode, GetReply, GetRequest, KeysRequest, Name, Request, Response, WriteRequest,
     name::{self, KEY_BYTES_MAX},
 };
 use tokio::time::timeout;
 
 use super::{
     keys::{Database, unexpected},
+    outbox::one,
     session::RedisSession,
 };
 use crate::{
@@ -410,20 +411,14 @@ impl RedisSession {
             [version] => version,
             more => return Err(conflicting(more.len())),
         };
-        let condition = if replaces {
-            Condition::None
-        } else {
-            Condition::IfAbsent
-        };
-        self.write(WriteRequest {
-            bucket: target.bucket.clone(),
-            key: rest[1].clone(),
-            value: version.value.clone(),
-            expires_at_ms: version.expires_at_ms,
-            condition,
-            ..WriteRequest::default()
-        })
-        .await
+        let stored = version.value.clone().unwrap_or_default();
+        let step = KeyCommand::copy_of(stored, version.expires_at_ms, replaces);
+        let destination = Name::plain(rest[1].clone());
+        Ok(one(self
+            .front
+            .keys
+            .submit(&target, destination, vec![step], None))
+        .await)
     }
 
     /// `MEMORY USAGE KEY`: the bytes that each replica stores for a key.

@@ -43,6 +43,7 @@ pub(super) struct Database {
     pub(super) kind: BucketKind,
     /// The bucket's default time to live, in milliseconds.
     ttl_ms: Option<u64>,
+    value_bytes_max: usize,
 }
 
 impl Database {
@@ -62,8 +63,9 @@ type BucketAndKey = (Arc<str>, Name);
 struct ReplySender {
     sender: oneshot::Sender<Outcome>,
     held: ByteLease,
-    /// The time to live that the bucket had at the submission. A busy queue outlives a change of it.
+    /// The settings that the bucket had at the submission. A busy queue outlives a change of them.
     ttl_ms: Option<u64>,
+    value_bytes_max: usize,
 }
 
 /// Returns the error for a response that does not fit its request.
@@ -172,6 +174,7 @@ impl KeyQueues {
                 sender,
                 held,
                 ttl_ms: database.ttl_ms,
+                value_bytes_max: database.value_bytes_max,
             },
             steps,
             watched,
@@ -224,6 +227,7 @@ impl KeyQueues {
         while let Some(jobs) = self.take(&place, answer.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
+                env.value_bytes_max = job.waiter.value_bytes_max;
                 queue.push(job);
             }
             let (is_light, keys) = (queue.is_light(answer.as_ref()), self.clone());
@@ -331,6 +335,7 @@ impl KeyQueues {
                 is_sorted: info.sorted,
             },
             ttl_ms: Some(info.ttl_ms).filter(|ttl_ms| *ttl_ms > 0),
+            value_bytes_max: info.value_bytes_max as usize,
         });
         let entry = (Instant::now(), database.clone());
         self.inner().databases.insert(number, entry);
