@@ -47,6 +47,22 @@ fn write(update: Update, op: u8, resent: bool) -> WriteRequest {
     }
 }
 
+#[test]
+fn a_blind_delete_is_refused_where_it_would_remove_nothing() {
+    for mode in [Mode::Siblings, Mode::Counter] {
+        let delete = WriteRequest {
+            value: None,
+            blind: true,
+            ..write(Update::Set, 1, false)
+        };
+        let answer = with_a_bucket(mode, false).ask(0, Request::Delete(delete), 5_000);
+        assert!(
+            matches!(&answer, Some(Response::Error(error)) if error.message.contains("blind")),
+            "{answer:?}"
+        );
+    }
+}
+
 /// Applies an update through the first node, and returns that node's only record.
 fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> Container {
     let put = Request::Put(write(update, op, resent));

@@ -50,8 +50,9 @@ export class Client {
       }
     }
     const call = write("DELETE", bucket, key, { ...options, context });
-    const blind = !context && (options.ifMatch ?? options.ifVersion) === undefined;
-    return this.#write({ ...call, query: { ...call.query, blind }, unrepeatable }, options);
+    // Even an empty context is sent, so that the node does not read again.
+    const headers = { ...call.headers, "x-quorate-context": context ?? "" };
+    return this.#write({ ...call, headers, unrepeatable }, options);
   }
 
   /**

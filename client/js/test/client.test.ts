@@ -50,6 +50,8 @@ describe("a client", { timeout: 300_000 }, () => {
     await db.put("default", "k", "", { context });
     assert.deepEqual(texts(await db.get("default", "k")), [""]);
     await db.delete("default", "k");
+    await db.delete("default", "never written");
+    assert.deepEqual(texts(await db.get("default", "never written")), []);
     assert.deepEqual(texts(await db.get("default", "k")), []);
   });
 

@@ -261,3 +261,9 @@ def test_the_async_client(dev: Dev, key: str) -> None:
 def test_both_clients_have_the_same_methods() -> None:
     differing = set(vars(Client)) ^ set(vars(AsyncClient))
     assert {name for name in differing if not name.startswith("_")} == {"close", "aclose"}
+
+
+@pytest.mark.parametrize("bucket", ["default", "latest", "counters", "strong"])
+def test_a_key_that_was_never_written_can_be_deleted(db: Client, bucket: str, key: str) -> None:
+    db.delete(bucket, key)
+    assert db.get(bucket, key).values == []

@@ -168,8 +168,10 @@ impl Delete {
     }
 
     /// Deletes without reading the key first. That saves a round trip in buckets that keep one value
-    /// for each key. In a bucket with siblings, a blind delete without a context removes nothing.
+    /// for each key. Buckets with siblings or counters refuse a blind delete without a context, with
+    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument): it would remove nothing.
     pub const fn blind(mut self) -> Self {
+        self.request.blind = true;
         self.reads_first = false;
         self
     }

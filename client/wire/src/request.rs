@@ -146,6 +146,10 @@ pub struct WriteRequest {
     /// The opaque causal context from an earlier answer; absent in a blind write.
     #[serde(default)]
     pub context: Option<Bytes>,
+    /// True for a delete whose sender has not read the key. Without a context, buckets with siblings or
+    /// counters refuse it, because it would remove nothing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub blind: bool,
     /// Distinct nodes that must have the write on disk; the bucket's `w` if absent.
     #[serde(default)]
     pub w: Option<u8>,

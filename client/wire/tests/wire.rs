@@ -684,6 +684,7 @@ fn any_write() -> impl Strategy<Value = WriteRequest> {
                     sites: None,
                     sort: Bytes::new(),
                     resent: false,
+                    blind: retry,
                     content_type: ttl_ms.map(|n| format!("text/x-{n}").parse().unwrap()),
                     bucket,
                     key,

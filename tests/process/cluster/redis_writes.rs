@@ -214,7 +214,7 @@ fn every_write_keeps_its_promise_or_is_refused_in_every_kind_of_bucket() {
 
     let commands = Redis::ready(&dev, 1).ask("COMMAND");
     let writing: BTreeSet<_> = (commands.as_array().unwrap().iter())
-        .filter(|command| command[2].as_array().unwrap().contains(&json!("write")))
+        .filter(|command| command[2].as_array().unwrap().contains(&json!("+write")))
         .map(|command| command[0].as_str().unwrap().to_uppercase())
         .collect();
     let listed = rows()
@@ -254,7 +254,7 @@ fn every_write_keeps_its_promise_or_is_refused_in_every_kind_of_bucket() {
                         database.check_on_siblings(row);
                     }
                 }
-                // Increments share a request, but only the one that overflows fails.
+                // Increments share a request, also if one of them overflows.
                 database.both_ways(
                     "INCRBY @ 9223372036854775805; GET @; INCR @; INCRBY @ 2; INCR @; GET @",
                 );

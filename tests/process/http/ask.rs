@@ -70,6 +70,12 @@ impl HttpClient {
         self.ask("POST", path, &[], body)
     }
 
+    /// Returns the result of an operation that is alone in its batch.
+    pub(crate) fn in_batch(&self, operation: &Value) -> Value {
+        let body = format!(r#"{{"operations": [{operation}]}}"#);
+        self.post("/kv/_batch", body.as_bytes()).json()["results"][0].take()
+    }
+
     pub(crate) fn delete(&self, path: &str, headers: &[(&str, &str)]) -> HttpResponse {
         self.ask("DELETE", path, headers, b"")
     }

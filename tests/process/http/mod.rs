@@ -3,11 +3,13 @@
 pub(crate) mod ask;
 mod buckets;
 mod busy;
+mod deletes;
 mod feed;
 mod hanging_reads;
 mod items;
 mod saved;
 pub(crate) mod tls;
+mod unused;
 mod values;
 
 use ask::{HttpClient, HttpResponse};

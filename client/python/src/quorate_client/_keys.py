@@ -138,8 +138,9 @@ def delete(
                 raise InvalidArgument("a delete with `again` needs the context of its first attempt")
             context, has_read = got.context, True
     headers = _conditions(context if isinstance(context, str) else None, if_match, if_absent=False)
-    blind = (not headers and if_version is None) or None
-    request = _write("DELETE", bucket, key, {**options, "if_version": if_version, "blind": blind}, again)
+    if not headers and if_version is None:
+        headers = {"X-Quorate-Context": ""}  # The node must not read again.
+    request = _write("DELETE", bucket, key, {**options, "if_version": if_version}, again)
     request.headers = headers
     try:
         return (yield from _send(cluster, request))

@@ -223,8 +223,14 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
     let is_counter = parts.bucket.info.mode == Mode::Counter;
     let has_ttl = request.ttl_ms.is_some() || request.expires_at_ms.is_some();
     let creates = request.update == Update::Increment && request.condition == Condition::IfAbsent;
+    let is_blind = request.blind && request.context.is_none();
     match request.update {
-        _ if request.if_version.is_some() => refuse("is not strong: it knows no versions"),
+        _ if request.if_version.is_some() => {
+            refuse("is not strong: it knows no versions, so no if_version")
+        }
+        _ if is_blind && !parts.bucket.is_lww() => refuse(
+            "deletes only what was read, so a blind delete would remove nothing: leave out blind",
+        ),
         Update::Append | Update::Read | Update::Expire => {
             refuse("is not strong: it knows no append")
         }
@@ -442,7 +448,8 @@ pub(crate) fn open(cx: &Cx<'_>, address: &RecordKey, sealed: &[u8]) -> Result<Co
 /// Returns the error for a request that names a quorum in a strong bucket.
 pub(crate) fn no_quorum_options(bucket: &Bucket) -> ErrorBody {
     invalid(format!(
-        "bucket {:?} is strong: a majority of the replicas decides, so there are no quorum options",
+        "bucket {:?} is strong: a majority of the replicas decides, so there are no quorum options \
+         (r, pr, w, pw, sloppy, sites)",
         bucket.info.name
     ))
 }

@@ -4,8 +4,6 @@
 //! has its own result, with the status and the JSON of the corresponding single request. The number
 //! of operations in progress is bounded, and so are the bytes of all values in the answer.
 
-use std::{collections::VecDeque, sync::Arc};
-
 use axum::{
     extract::{Request, State},
     http::StatusCode,
@@ -13,6 +11,7 @@ use axum::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
+use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
 use quorate_client::Context;
 use quorate_core::message::Principal;
 use quorate_wire::{
@@ -24,14 +23,13 @@ use serde_json::{Map, Value, json};
 
 use super::{
     refusal::{HttpError, status},
-    target,
+    target, unused,
     web::{Web, WebState},
-    write::{client_is_there, parse_op_id, receive},
+    write::{client_is_there, complete_delete, parse_op_id, receive},
 };
 use crate::{
     codec::ANSWER_PARTS,
     estimates::bytes_of,
-    host::PendingResponse,
     pool::ByteLease,
     text::parse_duration,
     view,
@@ -106,6 +104,36 @@ struct BatchOperation {
 }
 
 impl BatchOperation {
+    /// Refuses a field that the operation does not use.
+    fn check_fields(&self) -> Result<(), ErrorBody> {
+        let is_get = self.op == BatchVerb::Get;
+        let is_delete = self.op == BatchVerb::Delete;
+        let has_value = matches!(self.op, BatchVerb::Put | BatchVerb::Append);
+        let fields = [
+            ("value", self.value.is_some() && !has_value),
+            ("value_base64", self.value_base64.is_some() && !has_value),
+            (
+                "content_type",
+                self.content_type.is_some() && self.op != BatchVerb::Put,
+            ),
+            ("by", self.by.is_some() && self.op != BatchVerb::Increment),
+            ("blind", self.blind && !is_delete),
+            ("ttl", self.ttl.is_some() && (is_get || is_delete)),
+            ("r", self.r.is_some() && !is_get),
+            ("pr", self.pr.is_some() && !is_get),
+            ("w", self.w.is_some() && is_get),
+            ("pw", self.pw.is_some() && is_get),
+            ("sloppy", self.sloppy.is_some() && is_get),
+            ("context", self.context.is_some() && is_get),
+            ("if_match", self.if_match.is_some() && is_get),
+            ("if_version", self.if_version.is_some() && is_get),
+            ("if_absent", self.if_absent && is_get),
+            ("op_id", self.op_id.is_some() && is_get),
+            ("retry", self.retry && is_get),
+        ];
+        unused::refuse("this operation", &fields)
+    }
+
     fn sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {
         let parse = |sites: &Value| {
             sites
@@ -124,19 +152,22 @@ impl BatchOperation {
     }
 }
 
-/// An operation of a batch that is in progress, or was refused at once.
+/// An operation of a batch whose answer is outstanding.
 struct Begun {
     bucket: String,
     key: Name,
     is_conditional: bool,
     /// The probable size of the answer.
     expected_bytes: usize,
-    answer: Result<PendingResponse, ErrorBody>,
 }
+
+/// The node's response and the operation id of a write, or why the operation was not sent.
+type Answer = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
 
 /// Executes a batch.
 pub(super) async fn run(State(web): WebState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
+    let request = unused::parameters(request).await?;
     let (body, _held) = receive(&web, request).await?;
     let batch: BatchBody = serde_json::from_slice(&body)
         .map_err(|error| HttpError::bad(format!("that is no batch: {error}")))?;
@@ -149,27 +180,29 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
     }
     let timeout_ms = target::timeout_ms(batch.timeout.as_deref())?;
     client_is_there(&web).await;
-    let mut waiting = VecDeque::new();
+    let mut waiting = FuturesOrdered::new();
     let mut results = Results {
         all: Vec::new(),
         held: web.host.buffers.answers.charge(0),
     };
     // Like a QUIC connection, a batch starts only the operations whose answers fit its part of the memory.
     let room = web.host.buffers.answers.max() / ANSWER_PARTS;
-    let is_full = |waiting: &VecDeque<Begun>| {
-        let expected: usize = waiting.iter().map(|begun| begun.expected_bytes).sum();
-        waiting.len() == UNDER_WAY_MAX || expected >= room
-    };
-    for operation in batch.operations {
-        while is_full(&waiting)
-            && let Some(oldest) = waiting.pop_front()
+    let mut expected_bytes = 0;
+    let mut operations = batch.operations.into_iter();
+    loop {
+        while waiting.len() < UNDER_WAY_MAX
+            && expected_bytes < room
+            && let Some(operation) = operations.next()
         {
-            results.push(&web, oldest).await;
+            let (begun, answer) = begin(&web, &principal, operation, timeout_ms);
+            expected_bytes += begun.expected_bytes;
+            waiting.push_back(answer.map(|answer| (begun, answer)));
         }
-        waiting.push_back(begin(&web, &principal, operation, timeout_ms));
-    }
-    for begun in waiting {
-        results.push(&web, begun).await;
+        let Some((begun, answer)) = waiting.next().await else {
+            break;
+        };
+        expected_bytes -= begun.expected_bytes;
+        results.push(&web, begun, answer);
     }
     let all = Map::from_iter([("results".to_owned(), results.all.into())]);
     Ok(web.json(&all.into()))
@@ -182,16 +215,9 @@ struct Results {
 }
 
 impl Results {
-    async fn push(&mut self, web: &Web, begun: Begun) {
-        let op_id = begun.answer.as_ref().ok().and_then(PendingResponse::op_id);
-        let mut answer = match begun.answer {
-            // A request remains without an answer only if the node stops.
-            Ok(answer) => answer.await.unwrap_or_else(|_| {
-                let message = "the node stopped before it knew the outcome";
-                quorate_wire::Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
-            }),
-            Err(error) => quorate_wire::Response::Error(error),
-        };
+    fn push(&mut self, web: &Web, begun: Begun, answer: Answer) {
+        let (mut answer, op_id) =
+            answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
         web.host
             .buffers
             .check(&mut answer, usize::MAX, &web.host.metrics);
@@ -267,12 +293,14 @@ fn failed(error: ErrorBody) -> (StatusCode, Value) {
     (status(error.code), error_json(&error))
 }
 
+/// Translates an operation. The future carries it out.
 fn begin(
-    web: &Arc<Web>,
+    web: &Web,
     principal: &Principal,
     operation: BatchOperation,
     timeout_ms: u32,
-) -> Begun {
+) -> (Begun, impl Future<Output = Answer>) {
+    let has_context = operation.context.is_some();
     let bucket = operation.bucket.clone();
     let is_conditional =
         operation.if_match.is_some() || operation.if_absent || operation.if_version.is_some();
@@ -280,15 +308,29 @@ fn begin(
     let request = key
         .clone()
         .and_then(|key| request(operation, key, timeout_ms));
-    Begun {
+    let begun = Begun {
         bucket,
         key: key.unwrap_or_default(),
         is_conditional,
         expected_bytes: request
             .as_ref()
             .map_or(0, |request| web.host.buffers.sizes.expect(request)),
-        answer: request.map(|request| web.host.ask(request, principal)),
-    }
+    };
+    let answer = async move {
+        let mut request = request?;
+        if let quorate_wire::Request::Delete(delete) = &mut request {
+            complete_delete(web, principal, delete, has_context).await?;
+        }
+        let pending = web.host.ask(request, principal);
+        let op_id = pending.op_id();
+        // A request remains without an answer only if the node stops.
+        let response = pending.await.unwrap_or_else(|_| {
+            let message = "the node stopped before it knew the outcome";
+            quorate_wire::Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
+        });
+        Ok((response, op_id))
+    };
+    (begun, answer)
 }
 
 fn invalid(message: impl Into<String>) -> ErrorBody {
@@ -318,6 +360,7 @@ fn request(
     key: Name,
     timeout_ms: u32,
 ) -> Result<quorate_wire::Request, ErrorBody> {
+    operation.check_fields()?;
     let (text, base64) = (
         operation.value.as_deref(),
         operation.value_base64.as_deref(),
@@ -327,25 +370,12 @@ fn request(
     let contexts = contexts.into_iter().filter(|context| context.is_some());
     let exact = [operation.if_absent, operation.if_version.is_some()];
     let conditions = contexts.count() + exact.into_iter().filter(|given| *given).count();
-    match (operation.op, operation.by) {
-        (BatchVerb::Increment, by) if value.is_none() => {
-            value = Some(by.unwrap_or(1).to_string().into());
-        }
-        (BatchVerb::Increment, _) => return Err(invalid("an increment has by, and no value")),
-        (_, Some(_)) => return Err(invalid("by is for increments")),
-        (BatchVerb::Add | BatchVerb::Renew, None) => _ = value.get_or_insert_default(),
-        (_, None) => {}
-    }
-    if operation.content_type.is_some() && operation.op != BatchVerb::Put {
-        return Err(invalid("only a put has a content type"));
+    match operation.op {
+        BatchVerb::Increment => value = Some(operation.by.unwrap_or(1).to_string().into()),
+        BatchVerb::Add | BatchVerb::Renew => value = Some(Bytes::new()),
+        BatchVerb::Get | BatchVerb::Put | BatchVerb::Delete | BatchVerb::Append => {}
     }
     if operation.op == BatchVerb::Get {
-        let writes = value.is_some() || conditions > 0 || operation.op_id.is_some();
-        if writes || operation.blind || operation.w.is_some() || operation.ttl.is_some() {
-            return Err(invalid(
-                "a get takes only bucket, key, sort, r, pr and sites",
-            ));
-        }
         return Ok(quorate_wire::Request::Get(GetRequest {
             sites: operation.sites()?,
             bucket: operation.bucket,
@@ -358,16 +388,7 @@ fn request(
             background: false,
         }));
     }
-    if operation.r.is_some() || operation.pr.is_some() {
-        return Err(invalid("r and pr are for gets"));
-    }
     let deletes = operation.op == BatchVerb::Delete;
-    if deletes && (value.is_some() || operation.ttl.is_some()) {
-        return Err(invalid("a delete has neither value nor ttl"));
-    }
-    if deletes && conditions == 0 && !operation.blind {
-        return Err(invalid("a delete in a batch needs a context, or blind"));
-    }
     let write = write(operation, key, value, conditions, timeout_ms)?;
     Ok(if deletes {
         quorate_wire::Request::Delete(write)
@@ -403,7 +424,11 @@ fn write(
         .content_type
         .map(quorate_wire::ContentType::try_from)
         .transpose();
-    let sealed = operation.context.or(operation.if_match);
+    // The empty context is that of a read which found no key.
+    let sealed = operation
+        .context
+        .filter(|context| !context.is_empty())
+        .or(operation.if_match);
     Ok(WriteRequest {
         bucket: operation.bucket,
         key,
@@ -411,6 +436,7 @@ fn write(
         value,
         content_type: content_type.map_err(|error| invalid(error.to_string()))?,
         context: sealed.as_deref().map(context).transpose()?,
+        blind: operation.blind,
         w: operation.w,
         pw: operation.pw,
         sites,
@@ -479,7 +505,6 @@ mod tests {
             r#"{"op":"put","bucket":"b","value":"v","op_id":"1"}"#,
             r#"{"op":"put","bucket":"b","value":"v","if_version":1,"if_absent":true}"#,
             r#"{"op":"increment","bucket":"b","value":"1"}"#,
-            r#"{"op":"delete","bucket":"b"}"#,
             r#"{"op":"delete","bucket":"b","blind":true,"value":"v"}"#,
         ] {
             assert_eq!(parse(bad).unwrap_err(), ErrorCode::InvalidArgument, "{bad}");

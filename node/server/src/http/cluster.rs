@@ -12,12 +12,12 @@ use quorate_wire::{
     BucketInfo, BucketRequest, ExplainRequest, MaintenanceReply, MaintenanceRequest, RingRequest,
 };
 use schemars::JsonSchema;
-use serde::Serialize;
+use serde::{Deserialize, Serialize, de::IgnoredAny};
 use serde_json::Value;
 
 use super::{
     refusal::HttpError,
-    target::KeyPath,
+    target::{KeyPath, query},
     web::{Web, WebState},
 };
 use crate::view::{
@@ -123,8 +123,19 @@ pub(super) async fn buckets(State(web): WebState, headers: HeaderMap) -> JsonRes
     Ok(Json(view::json(BucketsView { buckets })))
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ExplainQuery {
+    /// The item's sort key, in a sorted bucket.
+    // `KeyPath` parses it, because it need not be UTF-8.
+    #[schemars(with = "String")]
+    #[serde(default, rename = "sort")]
+    _sort: IgnoredAny,
+}
+
 /// `/v1/explain/BUCKET/KEY`: the output of `explain`.
 pub(super) async fn explain(State(web): WebState, request: Request) -> JsonResult {
+    query::<ExplainQuery>(request.uri())?;
     let target = KeyPath::of(request.uri(), "/v1/explain/")?;
     let key = target.name()?;
     let explain = quorate_wire::Request::Explain(ExplainRequest {

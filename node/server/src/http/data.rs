@@ -13,8 +13,7 @@ use bytes::Bytes;
 use quorate_client::{Context, Cursor, TextError};
 use quorate_core::message::Principal;
 use quorate_wire::{
-    ContentType, ErrorBody, ErrorCode, GetReply, GetRequest, KeysReply, KeysRequest, Version,
-    Watched,
+    ContentType, ErrorBody, ErrorCode, GetRequest, KeysReply, KeysRequest, Version, Watched,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize, de::IgnoredAny};
@@ -44,7 +43,7 @@ const BYTES: &str = "application/octet-stream";
 /// The size of a page, unless the request has a `limit`.
 pub(super) const PAGE_LIMIT: u32 = 100;
 
-#[derive(Default, Deserialize, JsonSchema)]
+#[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct GetQuery {
     /// The item's sort key, in a sorted bucket.
@@ -147,21 +146,6 @@ fn request_of(
         timeout_ms: timeout_ms(query.timeout.as_deref())?,
         background: false,
     })
-}
-
-/// Reads a key before a delete that has no causal context, to find the versions to delete.
-pub(super) async fn seen(
-    web: &Web,
-    principal: &Principal,
-    target: &KeyPath,
-    sites: Option<quorate_wire::Sites>,
-) -> Result<GetReply, HttpError> {
-    let request = request_of(target, &GetQuery::default(), Vec::new())?;
-    let request = quorate_wire::Request::Get(GetRequest { sites, ..request });
-    let quorate_wire::Response::Got(reply) = web.ask(request, principal).await? else {
-        return Err(HttpError::odd());
-    };
-    Ok(reply)
 }
 
 fn type_of(version: &Version) -> &str {

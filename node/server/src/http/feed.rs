@@ -24,6 +24,7 @@ use super::{
     query::parsed,
     refusal::HttpError,
     target::{KeyPath, query, timeout_ms, wait_of},
+    unused,
     web::{Web, WebState},
 };
 use crate::view::{self, data::ItemView};
@@ -89,6 +90,10 @@ pub(super) async fn follow(
             .map(|token| (header::AUTHORIZATION, token)),
     );
     web.principal(&headers)?;
+    unused::refuse(
+        "a page of a feed",
+        &[("token", !is_stream && given.token.is_some())],
+    )?;
     let target = KeyPath::of(request.uri(), "/feed/")?;
     if target.key.is_some() || !matches!(&given.from[..], "" | "now") {
         return Err(HttpError::bad(

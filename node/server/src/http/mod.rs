@@ -28,6 +28,7 @@ mod server;
 mod size;
 mod stall;
 mod target;
+mod unused;
 mod web;
 mod write;
 
@@ -73,13 +74,10 @@ fn router(web: Arc<Web>) -> Router {
         .route("/health/ready", get(ready))
         .route("/health/quorum", get(quorum))
         .route("/metrics", get(metrics))
-        .route("/openapi.json", get(openapi::document));
+        .route("/openapi.json", get(openapi::document))
+        .route_layer(middleware::map_request(unused::parameters))
+        .route_layer(middleware::map_request(unused::body));
     page::routes(Router::new())
-        .route("/kv/_batch", post(batch::run).fallback(kv))
-        .route("/kv/{*path}", axum::routing::any(kv))
-        .route("/items/{*path}", get(query::items))
-        .route("/index/{*path}", get(query::find))
-        .route("/feed/{*path}", get(feed::follow))
         .route("/v1/status", get(cluster::status))
         .route("/v1/ring", get(cluster::ring))
         .route("/v1/plan", get(cluster::plan))
@@ -101,9 +99,17 @@ fn router(web: Arc<Web>) -> Router {
         )
         .route("/v1/buckets/{bucket}/size", get(size::measure))
         .route("/v1/load", get(load::recent))
-        .route("/v1/explain/{*path}", get(cluster::explain))
         .route("/v1/events", get(events::recent))
         .route("/events", get(events::stream))
+        .route_layer(middleware::map_request(unused::parameters))
+        // The handlers below check their own parameters.
+        .route("/kv/_batch", post(batch::run).fallback(kv))
+        .route("/kv/{*path}", axum::routing::any(kv))
+        .route("/items/{*path}", get(query::items))
+        .route("/index/{*path}", get(query::find))
+        .route("/feed/{*path}", get(feed::follow))
+        .route("/v1/explain/{*path}", get(cluster::explain))
+        .route_layer(middleware::map_request(unused::body))
         .fallback(nothing)
         .layer(DefaultBodyLimit::disable())
         .layer(middleware::from_fn_with_state(web.clone(), guard))

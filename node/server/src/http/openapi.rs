@@ -14,7 +14,7 @@ use super::{
     METRICS_TYPE,
     batch::BatchBody,
     buckets::IndexBody,
-    cluster::{RingBody, StatusBody, TransfersBody},
+    cluster::{ExplainQuery, RingBody, StatusBody, TransfersBody},
     data::{GetQuery, KeysPage, KeysQuery},
     feed::{FeedParameters, FeedView},
     query::{PageView, Parameters},
@@ -106,14 +106,15 @@ fn keys(api: &mut Api) {
             json!({ "anyOf": [read, error] }),
         )
         .json::<ReadView<'_>>(412, "The key has siblings, and one value was expected");
-    for (method, id, summary) in [
-        ("put", "put", "Writes a value"),
-        ("post", "update", "Applies `op` to a value"),
-        ("delete", "delete", "Deletes a key"),
+    for (method, id, summary, unused) in [
+        ("put", "put", "Writes a value", &["blind", "by", "op"][..]),
+        ("post", "update", "Applies `op` to a value", &["blind"]),
+        ("delete", "delete", "Deletes a key", &["by", "op", "ttl"]),
     ] {
         let write = api
             .add(method, KEY, id, summary)
             .query::<WriteQuery>()
+            .without(unused)
             .header(
                 "X-Quorate-Context",
                 "The write replaces the values that this context has seen",
@@ -177,6 +178,7 @@ fn pages(api: &mut Api) {
         "Finds keys in an index",
     )
     .query::<Parameters>()
+    .without(&["wait"])
     .json::<PageView<'_>>(200, "A page");
     api.add(
         "get",
@@ -277,6 +279,7 @@ fn cluster(api: &mut Api) {
         "explain",
         "Shows what each replica of a key holds",
     )
+    .query::<ExplainQuery>()
     .json::<ExplainView<'_>>(200, "As `quorate explain`");
     let events = object(
         "events",
@@ -305,7 +308,7 @@ fn cluster(api: &mut Api) {
     ] {
         let open = api.add("get", path, id, summary);
         (open.json["security"], open.json["responses"]) = (json!([]), json!({}));
-        let open = open.answer(200, summary, kind, json!({}));
+        let open = open.answer(200, summary, kind, json!({})).errors(&[400]);
         if matches!(id, "ready" | "quorum") {
             open.answer(503, "It does not", TEXT, json!({}));
         }
@@ -372,6 +375,14 @@ impl Operation<'_> {
                 words.retain(|word| !word.is_null());
             }
             self.parameter(json!({ "name": name, "in": "query", "schema": schema }));
+        }
+        self
+    }
+
+    /// Removes the parameters that this operation refuses.
+    fn without(self, names: &[&str]) -> Self {
+        if let Some(all) = self.json["parameters"].as_array_mut() {
+            all.retain(|parameter| names.iter().all(|name| parameter["name"] != *name));
         }
         self
     }

@@ -18,6 +18,7 @@ use super::{
     headers::{known_tag, set},
     refusal::HttpError,
     target::{KeyPath, parameter, query, timeout_ms, wait_of},
+    unused,
     web::{Web, WebState},
 };
 use crate::view::{self, data::ItemView};
@@ -110,6 +111,10 @@ async fn page(
         timeout_ms: timeout_ms(given.timeout.as_deref())?,
     };
     let (headers, is_of_items) = (request.headers(), matches!(source, Source::Items(_)));
+    unused::refuse(
+        "an index",
+        &[("wait", !is_of_items && !given.wait.is_empty())],
+    )?;
     let answer = match (known_tag(headers)?.filter(|_| is_of_items), &given.wait[..]) {
         (None, "") => {
             web.ask(quorate_wire::Request::Query(query), &principal)

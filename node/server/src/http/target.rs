@@ -75,7 +75,10 @@ pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
     let query = axum::extract::Query::<T>::try_from_uri(uri);
     match query {
         Ok(query) => Ok(query.0),
-        Err(error) => Err(HttpError::bad(error.body_text())),
+        Err(error) => Err(HttpError::bad(format!(
+            "{}; nothing was applied",
+            error.body_text()
+        ))),
     }
 }
 
@@ -106,7 +109,11 @@ pub(super) fn bytes_of(uri: &Uri, name: &str) -> Result<Bytes, HttpError> {
 /// As [`bytes_of`], but `None` if the parameter is missing.
 pub(super) fn parameter(uri: &Uri, name: &str) -> Result<Option<Bytes>, HttpError> {
     let mut pairs = uri.query().unwrap_or_default().split('&');
-    let value = pairs.find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    let value = pairs.find_map(|pair| {
+        // Every spelling that `query` accepts must be found here, or the parameter would be ignored.
+        let (given, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (decode(given)? == name.as_bytes()).then_some(value)
+    });
     let bytes = |text: &str| decode(&text.replace('+', " ")).ok_or_else(|| HttpError::bad(BROKEN));
     Ok(value.map(bytes).transpose()?.map(Bytes::from))
 }

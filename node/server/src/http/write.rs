@@ -16,16 +16,21 @@ use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use quorate_client::{Context, OpId};
 use quorate_core::message::Principal;
-use quorate_wire::{Condition, ErrorBody, ErrorCode, Limit, Name, Update, WriteRequest, frame};
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, GetRequest, Limit, Name, Update, WriteRequest, frame,
+};
 use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
-use tokio::{task::yield_now, time::timeout};
+use tokio::{
+    task::yield_now,
+    time::{Instant, timeout},
+};
 
 use super::{
-    data::seen,
     headers::{CONTEXT, OP_ID, RESENT, set, set_context, set_siblings, set_version, untagged},
     refusal::HttpError,
     target::{KeyPath, query, sites_of, timeout_ms},
+    unused,
     web::{Web, answered},
 };
 use crate::{
@@ -64,7 +69,7 @@ pub(super) struct WriteQuery {
     ttl: Option<String>,
     /// How long the request may take, such as `250ms`; `5s` by default.
     timeout: Option<String>,
-    /// True if a delete without a context must not read the key first.
+    /// True if a delete without a context must not read the key first. Only in modes `lww` and `strong`.
     #[serde(default)]
     blind: bool,
     op: Option<UpdateName>,
@@ -91,16 +96,18 @@ pub(super) async fn put(
     request: Request,
 ) -> Result<Response, HttpError> {
     let query: WriteQuery = query(request.uri())?;
-    if query.blind {
-        return Err(HttpError::bad("a put without a context is blind anyway"));
-    }
+    let increments = matches!(query.op, Some(UpdateName::Increment));
+    unused::refuse(
+        "this write",
+        &[
+            ("blind", query.blind),
+            ("by", query.by.is_some() && !increments),
+        ],
+    )?;
     if query.op.is_some() && request.method() != Method::POST {
         return Err(HttpError::bad(
             "op needs POST: a repeated PUT must not change anything",
         ));
-    }
-    if query.by.is_some() && !matches!(query.op, Some(UpdateName::Increment)) {
-        return Err(HttpError::bad("by is what op=increment adds"));
     }
     let mut write = prepare(&target, &query, request.headers())?;
     if query.op.is_none() {
@@ -112,6 +119,15 @@ pub(super) async fn put(
     }
     // `_held` keeps the body's share of the memory budget reserved until the node has answered.
     let (body, _held) = receive(web, request).await?;
+    let has_body = [("body", !body.is_empty())];
+    match query.op {
+        Some(UpdateName::Increment) => unused::refuse("an increment adds `by`, and", &has_body)?,
+        Some(UpdateName::Add) => {
+            unused::refuse("an add names its member in `sort`, and", &has_body)?
+        }
+        Some(UpdateName::Renew) => unused::refuse("a renewal", &has_body)?,
+        Some(UpdateName::Append) | None => {}
+    }
     (write.update, write.value) = match query.op {
         None => (Update::Set, Some(body)),
         Some(UpdateName::Add) => (Update::Add, Some(body)),
@@ -132,29 +148,67 @@ pub(super) async fn delete(
     request: Request,
 ) -> Result<Response, HttpError> {
     let query: WriteQuery = query(request.uri())?;
-    if query.ttl.is_some() || query.op.is_some() || query.by.is_some() {
-        return Err(HttpError::bad("a delete has no ttl, op or by"));
-    }
-    let mut write = prepare(&target, &query, request.headers())?;
-    if write.context.is_none()
-        && !query.blind
-        && write.condition == Condition::None
-        && write.if_version.is_none()
-    {
-        let seen = seen(web, principal, &target, write.sites).await?;
-        // Only keys of strong buckets have a `version`, and deleting them needs no causal context.
-        // Any other delete uses the context of this read.
-        if seen.version.is_none() {
-            if write.retry {
-                return Err(HttpError::bad(
-                    "a delete with an operation id needs a context, or blind=true: if it is \
-                     repeated, it could delete a newer value",
-                ));
-            }
-            write.context = seen.context;
-        }
-    }
+    let given = [
+        ("ttl", query.ttl.is_some()),
+        ("op", query.op.is_some()),
+        ("by", query.by.is_some()),
+    ];
+    unused::refuse("a delete", &given)?;
+    let headers = request.headers();
+    let mut write = prepare(&target, &query, headers)?;
+    complete_delete(web, principal, &mut write, headers.contains_key(CONTEXT)).await?;
     send(web, principal, quorate_wire::Request::Delete, write).await
+}
+
+/// Reads the key of a delete that does not say what to remove, and gives it the context of that read. The
+/// time of the read is deducted from the delete's timeout. After an error, nothing was applied.
+///
+/// `has_context` is also true for the empty context, of a read that found no key.
+pub(super) async fn complete_delete(
+    web: &Web,
+    principal: &Principal,
+    delete: &mut WriteRequest,
+    has_context: bool,
+) -> Result<(), ErrorBody> {
+    if has_context || delete.condition != Condition::None || delete.if_version.is_some() {
+        return unused::refuse(
+            "a delete with a context or condition",
+            &[("blind", delete.blind)],
+        );
+    }
+    if delete.blind {
+        return Ok(());
+    }
+    let get = quorate_wire::Request::Get(GetRequest {
+        bucket: delete.bucket.clone(),
+        key: delete.key.clone(),
+        sort: delete.sort.clone(),
+        sites: delete.sites,
+        timeout_ms: delete.timeout_ms,
+        ..GetRequest::default()
+    });
+    let began = Instant::now();
+    let seen = match web.host.ask_paced(get, principal).await {
+        Ok(quorate_wire::Response::Got(seen)) => seen,
+        Ok(quorate_wire::Response::Error(error)) => return Err(error),
+        Ok(_) | Err(_) => {
+            let message = "the node stopped before it had read the key; nothing was applied";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+    };
+    let took_ms = u32::try_from(began.elapsed().as_millis()).unwrap_or(u32::MAX);
+    delete.timeout_ms = delete.timeout_ms.saturating_sub(took_ms).max(1);
+    // Only strong keys have a `version`. A context would be a condition there.
+    if seen.version.is_some() {
+        return Ok(());
+    }
+    if !delete.op_id.is_empty() {
+        let message = "a delete with an operation id needs a context, or its repetition could delete a \
+                       newer value; nothing was applied. Read the key, and give every attempt that context";
+        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+    }
+    delete.context = seen.context;
+    Ok(())
 }
 
 fn prepare(
@@ -177,6 +231,7 @@ fn prepare(
         key,
         sort,
         context,
+        blind: query.blind,
         w: query.w,
         pw: query.pw,
         sites: sites_of(query.sites.as_deref())?,

@@ -57,7 +57,7 @@ pub(crate) enum DataCommand {
     Get(GetArgs),
     /// Delete a key.
     #[command(aliases = ["del", "rm"])]
-    #[command(after_help = examples(&["delete default cart", "delete default cart --blind"]))]
+    #[command(after_help = examples(&["delete default cart", "delete locks nightly --blind"]))]
     Delete(DeleteArgs),
     /// Give a value a new time to live.
     #[command(after_help = examples(&["renew default cart --ttl 30m"]))]
@@ -250,7 +250,7 @@ pub(crate) struct DeleteArgs {
     encoding: Encoding,
     #[command(flatten)]
     options: WriteOptions,
-    /// Write a tombstone without reading; existing values stay as siblings.
+    /// Delete without reading first; only in buckets of mode lww or strong.
     #[arg(long, conflicts_with_all = ["context", "if_match"])]
     blind: bool,
 }
@@ -463,13 +463,14 @@ impl WriteOptions {
             })
         })?;
         let told = self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
-        if !told && !blind {
+        if blind {
+            delete = delete.blind();
+        } else if !told {
             let read = client.get(bucket, &key.key).sort(&key.sort).send().await?;
             let is_strong = read.version.is_some();
             if !is_strong && self.op_id.is_some() {
                 let message = "a delete with an operation id may have been applied before, and \
-                    could now delete a newer value. Add the --context of the first attempt, or \
-                    --blind";
+                    could now delete a newer value. Add the --context of the first attempt";
                 return Err(Failure::new(ErrorCode::InvalidArgument, message));
             }
             if let Some(context) = read.context.filter(|_| !is_strong) {

@@ -1,0 +1,49 @@
+//! Refuses input that a request does not use. Ignoring it would do something else than the client has meant.
+
+use std::time::Duration;
+
+use axum::{
+    body::{Body, to_bytes},
+    extract::Request,
+    http::Method,
+};
+use quorate_wire::{ErrorBody, ErrorCode};
+use serde::Deserialize;
+use tokio::time::timeout;
+
+use super::{refusal::HttpError, target::query};
+
+/// How long a chunked body may take to turn out empty. It is short, because no token has been checked yet.
+const EMPTY_BODY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Refuses the first input that is marked as unused. `operation` begins the message.
+pub(super) fn refuse(operation: &str, inputs: &[(&str, bool)]) -> Result<(), ErrorBody> {
+    let Some((name, _)) = inputs.iter().find(|(_, is_unused)| *is_unused) else {
+        return Ok(());
+    };
+    let message = format!("{operation} takes no `{name}`; nothing was applied");
+    Err(ErrorBody::new(ErrorCode::InvalidArgument, message))
+}
+
+/// Refuses every query parameter.
+pub(super) async fn parameters(request: Request) -> Result<Request, HttpError> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields)]
+    struct NoParameters {}
+
+    query::<NoParameters>(request.uri())?;
+    Ok(request)
+}
+
+/// Refuses the body of a `GET`, `HEAD` or `DELETE`.
+pub(super) async fn body(mut request: Request) -> Result<Request, HttpError> {
+    if matches!(
+        *request.method(),
+        Method::GET | Method::HEAD | Method::DELETE
+    ) {
+        let body: Body = std::mem::take(request.body_mut());
+        let read = timeout(EMPTY_BODY_TIMEOUT, to_bytes(body, 0)).await;
+        refuse("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
+    }
+    Ok(request)
+}

@@ -1,0 +1,59 @@
+//! A delete without a context means the same alone, in a batch and on the command line.
+
+use quorate_harness::{Dev, words};
+use serde_json::json;
+
+use super::ask::HttpClient;
+
+#[test]
+fn a_delete_without_a_context_removes_the_value_or_is_refused() {
+    let dev = Dev::of(1);
+    let web = HttpClient::of(&dev, 1);
+    for mode in ["siblings", "lww", "counter", "strong"] {
+        dev.insist(&words(&format!("bucket create {mode} --mode {mode}")));
+        let path = format!("/kv/{mode}/k");
+        let write = || {
+            let verb = if mode == "counter" {
+                "increment"
+            } else {
+                "put"
+            };
+            dev.insist(&[verb, mode, "k", "1"]);
+        };
+        let is_gone = || web.get(&path, &[]).status == 404;
+        for blind in [false, true] {
+            let single = || web.delete(&format!("{path}?blind={blind}"), &[]).json();
+            let batch = || {
+                web.in_batch(&json!({ "op": "delete", "bucket": mode, "key": "k", "blind": blind }))
+            };
+            let flag = if blind { " --blind" } else { "" };
+            let command = || dev.run(&words(&format!("delete {mode} k{flag}"))).json;
+            for delete in [&single as &dyn Fn() -> _, &batch, &command] {
+                write();
+                let error = delete()["error"].take();
+                if blind && matches!(mode, "siblings" | "counter") {
+                    assert!(
+                        error.to_string().contains("blind") && !is_gone(),
+                        "{mode}: {error}"
+                    );
+                } else {
+                    assert!(error.is_null() && is_gone(), "{mode}: {error}");
+                }
+            }
+        }
+    }
+
+    // A repetition must not read again. The context of a read that found nothing covers no later value.
+    web.put("/kv/default/k", b"later", &[]);
+    let mut delete =
+        json!({ "op": "delete", "bucket": "default", "key": "k", "op_id": "07".repeat(16) });
+    assert_eq!(web.in_batch(&delete)["status"], 400);
+    delete["context"] = json!("");
+    assert_eq!(web.in_batch(&delete)["status"], 200);
+    assert_eq!(
+        web.delete("/kv/default/k", &[("X-Quorate-Context", "")])
+            .status,
+        200
+    );
+    assert_eq!(web.get("/kv/default/k", &[]).body, b"later");
+}

@@ -1,0 +1,133 @@
+//! Input that a request does not use is refused by name, and nothing is applied.
+
+use quorate_harness::{Dev, words};
+use serde_json::{Value, json};
+
+use super::ask::HttpClient;
+
+#[track_caller]
+fn assert_refused(answer: &Value, name: &str, case: &str) {
+    assert_eq!(
+        answer["error"]["code"], "invalid_argument",
+        "{case}: {answer}"
+    );
+    assert!(
+        answer.to_string().contains(&format!("`{name}`")),
+        "{case}: {answer}"
+    );
+}
+
+/// The routes come from the node's own description, so a new one is tested too.
+fn on_every_route(web: &HttpClient) {
+    let document = web.get("/openapi.json", &[]).json();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        let path = path.replace(['{', '}'], "");
+        for (method, operation) in methods.as_object().unwrap() {
+            let method = method.to_uppercase();
+            let case = format!("{method} {path}");
+            let answer = web.ask(&method, &format!("{path}?dry_run=true"), &[], b"");
+            assert_refused(&answer.json(), "dry_run", &case);
+            let with_body = || web.ask(&method, &path, &[], br#"{"dry_run": true}"#).json();
+            if operation["requestBody"].is_null() {
+                assert_refused(&with_body(), "body", &case);
+            } else if operation["requestBody"]["content"]["application/json"].is_object() {
+                assert_refused(&with_body(), "dry_run", &case);
+            }
+        }
+    }
+}
+
+fn in_single_requests(web: &HttpClient) {
+    for (method, path, name) in [
+        ("POST", "/kv/bucket/key?op=increment", "body"),
+        ("POST", "/kv/bucket/key?op=add", "body"),
+        ("POST", "/kv/bucket/key?op=renew&ttl=1h", "body"),
+        ("POST", "/kv/bucket/key?op=append&by=2", "by"),
+        ("PUT", "/kv/bucket/key?blind=true", "blind"),
+        ("DELETE", "/kv/bucket/key?ttl=1h", "ttl"),
+        ("DELETE", "/kv/bucket/key?op=add", "op"),
+        ("DELETE", "/kv/bucket/key?blind=true&if_version=1", "blind"),
+        ("GET", "/index/bucket/index?wait=1s", "wait"),
+        ("GET", "/feed/bucket?token=a", "token"),
+    ] {
+        let body = if name == "body" { "50" } else { "" };
+        assert_refused(
+            &web.ask(method, path, &[], body.as_bytes()).json(),
+            name,
+            path,
+        );
+    }
+    let chunked = |method, chunks| {
+        let head = web.head(
+            method,
+            "/kv/bucket/key",
+            &[("Transfer-Encoding", "chunked")],
+            None,
+        );
+        web.raw(format!("{head}{chunks}0\r\n\r\n").as_bytes())
+    };
+    assert_refused(&chunked("DELETE", "1\r\na\r\n").json(), "body", "chunked");
+    assert_eq!(chunked("GET", "").status, 200);
+    // An escaped name is the same parameter, so this deletes another item.
+    assert_eq!(
+        web.delete("/kv/bucket/key?%73ort=a", &[]).json()["sort"],
+        "a"
+    );
+}
+
+fn in_batches(web: &HttpClient) {
+    let fields = json!({
+        "value": "1", "value_base64": "MQ==", "content_type": "a/b", "by": 1, "blind": true, "ttl": "1h",
+        "r": 1, "pr": 1, "w": 1, "pw": 1, "sloppy": false, "context": "AA", "if_match": "AA",
+        "if_version": 1, "if_absent": true, "op_id": "07", "retry": true,
+    });
+    for (op, names) in [
+        (
+            "get",
+            "value value_base64 content_type by blind ttl w pw sloppy",
+        ),
+        ("get", "context if_match if_version if_absent op_id retry"),
+        ("put", "by blind r pr"),
+        ("delete", "value value_base64 content_type by ttl r pr"),
+        ("increment", "value value_base64 content_type blind r pr"),
+        ("append", "content_type by blind r pr"),
+        ("add", "value value_base64 content_type by blind r pr"),
+        ("renew", "value value_base64 content_type by blind r pr"),
+    ] {
+        for name in words(names) {
+            let operation =
+                json!({ "op": op, "bucket": "bucket", "key": "key", name: fields[name] });
+            assert_refused(&web.in_batch(&operation), name, op);
+        }
+    }
+    let delete = json!({ "op": "delete", "bucket": "bucket", "key": "key" });
+    let batch = json!({ "operations": [delete, { "amount": 1 }] }).to_string();
+    assert_refused(
+        &web.post("/kv/_batch", batch.as_bytes()).json(),
+        "amount",
+        "batch",
+    );
+}
+
+#[test]
+fn unknown_and_unused_input_is_refused_by_name() {
+    let dev = Dev::of(1);
+    let web = HttpClient::of(&dev, 1);
+    dev.insist(&words("bucket create bucket --mode strong --sorted"));
+    dev.insist(&words("index create bucket index /name"));
+    dev.insist(&words("put bucket key 1"));
+    let state = || {
+        let key = web
+            .get("/kv/bucket/key", &[("Accept", "application/json")])
+            .json();
+        (
+            key["version"].clone(),
+            web.get("/v1/buckets/bucket", &[]).json(),
+        )
+    };
+    let before = state();
+    on_every_route(&web);
+    in_single_requests(&web);
+    in_batches(&web);
+    assert_eq!(state(), before);
+}
