@@ -133,6 +133,7 @@ fn nothing_that_was_saved_of_a_dropped_bucket_matches_its_successor() {
             bucket: BUCKET.to_owned(),
             cursor,
             limit: 1,
+            timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         })
     };

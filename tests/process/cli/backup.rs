@@ -75,7 +75,8 @@ fn a_backup_of_0_2_0_is_restored_with_all_modes_and_its_index() {
     let lock = r#"{"key":"report","siblings":[{"value":"anna","expires_at_ms":4952167503201}]}"#;
     assert_eq!(export(&dev, "locks"), [lock]);
     assert!(dev.ok(&words("get locks report")).json["version"].as_u64() > Some(1 << 50));
-    assert_eq!(dev.ok(&words("get hits home")).values(), ["7"]);
+    let count = r#"{"key":"home","siblings":[{"value":"7","expires_at_ms":4952167503499}]}"#;
+    assert_eq!(export(&dev, "hits"), [count]);
     let show = |name| dev.ok(&["bucket", "show", name]).json;
     assert_eq!(show("pages")["mode"], "lww");
     assert_eq!(show("hits")["mode"], "counter");

@@ -139,7 +139,7 @@ struct Database {
 }
 
 impl Database {
-    /// Runs the commands one by one, and as a pipeline on other keys. Returns the replies, which must be equal.
+    /// Runs the commands one by one, and as a pipeline on other keys. Both must give the same replies.
     fn both_ways(&mut self, commands: &str) -> Vec<String> {
         let single = self.run(commands, 1);
         assert_eq!(

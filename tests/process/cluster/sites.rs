@@ -60,7 +60,6 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
         "sets --sorted",
         "last --mode lww",
         "fed --feed 1h",
-        "redis-1 --mode strong",
     ] {
         dev.ok(&words(&format!("bucket create {bucket} --timeout 1m")));
     }
@@ -75,6 +74,7 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
         (&json!(["n4", "n5", "n6"]), &json!(false))
     );
 
+    dev.ok(&words("bucket create redis-1 --mode strong --timeout 1m"));
     dev.ok(&words("dev cut --site us"));
     for number in [1, 2, 4, 5] {
         dev.node("kill", number);

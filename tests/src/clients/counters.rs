@@ -9,11 +9,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use quorate_core::storage::{RecordKey, Table, format};
 use quorate_ring::Token;
-use quorate_wire::{ErrorCode, GetReply, GetRequest, Request, Response, Update, WriteRequest};
+use quorate_wire::{
+    ErrorCode, GetReply, GetRequest, Limit, Request, Response, Update, WriteRequest,
+};
 
 use self::members::{Look, Members, SET_KEY};
 use crate::{
-    clients::workload::{Call, Heard},
+    clients::{
+        callers::{CallerId, Callers},
+        workload::{Call, Heard},
+    },
     faults::nemesis::Fault,
     options::Options,
     oracle::{
@@ -23,7 +28,6 @@ use crate::{
     },
     world::{
         Event, World,
-        clock::unix_ms,
         layout::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
         rng::{Rng, nanos},
     },
@@ -37,8 +41,8 @@ const IN_USE: usize = 3;
 /// A counter is in use for this many increments. The rest come one by one, after deletes and expiries.
 const BUSY_INCREMENTS: usize = 22;
 const ATTEMPTS_MAX: u32 = 4;
-/// The upper 64 bits of the operation ids.
-const ID_TAG: u128 = 0x436f_756e_7465_7221 << 64;
+/// The operations take turns among this many clients.
+const CLIENTS: usize = 6;
 
 /// What an operation does, and to which counter or member.
 #[derive(Clone, Debug)]
@@ -58,6 +62,8 @@ enum Deed {
 struct Operation {
     deed: Deed,
     request: Request,
+    /// The id of a write, from its first attempt on.
+    id: Option<CallerId>,
     began: u64,
     attempts: u32,
     is_answered: bool,
@@ -67,7 +73,10 @@ struct Operation {
 #[derive(Debug)]
 pub(crate) struct CounterClients {
     rng: Rng,
+    callers: Callers,
     operations: Vec<Operation>,
+    /// The numbers of the writes by their ids.
+    named: BTreeMap<u128, usize>,
     counters: Vec<Vec<Increment>>,
     in_use: [usize; IN_USE],
     pub(crate) members: Members,
@@ -103,7 +112,9 @@ impl CounterClients {
     pub(crate) fn new(options: &Options) -> Self {
         Self {
             rng: Rng::new(options.seed, 0xc0c1),
+            callers: Callers::new(options, 0xc0c9),
             operations: Vec::new(),
+            named: BTreeMap::new(),
             counters: vec![Vec::new(); IN_USE],
             in_use: std::array::from_fn(|at| at),
             members: <_>::default(),
@@ -136,8 +147,7 @@ impl CounterClients {
     }
 
     fn operation(&self, op_id: u128) -> Option<&Operation> {
-        self.operations
-            .get(usize::try_from(op_id.checked_sub(ID_TAG)?).ok()?)
+        self.operations.get(*self.named.get(&op_id)?)
     }
 
     /// Returns the increment with this operation id, and when it was first sent.
@@ -155,6 +165,7 @@ impl CounterClients {
         let age = self.age;
         if let Some((increment, began)) = self.increment(op_id) {
             increment.copies += 1;
+            increment.began = began;
             increment.is_late |= began + age / 10 * 9 <= now;
         }
     }
@@ -264,10 +275,6 @@ impl World {
             bucket,
             key,
             sort,
-            op_id: Bytes::copy_from_slice(
-                &(ID_TAG + self.counters.operations.len() as u128).to_be_bytes(),
-            ),
-            issued_ms: unix_ms(self.now).saturating_add_signed(self.options.wall_shift_ms),
             timeout_ms: self.client_timeout_ms(),
             ..WriteRequest::default()
         }
@@ -279,6 +286,7 @@ impl World {
             deed,
             request,
             began,
+            id: None,
             attempts: 0,
             is_answered: false,
         });
@@ -290,16 +298,23 @@ impl World {
         let (clients, budget) = (&mut self.counters, nanos(self.options.workload.timeout));
         let operation = &mut clients.operations[op];
         if let Request::Put(write) | Request::Delete(write) = &mut operation.request {
-            (write.retry, write.resent) = (operation.attempts > 0, operation.attempts > 0);
+            let begin = || {
+                clients
+                    .callers
+                    .begin(op % CLIENTS, self.now, self.options.wall_shift_ms)
+            };
+            let id = *operation.id.get_or_insert_with(begin);
+            id.mark(write, operation.attempts > 0);
+            clients.named.insert(id.id, op);
+            clients.members.named(&operation.deed, &write.op_id);
         }
         operation.attempts += 1;
         if let Deed::Increment(counter, k) = operation.deed {
             clients.counters[counter][k].open += 1;
         }
-        let (client, node) = (
-            self.options.workload.clients,
-            clients.rng.index(self.processes.len()),
-        );
+        let client = self.options.workload.clients;
+        let node = clients.rng.index(self.processes.len());
+        let node = clients.callers.node(op % CLIENTS, node);
         let attempt = self.workload.attempt(
             client,
             node,
@@ -312,6 +327,7 @@ impl World {
 
     /// Lets a client repeat a write that has failed, and sometimes one that has not.
     pub(crate) fn count_heard(&mut self, op: usize, heard: &Heard) {
+        self.counters.callers.heard(op % CLIENTS, heard.response());
         let (operation, work) = (&self.counters.operations[op], &self.options.workload);
         let is_written = |response: &Response| matches!(response, Response::Written(_));
         let is_done = matches!(heard, Heard::Answer(response, _) if is_written(response));
@@ -326,6 +342,10 @@ impl World {
             })
         {
             self.count_attempt(op);
+        } else if let (1, Some(id), Some(response)) =
+            (operation.attempts, operation.id, heard.response())
+        {
+            self.counters.callers.end(id, response);
         }
     }
 
@@ -354,6 +374,8 @@ impl World {
             let request = &clients.operations[op].request;
             let renews = matches!(request, Request::Put(put) if put.update == Update::Renew);
             let is_expected = matches!(error.code.exit_code(), 4 | 5)
+                // `check_date` has judged this refusal.
+                || error.limit == Some(Limit::FutureDate)
                 || renews && matches!(error.code, ErrorCode::NotFound | ErrorCode::TooManySiblings)
                 || matches!(deed, Deed::Reset(..)) && error.code == ErrorCode::Conflict;
             return is_expected.then_some(()).ok_or_else(|| {

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_core::versions::counter::End;
 
-use super::{Broken, Ruling, excuse_if};
+use super::{Broken, Ruling, excuse_if, retries::RECOGNISED};
 
 const PROMISE: &str = "counter (P1, P4, P6)";
 /// A key takes this many increments, so that its value fits into 64 bits.
@@ -24,6 +24,8 @@ const SKEW_MS: u64 = 2_000;
 pub struct Increment {
     /// Attempts that are not known to have been refused.
     pub open: u32,
+    /// When it was first sent.
+    pub began: u64,
     /// How often nodes have applied it.
     pub copies: u32,
     /// True if some coordinator has acknowledged it, even if the answer was lost.
@@ -149,7 +151,7 @@ impl Counted<'_> {
                     PROMISE,
                     "an attempt arrived after tombstone_age",
                 ) || excuse_if(
-                    self.forgets && known.is_acknowledged,
+                    self.forgets && known.is_acknowledged && known.began + RECOGNISED < self.at,
                     PROMISE,
                     "a share forgot an acknowledged increment",
                 )

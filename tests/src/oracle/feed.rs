@@ -141,7 +141,7 @@ impl World {
             let versions = stored
                 .get(name)
                 .into_iter()
-                .flat_map(quorate_core::versions::Container::siblings);
+                .flat_map(|state| state.shown_values(0));
             let wanted: Vec<&Bytes> = versions
                 .filter_map(|(_, version)| version.value.as_ref())
                 .collect();
@@ -153,7 +153,20 @@ impl World {
             let copied: Vec<&Bytes> = versions
                 .filter_map(|version| version.value.as_ref())
                 .collect();
-            (wanted != copied).then(|| {
+            let mut shown = stored
+                .get(name)
+                .into_iter()
+                .flat_map(|state| state.shown_values(0));
+            let misses_a_renewal = shown.any(|(_, held)| {
+                let mut copies = consumer
+                    .rows
+                    .get(name)
+                    .into_iter()
+                    .flat_map(|row| &row.versions);
+                held.renewed_at_ms > 0
+                    && copies.all(|copy| copy.expires_at_ms != held.expires_at_ms)
+            });
+            (wanted != copied || misses_a_renewal).then(|| {
                 format!(
                     "{name:?} is {:?}, and its copy {:?}",
                     stored.get(name),

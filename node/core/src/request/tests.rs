@@ -398,7 +398,7 @@ fn a_retry_asks_the_other_replicas_before_it_writes() {
 }
 
 #[test]
-fn a_retry_by_hand_is_as_old_as_its_id() {
+fn the_time_in_an_id_of_the_caller_does_not_date_its_version() {
     let mut fixture = Fixture::new(1);
     let now_ms = fixture.now.wall_ms;
     fixture.pass(60_000);
@@ -409,7 +409,10 @@ fn a_retry_by_hand_is_as_old_as_its_id() {
         write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         write.retry = true;
     });
-    assert_eq!(fixture.written(again).siblings[0].written_at_ms, now_ms);
+    assert_eq!(
+        fixture.written(again).siblings[0].written_at_ms,
+        now_ms + 60_000
+    );
 }
 
 #[test]

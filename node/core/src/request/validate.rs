@@ -245,7 +245,8 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
         Update::Set if !is_counter => Ok(Effect::Version),
         Update::Add if !is_counter => Ok(Effect::Member),
         _ if has_ttl && !creates => refuse(
-            "has counters, which take their ttl from the bucket; only an increment with if-absent can have its own",
+            "has counters, which take their ttl from the bucket; only an increment with if-absent can \
+             have its own",
         ),
         _ if request.condition == Condition::IfMatch => {
             refuse("has counters, which know no if-match")

@@ -2,7 +2,7 @@
 //!
 //! | part | content | merge |
 //! |---|---|---|
-//! | [`Share`] of an actor | its count of dots `n`, its total, its [`End`], its last increments | higher `n` |
+//! | [`Share`] of an actor | its count of dots `n`, total, [`End`] and last increments | higher `n` |
 //! | [`Mark`] of a share | the `n` and total that a delete saw | higher `n` |
 //! | [`Note`] of an operation | the dots under which it was applied | union |
 //! | [`Base`] | for each end, the sum of the shares and notes that were folded | higher round |

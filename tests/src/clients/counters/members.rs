@@ -62,6 +62,13 @@ impl Members {
         self.all.get_mut(number).filter(|_| key == SET_KEY)
     }
 
+    /// Notes the operation id of a write, if that is to a member.
+    pub(super) fn named(&mut self, deed: &Deed, op_id: &Bytes) {
+        if let Deed::Add(member, number) = *deed {
+            self.all[member].added[number].op_id = op_id.clone();
+        }
+    }
+
     /// Notes that a node has applied an operation to a record, which may be a member.
     pub(crate) fn minted(&mut self, key: &RecordKey, op_id: u128) {
         for added in self
@@ -135,7 +142,6 @@ impl World {
         };
         let members = &mut self.counters.members;
         members.all[member].added.push(Added {
-            op_id: write.op_id.clone(),
             began: self.now,
             left,
             ..Added::default()

@@ -140,7 +140,7 @@ impl World {
         else {
             return;
         };
-        let owners = self.owners_in(bucket, token);
+        let owners = self.owners_of_token(bucket, token);
         let healthy = self.healthy_around(node, &owners, since);
         let is_counter = bucket == COUNTER_BUCKET;
         let stores = |owner: &&usize| {
@@ -175,7 +175,7 @@ impl World {
         self.rule(Err(Broken::new(PROMISE, self.now, detail)));
     }
 
-    fn owners_in(&self, bucket: &str, token: Token) -> Vec<usize> {
+    fn owners_of_token(&self, bucket: &str, token: Token) -> Vec<usize> {
         let config = self.rings.newest();
         let catalogue = Catalogue::from_bytes(&config.buckets).expect("nodes have adopted it");
         let bucket = catalogue.find(bucket).expect("the run has the bucket");

@@ -249,11 +249,13 @@ fn id_of(time_ms: u64) -> Bytes {
 }
 
 #[test]
-fn a_named_write_asks_the_replicas_first_unless_its_id_is_new() {
+fn a_write_of_a_library_asks_the_replicas_first_if_it_is_late() {
     for (age_ms, copies) in [(0, 2), (200, 2), (300, 0), (60_000, 0)] {
         let mut fixture = Fixture::new(3);
-        let op_id = id_of(fixture.now.wall_ms - age_ms);
-        fixture.put("k", |write| (write.op_id, write.retry) = (op_id, true));
+        let id = quorate_wire::Writers::default().begin(fixture.now.wall_ms - age_ms, || 1);
+        fixture.put("k", |write| {
+            write.op_id = Bytes::copy_from_slice(&id.to_be_bytes())
+        });
         assert_eq!(fixture.copies().len(), copies, "{age_ms} ms");
     }
 }

@@ -17,11 +17,11 @@ use crate::{
     },
 };
 
-const GOLDEN: &str = include_str!("../../../../../tests/fixtures/format-v1/record.hex");
-const GOLDEN_LATEST: &str = include_str!("../../../../../tests/fixtures/format-v1/latest.hex");
-const GOLDEN_STRONG: &str = include_str!("../../../../../tests/fixtures/format-v1/strong.hex");
-const GOLDEN_DELTA: &str = include_str!("../../../../../tests/fixtures/format-v1/delta.hex");
-const GOLDEN_PIECES: &str = include_str!("../../../../../tests/fixtures/format-v1/pieces.hex");
+const GOLDEN: &str = include_str!("../../../../../tests/fixtures/formats/record.hex");
+const GOLDEN_LATEST: &str = include_str!("../../../../../tests/fixtures/formats/latest.hex");
+const GOLDEN_STRONG: &str = include_str!("../../../../../tests/fixtures/formats/strong.hex");
+const GOLDEN_DELTA: &str = include_str!("../../../../../tests/fixtures/formats/delta.hex");
+const GOLDEN_PIECES: &str = include_str!("../../../../../tests/fixtures/formats/pieces.hex");
 const BUCKET: u64 = 7;
 static KEY: RecordKey = RecordKey::new(0, BucketId(BUCKET), Bytes::from_static(b"key"));
 
@@ -129,14 +129,13 @@ fn sealed(flags: u8, body: &[u8]) -> Bytes {
 
 #[test]
 fn a_record_keeps_its_bytes_for_ever() {
-    for (record, golden) in [
-        (golden(), GOLDEN),
-        (golden_latest(), GOLDEN_LATEST),
-        (golden_strong(), GOLDEN_STRONG),
-        (golden_pieces(), GOLDEN_PIECES),
-    ] {
+    let records = [golden(), golden_latest(), golden_strong(), golden_pieces()];
+    assert_eq!(
+        records.each_ref().map(|record| hex(&encode(&KEY, record))),
+        [GOLDEN, GOLDEN_LATEST, GOLDEN_STRONG, GOLDEN_PIECES].map(str::trim_end)
+    );
+    for record in records {
         let bytes = encode(&KEY, &record);
-        assert_eq!(hex(&bytes), golden.trim_end());
         assert_eq!(decode(&KEY, &bytes), Ok(record));
     }
 }
@@ -228,7 +227,7 @@ fn other_shapes_of_the_same_content_are_refused() {
         assert_eq!(decode(&KEY, &sealed(0, &body)), malformed, "{why}");
     }
     assert!(decode(&KEY, &sealed(0, &clock(&[2, 5, 1, 1, 1]))).is_ok());
-    let one = [&[0, 0, 1, 9][..], &[3; 12], &[0]].concat();
+    let one = [&[0, 0, 1, 9][..], &[3; 16], &[0]].concat();
     assert!(decode(&KEY, &sealed(0, &one)).is_ok());
 }
 

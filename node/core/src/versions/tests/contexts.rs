@@ -38,7 +38,7 @@ fn a_context_keeps_its_bytes_while_its_format_is_1() {
     let held = sample::put(None, &mut sample::minter(1), 1, &[], Some("one"));
     let token = secret().seal(CLUSTER, &KEY, &held.context());
     let hex = token.iter().map(|byte| format!("{byte:02x}"));
-    let golden = include_str!("../../../../../tests/fixtures/format-v1/context.hex");
+    let golden = include_str!("../../../../../tests/fixtures/formats/context.hex");
     assert_eq!(hex.collect::<String>(), golden.trim_end());
 }
 

@@ -249,13 +249,15 @@ fn overwritten(times: u128, pause_ms: u64) -> Container {
 #[test]
 fn ids_are_kept_by_count_and_in_a_burst_for_a_while() {
     let slow = overwritten(200, 1_000);
+    // Each of these ids is a writer of its own, so the writer table has those of 30 more seconds.
     // Ids are forgotten at folds, so the tail since the last fold comes on top.
-    assert!((RECENT_MIN..RECENT_MIN + 32).contains(&slow.recent().count()));
+    assert!((RECENT_MIN + 30..RECENT_MIN + 30 + 64).contains(&slow.recent().count()));
     let burst = overwritten(200, 10);
     assert_eq!(burst.recent().count(), 199, "all within ten seconds");
-    let flood = overwritten(1_200, 1);
-    assert!((RECENT_MAX..RECENT_MAX + 128).contains(&flood.recent().count()));
-    assert!(flood.knows(op(1_198)).is_some());
+    let flood = overwritten(5_700, 1);
+    let most = RECENT_MAX + crate::versions::WRITERS_MAX;
+    assert!((most..most + 512).contains(&flood.recent().count()));
+    assert!(flood.knows(op(5_698)).is_some());
     assert!(burst.forgotten_ms() == 0 && flood.forgotten_ms() != 0);
 }
 
@@ -303,12 +305,11 @@ fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
 fn a_request_that_may_have_been_forgotten_is_not_applied_again() {
     let held = overwritten(200, 1_000);
     let mut old = write(5, Some("v"));
-    old.written_at_ms += 5_000;
-    old.repeated = true;
+    old.sent_ms = Some(old.written_at_ms + 5_000);
     let outcome = coordinate(Some(&held), &mut minter(2), old.clone());
     assert_eq!(outcome, Coordinated::TooOld);
     old.op = op(1_000);
-    old.written_at_ms += 190_000;
+    old.sent_ms = Some(old.written_at_ms + 190_000);
     let outcome = coordinate(Some(&held), &mut minter(2), old);
     assert!(
         matches!(outcome, Coordinated::Minted { .. }),

@@ -7,7 +7,7 @@ use quorate_wire::{ErrorCode, GetReply};
 
 use super::{ConflictPolicy, RecordResult, RecordWriter, amount, settled};
 use crate::cli::{
-    bulk::{record::BulkRecord, retry::Attempts},
+    bulk::{record::line::BulkRecord, retry::Attempts},
     failure::Failure,
 };
 
