@@ -114,11 +114,22 @@ impl Cursor {
 pub struct OpId([u8; 16]);
 
 impl OpId {
-    /// An id from 16 bytes. They must be random, or derived from data that identifies the operation. For busy
-    /// keys of strong buckets, prefer a UUID of version 7: its time shows that the operation is new.
+    /// An id from 16 unique bytes. For busy keys, prefer a UUID of version 7: its time shows that the
+    /// operation is new.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
+    }
+
+    /// An id from a hash of the data that identifies the operation. Six bits are overwritten, so that no
+    /// node takes a part of the hash for a date.
+    #[must_use]
+    pub const fn from_hash(hash: [u8; 16]) -> Self {
+        Self(
+            uuid::Builder::from_random_bytes(hash)
+                .into_uuid()
+                .into_bytes(),
+        )
     }
 
     /// Builds a UUID of version 7 from a time in Unix milliseconds and random bytes. If the time is

@@ -1,6 +1,6 @@
 //! `quorate backup` and `restore`, including damaged and interrupted backups.
 
-use std::{fs, io::Write as _, path::Path, process::Stdio, thread::sleep, time::Duration};
+use std::{fs, io::Write as _, path::Path, process::Stdio};
 
 use quorate_harness::{Dev, ended, wait_until, words};
 use serde_json::json;
@@ -275,9 +275,17 @@ fn a_target_that_fails_leaves_no_backup_that_seems_complete() {
 #[test]
 fn values_that_have_expired_since_replace_nothing() {
     let dev = Dev::start();
-    dev.ok(&["put", "default", "session", "old", "--ttl", "1s"]);
-    dev.ok(&["backup", "b"]);
-    sleep(Duration::from_millis(1_500)); // The ttl passes.
+    // On a busy machine, the value may expire before the backup reads it.
+    for ttl in ["2s", "10s", "60s"] {
+        dev.ok(&["put", "default", "session", "old", "--ttl", ttl]);
+        if dev.ok(&["backup", "b"]).json["keys"] == 1 {
+            break;
+        }
+        fs::remove_dir_all(dev.dir.path().join("b")).unwrap();
+    }
+    wait_until("the value has expired", || {
+        dev.run(&["get", "default", "session"]).exit == 3
+    });
     let dry = dev.ok(&["restore", "b", "--as", "again", "--dry-run"]).json;
     assert_eq!(
         [&dry["buckets"][0]["added"], &dry["buckets"][0]["expired"]],

@@ -293,7 +293,7 @@ async fn put(
     ttl_ms: Option<u64>,
 ) -> Result<(), ErrorBody> {
     let seed = [&row.id[..], version.dot.as_bytes()].concat();
-    let op_id = OpId::from_bytes(xxh3_128(&seed).to_be_bytes());
+    let op_id = OpId::from_hash(xxh3_128(&seed).to_be_bytes());
     let mode = client
         .admin()
         .bucket(bucket(row))

@@ -3,7 +3,8 @@
 //! In jsonl, a line is either a record as `export` writes it, or a value with its key in one field.
 //! In tsv, a line has key, tab and value; further tabs belong to the value. In csv, the first line
 //! names the columns, and each other row becomes a JSON object. With `--key`, tsv is read like csv.
-//! Columns that are missing at the end of a row are empty. A cell is text, unless `--number` names its column.
+//! Columns that are missing at the end of a row are empty. A cell is text, unless `--number` names its
+//! column.
 //!
 //! A line ends with LF or CRLF, and its other bytes are not changed. A byte order mark and empty
 //! lines are skipped. Files in UTF-16 or with CR alone are refused as a whole, because their lines

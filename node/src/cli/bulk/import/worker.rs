@@ -311,7 +311,7 @@ fn operation(scope: &[u8], line: &ImportLine, nth: u32, context: Option<&Context
     hasher.update(context.unwrap_or_default());
     let mut id = [0; 16];
     hasher.finalize_xof().fill(&mut id);
-    OpId::from_bytes(id)
+    OpId::from_hash(id)
 }
 
 #[cfg(test)]
