@@ -644,3 +644,22 @@ fn fencing_tokens_rise_across_a_restore_also_for_locks_that_the_backup_lacks() {
         highest = token;
     }
 }
+
+#[test]
+fn an_incremental_backup_leaves_out_the_expired_part_of_a_counter() {
+    let dev = Dev::start();
+    for line in [
+        "bucket create hits --mode counter --feed 1h",
+        "increment hits home 100 --w 3",
+        "bucket set hits --ttl 3s",
+        "increment hits home 7 --w 3",
+        "backup full --bucket hits",
+    ] {
+        dev.ok(&words(line));
+    }
+    let rest = [r#"{"key":"home","siblings":[{"value":"100"}]}"#];
+    wait_until("the 7 has expired", || export(&dev, "hits") == rest);
+    dev.ok(&words("backup next --bucket hits --since full"));
+    dev.ok(&words("restore next --bucket hits --as copy"));
+    assert_eq!(export(&dev, "copy"), rest);
+}

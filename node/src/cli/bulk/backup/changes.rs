@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_client::{Client, Cursor, tools};
 use quorate_core::{message::BucketId, request::listing_cursor, storage::RecordKey};
 use quorate_ring::Token;
-use quorate_wire::{BucketInfo, KeyItem, Name, name};
+use quorate_wire::{BucketInfo, KeyItem, Mode, Name, name};
 
 use super::{
     manifest::KeyPosition,
@@ -35,6 +35,10 @@ pub(super) async fn since(
     chain: &BackupChain,
     bucket: &BucketInfo,
 ) -> Option<(BTreeSet<KeyPosition>, Cursor)> {
+    // The feed reports late that a part of a counter has expired, and the earlier backup has only the sum.
+    if bucket.mode == Mode::Counter {
+        return None;
+    }
     let (manifest, name) = (chain.newest(), &bucket.name);
     let earlier = manifest
         .part(name)
