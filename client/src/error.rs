@@ -146,6 +146,21 @@ impl Error {
         Self { body, op_id }
     }
 
+    /// Converts the error of the read that precedes a delete. The node advises a lower `r`, which a delete
+    /// does not take.
+    pub(crate) fn before_delete(mut self) -> Self {
+        if let Some(cause) = self
+            .body
+            .message
+            .strip_suffix("ask for fewer with a lower r")
+        {
+            self.body.message = format!(
+                "{cause}read with a lower r, and delete with that context. Nothing was applied"
+            );
+        }
+        self
+    }
+
     pub(crate) fn not_repeatable(self) -> Self {
         Self::of_write(*self.body, None)
     }

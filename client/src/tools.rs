@@ -32,6 +32,12 @@ pub async fn write<Kind>(write: Write<Kind>) -> Result<WriteReply> {
     Ok(write.reply().await?.0)
 }
 
+/// Converts the error of the read that precedes a delete, so that its advice fits the delete.
+#[must_use]
+pub fn before_delete(error: Error) -> ErrorBody {
+    *error.before_delete().body
+}
+
 /// Fetches one page of a listing.
 pub async fn page(keys: &Keys) -> Result<KeysReply> {
     keys.reply().await

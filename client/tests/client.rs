@@ -454,6 +454,26 @@ async fn what_a_node_answers_is_told_rather_than_that_others_cannot_be_asked() {
 }
 
 #[tokio::test]
+async fn a_delete_that_cannot_read_advises_a_read_of_its_own() {
+    let cluster = Cluster::start(
+        1,
+        handler(|_, _| {
+            let message = "Try again, or ask for fewer with a lower r";
+            Reaction::Answer(Response::Error(quorate_wire::ErrorBody::new(
+                ErrorCode::Unavailable,
+                message,
+            )))
+        }),
+    );
+    let client = cluster.client(LONG).await;
+    let refusal = client.delete("b", "k").send().await.unwrap_err();
+    assert!(
+        refusal.to_string().contains("delete with that context"),
+        "{refusal}"
+    );
+}
+
+#[tokio::test]
 async fn nodes_that_do_not_listen_are_no_reason_to_wait() {
     let mut cluster = Cluster::start(3, storing());
     for number in 0..3 {

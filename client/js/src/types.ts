@@ -71,7 +71,7 @@ export interface PutOptions extends WriteOptions, Conditions, Expiry {
   contentType?: string;
 }
 
-export type DeleteOptions = WriteOptions & Omit<Conditions, "ifAbsent">;
+export type DeleteOptions = WriteOptions & Pick<GetOptions, "r"> & Omit<Conditions, "ifAbsent">;
 
 export type UpdateOptions = GetOptions & Omit<PutOptions, keyof Conditions | "opId">;
 

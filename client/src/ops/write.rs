@@ -392,7 +392,7 @@ impl<Kind> Write<Kind> {
     }
 
     async fn learn_what_to_delete(&mut self) -> Result<()> {
-        let read = self.read().await?;
+        let read = self.read().await.map_err(Error::before_delete)?;
         if read.version.is_some() {
             // A key in a strong bucket has a single value, so deleting it needs no causal context.
             self.reads_first = false;

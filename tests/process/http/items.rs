@@ -131,3 +131,23 @@ fn a_retried_increment_counts_once_across_a_cut() {
         b"5"
     );
 }
+
+#[test]
+fn a_remove_that_cannot_read_gives_advice_that_works() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create sets --sorted"));
+    dev.ok(&words("add sets k m --w 3"));
+    dev.ok(&words("dev cut n3"));
+    let web = HttpClient::of(&dev, 3);
+    let run = |line| dev.through(3, &words(line));
+    for refusal in [
+        run("remove sets k m --w 1").json,
+        web.delete("/kv/sets/k?sort=m&w=1", &[]).json(),
+    ] {
+        let advice = "read with a lower r, and delete with that context";
+        assert!(refusal.to_string().contains(advice), "{refusal}");
+    }
+    assert_eq!(run("get sets k --sort m --r 1").exit, 0);
+    assert_eq!(run("remove sets k m --w 1 --context last").exit, 0);
+    assert_eq!(web.get("/kv/sets/k?sort=m&r=1", &[]).status, 404);
+}

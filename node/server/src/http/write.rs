@@ -14,7 +14,7 @@ use axum::{
 };
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt as _;
-use quorate_client::{Context, OpId};
+use quorate_client::{Context, OpId, tools};
 use quorate_core::message::Principal;
 use quorate_wire::{
     Condition, ErrorBody, ErrorCode, GetRequest, Limit, Name, Update, WriteRequest, frame,
@@ -190,7 +190,7 @@ pub(super) async fn complete_delete(
     let began = Instant::now();
     let seen = match web.host.ask_paced(get, principal).await {
         Ok(quorate_wire::Response::Got(seen)) => seen,
-        Ok(quorate_wire::Response::Error(error)) => return Err(error),
+        Ok(quorate_wire::Response::Error(error)) => return Err(tools::before_delete(error.into())),
         Ok(_) | Err(_) => {
             let message = "the node stopped before it had read the key; nothing was applied";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));

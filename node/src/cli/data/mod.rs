@@ -466,7 +466,11 @@ impl WriteOptions {
         if blind {
             delete = delete.blind();
         } else if !told {
-            let read = client.get(bucket, &key.key).sort(&key.sort).send().await?;
+            let mut get = client.get(bucket, &key.key).sort(&key.sort);
+            if let Some(sites) = self.sites {
+                get = get.sites(sites);
+            }
+            let read = get.send().await.map_err(tools::before_delete)?;
             let is_strong = read.version.is_some();
             if !is_strong && self.op_id.is_some() {
                 let message = "a delete with an operation id may have been applied before, and \
