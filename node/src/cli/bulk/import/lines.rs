@@ -11,6 +11,7 @@
 //! would be misread.
 
 use std::{
+    collections::BTreeSet,
     io::{self, BufRead, BufReader},
     path::Path,
     sync::{
@@ -220,6 +221,12 @@ impl LineReader {
         let mut table = dialect.from_reader(io::Read::chain(input, TABLE_END.as_bytes()));
         let unread = |error: csv::Error| Failure::usage(error.to_string());
         let names = table.headers().map_err(unread)?.clone();
+        let mut seen = BTreeSet::new();
+        if let Some(name) = names.iter().find(|name| !seen.insert(*name)) {
+            return Err(Failure::usage(format!(
+                "the first line names column {name:?} twice; nothing was imported. Rename one of them"
+            )));
+        }
         let column = |field: &str| {
             names
                 .iter()
@@ -582,6 +589,7 @@ mod tests {
             (tsv, &b"\xff\xfek\0\t\0v\0\n\0"[..], "UTF-16"),
             (tsv, b"\xfe\xff\0k\0\t\0v\0\n", "UTF-16"),
             (jsonl, b"{\0\"\0i\0d\0\"\0:\x001\0}\0\n\0", "UTF-16"),
+            (LineFormat::Csv, b"id,n,n\na,1,2\n", "column \"n\" twice"),
             (tsv, b"k\tv\rl\tw\r", "CR alone"),
             (jsonl, b"{\"id\":1}\r{\"id\":2}", "CR alone"),
         ] {
