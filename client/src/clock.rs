@@ -46,7 +46,7 @@ impl ClusterClock {
     /// Records the time in the answer to a request that was `sent` then, in Unix milliseconds. Zero means
     /// that the node does not know it.
     pub(crate) fn heard(&self, time_ms: u64, sent: Instant, now: Instant) {
-        let wall = SystemTime::now();
+        let wall = wall_clock();
         let took = now.saturating_duration_since(sent);
         let mut estimate = self.estimate();
         let known = estimate.filter(|known| known.is_fresh(now, wall));
@@ -72,9 +72,8 @@ impl ClusterClock {
 
     /// True if the estimate can date a write that has `begun` then. Otherwise the client asks a node first.
     pub(crate) fn is_fresh(&self, begun: Instant) -> bool {
-        self.estimate().is_some_and(|known| {
-            begun <= known.at || known.is_fresh(Instant::now(), SystemTime::now())
-        })
+        self.estimate()
+            .is_some_and(|known| begun <= known.at || known.is_fresh(Instant::now(), wall_clock()))
     }
 
     /// Drops the estimate, because a node has found it wrong or none could confirm it.
@@ -91,6 +90,14 @@ impl ClusterClock {
     fn estimate(&self) -> MutexGuard<'_, Option<Estimate>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only the wall clock shows a suspend"
+)]
+fn wall_clock() -> SystemTime {
+    SystemTime::now()
 }
 
 #[cfg(test)]

@@ -193,9 +193,15 @@ fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
             ..key.write(id, 1_000)
         };
         key.send(0, &create).unwrap();
+        let foreign = key.foreign(0, 1);
+        key.send(0, &foreign).unwrap();
         key.write_often(1);
         key.story.wait(WRITER_KEPT_MS + 1_000);
-        key.write_often(199);
+        key.write_often(198);
+        assert_eq!(
+            limit(key.resend(&foreign)),
+            Some(Limit::RememberedOperations)
+        );
         assert_eq!(
             limit(key.resend(&create)),
             Some(Limit::RememberedOperations),

@@ -109,7 +109,7 @@ pub struct WriteReply {
     /// After an increment, the key's new value.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<i64>,
-    /// True if the write has had several attempts, also between nodes. Its [writer](crate::op_id) must retire.
+    /// True if the write has had several attempts, also between nodes. Its [writer](crate::op_id) retires.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
 }

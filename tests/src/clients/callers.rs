@@ -88,7 +88,12 @@ impl Callers {
 
     /// Lets a client leave its node if that has given no answer, or could not serve the request.
     pub fn heard(&mut self, client: usize, response: Option<&Response>) {
-        let has_failed = |response: &Response| matches!(response, Response::Error(error) if matches!(error.code.exit_code(), 4 | 5));
+        let has_failed = |response: &Response| {
+            let Response::Error(error) = response else {
+                return false;
+            };
+            matches!(error.code.exit_code(), 4 | 5)
+        };
         if response.is_none_or(has_failed) {
             self.nodes.remove(&client);
         }

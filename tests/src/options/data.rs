@@ -10,6 +10,10 @@ pub(crate) const COUNTER_TTLS_MS: [u64; 6] = [0, 0, 1_000, 3_000, 6_000, 12_000]
 
 /// Which kinds of data the clients of a run use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "each kind is drawn by itself"
+)]
 pub struct DataOptions {
     /// If not zero, the keys of the run are the items of this many collections, and the strong bucket is
     /// sorted too.

@@ -158,13 +158,13 @@ impl World {
                 .into_iter()
                 .flat_map(|state| state.shown_values(0));
             let misses_a_renewal = shown.any(|(_, held)| {
-                let mut copies = consumer
+                let mut mirrored = consumer
                     .rows
                     .get(name)
                     .into_iter()
                     .flat_map(|row| &row.versions);
                 held.renewed_at_ms > 0
-                    && copies.all(|copy| copy.expires_at_ms != held.expires_at_ms)
+                    && mirrored.all(|copy| copy.expires_at_ms != held.expires_at_ms)
             });
             (wanted != copied || misses_a_renewal).then(|| {
                 format!(

@@ -92,8 +92,8 @@ impl Stamps {
             return Ok(());
         };
         let most = before.map_or(0, Stamp::ms).max(time_ms) + ROUNDING_MS;
-        let least = time_ms - (at.saturating_sub(op.started) + LATE) / 1_000_000;
-        if !(least..=most).contains(&stamp.ms()) {
+        let oldest = time_ms - (at.saturating_sub(op.started) + LATE) / 1_000_000;
+        if !(oldest..=most).contains(&stamp.ms()) {
             let detail = format!(
                 "{index:?} of key {} is stamped {stamp} at {time_ms}, after {before:?}",
                 op.key

@@ -48,8 +48,8 @@ pub(super) struct VersionHistory {
 impl VersionHistory {
     /// Moves on to a change that is proposed for `epoch`.
     pub(super) fn advance(&mut self, epoch: RingEpoch, now_ms: u64) {
-        let now_us = now_ms.saturating_mul(1_000).min(FLOOR_MAX);
-        self.time_us = self.time_us.max(now_us);
+        let micros = now_ms.saturating_mul(1_000).min(FLOOR_MAX);
+        self.time_us = self.time_us.max(micros);
         self.generation = epoch.get() << 32;
     }
 

@@ -59,10 +59,8 @@ impl Replica {
                 .container()
                 .map(|local| (Cow::Borrowed(local), false)),
         };
-        let (local, mut changed) = match merged {
-            Some((container, changed)) => (Some(container), changed),
-            None => (None, false),
-        };
+        let mut changed = merged.as_ref().is_some_and(|(_, changed)| *changed);
+        let local = merged.map(|(container, _)| container);
         let seen = local.as_deref();
         let is_renewal = intent.effect == Effect::Renew;
         if is_renewal {

@@ -50,7 +50,7 @@ pub(crate) struct Timing {
 }
 
 impl Timing {
-    /// Returns the times of a write. Fails if its date is in the future, unless another node has checked that.
+    /// Returns the times of a write. Fails if its date is in the future, unless a forwarder has checked it.
     pub(super) fn of(
         cx: &Cx<'_>,
         bucket: &Bucket,
@@ -139,7 +139,8 @@ fn clock_in_id(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
 fn future_date(date_ms: u64, time_ms: u64) -> ErrorBody {
     let message = format!(
         "the operation is dated {} ms ahead of the cluster's time, which is {time_ms} in Unix \
-         milliseconds; nothing was applied. Make a new operation id with that time, or correct the clock",
+         milliseconds; nothing was applied. Make operation ids with that time, or correct the clock. \
+         If this one was sent before, read the key first: that attempt may have been applied",
         date_ms - time_ms
     );
     ErrorBody {

@@ -466,7 +466,7 @@ impl WriteOp {
             number: container
                 .counter()
                 .and_then(Counter::value)
-                .or(is_increment.then_some(0)),
+                .or_else(|| is_increment.then_some(0)),
         };
         self.note_answer(cx, Answer::Acknowledged);
         cx.reply(self.origin, Response::Written(reply));

@@ -234,7 +234,9 @@ pub fn coordinate_under(
         // The writer has read a version with this operation id, so the id is reused, and this is no retry.
         return Coordinated::OpIdReused;
     }
-    if write.stamp.is_none() && local.is_some_and(|local| write.may_be_forgotten(local)) {
+    // A second copy does no harm if its timestamp is not above that of the first.
+    let is_harmless = write.stamp.is_some_and(|at| Some(at.ms()) <= write.sent_ms);
+    if !is_harmless && local.is_some_and(|local| write.may_be_forgotten(local)) {
         return Coordinated::TooOld;
     }
     let fresh = match rule.map(|_| minter.fresh()).transpose() {

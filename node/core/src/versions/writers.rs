@@ -79,8 +79,8 @@ pub(super) fn table_of<T>(
     listed_since_ms: u64,
     horizon_ms: &mut u64,
 ) -> Vec<T> {
-    let dates: Vec<_> = unlisted.iter().map(&dated).collect();
-    let decisions = retention(&dates, listed_since_ms, WRITERS_MAX);
+    let ops: Vec<_> = unlisted.iter().map(&dated).collect();
+    let decisions = retention(&ops, listed_since_ms, WRITERS_MAX);
     let mut table = Vec::new();
     for (known, decision) in unlisted.into_iter().zip(decisions) {
         match decision {

@@ -254,7 +254,7 @@ fn a_write_of_a_library_asks_the_replicas_first_if_it_is_late() {
         let mut fixture = Fixture::new(3);
         let id = quorate_wire::Writers::default().begin(fixture.now.wall_ms - age_ms, || 1);
         fixture.put("k", |write| {
-            write.op_id = Bytes::copy_from_slice(&id.to_be_bytes())
+            write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
         });
         assert_eq!(fixture.copies().len(), copies, "{age_ms} ms");
     }

@@ -165,7 +165,7 @@ impl World {
             "ttl" => {
                 self.lifetime = words[1]
                     .parse()
-                    .map_or(Lifetime::Until(End::NEVER), Lifetime::Ttl)
+                    .map_or(Lifetime::Until(End::NEVER), Lifetime::Ttl);
             }
             "expire" => {
                 if let Some(state) = &mut self.nodes[node(1)].1.state {
