@@ -36,7 +36,7 @@ def test_the_lines_in_the_projects_readme_run(dev: Dev, db: Client) -> None:
 def test_siblings_stay_until_a_write_has_seen_them(db: Client, key: str) -> None:
     assert db.get("default", key).values == []
     first = db.put("default", key, "a")
-    assert uuid.UUID(first.op_id).version == 7
+    assert uuid.UUID(first.op_id).version == 8
     assert db.put("default", key, "b").context is None, "it would replace a value that was not read"
     db.put("default", key, "c", context=first.context)
     got = db.get("default", key)

@@ -26,9 +26,10 @@ fn a_delete_without_a_context_removes_the_value_or_is_refused() {
             let batch = || {
                 web.in_batch(&json!({ "op": "delete", "bucket": mode, "key": "k", "blind": blind }))
             };
-            let flag = if blind { " --blind" } else { "" };
-            let command = || dev.run(&words(&format!("delete {mode} k{flag}"))).json;
-            for delete in [&single as &dyn Fn() -> _, &batch, &command] {
+            let command = || dev.run(&words(&format!("delete {mode} k"))).json;
+            let ways = [&single as &dyn Fn() -> _, &batch, &command];
+            // The command's `--blind` writes a tombstone in every mode, and shows the values that stay.
+            for delete in &ways[..if blind { 2 } else { 3 }] {
                 write();
                 let error = delete()["error"].take();
                 if blind && matches!(mode, "siblings" | "counter") {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_wire::{Response, WriteRequest, Writers};
+use quorate_wire::{Limit, Response, WriteRequest, Writers};
 
 use crate::{
     options::Options,
@@ -26,6 +26,15 @@ pub struct CallerId {
 }
 
 impl CallerId {
+    /// Returns the id that a library takes when a node has refused this one for its date.
+    #[must_use]
+    pub fn after(self, response: &Response) -> Option<Self> {
+        let is_early =
+            matches!(response, Response::Error(error) if error.limit == Some(Limit::FutureDate));
+        let id = self.id & u128::MAX >> 48;
+        (is_early && !self.is_foreign).then_some(Self { id, ..self })
+    }
+
     /// Puts the id into an attempt. `is_resent` is true if an earlier attempt may have been applied.
     pub fn mark(self, write: &mut WriteRequest, is_resent: bool) {
         write.op_id = Bytes::copy_from_slice(&self.id.to_be_bytes());

@@ -648,7 +648,13 @@ impl Workload {
         let Call::Write(index) = attempt.call else {
             return None;
         };
-        let op = history.op(index);
+        let op = &mut history.ops[index.at()];
+        if op.outcome == OpStatus::NotApplied
+            && let Some(undated) = heard.response().and_then(|response| op.id?.after(response))
+        {
+            op.id = Some(undated);
+            return Some(self.write(attempt.client, index, history));
+        }
         if op.attempts >= ATTEMPTS_MAX || !self.rng.chance(again) {
             // A scenario may repeat any write of client 0.
             if let (1.., 1, Some(id), Some(response)) =

@@ -121,12 +121,18 @@ impl World {
         surplus
     }
 
-    /// Returns the places of an operation's terms in the range of a query.
-    fn places(&self, asked: &Asked, op: OpIndex) -> impl Iterator<Item = Bytes> {
+    /// Returns the places of an operation's terms in the range of a query. `value` differs from the
+    /// operation's own if a client has reused its id.
+    fn places(
+        &self,
+        asked: &Asked,
+        op: OpIndex,
+        value: Option<&Bytes>,
+    ) -> impl Iterator<Item = Bytes> {
         let range = &asked.request.range;
         let written = self.history.op(op);
         let wanted = if range.skipped {
-            Vec::from_iter(self.skipped_entry(0, written.key, written.value.as_ref()))
+            Vec::from_iter(self.skipped_entry(0, written.key, value))
         } else {
             let kind = self.options.data.term_kind;
             let wanted = self
@@ -160,15 +166,16 @@ impl World {
                 return broken(format!("{name:?} is there twice, or nobody has written it"));
             };
             self.check_item(read, item)?;
-            let ops = item
-                .siblings
-                .iter()
-                .filter_map(|version| self.history.find(&version.op_id));
+            let ops = item.siblings.iter().filter_map(|version| {
+                Some((self.history.find(&version.op_id)?, version.value.as_ref()))
+            });
             let is_next = |place: &Bytes| {
                 asked.spans(page, place)
                     && last.as_ref().is_none_or(|last| asked.precedes(last, place))
             };
-            let places = ops.flat_map(|op| self.places(asked, op)).filter(is_next);
+            let places = ops
+                .flat_map(|(op, value)| self.places(asked, op, value))
+                .filter(is_next);
             last = if asked.request.reverse {
                 places.max()
             } else {
@@ -192,12 +199,12 @@ impl World {
     /// replaced that value. An earlier page may have had the key for another term.
     fn is_owed(&self, asked: &Asked, page: &QueryReply, read: &Read) -> bool {
         let writes = self.history.dots[place(read.key)].values();
-        self.owed_values(read).any(|op| {
-            self.places(asked, op)
-                .any(|place| asked.spans(page, &place))
-        }) && writes
-            .flat_map(|op| self.places(asked, *op))
-            .all(|place| asked.is_ahead(&place))
+        let places = |op: OpIndex| self.places(asked, op, self.history.op(op).value.as_ref());
+        self.owed_values(read)
+            .any(|op| places(op).any(|place| asked.spans(page, &place)))
+            && writes
+                .flat_map(|op| places(*op))
+                .all(|place| asked.is_ahead(&place))
             && !excuse_if(self.session.is_moot(read), ANSWERS, MOOT)
     }
 

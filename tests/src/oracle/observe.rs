@@ -122,11 +122,13 @@ impl World {
                 self.never("handover (P1, W7)", event)
             }
             // The outdated records of a restored data directory are gone now, and can do no more harm.
-            NodeEvent::Quarantined { .. } | NodeEvent::Rebuilt => {
+            // A quarantine without records may have left them to the one that follows it at once.
+            NodeEvent::Quarantined { records: 1.., .. } | NodeEvent::Rebuilt => {
                 self.displaced.remove(&node);
                 false
             }
             NodeEvent::RingChanged { .. }
+            | NodeEvent::Quarantined { .. }
             | NodeEvent::ClocksCorrected { .. }
             | NodeEvent::StampAhead { .. }
             | NodeEvent::Agreement { .. }

@@ -9,6 +9,7 @@ use crate::world::{World, clock::unix_ms, layout::COUNTER_BUCKET, rng::nanos};
 const PROMISE: &str = "definite retry (P6)";
 /// For how long a key must recognise a retry, in nanoseconds.
 pub const RECOGNISED: u64 = 30_000_000_000;
+const HOUR_MS: u64 = 3_600_000;
 
 impl World {
     /// Checks an answer that refuses a write for its date, or says that its key has forgotten it.
@@ -24,18 +25,26 @@ impl World {
             IdParts::Opaque => write.issued_ms,
         };
         let time_ms = |at| unix_ms(at).saturating_add_signed(self.options.wall_shift_ms);
+        let lacks_time = || {
+            let are_wrong = self.options.classes.clock && self.options.may_be_wrong(1);
+            excuse_if(
+                are_wrong || self.clocks_were_wrong,
+                PROMISE,
+                "most nodes have wrong clocks",
+            )
+        };
         let is_right = if error.limit == Some(Limit::FutureDate) {
-            time_ms(self.now) < in_id_ms || self.clocks_were_wrong
+            time_ms(self.now) < in_id_ms || lacks_time()
         } else if error.limit == Some(Limit::RememberedOperations) {
             // A fold forgets too. Only simulated clusters fold within seconds.
             let folds_after = nanos(self.options.limits.tombstone_age);
             let is_folded = write.bucket.starts_with(COUNTER_BUCKET) && folds_after < RECOGNISED;
             let kept = if is_folded { folds_after } else { RECOGNISED };
-            // An id with no date, or with one hours ahead, may be as old as the run.
-            let is_undated = time_ms(self.now + 100 * RECOGNISED) < in_id_ms;
-            let since = self.now.checked_sub(kept);
-            let is_old = since.is_some_and(|since| is_undated || in_id_ms <= time_ms(since));
-            excuse_if(is_old, PROMISE, "an id has no date of the last 30 seconds")
+            // A node that does not know the time yet dates an undated write by its own clock.
+            let has_old_writes = kept <= self.now || self.options.classes.clock;
+            let recent_ms = time_ms(self.now) - kept / 1_000_000..time_ms(self.now) + HOUR_MS;
+            let is_old = has_old_writes && !recent_ms.contains(&in_id_ms);
+            excuse_if(is_old, PROMISE, "an id has no date of the last 30 seconds") || lacks_time()
         } else {
             true
         };

@@ -70,6 +70,9 @@ impl Timing {
         if time_ms + ahead_max_ms < latest_ms && !is_checked {
             return Err(future_date(latest_ms, time_ms));
         }
+        // Nor may it remember the time of a caller's clock that seems fast.
+        let is_doubtful =
+            id_date_ms.is_none() && Some(time_ms + AHEAD_MAX_MS) < in_id_ms && !is_checked;
         let issued_ms = named_ms.or(id_date_ms).unwrap_or(time_ms);
         let is_late = issued_ms.saturating_add(LATE_MS) < time_ms;
         let retry = write.retry || write.resent || is_late;
@@ -99,7 +102,7 @@ impl Timing {
             retry,
             keeps_stamp: write.resent || is_late || retry && id_date_ms.is_some(),
             expires_at_ms,
-            lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww()),
+            lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww() || is_doubtful),
         })
     }
 
@@ -124,9 +127,7 @@ fn clock_in_id(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
     let IdParts::Timed { clock_ms } = IdParts::of(op_id) else {
         return None;
     };
-    let Some(time_ms) = cx.cluster_time_ms() else {
-        return Some(clock_ms).filter(|ms| ms.abs_diff(cx.guessed_time_ms()) <= DATE_SPAN_MS);
-    };
+    let time_ms = cx.guessed_time_ms();
     // Only where a second effect would be a wrong answer is a fast clock worth a refusal.
     let ahead_max_ms = match bucket.info.mode {
         Mode::Strong | Mode::Counter => CLOCK_AHEAD_MAX_MS,

@@ -250,7 +250,7 @@ pub(crate) struct DeleteArgs {
     encoding: Encoding,
     #[command(flatten)]
     options: WriteOptions,
-    /// Delete without reading first; only in buckets of mode lww or strong.
+    /// Write a tombstone without reading. It removes a value only in buckets of mode lww or strong.
     #[arg(long, conflicts_with_all = ["context", "if_match"])]
     blind: bool,
 }
@@ -463,9 +463,7 @@ impl WriteOptions {
             })
         })?;
         let told = self.context.is_some() || self.if_match.is_some() || self.if_version.is_some();
-        if blind {
-            delete = delete.blind();
-        } else if !told {
+        if !told && !blind {
             let mut get = client.get(bucket, &key.key).sort(&key.sort);
             if let Some(sites) = self.sites {
                 get = get.sites(sites);
