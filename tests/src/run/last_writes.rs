@@ -11,6 +11,7 @@ use quorate_wire::{Request, Response, Update, WriteRequest};
 use super::SECOND;
 use crate::{
     clients::{
+        callers::CallerId,
         counters::{self, members::SET_KEY},
         history::{Op, place},
         strong,
@@ -144,6 +145,11 @@ impl World {
     /// Returns a put that replaces the stored values, because a key may be full of siblings.
     fn last_put(&mut self, node: usize, key: u32) -> Attempt {
         let mut op = Op::new(key, false, self.now);
+        // Like the other last writes, it has no date: the clocks of the nodes may have stayed wrong.
+        op.id = Some(CallerId {
+            id: ID_TAG + ((self.history.ops.len() as u128) << 48),
+            is_foreign: false,
+        });
         if let Some(record) = self.record(self.layout.owners[place(key)][0], key) {
             let address = &self.layout.record_keys[place(key)];
             let context = record.container.context();

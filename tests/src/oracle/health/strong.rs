@@ -49,25 +49,11 @@ impl World {
         if is_refusal(error)
             && error.limit != Some(Limit::RememberedOperations)
             && !excuse_if(is_busy, PROMISE, "the asked node or an owner is at a limit")
-            && !excuse_if(
-                error.message.contains("does not vote yet") && self.is_in_a_minority(node, began),
-                PROMISE,
-                "an owner has started in a site without a majority of all members",
-            )
         {
             let (name, config) = (&self.processes[node].name, self.rings.newest());
             let broken = refused(name, key, config, error, self.now);
             self.rule(Err(broken));
         }
-    }
-
-    /// Returns whether `node` reaches at most half of all members, in a run with sites. So few cannot accept
-    /// an owner that has started.
-    fn is_in_a_minority(&self, node: usize, began: u64) -> bool {
-        let healthy = self.voters_around(node, began.saturating_sub(SETTLED));
-        let members = self.rings.newest().ring.members();
-        let reached = members.iter().filter(|member| healthy.contains(&member.id));
-        self.options.sites.is_on() && reached.count() <= members.len() / 2
     }
 
     /// Returns whether `node`, or an owner of the key, has met one of its limits since the request `began`.
