@@ -36,6 +36,17 @@ const AGAIN: Duration = Duration::from_millis(200);
 const ORPHANED: Duration = Duration::from_secs(3);
 /// The timeout of a configuration proposal for which no client waits.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// The longest pause of a beaten proposer. It leaves time for further ballots within `PATIENCE`.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// Returns the bound of a beaten proposer's random pause. A ballot needs two undisturbed round trips, and
+/// each voter may be a rival. Between sites, `AGAIN` alone would let them beat each other for ever.
+fn backoff(cx: &Cx<'_>) -> Duration {
+    let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
+    let remote = voters.filter(|node| cx.cluster.is_abroad(*node));
+    let round_trips: Duration = remote.map(|node| cx.cluster.gossip.round_trip(node)).sum();
+    (AGAIN + round_trips * 3).min(BACKOFF_MAX)
+}
 
 /// How many voters of a configuration are up and may vote, and how many there are.
 #[derive(Clone, Copy, Debug)]
@@ -183,7 +194,8 @@ impl RingChange {
             Turn::Propose(..) => self.say_again(cx),
             Turn::Beaten => {
                 proposing.beaten = true;
-                let pause = cx.jitter(AGAIN);
+                let backoff = backoff(cx);
+                let pause = cx.jitter(backoff);
                 proposing.again = cx.now.mono + pause;
             }
             Turn::Chosen(value) => {

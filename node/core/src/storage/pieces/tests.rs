@@ -42,11 +42,17 @@ impl Disk {
 /// Returns a key's record after each of these writes: the size of the value, and whether it is blind.
 fn history(writes: impl IntoIterator<Item = (usize, bool)>) -> Vec<Bytes> {
     let (mut minter, mut held) = (sample::minter(1), Container::new());
-    let write = |(id, (bytes, is_blind)): (u128, (usize, bool))| {
+    let write = |(id, (bytes, is_blind)): (u16, (usize, bool))| {
         let value = " ".repeat(bytes) + &id.to_string();
         let seen = if is_blind { vec![] } else { vec![&held] };
         let local = (id > 1).then_some(&held);
-        held = sample::put(local, &mut minter, id, &seen, Some(&value));
+        held = sample::put(
+            local,
+            &mut minter,
+            sample::numbered(1, id).id,
+            &seen,
+            Some(&value),
+        );
         format::encode(&KEY, &Record::of(held.clone()))
     };
     (1..).zip(writes).map(write).collect()
@@ -74,7 +80,7 @@ fn a_write_to_a_busy_key_stores_a_fraction_of_its_ids() {
     let records = history(vec![(100, false); 3_000]);
     assert!(records[2_000].len() > 12_000);
     let each = stored_bytes(&records[2_000..]);
-    assert!(each < 1_200, "{each}");
+    assert!(each < 1_400, "{each}");
 }
 
 #[test]

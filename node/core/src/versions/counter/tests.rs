@@ -366,16 +366,31 @@ histories! {
 }
 
 #[test]
-fn a_retry_that_may_be_forgotten_is_not_applied() {
-    let world = World::play("add B 1; add B 2", 1);
-    let first = Increment {
-        op: OpHash::new(1),
-        amount: amount(1),
+fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
+    let actor = Actor {
+        uuid: NodeUuid::new(1),
+        epoch: 1,
     };
-    assert_eq!(
-        world.nodes[0].1.counter().admit(first, 1, true),
-        Err(Uncounted::TooOld)
-    );
+    let increment = |op| Increment {
+        op: OpHash::new(op),
+        amount: 1,
+    };
+    let kept_ms = crate::versions::WRITER_KEPT_MS;
+    for (age_ms, answer, is_resent, retry) in [
+        (kept_ms, Answer::Acknowledged, false, Uncounted::Known),
+        (kept_ms + 1, Answer::Acknowledged, false, Uncounted::TooOld),
+        (kept_ms + 1, Answer::Acknowledged, true, Uncounted::Known),
+        (kept_ms + 1, Answer::Missing, false, Uncounted::Known),
+        (kept_ms + 1, Answer::Open, false, Uncounted::Known),
+    ] {
+        let mut counter = Counter::default();
+        for dated in [(increment(1), 1), (increment(2), 1 + age_ms)] {
+            counter
+                .count(actor, dated, is_resent, 1, |_| answer)
+                .unwrap();
+        }
+        assert_eq!(counter.admit(increment(1), 1, true), Err(retry));
+    }
 }
 
 #[test]
