@@ -161,7 +161,9 @@ fn a_node_refuses_what_is_not_its_own() {
     refused(&stolen, "belongs to cluster");
     let format = dev.path("node1/data/FORMAT");
     let ours = fs::read_to_string(&format).unwrap();
-    fs::write(&format, ours.replace(" 1", " 9")).unwrap();
+    fs::write(&format, "quorate store 1\n").unwrap();
+    refused(&[], "`quorate backup`");
+    fs::write(&format, "quorate store 9\n").unwrap();
     refused(&[], "format 9");
     fs::write(&format, ours).unwrap();
     let text = fs::read_to_string(&config).unwrap();

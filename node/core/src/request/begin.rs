@@ -333,8 +333,9 @@ fn begin_write(
 fn passes_on(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
     let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
     let owners = cx.cluster.near_owners(&write.address);
-    // This node sends a write to itself only after it has asked them.
-    sender != cx.cluster.me && owners.iter().any(may_answer)
+    // This node sends a write to itself only after it has asked them. A write that is sent again may have
+    // waited for the same owners already, and a second wait would use up its time.
+    sender != cx.cluster.me && !write.is_resent && owners.iter().any(may_answer)
 }
 
 /// Returns the role in which this node coordinates a write, or None if another node should.

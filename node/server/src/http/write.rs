@@ -123,7 +123,7 @@ pub(super) async fn put(
     match query.op {
         Some(UpdateName::Increment) => unused::refuse("an increment adds `by`, and", &has_body)?,
         Some(UpdateName::Add) => {
-            unused::refuse("an add names its member in `sort`, and", &has_body)?
+            unused::refuse("an add names its member in `sort`, and", &has_body)?;
         }
         Some(UpdateName::Renew) => unused::refuse("a renewal", &has_body)?,
         Some(UpdateName::Append) | None => {}

@@ -600,17 +600,17 @@ async fn create(
 /// Returns a number above all versions that the cluster of a backup has given out, also after the backup.
 /// Versions are fencing tokens. `here` is the bound of the cluster that gets the bucket.
 fn floor_above(backup: &BucketInfo, here: VersionBound, now_ms: u64) -> u64 {
-    let now_us = now_ms.saturating_mul(1_000);
+    let micros = now_ms.saturating_mul(1_000);
     let lead = match backup.version_bound {
         // The cluster knows its own epochs. A margin would add up with each restore.
         Some(then) if then.incarnation == here.incarnation => {
-            return now_us.saturating_add(here.lead);
+            return micros.saturating_add(here.lead);
         }
         Some(then) => then.lead,
         None => 0,
     };
     // The backup's own floor is the higher one if this cluster's clocks are behind.
-    let known = now_us
+    let known = micros
         .saturating_add(lead)
         .max(backup.version_floor.unwrap_or(0));
     known.saturating_add(LATER_EPOCHS << 32)
