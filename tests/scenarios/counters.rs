@@ -251,10 +251,13 @@ fn hints_that_pass_a_fallback_with_a_share_add_no_shares() {
     for _ in 0..10 {
         assert!(hits.add(owners[0], 1).hinted > 0);
         hits.add(owners[1], 1);
+        // The fallbacks deliver their hints, so the next ones arrive where nothing is stored.
+        hits.story.wait(3_000);
     }
+    // Two owners and one fallback have counted. After the cut, a fold would hide any empty shares.
+    assert_eq!(hits.shares(), 3);
     hits.heal();
     assert_eq!(hits.value(), Some(22));
-    assert!(hits.shares() <= 4);
 }
 
 #[test]
