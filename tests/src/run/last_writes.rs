@@ -46,6 +46,8 @@ enum Target {
 impl World {
     /// Writes each key through each node that is not lost for good.
     pub(super) fn write_everything(&mut self) -> Ruling {
+        // An operator's request to drain a node may have arrived after the faults had ended.
+        self.let_back();
         let plain: BTreeSet<u32> = self.history.ops.iter().map(|op| op.key).collect();
         let mut targets: Vec<_> = plain.into_iter().map(Target::Plain).collect();
         if self.layout.strong.is_some() {
