@@ -40,6 +40,8 @@ pub(crate) struct Timing {
     pub(crate) issued_ms: u64,
     /// No attempt of the write is remembered under an earlier time. `None` if nothing proves such a time.
     pub(crate) sent_ms: Option<u64>,
+    /// True if the write counts as new, although `sent_ms` is only this node's guess and may be far behind.
+    pub(crate) is_assumed_new: bool,
     /// True if the write may have been applied before.
     pub(crate) retry: bool,
     /// True if another attempt may have got the timestamp of the same date. This one must not get a higher.
@@ -99,6 +101,8 @@ impl Timing {
         Ok(Self {
             issued_ms,
             sent_ms: sent_ms.or_else(|| (!may_be_old).then_some(time_ms)),
+            is_assumed_new: sent_ms.or(confirmed_ms).is_none()
+                && bucket.info.mode == Mode::Siblings,
             retry,
             keeps_stamp: write.resent || is_late || retry && id_date_ms.is_some(),
             expires_at_ms,
