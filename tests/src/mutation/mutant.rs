@@ -13,7 +13,12 @@
 //!
 //! The lines to find must occur in the function exactly once, in any formatting. Unlike a diff, this
 //! survives most refactorings, and a test names the bugs that do not. Of the lines that begin with `#`,
-//! only `Breaks` is read, and `# Needs: sites`, which marks a bug that shows only with several sites.
+//! these are read:
+//!
+//! - `# Breaks: TEXT` goes into the table of results.
+//! - `# Needs: sites` marks a bug that shows only with several sites.
+//! - `# Test: COMMAND` names the shell command that must fail with a bug that the simulator cannot see.
+//!   Such a bug may be in Python or JavaScript. There, a bare `FIND` searches the whole file.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, io, ops::Range, path::Path};
 
@@ -29,6 +34,8 @@ pub struct Mutant {
     pub breaks: String,
     /// True if only runs with sites can show the bug.
     pub needs_sites: bool,
+    /// The shell command that must fail with the bug; none if the simulator runs the faulty code.
+    pub test: Option<String>,
     /// The source lines that the bug replaces.
     pub edits: Vec<Edit>,
 }
@@ -38,8 +45,8 @@ pub struct Mutant {
 pub struct Edit {
     /// The path of the source file to edit, relative to the workspace root.
     pub file: String,
-    /// The name of the function that contains the lines to find.
-    pub within: String,
+    /// The name of the function that contains the lines to find; none for the whole file.
+    pub within: Option<String>,
     /// The lines to find.
     pub find: Vec<String>,
     /// The lines that replace those in `find`.
@@ -114,9 +121,9 @@ impl Mutant {
             match (part, line) {
                 (Section::Outside, _) if line.starts_with('#') || line.is_empty() => {}
                 (Section::Outside, _) if line.starts_with("FILE ") => file = Some(&line[5..]),
-                (Section::Outside, _) if line.starts_with("FIND in ") => {
+                (Section::Outside, _) if line == "FIND" || line.starts_with("FIND in ") => {
                     let file = file.ok_or_else(|| wrong("FIND before FILE"))?;
-                    let within = line[8..].to_owned();
+                    let within = line.strip_prefix("FIND in ").map(str::to_owned);
                     edits.push(Edit {
                         file: file.to_owned(),
                         within,
@@ -137,25 +144,43 @@ impl Mutant {
         if edits.iter().any(|edit| edit.find.is_empty()) {
             return Err(wrong("nothing to find"));
         }
-        Ok(Self {
+        let mutant = Self {
             name: name.to_owned(),
             breaks: header("Breaks").ok_or_else(|| wrong("no line `# Breaks: `"))?,
             needs_sites: header("Needs").is_some_and(|needs| needs == "sites"),
+            test: header("Test"),
             edits,
-        })
+        };
+        if !mutant.has_switch() && mutant.test.is_none() {
+            return Err(wrong("a bare FIND needs a line `# Test: `"));
+        }
+        Ok(mutant)
+    }
+
+    /// Returns true if [`SWITCH`] turns the bug on. Any other bug is on as soon as it is planted.
+    #[must_use]
+    pub fn has_switch(&self) -> bool {
+        self.edits.iter().all(|edit| edit.within.is_some())
+    }
+
+    fn not_unique(&self, edit: &Edit, times: usize) -> MutantError {
+        MutantError::NotUnique {
+            name: self.name.clone(),
+            file: edit.file.clone(),
+            times,
+            lines: edit.find.join("\n"),
+        }
     }
 
     /// Returns the bodies of the functions that this bug changes in a file, by the line at which they begin.
     fn bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
         let mut bodies = BTreeMap::new();
         for edit in self.edits.iter().filter(|edit| edit.file == file) {
-            let lost = |times| MutantError::NotUnique {
-                name: self.name.clone(),
-                file: file.to_owned(),
-                times,
-                lines: edit.find.join("\n"),
+            let lost = |times| self.not_unique(edit, times);
+            let Some(function) = &edit.within else {
+                continue;
             };
-            let range = body(lines, &edit.within).ok_or_else(|| lost(0))?;
+            let range = body(lines, function).ok_or_else(|| lost(0))?;
             let text = bodies
                 .entry(range.start)
                 .or_insert_with(|| lines[range].join("\n"));
@@ -184,8 +209,18 @@ pub fn plant(mutants: &[Mutant], root: &Path) -> Result<BTreeMap<String, String>
 }
 
 /// Returns the file's text with the bugs planted: each affected function begins with its faulty bodies,
-/// each behind a run-time switch.
+/// each behind a run-time switch. The lines of a bare `FIND` are simply replaced.
 fn planted(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantError> {
+    let mut text = text.to_owned();
+    for mutant in mutants {
+        for edit in &mutant.edits {
+            if edit.file == file && edit.within.is_none() {
+                text = edit
+                    .apply(&text)
+                    .map_err(|times| mutant.not_unique(edit, times))?;
+            }
+        }
+    }
     let lines: Vec<&str> = text.lines().collect();
     let mut new: Vec<String> = text.lines().map(str::to_owned).collect();
     for mutant in mutants {
@@ -289,6 +324,7 @@ mod tests {
     #[test]
     fn what_is_no_bug_is_refused() {
         assert!(Mutant::parse("x", "").is_err());
+        assert!(Mutant::parse("x", &TEXT.replace(" in fn two", "")).is_err());
         assert!(Mutant::parse("x", &TEXT.replace("# Breaks: all\n", "")).is_err());
         assert!(Mutant::parse("x", &TEXT.replace("END\n", "")).is_err());
     }

@@ -7,14 +7,17 @@ use std::{
     process::{Command, Stdio},
 };
 
-use super::StrengthError;
+use super::{StrengthError, mutant::SWITCH};
 
-/// The parts of the workspace that a build needs.
-const PARTS: [&str; 10] = [
+/// The parts of the workspace that builds and tests need.
+const PARTS: [&str; 13] = [
     "Cargo.toml",
     "Cargo.lock",
     "rust-toolchain.toml",
+    "README.md",
     ".cargo",
+    ".ci",
+    ".github",
     "ring",
     "gossip",
     "client",
@@ -66,6 +69,26 @@ impl Scratch {
         command
     }
 
+    /// Runs a shell command with the named bug switched on; an empty name switches none on. Returns true if
+    /// the command succeeds.
+    ///
+    /// # Errors
+    ///
+    /// If the compiler of Rust or TypeScript fails: then no test has seen the bug.
+    pub fn passes(&self, command: &str, bug: &str) -> Result<bool, StrengthError> {
+        let output = Command::new("sh")
+            .args(["-c", &format!("exec 2>&1; {command}")])
+            .current_dir(&self.root)
+            .env_remove("CARGO_TARGET_DIR")
+            .env(SWITCH, bug)
+            .output()?;
+        let said = String::from_utf8_lossy(&output.stdout);
+        if said.contains("error: could not compile") || said.contains(": error TS") {
+            return Err(StrengthError::Build(said.into_owned()));
+        }
+        Ok(output.status.success())
+    }
+
     /// Runs a command of cargo that builds one program. Returns the path of that program.
     ///
     /// # Errors
@@ -110,7 +133,8 @@ fn copy(from: &Path, to: &Path, planted: &BTreeMap<PathBuf, String>) -> io::Resu
         if let Some(parent) = to.parent() {
             fs::create_dir_all(parent)?;
         }
-        return fs::write(to, text);
+        fs::write(to, text)?;
+        return fs::set_permissions(to, fs::metadata(from)?.permissions());
     }
     fs::create_dir_all(to)?;
     let names = |dir: &Path| -> io::Result<Vec<_>> {
@@ -124,7 +148,10 @@ fn copy(from: &Path, to: &Path, planted: &BTreeMap<PathBuf, String>) -> io::Resu
             fs::remove_file(path)?;
         }
     }
-    for name in wanted.iter().filter(|name| *name != "target") {
+    for name in wanted
+        .iter()
+        .filter(|name| *name != "target" && *name != "node_modules")
+    {
         copy(&from.join(name), &to.join(name), planted)?;
     }
     Ok(())

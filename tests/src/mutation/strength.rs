@@ -6,6 +6,8 @@
 //! options still suit the bug. Seeds from 0 on follow, then the unit tests and the scenarios. A bug that
 //! needs sites gets the seeds with sites instead, and the scenarios of sites before all other tests. Each
 //! result is written to the table at once.
+//!
+//! A bug that names its own test command needs no search: that command must fail with it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -73,25 +75,72 @@ struct BugSearch<'a, Say> {
 ///
 /// If a bug cannot be planted or built, or a file cannot be read or written.
 pub fn strength(options: &Strength, say: impl Fn(&str) + Sync) -> Result<bool, StrengthError> {
-    let mutants = mutant::all(&options.source)?;
+    let mut mutants = mutant::all(&options.source)?;
     for name in &options.only {
         if !mutants.iter().any(|mutant| mutant.name == *name) {
             return Err(StrengthError::Unknown(name.clone()));
         }
     }
-    let table = Table::load(&options.source, &mutants)?;
-    let planted = mutant::plant(&mutants, &options.source)?;
-    let programs = Programs::build(&Scratch::new(&options.source, &options.scratch, planted)?)?;
-    search_with(programs, table, mutants, options, say)
+    let mut table = Table::load(&options.source, &mutants)?;
+    let (tested, simulated): (Vec<_>, Vec<_>) = select(mutants.clone(), options)?
+        .into_iter()
+        .partition(|mutant| mutant.test.is_some());
+    let all_failed = run_named_tests(&tested, &mut table, options, &say)?;
+    if simulated.is_empty() {
+        return Ok(all_failed);
+    }
+    // The bugs that are not selected are planted too, so that another selection needs no new build.
+    mutants.retain(|mutant| mutant.test.is_none());
+    let programs = Programs::build(&copy_with(&mutants, options)?)?;
+    Ok(search_with(programs, table, &simulated, options, say)? && all_failed)
 }
 
-fn search_with(
-    programs: Programs,
-    table: Table,
-    mut mutants: Vec<Mutant>,
+fn copy_with(mutants: &[Mutant], options: &Strength) -> Result<Scratch, StrengthError> {
+    let planted = mutant::plant(mutants, &options.source)?;
+    Ok(Scratch::new(&options.source, &options.scratch, planted)?)
+}
+
+/// Runs the test command of each bug, first without the bug. Returns true if each command fails with its bug.
+fn run_named_tests(
+    mutants: &[Mutant],
+    table: &mut Table,
     options: &Strength,
-    say: impl Fn(&str) + Sync,
+    say: impl Fn(&str),
 ) -> Result<bool, StrengthError> {
+    let mut all_failed = true;
+    for mutant in mutants {
+        let Some(test) = &mutant.test else { continue };
+        let bug = &mutant.name;
+        let mut planted = mutants.to_vec();
+        planted.retain(Mutant::has_switch);
+        if !copy_with(&planted, options)?.passes(test, "")? {
+            return Err(StrengthError::Unsound(test.clone()));
+        }
+        if !mutant.has_switch() {
+            planted.push(mutant.clone());
+        }
+        let finder = format!("`{test}`");
+        if copy_with(&planted, options)?.passes(test, bug)? {
+            say(&format!("{bug}: MISSED"));
+            table.record(bug, &finder, "**missed**")?;
+            all_failed = false;
+        } else {
+            say(&format!("{bug}: found by {finder}"));
+            table.record(bug, &finder, "an assertion")?;
+            note_found(bug, options)?;
+        }
+    }
+    Ok(all_failed)
+}
+
+fn note_found(bug: &str, options: &Strength) -> io::Result<()> {
+    let file = options.scratch.join(FOUND_FILE);
+    fs::write(&file, fs::read_to_string(&file)? + bug + "\n")
+}
+
+/// Returns the bugs that this run must find.
+fn select(mut mutants: Vec<Mutant>, options: &Strength) -> io::Result<Vec<Mutant>> {
+    fs::create_dir_all(&options.scratch)?;
     let found_file = options.scratch.join(FOUND_FILE);
     if !options.resume || !found_file.exists() {
         fs::write(&found_file, "")?;
@@ -100,6 +149,16 @@ fn search_with(
     let found: BTreeSet<&str> = found.lines().collect();
     mutants.retain(|mutant| !found.contains(mutant.name.as_str()));
     mutants.retain(|mutant| options.only.is_empty() || options.only.contains(&mutant.name));
+    Ok(mutants)
+}
+
+fn search_with(
+    programs: Programs,
+    table: Table,
+    mutants: &[Mutant],
+    options: &Strength,
+    say: impl Fn(&str) + Sync,
+) -> Result<bool, StrengthError> {
     let search = BugSearch {
         options,
         say: &say,
@@ -109,7 +168,7 @@ fn search_with(
         sound: Mutex::default(),
         finders: Mutex::default(),
     };
-    search.search_all(&mutants)?;
+    search.search_all(mutants)?;
     let finders = search.finders.into_inner().expect(POISONED);
     let [tests, scenarios, seeds] = Judge::count(finders.iter());
     let missed = mutants.len() - finders.len();
@@ -162,8 +221,7 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
         let mut table = self.table.lock().expect(POISONED);
         table.record(bug, &judge.to_string(), failure)?;
         self.finders.lock().expect(POISONED).push(judge);
-        let file = self.options.scratch.join(FOUND_FILE);
-        fs::write(&file, fs::read_to_string(&file)? + bug + "\n")
+        note_found(bug, self.options)
     }
 
     /// Returns true if the test `judge` passes with no planted bug. Otherwise its failure with a bug proves
@@ -251,6 +309,7 @@ esac
             name: name.to_owned(),
             breaks: "all".to_owned(),
             needs_sites: false,
+            test: None,
             edits: Vec::new(),
         });
         let run = |resume| {
@@ -270,7 +329,8 @@ esac
             let table = Table::load(root, &bugs).unwrap();
             let said = Mutex::new(Vec::new());
             let say = |line: &str| said.lock().unwrap().push(line.to_owned());
-            assert!(!search_with(programs, table, bugs.to_vec(), &options, say).unwrap());
+            let bugs = select(bugs.to_vec(), &options).unwrap();
+            assert!(!search_with(programs, table, &bugs, &options, say).unwrap());
             said.into_inner().unwrap()
         };
         assert!(run(false).contains(&"seed 0 fails without a planted bug".to_owned()));
@@ -279,6 +339,35 @@ esac
             | `c` | all | – | **missed** |\n";
         assert!(fs::read_to_string(&readme).unwrap().ends_with(rows));
         assert!(run(true).last().unwrap().starts_with("of 1 planted bugs"));
+    }
+
+    #[test]
+    fn a_named_test_must_fail_with_its_bug_and_pass_without() {
+        let dir = tempfile::tempdir().unwrap();
+        let mutants = dir.path().join("tests/mutants");
+        fs::create_dir_all(&mutants).unwrap();
+        fs::write(mutants.join("README.md"), "").unwrap();
+        fs::write(dir.path().join("tests/program"), "exit 0\n").unwrap();
+        let options = Strength {
+            source: dir.path().to_owned(),
+            scratch: dir.path().join("scratch"),
+            only: Vec::new(),
+            resume: false,
+            seeds: 0,
+            jobs: 1,
+        };
+        let run = |test: &str| {
+            let edit = "FILE tests/program\nFIND\nexit 0\nREPLACE\nexit 1\nEND\n";
+            fs::write(
+                mutants.join("a.patch"),
+                format!("# Breaks: all\n# Test: {test}\n{edit}"),
+            )
+            .unwrap();
+            strength(&options, |_| ())
+        };
+        assert!(run("sh tests/program").unwrap());
+        assert!(!run("true").unwrap());
+        assert!(matches!(run("false"), Err(StrengthError::Unsound(_))));
     }
 
     fn order(last: &str) -> Vec<String> {

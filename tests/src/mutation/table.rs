@@ -81,6 +81,7 @@ mod tests {
             name: name.to_owned(),
             breaks: "new".to_owned(),
             needs_sites: false,
+            test: None,
             edits: Vec::new(),
         });
         let mut table = Table::load(source.path(), &bugs).unwrap();
