@@ -20,6 +20,7 @@
 )]
 
 mod accept;
+mod address;
 mod boot;
 mod budget;
 mod buffers;
@@ -242,8 +243,7 @@ struct Server {
     redis: Option<(tokio::net::TcpListener, redis::RedisSettings)>,
     public_tls: watch::Sender<files::PublicTls>,
     tokens: Tokens,
-    /// The host names under which HTTP requests may address this node.
-    names: Vec<String>,
+    http_settings: http::HttpSettings,
     links: mpsc::UnboundedReceiver<Arc<Link>>,
     asker: Option<Joiner>,
     me: NodeId,
@@ -362,12 +362,13 @@ fn assemble(
     let endpoint = endpoint(config, &booted, sockets.quic)?;
     let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
     let (public_tls, tls) = watch::channel(files::PublicTls::load(config)?);
+    let member = config.own_member();
+    let member = member.map_err(|error| ServeError::config(&error))?;
+    let http_bound = http.local_addr().map_err(ServeError::Start)?;
     let redis = match sockets.redis {
         Some(listener) => {
             let bound = listener.local_addr().map_err(ServeError::Start)?;
-            let member = config.own_member();
-            let member = member.map_err(|error| ServeError::config(&error))?;
-            let address = redis::OwnAddress::new(bound, &member.address);
+            let address = address::OwnAddress::new(bound, &member.address);
             let listener = tokio::net::TcpListener::from_std(listener);
             let buckets = config.redis_databases();
             let seed = u64::from_le_bytes(random::random()?);
@@ -424,7 +425,10 @@ fn assemble(
         redis,
         public_tls,
         tokens: Tokens::new(booted.tokens, &config.revoked_tokens),
-        names: config.http_allowed_hosts.clone(),
+        http_settings: http::HttpSettings {
+            names: config.http_allowed_hosts.clone(),
+            address: address::OwnAddress::new(http_bound, &member.address),
+        },
         links: made,
         asker: booted.asker,
         me: booted.me,
@@ -467,7 +471,7 @@ impl Server {
         let web = Web::new(
             host.clone(),
             tokens,
-            self.names,
+            self.http_settings,
             tasks.clone(),
             ended.clone(),
         );

@@ -9,7 +9,7 @@
 //! own pause for a network failure.
 //!
 //! Each answer carries the peer's wall clock, for `hybrid_clock`. Heartbeats and answers also say where
-//! their sender serves Redis clients, so that every node can tell those clients about the others.
+//! their sender serves HTTP and Redis clients, so that every node can tell them about the others.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +17,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use crate::{
-    message::{Class, Message, RpcId},
+    message::{Class, ClientAddresses, ClientProtocol, Message, RpcId},
     runtime::{event::Event, notice::News, outbox::Outbox},
 };
 
@@ -60,10 +60,10 @@ pub(crate) struct Heartbeats {
     first_id: u64,
     next_round: Instant,
     wakes: Instant,
-    /// Where this node serves Redis clients now.
-    own_redis: Option<String>,
-    /// Where the peers serve Redis clients, according to their latest heartbeat or answer.
-    redis: BTreeMap<NodeId, String>,
+    /// Where this node serves clients now.
+    own_addresses: ClientAddresses,
+    /// Where the peers serve clients, according to their latest heartbeat or answer.
+    addresses: BTreeMap<NodeId, ClientAddresses>,
 }
 
 impl Heartbeats {
@@ -74,8 +74,8 @@ impl Heartbeats {
             first_id,
             next_round: now,
             wakes: now,
-            own_redis: None,
-            redis: BTreeMap::new(),
+            own_addresses: ClientAddresses::new(),
+            addresses: BTreeMap::new(),
         }
     }
 
@@ -84,24 +84,44 @@ impl Heartbeats {
         self.peers.get(&node).is_none_or(|peer| !peer.is_lost())
     }
 
-    /// Sets where this node serves Redis clients. The peers learn of a change at once.
-    pub(crate) fn offer_redis(&mut self, now: Instant, address: Option<String>) {
-        if self.own_redis != address {
-            self.own_redis = address;
-            (self.next_round, self.wakes) = (now, now);
+    /// Sets where this node serves a protocol. The peers learn of a change at once.
+    pub(crate) fn offer(
+        &mut self,
+        now: Instant,
+        protocol: ClientProtocol,
+        address: Option<String>,
+    ) {
+        if self.own_addresses.get(&protocol) == address.as_ref() {
+            return;
         }
+        match address {
+            Some(address) => self.own_addresses.insert(protocol, address),
+            None => self.own_addresses.remove(&protocol),
+        };
+        self.next_round = now;
+        self.wakes = now;
     }
 
     /// Returns where a peer serves Redis clients. `None` if it serves none, or is out of reach.
     pub(crate) fn redis_of(&self, node: NodeId) -> Option<&str> {
-        let address = self.redis.get(&node).filter(|_| self.reaches(node));
-        address.map(String::as_str)
+        let address = self.addresses.get(&node)?.get(&ClientProtocol::Redis)?;
+        self.reaches(node).then_some(address.as_str())
+    }
+
+    /// Returns where a peer serves HTTP, even if it is out of reach: a client may still reach it.
+    pub(crate) fn http_of(&self, node: NodeId) -> Option<&str> {
+        let address = self.addresses.get(&node)?.get(&ClientProtocol::Http)?;
+        Some(address.as_str())
     }
 
     /// Returns the answer to the heartbeat `id`.
     pub(crate) fn answer(&self, id: RpcId, wall_ms: u64) -> Message {
-        let redis = self.own_redis.clone();
-        Message::HeartbeatAnswer { id, wall_ms, redis }
+        let addresses = self.own_addresses.clone();
+        Message::HeartbeatAnswer {
+            id,
+            wall_ms,
+            addresses,
+        }
     }
 
     /// Returns when [`timeout`](Self::timeout) must be called next.
@@ -116,13 +136,13 @@ impl Heartbeats {
             self.next_round = now + INTERVAL;
             let known = |node: &NodeId| (*node, self.peers.get(node).copied().unwrap_or_default());
             self.peers = peers.iter().map(known).collect();
-            self.redis.retain(|node, _| peers.contains(node));
+            self.addresses.retain(|node, _| peers.contains(node));
         }
         let id = self.id(now);
         for (&node, peer) in &mut self.peers {
             if is_round || peer.is_awaited() {
-                let redis = self.own_redis.clone();
-                out.send(node, Class::Gossip, Message::Heartbeat { id, redis });
+                let addresses = self.own_addresses.clone();
+                out.send(node, Class::Gossip, Message::Heartbeat { id, addresses });
                 if peer.unanswered == UNANSWERED_MAX {
                     out.event(Event::OutOfReach { node });
                 }
@@ -146,11 +166,10 @@ impl Heartbeats {
     )]
     pub(crate) fn hear(&mut self, out: &mut Outbox, now: Instant, from: NodeId, what: &Message) {
         let id = self.id(now);
-        if let Message::Heartbeat { redis, .. } | Message::HeartbeatAnswer { redis, .. } = what {
-            match redis {
-                Some(address) => self.redis.insert(from, address.clone()),
-                None => self.redis.remove(&from),
-            };
+        if let Message::Heartbeat { addresses, .. } | Message::HeartbeatAnswer { addresses, .. } =
+            what
+        {
+            self.addresses.insert(from, addresses.clone());
         }
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
@@ -178,8 +197,8 @@ impl Heartbeats {
         } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + REPEAT <= now) {
             // A message came from an unreachable peer, so the link may work again: send a heartbeat now.
             peer.prompted = Some(now);
-            let redis = self.own_redis.clone();
-            out.send(from, Class::Gossip, Message::Heartbeat { id, redis });
+            let addresses = self.own_addresses.clone();
+            out.send(from, Class::Gossip, Message::Heartbeat { id, addresses });
         }
     }
 
@@ -249,7 +268,7 @@ mod tests {
         Message::HeartbeatAnswer {
             id,
             wall_ms: 1,
-            redis: None,
+            addresses: ClientAddresses::new(),
         }
     }
 
@@ -260,7 +279,10 @@ mod tests {
         test.hear(&answer(first));
         while test.reaches() {
             let id = test.wake(0).unwrap_or(first);
-            test.hear(&Message::Heartbeat { id, redis: None });
+            test.hear(&Message::Heartbeat {
+                id,
+                addresses: ClientAddresses::new(),
+            });
         }
         assert_eq!(test.now.since(Instant::START).as_millis(), 2_250);
         let prompted = sent(&mut test.out);
@@ -274,7 +296,7 @@ mod tests {
         let (mut test, mut peer) = (Test::new(), Heartbeats::new(0, Instant::START));
         let id = test.wake(0).unwrap();
         for address in [Some("b:6379"), None, Some("b:6380")] {
-            peer.offer_redis(test.now, address.map(str::to_owned));
+            peer.offer(test.now, ClientProtocol::Redis, address.map(str::to_owned));
             test.hear(&peer.answer(id, 1));
             assert_eq!(test.heartbeats.redis_of(node(2)), address);
         }
@@ -286,10 +308,10 @@ mod tests {
     fn only_a_changed_address_brings_the_next_heartbeat_forward() {
         let mut test = Test::new();
         test.wake(0);
-        test.heartbeats.offer_redis(test.now, None);
+        test.heartbeats.offer(test.now, ClientProtocol::Redis, None);
         assert!(test.now < test.heartbeats.wakes());
         test.heartbeats
-            .offer_redis(test.now, Some("a:6379".to_owned()));
+            .offer(test.now, ClientProtocol::Redis, Some("a:6379".to_owned()));
         assert_eq!(test.now, test.heartbeats.wakes());
         assert!(test.wake(0).is_some());
     }

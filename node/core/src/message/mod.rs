@@ -20,7 +20,7 @@ pub mod sync;
 mod tests;
 pub mod wire;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid, RingEpoch};
@@ -37,6 +37,18 @@ use crate::{
     identity::table::{Announcement, KnownIncarnation, Opinion},
     storage::RecordKey,
 };
+
+/// A protocol that a node serves to clients on a port of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ClientProtocol {
+    /// HTTP and HTTPS.
+    Http,
+    /// The protocol of Redis.
+    Redis,
+}
+
+/// The `HOST:PORT` at which a node serves each protocol.
+pub type ClientAddresses = BTreeMap<ClientProtocol, String>;
 
 /// A [`Message::Replicate`] that one owner passes on to the others of its site. Each answers the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -258,9 +270,9 @@ pub enum Message {
     Heartbeat {
         /// The heartbeat's id, which [`Message::HeartbeatAnswer`] repeats.
         id: RpcId,
-        /// Where the sender serves Redis clients now, as `HOST:PORT`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        redis: Option<String>,
+        /// Where the sender serves clients now.
+        #[serde(default, skip_serializing_if = "ClientAddresses::is_empty")]
+        addresses: ClientAddresses,
     },
     /// The answer to a `Heartbeat`.
     HeartbeatAnswer {
@@ -268,9 +280,9 @@ pub enum Message {
         id: RpcId,
         /// The node's wall clock in unix milliseconds.
         wall_ms: u64,
-        /// Where the sender serves Redis clients now, as `HOST:PORT`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        redis: Option<String>,
+        /// Where the sender serves clients now.
+        #[serde(default, skip_serializing_if = "ClientAddresses::is_empty")]
+        addresses: ClientAddresses,
     },
     /// A SWIM membership message.
     Gossip(quorate_gossip::Message),

@@ -389,7 +389,7 @@ impl Fixture {
                 Message::HeartbeatAnswer {
                     id,
                     wall_ms,
-                    redis: None,
+                    addresses: [].into(),
                 },
             );
         }
@@ -454,7 +454,7 @@ impl Fixture {
                 status: Box::<NodeStatus>::default(),
             },
             Message::Heartbeat { id, .. } => Message::HeartbeatAnswer {
-                redis: None,
+                addresses: [].into(),
                 id: *id,
                 wall_ms: self.now.wall_ms,
             },

@@ -22,7 +22,7 @@ use crate::{
     gc::TombstoneGc,
     hints::Hints,
     lifecycle::{directory::Directory, generations::not_come_back},
-    message::{Message, Principal, maintenance::ScrubProgress},
+    message::{ClientProtocol, Message, Principal, maintenance::ScrubProgress},
     node::parts::Parts,
     query::{indexes::Indexes, serve::RowScans},
     rebalance::change::RingChange,
@@ -482,10 +482,10 @@ impl Node {
         self.parts.set_drained(&mut self.shared, on)
     }
 
-    /// Tells the peers where this node serves Redis clients, as `HOST:PORT`, or that it serves none now.
-    pub fn offer_redis(&mut self, now: Moment, address: Option<String>) {
+    /// Tells the peers where this node serves a protocol, as `HOST:PORT`, or that it does not now.
+    pub fn offer(&mut self, now: Moment, protocol: ClientProtocol, address: Option<String>) {
         let heartbeats = &mut self.shared.cluster.heartbeats;
-        heartbeats.offer_redis(now.mono, address);
+        heartbeats.offer(now.mono, protocol, address);
     }
 
     /// Returns the progress of this node's scrub. `begin` first requests a new pass over all

@@ -98,6 +98,17 @@ impl<'a> View<'a> {
             .collect()
     }
 
+    /// The members of the ring, each with the HTTP address that it has last sent to this node.
+    #[must_use]
+    pub fn http_addresses(self) -> Vec<(Member, Option<String>)> {
+        let cluster = &self.shared.cluster;
+        let with_address = |member: &Member| {
+            let address = cluster.heartbeats.http_of(member.id);
+            (member.clone(), address.map(str::to_owned))
+        };
+        cluster.ring.members().iter().map(with_address).collect()
+    }
+
     /// True while the copies of this node may lack writes that it has acknowledged.
     #[must_use]
     pub fn is_rebuilding(self) -> bool {

@@ -1,5 +1,7 @@
-//! Reads what the node can do for clients now, and passes its address for Redis clients to its peers.
+//! Reads what the node can do for clients now, and passes its addresses for clients to its peers.
 
+use quorate_core::message::ClientProtocol;
+use quorate_ring::Member;
 use quorate_wire::BucketInfo;
 
 use super::Host;
@@ -78,8 +80,13 @@ impl Host {
         self.inner().node.view().redis_peers()
     }
 
-    /// Tells the peers where this node serves Redis clients, or that it serves none now.
-    pub(crate) fn offer_redis(&self, address: Option<String>) {
-        self.input(|inner, now| inner.node.offer_redis(now, address));
+    /// The members of the ring, each with the HTTP address that it has last sent to this node.
+    pub(crate) fn http_addresses(&self) -> Vec<(Member, Option<String>)> {
+        self.inner().node.view().http_addresses()
+    }
+
+    /// Tells the peers where this node serves a protocol, or that it does not now.
+    pub(crate) fn offer(&self, protocol: ClientProtocol, address: Option<String>) {
+        self.input(|inner, now| inner.node.offer(now, protocol, address));
     }
 }

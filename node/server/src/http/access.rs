@@ -1,4 +1,4 @@
-//! Decides who may send a request: checks the `Host` header and the bearer token.
+//! Decides who may send a request: checks the `Host` header, the site and the bearer token.
 
 use std::net::IpAddr;
 
@@ -8,9 +8,30 @@ use axum::{
 };
 use quorate_core::message::Principal;
 
-use super::{refusal::HttpError, web::Web};
+use super::{headers::SITE, refusal::HttpError, web::Web};
+use crate::address::host_of;
 
 impl Web {
+    /// Refuses a request that is meant for another site, where the client would not see its own writes.
+    pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), HttpError> {
+        let own = self.host.site.as_str();
+        let Some(wanted) = headers
+            .get_all(SITE)
+            .iter()
+            .find(|site| site.as_bytes() != own.as_bytes())
+        else {
+            return Ok(());
+        };
+        let message = format!(
+            "this node is in site {own:?}, not in {wanted:?}; nothing was applied. Use a node of that site"
+        );
+        Err(HttpError::new(
+            StatusCode::MISDIRECTED_REQUEST,
+            "wrong_site",
+            &message,
+        ))
+    }
+
     /// Returns the user and role of a request's bearer token. The node checks the role later.
     pub(super) fn principal(&self, headers: &HeaderMap) -> Result<Principal, HttpError> {
         let refuse = |message: &str| {
@@ -51,13 +72,7 @@ pub(super) fn is_for_us(request: &Request, names: &[String]) -> bool {
 /// Whether the host, with or without a port, is an IP address, `localhost` or an allowed name. Any
 /// other name may be a DNS rebinding attack.
 fn is_own_host(host: &str, names: &[String]) -> bool {
-    let bare = match host.strip_prefix('[') {
-        Some(rest) => match rest.split_once(']') {
-            Some((address, _)) => address,
-            None => return false,
-        },
-        None => host.split_once(':').map_or(host, |(name, _)| name),
-    };
+    let bare = host_of(host);
     let mut names = names.iter().map(String::as_str).chain(["localhost"]);
     names.any(|name| bare.eq_ignore_ascii_case(name)) || bare.parse::<IpAddr>().is_ok()
 }

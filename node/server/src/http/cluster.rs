@@ -5,7 +5,7 @@
 use axum::{
     Json,
     extract::{Request, State},
-    http::HeaderMap,
+    http::{HeaderMap, header},
 };
 use quorate_ring::Ring;
 use quorate_wire::{
@@ -20,11 +20,14 @@ use super::{
     target::{KeyPath, query},
     web::{Web, WebState},
 };
-use crate::view::{
-    self,
-    cluster::{BucketsView, StatusView, SyncView},
-    data::ExplainView,
-    ring::{MovingView, PlanView, RingView, TransfersView, moving},
+use crate::{
+    address::is_loopback,
+    view::{
+        self,
+        cluster::{BucketsView, StatusView, SyncView},
+        data::ExplainView,
+        ring::{MovingView, PlanView, RingView, TransfersView, moving},
+    },
 };
 
 const TIMEOUT_MS: u32 = 5_000;
@@ -56,6 +59,48 @@ pub(super) async fn status(State(web): WebState, headers: HeaderMap) -> JsonResu
     Ok(Json(view::json(StatusBody {
         status: StatusView::new(&reply),
         answered_by: &web.host.name,
+    })))
+}
+
+#[derive(Serialize, JsonSchema)]
+pub(super) struct NodesBody {
+    /// The site of the node that answers.
+    site: String,
+    nodes: Vec<NodeAddress>,
+}
+
+#[derive(Serialize, JsonSchema)]
+struct NodeAddress {
+    name: String,
+    site: String,
+    /// `HOST:PORT`.
+    http: String,
+}
+
+/// `/v1/nodes`: where the members of the ring serve HTTP. Asks no other node.
+pub(super) async fn nodes(State(web): WebState, headers: HeaderMap) -> JsonResult {
+    web.principal(&headers)?;
+    let host = headers
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok());
+    // A loopback address would lead any other caller to its own machine.
+    let is_local_caller = host.is_some_and(is_loopback);
+    let members = web.host.http_addresses().into_iter();
+    let nodes = members.filter_map(|(member, offered)| {
+        let http = if member.name == web.host.name {
+            web.settings.address.offer()?
+        } else {
+            offered?
+        };
+        (is_local_caller || !is_loopback(&http)).then_some(NodeAddress {
+            name: member.name,
+            site: member.site,
+            http,
+        })
+    });
+    Ok(Json(view::json(NodesBody {
+        site: web.host.site.clone(),
+        nodes: nodes.collect(),
     })))
 }
 
@@ -131,6 +176,10 @@ pub(super) struct ExplainQuery {
     #[schemars(with = "String")]
     #[serde(default, rename = "sort")]
     _sort: IgnoredAny,
+    /// The key, if the path ends with the bucket. Proxies and browsers leave this form unchanged.
+    #[schemars(with = "String")]
+    #[serde(default, rename = "key")]
+    _key: IgnoredAny,
 }
 
 /// `/v1/explain/BUCKET/KEY`: the output of `explain`.

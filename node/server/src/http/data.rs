@@ -51,6 +51,10 @@ pub(super) struct GetQuery {
     #[schemars(with = "String")]
     #[serde(default, rename = "sort")]
     _sort: IgnoredAny,
+    /// The key, if the path ends with the bucket. Proxies and browsers leave this form unchanged.
+    #[schemars(with = "String")]
+    #[serde(default, rename = "key")]
+    _key: IgnoredAny,
     /// The number of replicas that must answer.
     r: Option<u8>,
     /// How many of them must be primaries.

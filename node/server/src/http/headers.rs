@@ -12,6 +12,8 @@ pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
 pub(super) const RESENT: HeaderName = HeaderName::from_static("x-quorate-resent");
 /// The cluster's time in Unix milliseconds, with which libraries date their writes.
 pub(super) const TIME: HeaderName = HeaderName::from_static("x-quorate-time");
+/// In an answer, the node's site. In a request, the only site that may serve it.
+pub(super) const SITE: HeaderName = HeaderName::from_static("x-quorate-site");
 const SIBLINGS: HeaderName = HeaderName::from_static("x-quorate-siblings");
 
 const VERSION: HeaderName = HeaderName::from_static("x-quorate-version");

@@ -42,10 +42,11 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post, put},
 };
+use quorate_core::message::ClientProtocol;
 use quorate_wire::Limit;
 use tokio::{net::TcpListener, sync::watch};
 
-pub(super) use self::web::Web;
+pub(super) use self::web::{HttpSettings, Web};
 use self::{
     connections::Activity, refusal::HttpError, server::Transport, target::KeyPath, web::WebState,
 };
@@ -64,6 +65,8 @@ const VALUE_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'"
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(web: Web, listener: TcpListener, tls: watch::Receiver<PublicTls>) {
+    web.host
+        .offer(ClientProtocol::Http, web.settings.address.offer());
     let web = Arc::new(web);
     server::serve(web.clone(), router(web), listener, tls).await;
 }
@@ -79,6 +82,7 @@ fn router(web: Arc<Web>) -> Router {
         .route_layer(middleware::map_request(unused::body));
     page::routes(Router::new())
         .route("/v1/status", get(cluster::status))
+        .route("/v1/nodes", get(cluster::nodes))
         .route("/v1/ring", get(cluster::ring))
         .route("/v1/plan", get(cluster::plan))
         .route("/v1/transfers", get(cluster::transfers))
@@ -203,16 +207,19 @@ async fn guard(
         web.host.metrics.refused(Limit::HttpConnections);
         return HttpError::overloaded(Limit::HttpConnections).into_response();
     }
-    if transport == Transport::Plain && !access::is_for_us(&request, &web.names) {
+    if transport == Transport::Plain && !access::is_for_us(&request, &web.settings.names) {
         let message = "this host name is not allowed: use the node's address, or add the name to \
             http_allowed_hosts in node.toml";
         return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();
     }
+    if let Err(refusal) = web.check_site(request.headers()) {
+        return refusal.into_response();
+    }
     next.run(request).await
 }
 
-/// Adds the cluster's time and security headers to every answer. While the node drains, also closes the
-/// connection.
+/// Adds the cluster's time, the site and security headers to every answer. While the node drains, also
+/// closes the connection.
 async fn finish(State(web): WebState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
     let policy = if is_value { VALUE_POLICY } else { POLICY };
@@ -221,6 +228,7 @@ async fn finish(State(web): WebState, request: Request, next: Next) -> Response 
     if let Some(time_ms) = web.host.time_ms() {
         response.headers_mut().insert(headers::TIME, time_ms.into());
     }
+    headers::set(response.headers_mut(), headers::SITE, &web.host.site);
     if web.host.is_draining() {
         // Closing the connection makes the client reconnect, so that a load balancer can send it to
         // another node.

@@ -14,7 +14,7 @@ use super::{
     METRICS_TYPE,
     batch::BatchBody,
     buckets::IndexBody,
-    cluster::{ExplainQuery, RingBody, StatusBody, TransfersBody},
+    cluster::{ExplainQuery, NodesBody, RingBody, StatusBody, TransfersBody},
     data::{GetQuery, KeysPage, KeysQuery},
     feed::{FeedParameters, FeedView},
     query::{PageView, Parameters},
@@ -247,6 +247,13 @@ fn buckets(api: &mut Api) {
 fn cluster(api: &mut Api) {
     api.add("get", "/v1/status", "status", "Shows the nodes")
         .json::<StatusBody<'_>>(200, "As `quorate cluster status`");
+    api.add(
+        "get",
+        "/v1/nodes",
+        "nodes",
+        "Lists the HTTP addresses of the nodes",
+    )
+    .json::<NodesBody>(200, "The members of the ring, in all sites");
     api.add("get", "/v1/load", "load", "Shows the load of the cluster")
         .json::<LoadView>(200, "The last five minutes");
     api.add("get", "/v1/ring", "ring", "Shows the ring")
@@ -345,7 +352,7 @@ impl Api {
             answers: &mut self.answers,
             last: 0,
         };
-        operation.errors(&[400, 401, 403, 404, 503])
+        operation.errors(&[400, 401, 403, 404, 421, 503])
     }
 }
 
@@ -376,7 +383,8 @@ impl Operation<'_> {
             }
             self.parameter(json!({ "name": name, "in": "query", "schema": schema }));
         }
-        self
+        // The paths of this document hold the key already.
+        self.without(&["key"])
     }
 
     /// Removes the parameters that this operation refuses.
@@ -440,6 +448,7 @@ impl Operation<'_> {
                 410 => "The consumer must begin again",
                 412 => "The condition does not hold",
                 413 => "The body is too large",
+                421 => "The node is not in the site that `X-Quorate-Site` names",
                 _ => "Too few replicas answered, or the node is overloaded",
             };
             operation.answer(status, about, JSON, error())

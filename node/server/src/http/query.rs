@@ -28,6 +28,10 @@ use crate::view::{self, data::ItemView};
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct Parameters {
+    /// The key, if the path ends with the bucket. Proxies and browsers leave this form unchanged.
+    #[schemars(with = "String")]
+    #[serde(rename = "key")]
+    _key: IgnoredAny,
     /// The only sort key or term.
     #[schemars(with = "String")]
     #[serde(rename = "eq")]
@@ -76,11 +80,15 @@ pub(super) async fn items(State(web): WebState, request: Request) -> Result<Resp
     let target = KeyPath::of(request.uri(), "/items/")?;
     let key = target
         .key
-        .ok_or_else(|| HttpError::bad("this needs a key: /items/BUCKET/KEY"))?;
+        .ok_or_else(|| HttpError::bad("this needs a key: /items/BUCKET?key=KEY"))?;
     page(&web, target.bucket, Source::Items(key), request).await
 }
 
 pub(super) async fn find(State(web): WebState, request: Request) -> Result<Response, HttpError> {
+    unused::refuse(
+        "an index",
+        &[("key", parameter(request.uri(), "key")?.is_some())],
+    )?;
     let target = KeyPath::of(request.uri(), "/index/")?;
     let name = target
         .key
@@ -167,7 +175,7 @@ fn range(uri: &axum::http::Uri, skipped: bool) -> Result<Range, HttpError> {
     );
     let given = |bound: &Bytes| !bound.is_empty();
     // An empty `eq` alone asks for the empty term. A lookup of an empty input must not find everything.
-    let is_alone = prefix.is_none() && from.is_none() && to.is_none();
+    let is_alone = ![&prefix, &from, &to].into_iter().flatten().any(given);
     Ok(Range {
         eq: parameter(uri, "eq")?.filter(|eq| is_alone || given(eq)),
         prefix: prefix.filter(given),

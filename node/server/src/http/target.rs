@@ -1,7 +1,8 @@
 //! Parses paths and query parameters: bucket, key, sort key, prefix and timeout.
 //!
 //! A key consists of arbitrary bytes; those that a URL cannot contain are written as `%XX`. The key
-//! is everything after the bucket's slash, including further slashes.
+//! is everything after the bucket's slash, including further slashes, or else the parameter `key`. Only the
+//! parameter is safe behind a proxy: nginx decodes a path and resolves `..` in it.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ const BROKEN: &str = "a % is followed by two hex digits";
 /// The timeout of a request that does not set one.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A bucket, and the key if the path has one.
+/// A bucket, and the key if the request has one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeyPath {
     pub(super) bucket: String,
@@ -37,9 +38,19 @@ impl KeyPath {
         let broken = || HttpError::bad(BROKEN);
         let bucket = String::from_utf8(decode(bucket).ok_or_else(broken)?);
         let key = key.map(|key| decode(key).ok_or_else(broken)).transpose()?;
+        let key = match (key, parameter(uri, "key")?) {
+            (Some(_), Some(_)) => {
+                let message = "give the key in the path or as `key`, not both; nothing was applied";
+                return Err(HttpError::bad(message));
+            }
+            (None, Some(key)) if key.is_empty() => {
+                return Err(HttpError::bad("`key` is empty; nothing was applied"));
+            }
+            (in_path, in_query) => in_path.map(Bytes::from).or(in_query),
+        };
         Ok(Self {
             bucket: bucket.map_err(|_| HttpError::bad("a bucket's name is text"))?,
-            key: key.map(Bytes::from),
+            key,
             sort: bytes_of(uri, "sort")?,
         })
     }
@@ -70,7 +81,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// Parses the query parameters. An unknown parameter is an error.
+/// Parses the query parameters. An unknown or repeated parameter is an error.
 pub(super) fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, HttpError> {
     let query = axum::extract::Query::<T>::try_from_uri(uri);
     match query {

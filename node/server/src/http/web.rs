@@ -17,19 +17,25 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{connections::CONNECTIONS_MAX, refusal::HttpError};
-use crate::{host::Host, token::Tokens};
+use crate::{address::OwnAddress, host::Host, token::Tokens};
 
 /// The maximum number of readers of `/events`.
 const STREAMS_MAX: usize = 32;
 /// Requests that wait, and streams of feeds, leave a quarter of the connections to the others.
 const WAITING_MAX: usize = CONNECTIONS_MAX / 4 * 3 - STREAMS_MAX;
 
+/// What the node's configuration says about HTTP.
+pub(crate) struct HttpSettings {
+    /// The host names that requests may use in their `Host` header.
+    pub(crate) names: Vec<String>,
+    pub(crate) address: OwnAddress,
+}
+
 /// The node, and the limits of its HTTP interface.
 pub(crate) struct Web {
     pub(super) host: Arc<Host>,
     pub(super) tokens: Tokens,
-    /// The host names that requests may use in their `Host` header.
-    pub(super) names: Vec<String>,
+    pub(super) settings: HttpSettings,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
     pub(super) streams: Arc<Semaphore>,
@@ -42,14 +48,14 @@ impl Web {
     pub(crate) fn new(
         host: Arc<Host>,
         tokens: Tokens,
-        names: Vec<String>,
+        settings: HttpSettings,
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
         Self {
             host,
             tokens,
-            names,
+            settings,
             tasks,
             stop,
             waiting: Arc::new(Semaphore::new(WAITING_MAX)),

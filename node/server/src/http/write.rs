@@ -54,6 +54,10 @@ pub(super) struct WriteQuery {
     #[schemars(with = "String")]
     #[serde(default, rename = "sort")]
     _sort: IgnoredAny,
+    /// The key, if the path ends with the bucket. Proxies and browsers leave this form unchanged.
+    #[schemars(with = "String")]
+    #[serde(default, rename = "key")]
+    _key: IgnoredAny,
     /// True if an earlier attempt with this operation id may have been applied.
     #[serde(default)]
     retry: bool,

@@ -20,15 +20,11 @@ use tokio_util::{
 };
 
 use super::{
-    channels::Channels,
-    cursors::ScanCursors,
-    keys::KeyQueues,
-    scripts::Scripts,
-    standing::{OwnAddress, Standing},
-    stats::Stats,
-    waiting::Lines,
+    channels::Channels, cursors::ScanCursors, keys::KeyQueues, scripts::Scripts,
+    standing::Standing, stats::Stats, waiting::Lines,
 };
 use crate::{
+    address::OwnAddress,
     buffers::{MEMORY_WAIT, no_memory, reserve_in_time},
     config::{RedisMulti, RedisPipeline},
     files::PublicTls,

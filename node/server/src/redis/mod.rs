@@ -69,11 +69,8 @@ use tokio::{
     time::timeout,
 };
 
+pub(super) use self::front::{Front, RedisSettings};
 use self::{connection::converse, front::Stranger};
-pub(super) use self::{
-    front::{Front, RedisSettings},
-    standing::OwnAddress,
-};
 use crate::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE};
 
 /// At the connection limit: how long a new connection waits for an evicted, unauthenticated one to close.

@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use quorate_core::message::ClientProtocol;
 use quorate_redis::resp::Reply;
 use quorate_wire::BucketInfo;
 use tokio::{
@@ -27,6 +28,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    address::OwnAddress,
     host::{
         Host,
         service::{Service, ServiceStage},
@@ -40,49 +42,6 @@ const WATCH_EVERY: Duration = Duration::from_millis(100);
 const LISTEN_AGAIN: Duration = Duration::from_secs(1);
 /// The most connections that wait to be accepted. The system may allow fewer.
 const BACKLOG: u32 = 1_024;
-
-/// Where Redis clients reach this node.
-#[derive(Clone, Debug)]
-pub(crate) struct OwnAddress {
-    /// The address of the listening socket.
-    pub(super) bound: SocketAddr,
-    /// The host that clients are told. An IPv6 address has no brackets.
-    pub(super) host: String,
-    /// False if the socket is on loopback while the cluster is not. The clients of other nodes would
-    /// look for this node on their own machines.
-    is_shared: bool,
-}
-
-impl OwnAddress {
-    /// `advertised` is the `HOST:PORT` at which other nodes reach this one. Its host stands in for a socket
-    /// that listens on every address.
-    pub(crate) fn new(bound: SocketAddr, advertised: &str) -> Self {
-        let member = advertised
-            .rsplit_once(':')
-            .map_or(advertised, |(host, _)| host);
-        let member = member.trim_matches(['[', ']']);
-        let is_local = member == "localhost"
-            || advertised
-                .parse()
-                .is_ok_and(|at: SocketAddr| at.ip().is_loopback());
-        let host = if bound.ip().is_unspecified() {
-            member.to_owned()
-        } else {
-            bound.ip().to_string()
-        };
-        Self {
-            bound,
-            host,
-            is_shared: is_local || !bound.ip().is_loopback(),
-        }
-    }
-
-    /// The address that the other nodes pass on to their clients.
-    fn offer(&self) -> Option<String> {
-        let address = || format!("{}:{}", self.host, self.bound.port());
-        self.is_shared.then(address)
-    }
-}
 
 /// Whether this node is of use to Redis clients.
 pub(super) struct Standing {
@@ -181,7 +140,7 @@ impl Standing {
             let is_useful = self.check_buckets(service, &self.buckets).is_ok();
             if is_useful != was_useful {
                 let offer = self.address.offer().filter(|_| is_useful);
-                self.host.offer_redis(offer);
+                self.host.offer(ClientProtocol::Redis, offer);
             }
             let is_drained = service.stage == ServiceStage::Drained;
             let has_lost_quorum = was_useful && !is_useful && service.stage == ServiceStage::Ready;
@@ -239,24 +198,4 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     Ok(socket)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn peers_are_offered_an_address_that_their_clients_can_reach() {
-        for (bound, advertised, offer) in [
-            ("10.0.0.1:6379", "a.example:7000", Some("10.0.0.1:6379")),
-            ("0.0.0.0:6379", "a.example:7000", Some("a.example:6379")),
-            ("[::]:6379", "[fd00::1]:7000", Some("fd00::1:6379")),
-            ("127.0.0.1:6379", "127.0.0.1:7000", Some("127.0.0.1:6379")),
-            ("127.0.0.1:6379", "localhost:7000", Some("127.0.0.1:6379")),
-            ("127.0.0.1:6379", "10.0.0.1:7000", None),
-        ] {
-            let address = OwnAddress::new(bound.parse().unwrap(), advertised);
-            assert_eq!(address.offer().as_deref(), offer, "{bound} {advertised}");
-        }
-    }
 }

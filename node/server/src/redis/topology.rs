@@ -43,7 +43,7 @@ fn serving(front: &Front) -> Result<Vec<ServingNode>, Reply> {
         let (host, port) = address.rsplit_once(':')?;
         Some(ServingNode {
             id: node_id(front, &name),
-            host: host.to_owned(),
+            host: host.trim_matches(['[', ']']).to_owned(),
             port: port.parse().ok()?,
             is_me: false,
         })

@@ -38,12 +38,12 @@ pub(super) fn samples() -> Vec<Message> {
     let heartbeats = vec![
         Message::Heartbeat {
             id: ID,
-            redis: None,
+            addresses: [].into(),
         },
         Message::HeartbeatAnswer {
             id: ID,
             wall_ms: 7,
-            redis: None,
+            addresses: [].into(),
         },
     ];
     [

@@ -1,0 +1,76 @@
+//! The addresses that HTTP and Redis clients are told, so that they find all nodes from one.
+
+use std::net::{IpAddr, SocketAddr};
+
+/// Where the clients of one protocol reach this node.
+#[derive(Clone, Debug)]
+pub(crate) struct OwnAddress {
+    /// The address of the listening socket.
+    pub(crate) bound: SocketAddr,
+    /// The host that clients are told. An IPv6 address has no brackets.
+    pub(crate) host: String,
+    /// False if the socket is on loopback while the cluster is not. The clients of other nodes would
+    /// look for this node on their own machines.
+    is_shared: bool,
+}
+
+impl OwnAddress {
+    /// `advertised` is the `HOST:PORT` at which other nodes reach this one. Its host stands in for a socket
+    /// that listens on every address.
+    pub(crate) fn new(bound: SocketAddr, advertised: &str) -> Self {
+        let host = if bound.ip().is_unspecified() {
+            host_of(advertised).to_owned()
+        } else {
+            bound.ip().to_string()
+        };
+        Self {
+            bound,
+            host,
+            is_shared: is_loopback(advertised) || !bound.ip().is_loopback(),
+        }
+    }
+
+    /// The address that the other nodes pass on to their clients.
+    pub(crate) fn offer(&self) -> Option<String> {
+        let port = self.bound.port();
+        self.is_shared.then(|| match self.host.parse() {
+            Ok(ip) => SocketAddr::new(ip, port).to_string(),
+            Err(_) => format!("{}:{port}", self.host),
+        })
+    }
+}
+
+/// Returns the host of `HOST` or `HOST:PORT`. An IPv6 address loses its brackets.
+pub(crate) fn host_of(address: &str) -> &str {
+    let split = match address.strip_prefix('[') {
+        Some(rest) => rest.split_once(']'),
+        None => address.split_once(':'),
+    };
+    split.map_or(address, |(host, _)| host)
+}
+
+/// Whether `HOST` or `HOST:PORT` means the machine of whoever uses it.
+pub(crate) fn is_loopback(address: &str) -> bool {
+    let host = host_of(address);
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peers_are_offered_an_address_that_their_clients_can_reach() {
+        for (bound, advertised, offer) in [
+            ("10.0.0.1:6379", "a.example:7000", Some("10.0.0.1:6379")),
+            ("0.0.0.0:6379", "a.example:7000", Some("a.example:6379")),
+            ("[::]:6379", "[fd00::1]:7000", Some("[fd00::1]:6379")),
+            ("127.0.0.1:6379", "127.0.0.1:7000", Some("127.0.0.1:6379")),
+            ("127.0.0.1:6379", "localhost:7000", Some("127.0.0.1:6379")),
+            ("127.0.0.1:6379", "10.0.0.1:7000", None),
+        ] {
+            let address = OwnAddress::new(bound.parse().unwrap(), advertised);
+            assert_eq!(address.offer().as_deref(), offer, "{bound} {advertised}");
+        }
+    }
+}
