@@ -33,6 +33,8 @@ resources:
 redis: false
 # Host names for HTTP besides those of the Services and the pods, such as that of an Ingress.
 allowedHosts: []
+# Web pages that may use the nodes from a browser (CORS), such as https://shop.example.
+httpOrigins: []
 # More lines for every node.toml, such as: revoked_tokens = ["0123456789abcdef"]
 settings: ""
 

@@ -76,6 +76,9 @@ pub struct NodeConfig {
     /// `localhost`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub http_allowed_hosts: Vec<String>,
+    /// The origins of the web pages that may use this node from a browser (CORS). `*` allows all.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub http_origins: Vec<String>,
     /// How long a stopped or drained node continues to serve requests, while
     /// `/health/ready` already returns 503.
     #[serde(default = "drain_grace")]
@@ -481,6 +484,11 @@ impl NodeConfig {
                 problems.push(format!(
                     "http_allowed_hosts: {host:?} is not a host name without scheme and port"
                 ));
+            }
+        }
+        for origin in &self.http_origins {
+            if let Err(problem) = crate::text::parse_origin(origin) {
+                problems.push(format!("http_origins: {problem}"));
             }
         }
         self.check_redis(&mut problems);

@@ -427,6 +427,7 @@ fn assemble(
         tokens: Tokens::new(booted.tokens, &config.revoked_tokens),
         http_settings: http::HttpSettings {
             names: config.http_allowed_hosts.clone(),
+            origins: config.http_origins.clone(),
             address: address::OwnAddress::new(http_bound, &member.address),
         },
         links: made,

@@ -90,6 +90,31 @@ pub fn show_value(bytes: &[u8]) -> String {
     }
 }
 
+/// Accepts `*`, or the origin of a web page as a browser sends it. Any other spelling would never match.
+pub fn parse_origin(text: &str) -> Result<String, String> {
+    let is_plain = |part: &str| {
+        let is_good = |byte: u8| {
+            byte.is_ascii_lowercase() || byte.is_ascii_digit() || b"-._:[]".contains(&byte)
+        };
+        !part.is_empty() && part.bytes().all(is_good)
+    };
+    let is_origin = text.split_once("://").is_some_and(|(scheme, host)| {
+        let port = host.rsplit_once(':').map(|(_, port)| port);
+        let is_default = matches!(
+            (scheme, port),
+            ("http", Some("80")) | ("https", Some("443"))
+        );
+        is_plain(scheme) && is_plain(host) && !is_default
+    });
+    if is_origin || text == "*" {
+        return Ok(text.to_owned());
+    }
+    Err(format!(
+        "{text:?} is not an origin such as \"https://shop.example\": use lower case, and leave out the \
+         path, the last slash, wildcards and a default port"
+    ))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

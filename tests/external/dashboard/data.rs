@@ -239,15 +239,7 @@ fn hostile_keys_and_values_are_only_text_and_fit_a_phone() {
         press(&mut browser, "keys", key);
         until_shown(&mut browser, "value", value);
         press(&mut browser, "value", "Where is it?");
-        until_shown(
-            &mut browser,
-            "path",
-            if key == ".." {
-                "Use the command line"
-            } else {
-                key
-            },
-        );
+        until_shown(&mut browser, "path", key);
         let too_wide =
             "document.documentElement.scrollWidth > document.documentElement.clientWidth";
         assert_eq!(browser.eval(too_wide), json!(false), "{key}");

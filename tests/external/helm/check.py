@@ -39,6 +39,7 @@ def check_manifests():
     everything = [
         *[ZONES, "replicas=7", "founders=5", "redis=true", "separateMachines=false", "secretName=keys"],
         *["storage.className=ssd", "nodeSelector.disk=ssd", "podAnnotations.a=b", "allowedHosts={db}"],
+        "httpOrigins={https://shop.example}",
     ]
     for version, values, sizes in [("1.25", [], [3]), ("1.35", everything, [3, 2, 2])]:
         output("helm", "lint", "--strict", CHART, *flags(values))

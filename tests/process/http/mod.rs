@@ -398,7 +398,8 @@ fn the_dashboard_comes_from_the_binary_and_runs_nothing_else() {
     assert_eq!(page.header("x-content-type-options"), Some("nosniff"));
     let html = String::from_utf8(page.body).unwrap();
     let quoted = html.split('"');
-    for path in quoted.filter(|text| text.starts_with("/dashboard/")) {
+    for file in quoted.filter_map(|text| text.strip_prefix("./dashboard/")) {
+        let path = &format!("/dashboard/{file}");
         assert_eq!(web.get(path, &[]).status, 200, "{path}");
     }
 }

@@ -20,6 +20,9 @@ data:
     {{- if $.Values.redis }}
     redis = "{{ $.Values.listenAddress }}:6379"
     {{- end }}
+    {{- with $.Values.httpOrigins }}
+    http_origins = {{ toJson . }}
+    {{- end }}
     http_allowed_hosts = {{ concat $hosts (list .host (printf "%s.%s-nodes" .name $service)) | toJson }}
     data_dir = "/var/lib/quorate/data"
     {{- if ge $k (len $founders) }}

@@ -31,7 +31,7 @@ spec:
         quorate/set: {{ $name | quote }}
       annotations:
         # Changed settings replace the pods. A changed number of nodes does not.
-        checksum/settings: {{ pick .Values "settings" "allowedHosts" "listenAddress" | toJson | sha256sum | quote }}
+        checksum/settings: {{ pick .Values "settings" "allowedHosts" "httpOrigins" "listenAddress" | toJson | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -58,14 +58,15 @@ impl Web {
     }
 }
 
-/// Whether a request addresses this node by an IP address, `localhost` or one of `names`.
+/// Whether a request addresses this node by an IP address, `localhost`, one of `names`, or the name of a
+/// proxy's upstream.
 pub(super) fn is_for_us(request: &Request, names: &[String]) -> bool {
     let mut hosts = request.headers().get_all(header::HOST).iter();
     let (Some(host), None) = (hosts.next(), hosts.next()) else {
         return false;
     };
     let authority = request.uri().authority().map(Authority::as_str);
-    let is_ours = |host: &str| is_own_host(host, names);
+    let is_ours = |host: &str| is_own_host(host, names) || is_upstream_name(host);
     host.to_str().is_ok_and(is_ours) && authority.is_none_or(is_ours)
 }
 
@@ -75,6 +76,13 @@ fn is_own_host(host: &str, names: &[String]) -> bool {
     let bare = host_of(host);
     let mut names = names.iter().map(String::as_str).chain(["localhost"]);
     names.any(|name| bare.eq_ignore_ascii_case(name)) || bare.parse::<IpAddr>().is_ok()
+}
+
+/// Whether the host is one word without a port, which nginx sends for an `upstream`. No page on the internet
+/// has such a name.
+fn is_upstream_name(host: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    !host.is_empty() && host.bytes().all(is_plain)
 }
 
 #[cfg(test)]
@@ -96,13 +104,17 @@ mod tests {
         }
         for host in [
             "",
+            "evil:8400",
             "evil.example",
             "evil.example:8400",
             "localhost.evil.example",
             "user@127.0.0.1",
             "[::1",
         ] {
-            assert!(!is_own_host(host, &names), "{host}");
+            assert!(
+                !is_own_host(host, &names) && !is_upstream_name(host),
+                "{host}"
+            );
         }
     }
 }

@@ -22,6 +22,7 @@ use serde_json::Value;
 use super::{
     accept::ResponseFormat,
     headers::{CONTEXT, OP_ID, known_tag, set, set_context, set_siblings, set_version},
+    proxy,
     refusal::HttpError,
     target::{KeyPath, bytes_of, query, sites_of, timeout_ms, wait_of},
     web::Web,
@@ -79,6 +80,7 @@ pub(super) async fn get(
     let headers = request.headers();
     let get = request_of(&target, &query, brought(headers)?)?;
     let unless = known_tag(headers).and_then(|tag| tag.map(context_of).transpose());
+    let wait_max = proxy::wait_max(&request);
     let answer = match (unless, &query.wait[..]) {
         // A cache may send tags of its own. The value is always a right answer to those.
         (Ok(None) | Err(_), "") => web.ask(quorate_wire::Request::Get(get), principal).await?,
@@ -87,7 +89,7 @@ pub(super) async fn get(
             web.wait_for(
                 || web.principal(headers),
                 Watched::Key { get, unless },
-                wait_of(wait)?,
+                wait_of(wait)?.min(wait_max),
                 timeout_ms,
             )
             .await?

@@ -4,9 +4,9 @@ use std::{convert::Infallible, fmt::Write as _, sync::Arc, time::Duration};
 
 use axum::{
     Extension,
-    body::Body,
+    body::{Body, to_bytes},
     extract::{Request, State},
-    http::{HeaderMap, HeaderValue, header},
+    http::{HeaderMap, HeaderValue, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use super::{
     connections::Activity,
     data::{PAGE_LIMIT, cursor_of},
     events::send,
+    headers::{EVENT_STREAM, set},
     query::parsed,
     refusal::HttpError,
     target::{KeyPath, query, timeout_ms, wait_of},
@@ -29,13 +30,14 @@ use super::{
 };
 use crate::view::{self, data::ItemView};
 
-const EVENT_STREAM: &str = "text/event-stream";
+/// Tells an `EventSource` to reconnect one second after its stream has ended.
+const RETRY: &str = "retry: 1000\n\n";
 /// The id of a `resync` event. A client that reconnects with it gets a snapshot, whatever its URL says.
 const SNAPSHOT: &str = "snapshot";
 /// The pause of a stream after a page that failed for now.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The parameters of a page. An empty one counts as missing.
+/// The parameters of a page. An empty one counts as missing, except `part`.
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct FeedParameters {
@@ -44,7 +46,7 @@ pub(super) struct FeedParameters {
     /// `now` to begin without a snapshot.
     from: String,
     /// This consumer's part of the keys, such as `1/4`.
-    part: String,
+    part: Option<String>,
     /// The most changes in the page: 100 by default, 1,000 at most.
     #[schemars(with = "u32")]
     limit: String,
@@ -76,10 +78,7 @@ pub(super) async fn follow(
 ) -> Result<Response, HttpError> {
     let (given, mut headers): (FeedParameters, _) =
         (query(request.uri())?, request.headers().clone());
-    let accepted = headers
-        .get(header::ACCEPT)
-        .and_then(|accept| accept.to_str().ok());
-    let is_stream = accepted.is_some_and(|accepted| accepted.contains(EVENT_STREAM));
+    let is_stream = is_stream(&request);
     let token = given
         .token
         .as_ref()
@@ -112,7 +111,15 @@ pub(super) async fn follow(
             last => cursor_of(last.unwrap_or(&given.cursor))?,
         },
         from_now: given.from == "now" && last != Some(SNAPSHOT),
-        part: parsed("part", &given.part)?,
+        part: match given.part.as_deref() {
+            // A consumer whose part is unset by mistake must not get the keys of all the others.
+            Some("") => {
+                return Err(HttpError::bad(
+                    "`part` is empty: give one such as 1/4, or leave it out",
+                ));
+            }
+            part => parsed("part", part.unwrap_or_default())?,
+        },
         digests: Vec::new(),
         limit: parsed("limit", &given.limit)?.unwrap_or(PAGE_LIMIT),
         wait_ms: if is_stream { 0 } else { wait_ms },
@@ -154,6 +161,36 @@ pub(super) async fn follow(
     Ok((headers, Body::new(body)).into_response())
 }
 
+/// Whether a request asks for a feed as server-sent events.
+pub(super) fn is_stream(request: &Request) -> bool {
+    let wants_events = |accept: &HeaderValue| {
+        accept
+            .to_str()
+            .is_ok_and(|text| text.contains(EVENT_STREAM))
+    };
+    request.uri().path().starts_with("/feed/")
+        && request
+            .headers()
+            .get(header::ACCEPT)
+            .is_some_and(wants_events)
+}
+
+/// Turns a refusal into a stream that ends after one `error` event. An `EventSource` then reconnects, whereas
+/// any status but 200 would close it for good.
+pub(super) async fn ask_to_reconnect(refusal: Response) -> Response {
+    let (mut head, body) = refusal.into_parts();
+    let error = to_bytes(body, usize::MAX).await.unwrap_or_default();
+    let error = String::from_utf8_lossy(&error);
+    head.status = StatusCode::OK;
+    head.headers.remove(header::CONTENT_LENGTH);
+    set(&mut head.headers, header::CONTENT_TYPE, EVENT_STREAM);
+    set(&mut head.headers, header::CONNECTION, "close");
+    Response::from_parts(
+        head,
+        Body::from(format!("{RETRY}event: error\ndata: {error}\n\n")),
+    )
+}
+
 /// Reads a page. The token is checked before and after, because it may be revoked while the page waits.
 async fn page(
     web: &Web,
@@ -179,7 +216,7 @@ async fn tell(
     mut request: FeedRequest,
     mut next: Result<FeedReply, HttpError>,
 ) -> Option<()> {
-    let (mut text, mut last_digests) = ("retry: 1000\n\n".to_owned(), Vec::new());
+    let (mut text, mut last_digests) = (RETRY.to_owned(), Vec::new());
     loop {
         match next {
             Ok(page) => {

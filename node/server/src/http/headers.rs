@@ -6,6 +6,9 @@ use quorate_wire::Version;
 
 use super::refusal::HttpError;
 
+/// The content type of server-sent events.
+pub(super) const EVENT_STREAM: &str = "text/event-stream";
+
 pub(super) const CONTEXT: HeaderName = HeaderName::from_static("x-quorate-context");
 pub(super) const OP_ID: HeaderName = HeaderName::from_static("x-quorate-op-id");
 /// Says that a write has had several attempts, so that a library retires its writer.

@@ -15,6 +15,7 @@ mod batch;
 mod buckets;
 mod cluster;
 mod connections;
+mod cors;
 mod data;
 mod events;
 mod feed;
@@ -22,6 +23,7 @@ mod headers;
 mod load;
 mod openapi;
 mod page;
+mod proxy;
 mod query;
 mod refusal;
 mod server;
@@ -223,12 +225,22 @@ async fn guard(
 async fn finish(State(web): WebState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
     let policy = if is_value { VALUE_POLICY } else { POLICY };
-    let mut response = next.run(request).await;
+    let is_feed_stream = feed::is_stream(&request);
+    let origin = cors::Origin::of(&request, &web.settings.origins);
+    let mut response = match origin.preflight(&request) {
+        Some(response) => response,
+        None => next.run(request).await,
+    };
     web.host.metrics.http_response(response.status().as_u16());
+    // After the count, so that the metrics show a refused stream as refused.
+    if is_feed_stream && response.status().is_server_error() {
+        response = feed::ask_to_reconnect(response).await;
+    }
     if let Some(time_ms) = web.host.time_ms() {
         response.headers_mut().insert(headers::TIME, time_ms.into());
     }
     headers::set(response.headers_mut(), headers::SITE, &web.host.site);
+    origin.share(response.headers_mut());
     if web.host.is_draining() {
         // Closing the connection makes the client reconnect, so that a load balancer can send it to
         // another node.
@@ -248,5 +260,6 @@ async fn finish(State(web): WebState, request: Request, next: Next) -> Response 
         let value = HeaderValue::from_static(value);
         response.headers_mut().insert(name, value);
     }
+    proxy::unbuffer(response.headers_mut());
     response
 }

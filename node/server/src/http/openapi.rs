@@ -67,7 +67,8 @@ fn describe() -> Value {
             "title": "Quorate",
             "version": env!("CARGO_PKG_VERSION"),
             "description": "Every node takes every request. An error has applied nothing, unless its code \
-                is `unknown_outcome`: then repeat the write with the same `X-Quorate-Op-Id`.",
+                is `unknown_outcome`: then repeat the write with the same `X-Quorate-Op-Id`. \
+                Behind a proxy, replace `/{key}` in each path by the query parameter `key`.",
         },
         "security": [{ "token": [] }],
         "paths": api.paths,
@@ -108,7 +109,7 @@ fn keys(api: &mut Api) {
         .json::<ReadView<'_>>(412, "The key has siblings, and one value was expected");
     for (method, id, summary, unused) in [
         ("put", "put", "Writes a value", &["blind", "by", "op"][..]),
-        ("post", "update", "Applies `op` to a value", &["blind"]),
+        ("post", "update", "Applies `op` to a value", &[]),
         ("delete", "delete", "Deletes a key", &["by", "op", "ttl"]),
     ] {
         let write = api

@@ -67,17 +67,20 @@ mod tests {
 
     use super::*;
 
-    /// Finds the quoted local URL paths in the source of a dashboard file.
-    fn named(text: &str) -> impl Iterator<Item = &str> {
-        let words = text.split('"');
-        words.filter(|word| word.starts_with("/dashboard/"))
+    fn file_name(path: &str) -> &str {
+        path.rsplit('/').next().unwrap()
     }
 
     #[test]
     fn every_file_is_used_and_every_file_used_is_there() {
-        let here: BTreeSet<&str> = FILES.iter().map(|(path, ..)| *path).collect();
-        let used = FILES.iter().flat_map(|(_, _, text)| named(text));
-        let used: BTreeSet<&str> = used.chain(["/"]).collect();
+        let here: BTreeSet<&str> = FILES.iter().map(|(path, ..)| file_name(path)).collect();
+        let words = FILES.iter().flat_map(|(_, _, text)| text.split('"'));
+        // Only a relative path works under the prefix of a proxy.
+        let names = words.filter(|word| word.starts_with("./")).map(file_name);
+        let used: BTreeSet<&str> = names
+            .filter(|name| name.contains('.'))
+            .chain([""])
+            .collect();
         assert_eq!(here, used);
     }
 

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 use super::{
     data::{PAGE_LIMIT, cursor_of},
     headers::{known_tag, set},
+    proxy,
     refusal::HttpError,
     target::{KeyPath, parameter, query, timeout_ms, wait_of},
     unused,
@@ -123,6 +124,7 @@ async fn page(
         "an index",
         &[("wait", !is_of_items && !given.wait.is_empty())],
     )?;
+    let wait_max = proxy::wait_max(&request);
     let answer = match (known_tag(headers)?.filter(|_| is_of_items), &given.wait[..]) {
         (None, "") => {
             web.ask(quorate_wire::Request::Query(query), &principal)
@@ -136,7 +138,7 @@ async fn page(
             web.wait_for(
                 || web.principal(headers),
                 Watched::Items { query, unless },
-                wait_of(wait)?,
+                wait_of(wait)?.min(wait_max),
                 timeout_ms,
             )
             .await?

@@ -36,14 +36,20 @@ pub(super) async fn parameters(request: Request) -> Result<Request, HttpError> {
 }
 
 /// Refuses the body of a `GET`, `HEAD` or `DELETE`.
-pub(super) async fn body(mut request: Request) -> Result<Request, HttpError> {
+pub(super) async fn body(request: Request) -> Result<Request, HttpError> {
     if matches!(
         *request.method(),
         Method::GET | Method::HEAD | Method::DELETE
     ) {
-        let body: Body = std::mem::take(request.body_mut());
-        let read = timeout(EMPTY_BODY_TIMEOUT, to_bytes(body, 0)).await;
-        refuse("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
+        return any_body(request).await;
     }
+    Ok(request)
+}
+
+/// Refuses the body of a read or delete, whatever its method.
+pub(super) async fn any_body(mut request: Request) -> Result<Request, HttpError> {
+    let body: Body = std::mem::take(request.body_mut());
+    let read = timeout(EMPTY_BODY_TIMEOUT, to_bytes(body, 0)).await;
+    refuse("a read or delete", &[("body", !matches!(read, Ok(Ok(_))))])?;
     Ok(request)
 }

@@ -28,6 +28,8 @@ const WAITING_MAX: usize = CONNECTIONS_MAX / 4 * 3 - STREAMS_MAX;
 pub(crate) struct HttpSettings {
     /// The host names that requests may use in their `Host` header.
     pub(crate) names: Vec<String>,
+    /// The origins whose pages may use this node.
+    pub(crate) origins: Vec<String>,
     pub(crate) address: OwnAddress,
 }
 

@@ -91,6 +91,7 @@ enum UpdateName {
     Append,
     Add,
     Renew,
+    Delete,
 }
 
 pub(super) async fn put(
@@ -100,6 +101,11 @@ pub(super) async fn put(
     request: Request,
 ) -> Result<Response, HttpError> {
     let query: WriteQuery = query(request.uri())?;
+    // A proxy may repeat a DELETE on another node by itself, but not a POST.
+    if matches!(query.op, Some(UpdateName::Delete)) && request.method() == Method::POST {
+        let request = unused::any_body(request).await?;
+        return Box::pin(delete(web, principal, target, request)).await;
+    }
     let increments = matches!(query.op, Some(UpdateName::Increment));
     unused::refuse(
         "this write",
@@ -130,10 +136,11 @@ pub(super) async fn put(
             unused::refuse("an add names its member in `sort`, and", &has_body)?;
         }
         Some(UpdateName::Renew) => unused::refuse("a renewal", &has_body)?,
-        Some(UpdateName::Append) | None => {}
+        Some(UpdateName::Append | UpdateName::Delete) | None => {}
     }
     (write.update, write.value) = match query.op {
         None => (Update::Set, Some(body)),
+        Some(UpdateName::Delete) => unreachable!("a delete has returned above"),
         Some(UpdateName::Add) => (Update::Add, Some(body)),
         Some(UpdateName::Renew) => (Update::Renew, Some(body)),
         Some(UpdateName::Append) => (Update::Append, Some(body)),
@@ -154,7 +161,7 @@ pub(super) async fn delete(
     let query: WriteQuery = query(request.uri())?;
     let given = [
         ("ttl", query.ttl.is_some()),
-        ("op", query.op.is_some()),
+        ("op", query.op.is_some() && request.method() != Method::POST),
         ("by", query.by.is_some()),
     ];
     unused::refuse("a delete", &given)?;

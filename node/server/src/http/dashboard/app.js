@@ -3,19 +3,21 @@
 // It changes nothing. The token comes in the fragment of the URL, which browsers do not send, and
 // is kept only for this tab.
 
-import { Buckets } from "/dashboard/buckets.js";
-import { change } from "/dashboard/change.js";
-import { Chart } from "/dashboard/chart.js";
-import { $, age, count, el, latency, say, show } from "/dashboard/element.js";
-import { listen } from "/dashboard/events.js";
-import { Keys } from "/dashboard/keys.js";
-import { failures, parse, per, series, spread } from "/dashboard/load.js";
-import { nodes, notices, showNotices, sites, summary } from "/dashboard/nodes.js";
-import { path } from "/dashboard/path.js";
-import { hints, siblings, sync } from "/dashboard/replicas.js";
-import { RingView } from "/dashboard/ring.js";
-import { percent, segment, utf8 } from "/dashboard/value.js";
+import { Buckets } from "./buckets.js";
+import { change } from "./change.js";
+import { Chart } from "./chart.js";
+import { $, age, count, el, latency, say, show } from "./element.js";
+import { listen } from "./events.js";
+import { Keys } from "./keys.js";
+import { failures, parse, per, series, spread } from "./load.js";
+import { nodes, notices, showNotices, sites, summary } from "./nodes.js";
+import { path } from "./path.js";
+import { hints, siblings, sync } from "./replicas.js";
+import { RingView } from "./ring.js";
+import { percent, utf8 } from "./value.js";
 
+/** One proxy may serve several clusters under different paths, and each has its own token. */
+const TOKEN_ITEM = `quorate-token:${location.pathname}`;
 const COLOURS = 12;
 /** Milliseconds between queries, and between those that every node has to answer. */
 const LOOK = 1000;
@@ -81,7 +83,7 @@ const charts = [
 
 class Denied extends Error {}
 
-/** Returns the JSON of an answer. With a `body`, the request is a POST. */
+/** Returns the JSON of an answer. `path` is relative, as a proxy may add a prefix. A `body` makes a POST. */
 async function ask(path, body) {
   const headers = { Authorization: `Bearer ${view.token}`, "Content-Type": "application/json" };
   const response = await fetch(path, { headers, method: body ? "POST" : "GET", body: JSON.stringify(body) });
@@ -114,14 +116,14 @@ function ofOwnSite(whole, { nodes, answered_by }) {
 /** Queries the status, the load and the metrics, and the ring if it has changed. */
 async function look() {
   const [status, { buckets }, load, metrics] = await Promise.all([
-    ask("/v1/status"),
-    ask("/v1/buckets"),
-    ask("/v1/load"),
-    fetch("/metrics").then((response) => response.text()),
+    ask("v1/status"),
+    ask("v1/buckets"),
+    ask("v1/load"),
+    fetch("metrics").then((response) => response.text()),
   ]);
   const { epoch, ring_state } = status.cluster;
   if (!view.ring || view.ring.epoch !== epoch || view.ring.state !== ring_state)
-    view.ring = ofOwnSite(await ask("/v1/ring"), status);
+    view.ring = ofOwnSite(await ask("v1/ring"), status);
   view.status = status;
   view.buckets = buckets;
   const known = [...status.nodes, ...view.ring.nodes].map(({ name }) => name);
@@ -164,10 +166,10 @@ function showFailures(samples) {
 }
 
 async function lookDeep() {
-  const [pairs, transfers] = await Promise.all([ask("/v1/repair"), ask("/v1/transfers")]);
+  const [pairs, transfers] = await Promise.all([ask("v1/repair"), ask("v1/transfers")]);
   let plan = null;
   if (transfers.staged.length && transfers.state === "stable") {
-    plan = await ask("/v1/plan").catch((error) => ({ error: error.message }));
+    plan = await ask("v1/plan").catch((error) => ({ error: error.message }));
   }
   view.transfers = transfers;
   if (!view.ring) return;
@@ -220,8 +222,8 @@ function freshness() {
 /** Shows where a key is stored. `key` and `sort` are bytes. */
 async function explain(bucket, key, sort) {
   try {
-    const query = sort.length ? `?sort=${percent(sort)}` : "";
-    const found = await ask(`/v1/explain/${encodeURIComponent(bucket)}/${segment(key)}${query}`);
+    const query = sort.length ? `&sort=${percent(sort)}` : "";
+    const found = await ask(`v1/explain/${encodeURIComponent(bucket)}?key=${percent(key)}${query}`);
     path(found, view);
     ring.mark(found);
   } catch (error) {
@@ -238,7 +240,7 @@ $("explain").addEventListener("submit", (event) => {
 
 $("bucket").addEventListener("focus", async () => {
   try {
-    const { buckets } = await ask("/v1/buckets");
+    const { buckets } = await ask("v1/buckets");
     const [chosen, names] = [$("bucket").value, buckets.map(({ name }) => name)];
     show($("bucket"), names, () => names.map((name) => el("option", {}, name)));
     if (names.includes(chosen)) $("bucket").value = chosen;
@@ -264,7 +266,7 @@ document.addEventListener("keydown", (event) => {
 
 function demand(why) {
   view.token = "";
-  sessionStorage.removeItem("quorate-token");
+  sessionStorage.removeItem(TOKEN_ITEM);
   say($("token-why"), why ? `This token is not accepted: ${why}.` : "");
   say($("summary"), "");
   say($("facts"), "");
@@ -280,7 +282,7 @@ function demand(why) {
 function open(token) {
   view.token = token;
   bucketList.sizes.clear();
-  sessionStorage.setItem("quorate-token", token);
+  sessionStorage.setItem(TOKEN_ITEM, token);
   $("ask-token").hidden = true;
   $("summary").className = "";
   say($("summary"), "Connecting …");
@@ -295,7 +297,7 @@ $("ask-token").addEventListener("submit", (event) => {
 
 const given = new URLSearchParams(location.hash.slice(1)).get("token");
 if (given) history.replaceState(null, "", location.pathname);
-const token = given || sessionStorage.getItem("quorate-token");
+const token = given || sessionStorage.getItem(TOKEN_ITEM);
 setInterval(freshness, 1000);
 if (token) open(token);
 else demand("");

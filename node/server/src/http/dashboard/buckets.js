@@ -1,7 +1,7 @@
 // The buckets, with their settings and sizes. Measuring reads from the cluster, so each bucket is measured
 // once, one after the other, and again only on request.
 
-import { $, age, button, bytes, count, el, say, show, table } from "/dashboard/element.js";
+import { $, age, button, bytes, count, el, say, show, table } from "./element.js";
 
 const SIGNS = { exact: "", estimate: "≈ ", at_least: "≥ " };
 
@@ -79,7 +79,7 @@ export class Buckets {
     const next = this.view.buckets.slice(0, this.limit).find(({ name }) => !this.sizes.has(name));
     if (this.busy || !next || !this.view.token) return;
     this.busy = true;
-    const asked = this.view.ask(`/v1/buckets/${encodeURIComponent(next.name)}/size`);
+    const asked = this.view.ask(`v1/buckets/${encodeURIComponent(next.name)}/size`);
     this.sizes.set(next.name, await asked.catch((error) => ({ error: this.view.reason(error) })));
     this.busy = false;
     say($("measured"), `last measured at ${new Date().toLocaleTimeString()}`);

@@ -1,6 +1,6 @@
 // Staged changes of the ring, and the progress of a running one.
 
-import { $, bar, bytes, command, el, plural, say, show, table } from "/dashboard/element.js";
+import { $, bar, bytes, command, el, plural, say, show, table } from "./element.js";
 
 const percent = (share) => `${(share * 100).toFixed(1)} %`;
 

@@ -1,7 +1,7 @@
 // Line charts of the last few minutes, with the newest values or those under the pointer.
 
-import { el, say } from "/dashboard/element.js";
-import { SPAN } from "/dashboard/load.js";
+import { el, say } from "./element.js";
+import { SPAN } from "./load.js";
 
 const HEIGHT = 132;
 const LEFT = 52;

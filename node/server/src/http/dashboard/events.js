@@ -1,6 +1,6 @@
 // The log of events. It uses fetch, because the browser's EventSource cannot send a token.
 
-import { $, el, plural, tone } from "/dashboard/element.js";
+import { $, el, plural, tone } from "./element.js";
 
 const KEPT = 200;
 const ALARMS = /corrupt|differ|damaged|failed|fork|forced/;
@@ -78,7 +78,7 @@ export async function listen(view) {
   for (;;) {
     try {
       const headers = { Authorization: `Bearer ${view.token}`, "Last-Event-ID": String(after) };
-      const response = view.token ? await fetch("/events", { headers }) : { ok: false };
+      const response = view.token ? await fetch("events", { headers }) : { ok: false };
       if (response.ok) {
         $("events").replaceChildren();
         const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();

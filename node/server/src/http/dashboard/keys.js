@@ -1,7 +1,7 @@
 // Looks into a bucket: its keys, the items of a collection, and the siblings of one of them. It only reads.
 
-import { $, button, el, plural, say } from "/dashboard/element.js";
-import { base64, field, name, percent, segment, sibling, utf8 } from "/dashboard/value.js";
+import { $, button, el, plural, say } from "./element.js";
+import { base64, field, name, percent, sibling, utf8 } from "./value.js";
 
 const KEYS_PAGE = 50;
 /** A sorted bucket lists each item, so a page of it has fewer keys. */
@@ -97,7 +97,7 @@ export class Keys {
   list(prefix) {
     this.empty("items", "value");
     const limit = this.bucket.sorted ? SORTED_PAGE : KEYS_PAGE;
-    const url = `/kv/${this.path}?prefix=${percent(utf8(prefix))}&limit=${limit}`;
+    const url = `kv/${this.path}?prefix=${percent(utf8(prefix))}&limit=${limit}`;
     const head = el("h3", {}, "Keys ", el("span", { class: "aside" }, "in the order of their hashes"));
     const none = prefix ? "No key begins with this." : "The bucket is empty.";
     let last = null;
@@ -126,10 +126,10 @@ export class Keys {
     this.empty("value");
     const turn = button("quiet", () => this.items(named, !reverse), reverse ? "First on top" : "Last on top");
     const head = el("div", { class: "verdict" }, el("h3", {}, "Items of ", name(named, "key")), turn);
-    const url = `/items/${this.path}`;
+    const url = `items/${this.path}`;
     this.paged(pane("items", head), "The collection is empty.", async (cursor) => {
       const query = `reverse=${reverse}&limit=${ITEMS_PAGE}&cursor=${cursor}`;
-      const page = await this.view.ask(`${url}/${segment(field(named, "key"))}?${query}`);
+      const page = await this.view.ask(`${url}?key=${percent(field(named, "key"))}&${query}`);
       const row = ({ sort, sort_base64, siblings: { length } }) => {
         const item = { ...named, sort, sort_base64 };
         const many = length > 1 ? el("span", { class: "pill warn" }, plural(length, "sibling")) : null;
@@ -147,10 +147,10 @@ export class Keys {
     const waiting = note("Reading …");
     const inner = pane("value", el("div", { class: "verdict" }, title, where), waiting);
     try {
-      // A batch names the key in its body. In an address, a browser would change the keys . and ..
+      // A batch answers 200 also for siblings and for a missing key.
       const get = { op: "get", bucket, key_base64: base64(key) };
       if (sort.length) get.sort_base64 = base64(sort);
-      const [got] = (await this.view.ask("/kv/_batch", { operations: [get] })).results;
+      const [got] = (await this.view.ask("kv/_batch", { operations: [get] })).results;
       waiting.replaceWith(...(got.error ? [note(got.error.message, "bad")] : values(got)));
     } catch (error) {
       waiting.replaceWith(note(this.view.reason(error), "bad"));

@@ -1,6 +1,6 @@
 // The load of the cluster, from `/v1/load`, and the totals of this node, from `/metrics`.
 
-import { $, bar, count, el, plural, say, show } from "/dashboard/element.js";
+import { $, bar, count, el, plural, say, show } from "./element.js";
 
 /** The time span shown, in seconds. */
 export const SPAN = 300;

@@ -1,6 +1,6 @@
 // The cards of the nodes, and notices about their problems.
 
-import { $, age, bytes, command, count, el, pill, plural, say, show } from "/dashboard/element.js";
+import { $, age, bytes, command, count, el, pill, plural, say, show } from "./element.js";
 
 const percent = (share) => `${(share * 100).toFixed(1)} %`;
 

@@ -1,7 +1,7 @@
 // Where a key is stored: token, partition, replicas, and whether they agree.
 
-import { $, age, el, pill, plural } from "/dashboard/element.js";
-import { name } from "/dashboard/value.js";
+import { $, age, el, pill, plural } from "./element.js";
+import { name } from "./value.js";
 
 const dots = (replica) =>
   replica.versions

@@ -1,7 +1,7 @@
 // Data that is not in place yet: hints, replicas that differ, siblings.
 
-import { $, age, bar, bytes, count, el, plural, show } from "/dashboard/element.js";
-import { total } from "/dashboard/load.js";
+import { $, age, bar, bytes, count, el, plural, show } from "./element.js";
+import { total } from "./load.js";
 
 const empty = (text) => el("p", { class: "empty" }, text);
 

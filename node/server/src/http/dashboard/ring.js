@@ -1,7 +1,7 @@
 // The ring as a drawing: an arc for each replica of each partition, the first replica outermost.
 // A narrow band outside shows the partitions that move, in the colour of the receiving node.
 
-import { $, el, say, show } from "/dashboard/element.js";
+import { $, el, say, show } from "./element.js";
 
 const OUTER = 172;
 const ROWS = [40, 15, 15];

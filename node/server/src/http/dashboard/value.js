@@ -1,7 +1,7 @@
 // Keys and values for display. They are bytes from anybody: nothing in them becomes markup, and characters
 // that are invisible, or change the direction of text, are shown as escapes.
 
-import { bytes, count, el } from "/dashboard/element.js";
+import { bytes, count, el } from "./element.js";
 
 /** How many characters of a text, and bytes of a binary value, are shown. */
 const TEXT_MAX = 16000;
@@ -21,16 +21,6 @@ export function field(json, name) {
   const coded = json[`${name}_base64`];
   if (coded === undefined) return utf8(json[name] ?? "");
   return Uint8Array.from(atob(coded), (letter) => letter.charCodeAt(0));
-}
-
-/** A key as a segment of a path. */
-export function segment(key) {
-  const coded = percent(key);
-  if (/^(%2e){1,2}$/.test(coded)) {
-    const text = "A browser removes the keys . and .. from an address. Use the command line for this key.";
-    throw Object.assign(new Error(text), { answered: true });
-  }
-  return coded;
 }
 
 /** Splits text at what `odd` matches, and marks those parts, with each character written by `escape`. */

@@ -63,6 +63,13 @@ fn delay_setting(delay: Option<Duration>) -> String {
     })
 }
 
+fn origins_setting(origins: &[String]) -> String {
+    if origins.is_empty() {
+        return String::new();
+    }
+    format!("http_origins = {}\n", toml::Value::from(origins.to_vec()))
+}
+
 impl DevShape {
     /// Checks that the options agree with an existing dev cluster, whose nodes, ports and zones are fixed.
     pub(super) fn check(&self, nodes: &[DevNode]) -> Result<(), Failure> {
@@ -89,6 +96,12 @@ impl DevShape {
                 self.sites.is_some() && self.sites != site_counts(nodes),
             ),
             ("--delay", self.delay.is_some() && self.delay != first.delay),
+            (
+                "--http-origins",
+                self.http_origins
+                    .as_ref()
+                    .is_some_and(|given| *given != first.http_origins),
+            ),
         ] {
             if differs {
                 return Err(Failure::usage(format!(
@@ -123,6 +136,10 @@ impl DevShape {
             base_http: Some(self.base_http.unwrap_or(http)),
             base_redis: Some(self.base_redis.unwrap_or(redis)),
             zones: self.zones.or_else(|| zones.ok()),
+            http_origins: self
+                .http_origins
+                .clone()
+                .or_else(|| Some(first.http_origins.clone())),
             redis_multi: self
                 .redis_multi
                 .clone()
@@ -285,9 +302,10 @@ impl DevDirectory {
                 shape.ports(number)?,
                 &shape.zone(number),
                 &format!(
-                    "{}{}redis_multi = \"{}\"\n",
+                    "{}{}{}redis_multi = \"{}\"\n",
                     site_setting(shape.site(number)),
                     delay_setting(shape.delay),
+                    origins_setting(shape.http_origins.as_deref().unwrap_or_default()),
                     shape.redis_multi.as_deref().unwrap_or("refuse")
                 ),
                 &cluster,
@@ -376,9 +394,10 @@ impl DevDirectory {
             .map(|node| format!("\"{}\"", node.quic))
             .collect();
         let join = format!(
-            "{}{}join = [{}]\nredis_multi = \"{}\"\n",
+            "{}{}{}join = [{}]\nredis_multi = \"{}\"\n",
             site_setting(site),
             delay_setting(first.delay),
+            origins_setting(&first.http_origins),
             addresses.join(", "),
             first.redis_multi
         );

@@ -71,6 +71,7 @@ pub(super) struct DevNode {
     pub(super) zone: String,
     /// The value of the setting `redis_multi`.
     pub(super) redis_multi: String,
+    pub(super) http_origins: Vec<String>,
     /// Whether the node's configuration sets `dev_cut_file`, without which it ignores simulated
     /// network partitions.
     pub(super) can_be_cut: bool,
@@ -136,6 +137,10 @@ impl DevNode {
                 .and_then(toml::Value::as_str)
                 .unwrap_or("refuse")
                 .to_owned(),
+            http_origins: table
+                .get("http_origins")
+                .and_then(|origins| origins.clone().try_into().ok())
+                .unwrap_or_default(),
             can_be_cut: table.contains_key("dev_cut_file"),
             dir: home.canonicalize()?,
         })

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use quorate_ring::SiteCounts;
-use quorate_server::text::parse_duration;
+use quorate_server::text::{parse_duration, parse_origin};
 
 use super::node;
 use crate::cli::help::examples::examples;
@@ -97,4 +97,7 @@ pub(crate) struct DevShape {
     /// What `MULTI` does with several keys: refuse it, or run it in order but not atomically.
     #[arg(long, value_parser = ["refuse", "in-order"])]
     pub(super) redis_multi: Option<String>,
+    /// Web pages that may use the nodes from a browser (CORS), such as `http://localhost:5173`.
+    #[arg(long, value_name = "ORIGIN[,ORIGIN]", value_delimiter = ',', value_parser = parse_origin)]
+    pub(super) http_origins: Option<Vec<String>>,
 }

@@ -1,0 +1,77 @@
+//! Cross-origin resource sharing (CORS): lets the pages of `http_origins` read this node's answers.
+//!
+//! The list grants no access to data: each request still needs its token, and cookies are never used.
+
+use axum::{
+    extract::Request,
+    http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header},
+    response::{IntoResponse as _, Response},
+};
+
+use super::{headers::set, refusal::HttpError};
+
+const METHODS: &str = "GET, HEAD, PUT, POST, DELETE";
+/// For how many seconds a browser may reuse the answer to a preflight. Chromium allows no more.
+const PREFLIGHT_SECONDS: &str = "7200";
+
+/// Where a request comes from, according to its header `Origin`.
+pub(super) enum Origin {
+    Absent,
+    Allowed(HeaderValue),
+    Unlisted,
+}
+
+impl Origin {
+    pub(super) fn of(request: &Request, allowed: &[String]) -> Self {
+        let Some(origin) = request.headers().get(header::ORIGIN) else {
+            return Self::Absent;
+        };
+        let is_it = |entry: &String| entry == "*" || entry.as_bytes() == origin.as_bytes();
+        if allowed.iter().any(is_it) {
+            Self::Allowed(origin.clone())
+        } else {
+            Self::Unlisted
+        }
+    }
+
+    /// Answers the request if it is a preflight. That needs no token and meets no limit, because a page
+    /// could not see why its preflight was refused.
+    pub(super) fn preflight(&self, request: &Request) -> Option<Response> {
+        let asked = request.headers();
+        if request.method() != Method::OPTIONS
+            || !asked.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+        {
+            return None;
+        }
+        if !matches!(self, Self::Allowed(_)) {
+            let message = "this origin is not allowed: add it to http_origins in node.toml";
+            return Some(HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response());
+        }
+        let mut headers = HeaderMap::new();
+        set(&mut headers, header::ACCESS_CONTROL_ALLOW_METHODS, METHODS);
+        set(
+            &mut headers,
+            header::ACCESS_CONTROL_MAX_AGE,
+            PREFLIGHT_SECONDS,
+        );
+        if let Some(names) = asked.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
+        }
+        Some((StatusCode::NO_CONTENT, headers).into_response())
+    }
+
+    /// Lets an allowed origin read an answer, and all headers that the answer has so far.
+    pub(super) fn share(self, headers: &mut HeaderMap) {
+        match self {
+            Self::Absent => return,
+            Self::Unlisted => {}
+            Self::Allowed(origin) => {
+                let names: Vec<_> = headers.keys().map(HeaderName::as_str).collect();
+                let names = names.join(", ");
+                set(headers, header::ACCESS_CONTROL_EXPOSE_HEADERS, &names);
+                headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+            }
+        }
+        headers.append(header::VARY, HeaderValue::from_static("Origin"));
+    }
+}

@@ -1,0 +1,36 @@
+//! Keeps streams and waits working behind a reverse proxy that has its default settings.
+
+use std::time::Duration;
+
+use axum::{
+    extract::Request,
+    http::{HeaderMap, HeaderName, Version, header},
+};
+
+use super::headers::{EVENT_STREAM, set};
+
+/// By default, nginx gives up on an answer after 60 s, and Debian's `HAProxy` after 50 s.
+const WAIT_MAX: Duration = Duration::from_secs(45);
+const FORWARDING_HEADERS: [&str; 4] = ["forwarded", "via", "x-forwarded-for", "x-real-ip"];
+
+/// Returns the longest time that a request may wait for a change.
+pub(super) fn wait_max(request: &Request) -> Duration {
+    let has = |name: &&str| request.headers().contains_key(*name);
+    // By default, nginx adds no header, but speaks HTTP/1.0.
+    if request.version() == Version::HTTP_10 || FORWARDING_HEADERS.iter().any(has) {
+        WAIT_MAX
+    } else {
+        Duration::MAX
+    }
+}
+
+/// If the answer is a stream, tells proxies to pass on each event at once, without buffering or compression.
+pub(super) fn unbuffer(headers: &mut HeaderMap) {
+    if headers
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|kind| kind == EVENT_STREAM)
+    {
+        set(headers, HeaderName::from_static("x-accel-buffering"), "no");
+        set(headers, header::CACHE_CONTROL, "no-store, no-transform");
+    }
+}
