@@ -72,7 +72,7 @@ const LAYERS: &[&[&str]] = &[
     &["identity", "storage/ring"],
     &["message", "node/options"],
     &["replica", "runtime/event"],
-    &["runtime/api", "runtime/notice"],
+    &["runtime/api", "runtime/notice", "runtime/wakeups"],
     &["runtime/outbox"],
     &["quorum"],
     &["cluster"],

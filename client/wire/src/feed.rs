@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::query::FoundItem;
 
-/// A node answers a request that waits after this many milliseconds at the latest. Ask again to wait longer.
+/// A page of a feed waits for at most this many milliseconds. A waiter checks its replicas this often.
 pub const WAIT_MS_MAX: u32 = 5_000;
 /// A request for a page of the feed brings at most this many digests.
 pub const DIGESTS_MAX: usize = 2_000;

@@ -16,11 +16,18 @@ use crate::{
     storage::{BucketId, feed::state_digest},
 };
 
-/// No request waits longer than this.
-const LIFETIME: Duration = Duration::from_millis(WAIT_MS_MAX as u64);
+/// An operation that waits longer than this renews its listeners.
+pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(WAIT_MS_MAX as u64);
+/// A renewal may be a second late.
+const LIFETIME: Duration = RENEWAL_INTERVAL.saturating_add(Duration::from_secs(1));
 
 /// The bucket, the token unless a range is wanted, and the operation that listens.
 type ListenerKey = (BucketId, Option<u64>, NodeId, OpKey);
+
+fn key_of(from: NodeId, id: RpcId, interest: Interest) -> ListenerKey {
+    let token = (interest.first == interest.last).then_some(interest.first);
+    (interest.bucket, token, from, OpKey::of(id).0)
+}
 
 #[derive(Debug)]
 struct Listener {
@@ -40,11 +47,8 @@ impl Listeners {
 
     /// Adds a listener, in place of an earlier one of its operation. False if there are too many.
     pub(super) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: Interest) -> bool {
-        let token = (interest.first == interest.last).then_some(interest.first);
-        let (key, until) = (
-            (interest.bucket, token, from, OpKey::of(id).0),
-            cx.now.mono + LIFETIME,
-        );
+        let key = key_of(from, id, interest);
+        let until = cx.now.mono + LIFETIME;
         let has_room = self.len() < cx.limits.listeners_max || self.0.contains_key(&key);
         if has_room {
             self.0.insert(
@@ -57,6 +61,22 @@ impl Listeners {
             );
         }
         has_room
+    }
+
+    /// Prolongs a listener. False if there is none, so that a change may have gone unheard.
+    pub(super) fn renew(
+        &mut self,
+        now: Instant,
+        from: NodeId,
+        id: RpcId,
+        interest: Interest,
+    ) -> bool {
+        let listener = self.0.get_mut(&key_of(from, id, interest));
+        let Some(listener) = listener.filter(|listener| listener.id == id) else {
+            return false;
+        };
+        listener.until = now + LIFETIME;
+        true
     }
 
     /// Rings for those who listen to a record that the store has written.

@@ -14,7 +14,7 @@ use std::{
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
 use quorate_wire::{
-    ErrorBody, ErrorCode, FeedReply, FeedRequest, FoundItem, Response,
+    ErrorBody, ErrorCode, FeedReply, FeedRequest, FoundItem, Limit, Response,
     feed::{DIGESTS_MAX, WAIT_MS_MAX},
 };
 
@@ -34,6 +34,7 @@ use crate::{
     request::{KEYS_PAGE_MAX, validate::invalid},
     runtime::{
         context::{Cx, Origin},
+        event::Event,
         notice::Notice,
         operation::{Flow, Operation, Spawned},
         resend::Resend,
@@ -51,6 +52,8 @@ const STALLED: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 enum PageStep {
+    /// The round waits for a permit, until this instant.
+    Queued(Instant),
     /// The round waits for the logs, until this instant.
     Asking(Instant),
     /// The round has started this many reads, of which some are open, and starts more until this instant.
@@ -95,8 +98,26 @@ pub(crate) struct FeedOp {
 
 /// Returns when a request stops waiting. That leaves it time for a last read.
 pub(super) fn end_of_waiting(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -> Instant {
-    let wait = Duration::from_millis(wait_ms.min(WAIT_MS_MAX).into());
+    let wait = Duration::from_millis(wait_ms.into());
     cx.now.mono + wait.min(deadline.since(cx.now.mono) / 4 * 3)
+}
+
+/// Takes a permit to be awake. Without one, the operation is queued for a [`Notice::Due`], and the error is
+/// the last instant at which that leaves it time to read.
+pub(super) fn wake_up(cx: &mut Cx<'_>, key: OpKey, deadline: Instant) -> Result<(), Instant> {
+    let now = cx.now.mono;
+    if cx.wakeups.acquire(key, now, cx.limits.awake_max) {
+        return Ok(());
+    }
+    Err(now + deadline.since(now) / 3 * 2)
+}
+
+/// Reports an operation that has got no permit in time, and returns its error.
+pub(super) fn queued_too_long(cx: &mut Cx<'_>) -> ErrorBody {
+    let limit = Limit::RequestsInFlight;
+    cx.out.event(Event::Refused { limit });
+    let message = format!("too many waiters read at once (limit {limit}); nothing was applied");
+    ErrorBody::overloaded(limit, message)
 }
 
 fn with_feed(cx: &Cx<'_>, name: &str) -> Result<Bucket, ErrorBody> {
@@ -134,7 +155,7 @@ impl FeedOp {
             origin,
             // A new snapshot needs every key, whatever the consumer has seen before.
             handed: digests.filter(|digest| !is_first && *digest != 0).collect(),
-            until: end_of_waiting(cx, request.wait_ms, deadline),
+            until: end_of_waiting(cx, request.wait_ms.min(WAIT_MS_MAX), deadline),
             request,
             bucket,
             cursor,
@@ -176,10 +197,16 @@ impl FeedOp {
     }
 
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
-        let now = cx.now.mono;
-        (self.round, self.round_began, self.has_rung) = (self.round.wrapping_add(1), now, false);
+        self.round = self.round.wrapping_add(1);
+        self.has_rung = false;
         self.first_read += std::mem::take(&mut self.names).wanted.len();
         self.answers.clear();
+        if let Err(until) = wake_up(cx, self.key, self.deadline) {
+            self.step = PageStep::Queued(until);
+            return;
+        }
+        let now = cx.now.mono;
+        self.round_began = now;
         self.step = PageStep::Asking(now + self.step_time(cx));
         self.resend = Resend::new(self.patience(cx));
         self.resend.start(now);
@@ -419,11 +446,16 @@ impl FeedOp {
         if has_moved || self.has_rung && self.page.current && now < self.until {
             self.begin_round(cx);
         } else if self.page.current && at_head.len() == self.answers.len() {
-            self.step = PageStep::Resting(self.until);
+            self.rest(cx, self.until);
         } else {
-            self.step = PageStep::Resting(now + STALLED.min(self.deadline.since(now) / 2));
+            self.rest(cx, now + STALLED.min(self.deadline.since(now) / 2));
         }
         self.wait()
+    }
+
+    fn rest(&mut self, cx: &mut Cx<'_>, until: Instant) {
+        cx.wakeups.release(self.key);
+        self.step = PageStep::Resting(until);
     }
 
     fn rang(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -449,6 +481,7 @@ impl FeedOp {
         }
         let mut page = std::mem::take(&mut self.page);
         page.cursor = self.cursor.seal(&self.request.bucket, &page.digests);
+        cx.wakeups.release(self.key);
         cx.reply(self.origin, Response::Changes(page));
         Flow::Over
     }
@@ -467,6 +500,7 @@ impl FeedOp {
     }
 
     fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
+        cx.wakeups.release(self.key);
         cx.reply(self.origin, Response::Error(error));
         Flow::Over
     }
@@ -477,12 +511,15 @@ impl Operation for FeedOp {
         Flow::Until(match self.step {
             PageStep::Asking(until) => until.min(self.resend.due()),
             PageStep::Reading { .. } => self.deadline,
-            PageStep::Resting(until) => until,
+            PageStep::Queued(until) | PageStep::Resting(until) => until,
         })
     }
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
-        if let Notice::Answered(number, answer) = notice {
+        if matches!((&self.step, &notice), (PageStep::Queued(_), Notice::Due)) {
+            self.begin_round(cx);
+            self.wait()
+        } else if let Notice::Answered(number, answer) = notice {
             self.take_read(cx, number, *answer, spawn)
         } else if let Notice::Feed(from, round, answer) = notice
             && round == self.round
@@ -497,9 +534,10 @@ impl Operation for FeedOp {
                     );
                     self.fail(cx, resync(&why))
                 }
-                FeedMessage::Listen(_) | FeedMessage::Listening | FeedMessage::Ask(_) => {
-                    self.wait()
-                }
+                FeedMessage::Listen(_)
+                | FeedMessage::Renew(_)
+                | FeedMessage::Listening
+                | FeedMessage::Ask(_) => self.wait(),
             }
         } else if matches!(self.step, PageStep::Asking(until) if until <= cx.now.mono) {
             self.begin_reads(cx, spawn)
@@ -511,6 +549,10 @@ impl Operation for FeedOp {
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         match self.step {
+            PageStep::Queued(_) => {
+                let error = queued_too_long(cx);
+                return self.fail(cx, error);
+            }
             _ if self.deadline <= now => return self.give_up(cx),
             PageStep::Asking(until) if until <= now => cx.out.notify(self.key, Notice::Due),
             PageStep::Asking(_) => {

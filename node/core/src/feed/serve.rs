@@ -65,6 +65,14 @@ impl Feeds {
                     send(cx, from, id, FeedMessage::Listening);
                 }
             }
+            FeedMessage::Renew(interest) => {
+                let answer = if self.listeners.renew(cx.now.mono, from, id, interest) {
+                    FeedMessage::Listening
+                } else {
+                    FeedMessage::Rang
+                };
+                send(cx, from, id, answer);
+            }
             FeedMessage::Ask(request) => self.begin(cx, from, id, request),
             FeedMessage::Listening
             | FeedMessage::Rang

@@ -4,6 +4,9 @@
 //! the read cannot miss an acknowledged write without a ring. The waiter begins again at each ring, at a new
 //! epoch, and when a value expires.
 //!
+//! A long wait renews its listeners every few seconds, which needs no read. An owner that has lost the
+//! listener, or whose ring was lost, answers the renewal with a ring.
+//!
 //! With a small R, reads also succeed on a node that is cut off. Its waiters end with `unavailable` and not
 //! with "unchanged", so that their callers ask another node.
 //!
@@ -18,7 +21,10 @@ use quorate_wire::{
     ErrorBody, ErrorCode, QueryReply, Response, Source, Version, WaitRequest, Watched,
 };
 
-use super::page::end_of_waiting;
+use super::{
+    listeners::RENEWAL_INTERVAL,
+    page::{end_of_waiting, queued_too_long, wake_up},
+};
 use crate::{
     message::{
         Class, Message,
@@ -43,9 +49,15 @@ use crate::{
 /// The longest pause between two reads. The items of a key share their listeners, so a busy collection rings
 /// all the time.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The longest wait of one request. The next request reads again, and so finds what no owner has announced.
+const LONG_WAIT_MS_MAX: u32 = 60_000;
+/// Renewals fall on multiples of this time, so that those of many waiters share packets.
+const RENEWAL_GRID: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, Debug)]
 enum WaitStep {
+    /// The waiter waits for a permit, until this instant.
+    Queued(Instant),
     /// The waiter collects confirmations until this instant, and then reads anyway.
     Listening(Instant),
     Reading,
@@ -74,7 +86,12 @@ pub(crate) struct WaitOp {
     examined: u32,
     /// After this instant, that read does not go on behind a short page.
     enough: Instant,
+    /// When the listeners are renewed, if the waiter sleeps then.
+    renewal: Instant,
     until: Instant,
+    /// The part of the request's timeout that is not for waiting.
+    read_time: Duration,
+    /// The deadline of this round.
     deadline: Instant,
 }
 
@@ -111,10 +128,19 @@ impl WaitOp {
             None => Some(Context::default()),
         };
         let deadline = cx.cluster.deadline(request.timeout_ms);
+        let until = end_of_waiting(cx, request.wait_ms.min(LONG_WAIT_MS_MAX), deadline);
+        // A long wait must not make its reads wait long for silent replicas.
+        let waiting = Duration::from_millis(request.wait_ms.into());
+        let read_time = deadline
+            .since(cx.now.mono)
+            .saturating_sub(waiting)
+            .max(RENEWAL_INTERVAL);
         let mut op = Self {
             key,
             origin,
-            until: end_of_waiting(cx, request.wait_ms, deadline),
+            renewal: until,
+            until,
+            read_time: read_time.min(deadline.since(until)),
             watched: request.watched,
             address,
             known,
@@ -133,17 +159,18 @@ impl WaitOp {
     }
 
     fn listen(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        self.deadline = self.until.min(now + RENEWAL_INTERVAL) + self.read_time;
+        if self.waits
+            && let Err(until) = wake_up(cx, self.key, self.deadline)
+        {
+            self.step = WaitStep::Queued(until);
+            return;
+        }
         (self.round, self.has_rung) = (self.round.wrapping_add(1), false);
-        self.confirmed.clear();
-        let (now, token) = (cx.now.mono, self.address.token);
         // The first rings are those of one write, at each of its owners.
         self.earliest =
             now + PAUSE_MAX.min(Duration::from_millis(self.round.saturating_sub(4).into()) * 10);
-        let interest = Interest {
-            bucket: self.address.bucket,
-            first: token,
-            last: token,
-        };
         let owners = cx.by_speed(&cx.cluster.near_owners(&self.address));
         let patience = owners
             .iter()
@@ -151,8 +178,50 @@ impl WaitOp {
             .max()
             .unwrap_or_default();
         self.step = WaitStep::Listening(now + patience.min(self.deadline.since(now) / 4));
+        self.ask(cx, owners, FeedMessage::Listen);
+    }
+
+    /// Goes on sleeping without a read, if the owners can be relied on to ring.
+    fn renew(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
+        let now = cx.now.mono;
+        if cx.cluster.drained.or(cx.cluster.stopping).is_some() || self.is_cut_off(cx) {
+            self.until = now;
+            return self.sleep(cx, now);
+        }
+        let majority = cx.cluster.quorum(&self.address, Threshold::Majority);
+        let is_heard = majority.is_met(|node| self.confirmed.contains(&node));
+        // Nobody rings for a change in another site, or for a step of the clock towards an expiry.
+        let is_remote = matches!(&self.watched, Watched::Key { get, .. } if get.sites.is_some());
+        if !is_heard || is_remote || wake < self.until {
+            return self.sleep(cx, now);
+        }
+        let owners = cx.by_speed(&cx.cluster.near_owners(&self.address));
+        self.ask(cx, owners, FeedMessage::Renew);
+        self.wait()
+    }
+
+    /// Asks the owners to listen, or to go on with it, and plans the next renewal.
+    fn ask(
+        &mut self,
+        cx: &mut Cx<'_>,
+        owners: impl IntoIterator<Item = NodeId>,
+        request: fn(Interest) -> FeedMessage,
+    ) {
+        self.confirmed.clear();
+        let latest = cx.now.mono + RENEWAL_INTERVAL;
+        self.renewal = if latest < self.until {
+            let steps = latest.since(Instant::START).as_millis() / RENEWAL_GRID.as_millis();
+            Instant::START + RENEWAL_GRID * u32::try_from(steps).unwrap_or(u32::MAX)
+        } else {
+            self.until
+        };
+        let interest = Interest {
+            bucket: self.address.bucket,
+            first: self.address.token,
+            last: self.address.token,
+        };
         for node in owners {
-            let body = FeedMessage::Listen(interest);
+            let body = request(interest);
             cx.out.send(
                 node,
                 Class::Data,
@@ -166,6 +235,9 @@ impl WaitOp {
 
     fn confirm(&mut self, cx: &mut Cx<'_>, from: NodeId, spawn: &mut Spawned) -> Flow {
         self.confirmed.push(from);
+        if !matches!(self.step, WaitStep::Listening(_)) {
+            return self.wait();
+        }
         let majority = cx.cluster.quorum(&self.address, Threshold::Majority);
         let has_confirmed = |node| self.confirmed.contains(&node);
         let is_enough = majority.is_met(has_confirmed)
@@ -290,6 +362,7 @@ impl WaitOp {
             }
             return self.end(cx, Response::Unchanged);
         }
+        cx.wakeups.release(self.key);
         self.step = WaitStep::Sleeping(wake.min(self.until));
         if wake <= cx.now.mono {
             self.listen(cx);
@@ -312,11 +385,12 @@ impl WaitOp {
         self.has_rung = true;
         match self.step {
             WaitStep::Sleeping(_) => self.sleep(cx, self.earliest),
-            WaitStep::Listening(_) | WaitStep::Reading => self.wait(),
+            WaitStep::Queued(_) | WaitStep::Listening(_) | WaitStep::Reading => self.wait(),
         }
     }
 
     fn end(&self, cx: &mut Cx<'_>, response: Response) -> Flow {
+        cx.wakeups.release(self.key);
         cx.reply(self.origin, response);
         Flow::Over
     }
@@ -325,7 +399,8 @@ impl WaitOp {
 impl Operation for WaitOp {
     fn wait(&self) -> Flow {
         Flow::Until(match self.step {
-            WaitStep::Listening(at) | WaitStep::Sleeping(at) => at,
+            WaitStep::Queued(at) | WaitStep::Listening(at) => at,
+            WaitStep::Sleeping(at) => at.min(self.renewal),
             // The read answers by the deadline, and its error says more.
             WaitStep::Reading => self.deadline + PAUSE_MAX,
         })
@@ -343,6 +418,9 @@ impl Operation for WaitOp {
                 (true, false) => self.confirm(cx, from, spawn),
                 (false, _) => self.wait(),
             }
+        } else if matches!(self.step, WaitStep::Queued(_)) {
+            self.listen(cx);
+            self.wait()
         } else {
             self.read(cx, spawn)
         }
@@ -350,8 +428,13 @@ impl Operation for WaitOp {
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         match self.step {
+            WaitStep::Queued(_) => {
+                let error = queued_too_long(cx);
+                return self.end(cx, Response::Error(error));
+            }
             WaitStep::Listening(_) => cx.out.notify(self.key, Notice::Due),
             WaitStep::Reading => return self.give_up(cx),
+            WaitStep::Sleeping(wake) if cx.now.mono < wake => return self.renew(cx, wake),
             WaitStep::Sleeping(wake) => return self.sleep(cx, wake),
         }
         self.wait()

@@ -24,6 +24,8 @@ pub enum FeedMessage {
     Log(LogAnswer),
     /// The answer to `Ask` if entries after the position are gone.
     Gone,
+    /// Prolongs the `Listen` with the same id. The answer is `Listening`, or `Rang` if that has ended.
+    Renew(Interest),
 }
 
 /// The records of a bucket in a range of tokens.

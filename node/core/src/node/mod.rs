@@ -36,6 +36,7 @@ use crate::{
         api::{KnownMembers, Moment, Output, RequestId, Surroundings},
         context::Shared,
         event::Event,
+        notice::Notice,
         operation::Operations,
         outbox::Then,
     },
@@ -276,6 +277,7 @@ impl Node {
             self.shared.repairs.expire(&mut self.shared.out, now);
             self.shared.cx().lease_stamps();
             self.parts.feeds.listeners.expire(now);
+            self.shared.wakeups.expire(now);
             self.parts.next_upkeep = now + UPKEEP_INTERVAL;
         }
         self.pump();
@@ -341,6 +343,7 @@ impl Node {
     /// 7. Other news starts follow-up work, such as the next transfer.
     /// 8. Damaged records start their recovery.
     /// 9. Gossip's messages and events leave.
+    /// 10. Queued waiters get the permits that have become free.
     ///
     /// Correctness relies on the order of 1 to 4. The rest finishes current work before it starts
     /// new work, and is fixed so that runs are repeatable.
@@ -393,6 +396,11 @@ impl Node {
                 recover(&mut self.shared.cx(), operations, totals, &damage);
             } else if let Some(output) = self.shared.cluster.gossip.poll_output() {
                 self.parts.gossiped(&mut self.shared, output);
+            } else if let Some(key) = self.shared.wakeups.poll_granted(
+                self.shared.cluster.now.mono,
+                self.shared.cluster.limits.awake_max,
+            ) {
+                self.shared.out.notify(key, Notice::Due);
             } else {
                 break;
             }

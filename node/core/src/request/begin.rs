@@ -45,10 +45,11 @@ pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usiz
     if failed || drained || refuses(cx.cluster.stopping) {
         return Err(Limit::Draining);
     }
-    if pace(cx, request) == RequestPace::Waiting && cx.load().waiters >= cx.limits.waiters_max {
+    let waits = pace(cx, request) == RequestPace::Waiting;
+    if waits && cx.load().waiters >= cx.limits.waiters_max {
         return Err(Limit::Waiters);
     }
-    if cx.load().requests >= cx.limits.requests_max {
+    if !waits && cx.load().requests >= cx.limits.requests_max {
         return Err(Limit::RequestsInFlight);
     }
     if is_data(request) && cx.load().bytes + bytes > cx.limits.request_bytes_max {
@@ -92,7 +93,7 @@ fn size(request: &Request) -> (usize, &'static str) {
         | Request::Explain(_)
         | Request::Ring
         | Request::Status
-        | Request::Maintenance(_) => (0, ""),
+        | Request::Maintenance(_) => (0, "; nothing was applied"),
     }
 }
 

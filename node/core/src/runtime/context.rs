@@ -28,6 +28,7 @@ use crate::{
         limits::Limits,
         notice::Notice,
         outbox::Outbox,
+        wakeups::Wakeups,
     },
     storage::{RecordKey, generations::slot_of},
     versions::{Container, Stamp, strong::Round},
@@ -80,6 +81,7 @@ pub(crate) struct Cx<'a> {
     clock: &'a mut HybridClock,
     /// Paces background work.
     pub(crate) governor: &'a mut Governor,
+    pub(crate) wakeups: &'a mut Wakeups,
     /// The client requests in progress.
     load: &'a mut OpenRequests,
     pub(crate) rng: &'a mut Pcg64Mcg,
@@ -95,6 +97,7 @@ pub(crate) struct Shared {
     pub(crate) peers: Peers,
     pub(crate) clock: HybridClock,
     pub(crate) governor: Governor,
+    pub(crate) wakeups: Wakeups,
     pub(crate) load: OpenRequests,
     pub(crate) rng: Pcg64Mcg,
     pub(crate) out: Outbox,
@@ -119,6 +122,7 @@ impl Shared {
             peers: Peers::default(),
             clock: HybridClock::new(),
             governor: Governor::default(),
+            wakeups: Wakeups::default(),
             load: OpenRequests::default(),
             out: Outbox::new(options.me, rng.random::<u64>() >> 9),
             rng,
@@ -137,6 +141,7 @@ impl Shared {
             peers: &mut self.peers,
             clock: &mut self.clock,
             governor: &mut self.governor,
+            wakeups: &mut self.wakeups,
             load: &mut self.load,
             rng: &mut self.rng,
             out: &mut self.out,
@@ -196,7 +201,7 @@ impl Cx<'_> {
             if self.load.bytes - *bytes >= self.limits.request_bytes_max {
                 let limit = Limit::RequestBytesInFlight;
                 self.out.event(Event::Refused { limit });
-                let message = format!("limit {limit} is reached on this node");
+                let message = format!("limit {limit} is reached on this node; nothing was applied");
                 return Err(ErrorBody::overloaded(limit, message));
             }
             *bytes += size;

@@ -61,6 +61,8 @@ pub struct Limits {
     pub counter_shares_max: usize,
     /// Requests that wait for a change, or for a page of a feed (`waiters`).
     pub waiters_max: usize,
+    /// Those of them that read at once. The others queue.
+    pub awake_max: usize,
     /// Operations of all nodes that this node rings at its next change.
     pub listeners_max: usize,
     /// Bytes of the logs of all feeds. Beyond that, the largest log loses its oldest entries.
@@ -138,6 +140,7 @@ impl Default for Limits {
             counter_listed: 128,
             counter_shares_max: 256,
             waiters_max: 16_384,
+            awake_max: 256,
             listeners_max: 65_536,
             feed_bytes_max: 1 << 30,
             full_max: 4 << 10,

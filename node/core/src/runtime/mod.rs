@@ -10,3 +10,4 @@ pub(crate) mod notice;
 pub(crate) mod operation;
 pub(crate) mod outbox;
 pub(crate) mod resend;
+pub(crate) mod wakeups;

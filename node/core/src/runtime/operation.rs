@@ -194,6 +194,15 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
 struct Running {
     operation: Box<dyn Operation>,
     wake: Instant,
+    /// The client's request that can cancel the operation.
+    request: Option<RequestId>,
+}
+
+fn request_of(operation: &dyn Operation) -> Option<RequestId> {
+    match operation.origin()? {
+        Origin::Client { id, .. } => Some(id),
+        Origin::Peer { .. } | Origin::Query { .. } => None,
+    }
 }
 
 /// All operations in progress, and when they want to be woken.
@@ -201,6 +210,7 @@ struct Running {
 pub(crate) struct Operations {
     running: BTreeMap<OpKey, Running>,
     timers: BTreeSet<(Instant, OpKey)>,
+    by_request: BTreeSet<(RequestId, OpKey)>,
     proposers: BTreeMap<RecordKey, OpKey>,
     recoveries: BTreeMap<RecordKey, OpKey>,
 }
@@ -240,7 +250,16 @@ impl Operations {
                 self.proposers.insert(address.clone(), key);
             }
             self.timers.insert((wake, key));
-            self.running.insert(key, Running { operation, wake });
+            let request = request_of(&*operation);
+            self.by_request.extend(request.map(|id| (id, key)));
+            self.running.insert(
+                key,
+                Running {
+                    operation,
+                    wake,
+                    request,
+                },
+            );
         }
     }
 
@@ -299,6 +318,9 @@ impl Operations {
                     self.proposers.remove(address);
                 }
                 self.timers.remove(&(running.wake, key));
+                if let Some(id) = running.request {
+                    self.by_request.remove(&(id, key));
+                }
                 self.running.remove(&key);
                 self.recoveries.retain(|_, running| *running != key);
             }
@@ -313,6 +335,10 @@ impl Operations {
             Flow::Renamed(new, wake) => {
                 self.timers.remove(&(running.wake, key));
                 running.wake = wake;
+                if let Some(id) = running.request {
+                    self.by_request.remove(&(id, key));
+                    self.by_request.insert((id, new));
+                }
                 if let Some(running) = self.running.remove(&key) {
                     self.timers.insert((wake, new));
                     self.running.insert(new, running);
@@ -327,36 +353,45 @@ impl Operations {
     /// applied. A write that has created its version continues to its replicas, as if the client had
     /// died. Forwarded writes and operations on many keys run until their own deadlines.
     pub(crate) fn cancel(&mut self, cx: &mut Cx<'_>, ids: &BTreeSet<RequestId>) {
-        let cancelled = |operation: &dyn Operation| match operation.origin() {
-            Some(Origin::Client { id, .. }) => ids.contains(&id),
-            Some(Origin::Peer { .. } | Origin::Query { .. }) | None => false,
+        let of_request = |id: &RequestId| {
+            self.by_request
+                .range((*id, OpKey(0))..=(*id, OpKey(u64::MAX)))
         };
-        self.each(cx, |operation, cx| {
-            cancelled(operation).then(|| operation.give_up(cx))
-        });
+        let keys: BTreeSet<OpKey> = ids
+            .iter()
+            .flat_map(of_request)
+            .map(|(_, key)| *key)
+            .collect();
+        for key in keys {
+            if let Some(running) = self.running.get_mut(&key)
+                && request_of(&*running.operation).is_some()
+            {
+                let flow = running.operation.give_up(cx);
+                self.settle(key, flow);
+            }
+        }
     }
 
     /// The ring has changed: makes every operation plan its work again.
     pub(crate) fn replan(&mut self, cx: &mut Cx<'_>) {
-        self.each(cx, |operation, cx| Some(operation.replan(cx)));
+        self.each(cx, |operation, cx| operation.replan(cx));
     }
 
     /// Makes every operation reread its records in a slot (1/256 of the key space) whose write
     /// generation (the fencing token of tombstone GC) has risen.
     pub(crate) fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) {
-        self.each(cx, |operation, cx| Some(operation.refresh(cx, slot)));
+        self.each(cx, |operation, cx| operation.refresh(cx, slot));
     }
 
     fn each(
         &mut self,
         cx: &mut Cx<'_>,
-        mut act: impl FnMut(&mut dyn Operation, &mut Cx<'_>) -> Option<Flow>,
+        mut act: impl FnMut(&mut dyn Operation, &mut Cx<'_>) -> Flow,
     ) {
         let keys: Vec<OpKey> = self.running.keys().copied().collect();
         for key in keys {
-            if let Some(running) = self.running.get_mut(&key)
-                && let Some(flow) = act(&mut *running.operation, cx)
-            {
+            if let Some(running) = self.running.get_mut(&key) {
+                let flow = act(&mut *running.operation, cx);
                 self.settle(key, flow);
             }
         }

@@ -14,7 +14,7 @@ use quorate_redis::{
     queue::{TIMEOUT_MS, reply_of},
     resp::Reply,
 };
-use quorate_wire::{ErrorCode, GetRequest, Request, Response, WaitRequest, Watched};
+use quorate_wire::{ErrorCode, GetRequest, Limit, Request, Response, WaitRequest, Watched};
 use tokio::{sync::OwnedMutexGuard, time::sleep};
 
 use super::{
@@ -125,7 +125,9 @@ impl Place<'_> {
                 Ok(Response::Got(got)) => unless = got.context,
                 Ok(Response::Unchanged) => {}
                 Ok(_) => return Err(unexpected()),
-                Err(error) if is_passing(error.code) => {
+                Err(error)
+                    if is_passing(error.code) || error.limit == Some(Limit::RequestsInFlight) =>
+                {
                     standing.check_quorum(std::slice::from_ref(&self.name.0))?;
                     sleep(RETRY_AFTER).await;
                 }

@@ -141,7 +141,7 @@ fn data() -> Vec<Message> {
         .collect()
 }
 
-fn feeds() -> [Message; 6] {
+fn feeds() -> [Message; 7] {
     let interest = Interest {
         bucket: BucketId(1),
         first: 2,
@@ -169,6 +169,7 @@ fn feeds() -> [Message; 6] {
             listing: None,
         }),
         FeedMessage::Gone,
+        FeedMessage::Renew(interest),
     ];
     bodies.map(|body| Message::Feed { id: ID, body })
 }

@@ -1,0 +1,63 @@
+//! Tames the thundering herd of waiters and feed pages.
+//!
+//! One write can wake thousands of them. If all read at once, they would overflow the queues of the replicas,
+//! and delay every other request. So an operation needs a permit while it is awake, and queues for it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use quorate_gossip::Instant;
+
+use crate::replica::OpKey;
+
+/// After this time a permit may be revoked, so that silent replicas do not block the readers of others.
+const PERMIT_TIME: Duration = Duration::from_secs(1);
+
+/// The waiting operations that are awake, and those that want to be.
+#[derive(Debug, Default)]
+pub(crate) struct Wakeups {
+    /// The holders of permits, and when they got them.
+    awake: BTreeMap<OpKey, Instant>,
+    queued: BTreeSet<OpKey>,
+    /// The order of `queued`. Operations that have ended are skipped when they reach the front.
+    order: VecDeque<OpKey>,
+}
+
+impl Wakeups {
+    /// Returns true if the operation has one of the `max` permits now. If not, it is queued.
+    pub(crate) fn acquire(&mut self, key: OpKey, now: Instant, max: usize) -> bool {
+        if self.awake.contains_key(&key) || self.queued.is_empty() && self.awake.len() < max {
+            self.awake.entry(key).or_insert(now);
+            return true;
+        }
+        if self.queued.insert(key) {
+            self.order.push_back(key);
+        }
+        false
+    }
+
+    /// Ends the operation's permit, or removes it from the queue.
+    pub(crate) fn release(&mut self, key: OpKey) {
+        self.awake.remove(&key);
+        self.queued.remove(&key);
+    }
+
+    /// Gives a free permit to the first operation in the queue, and returns that operation.
+    pub(crate) fn poll_granted(&mut self, now: Instant, max: usize) -> Option<OpKey> {
+        while self.awake.len() < max {
+            let key = self.order.pop_front()?;
+            if self.queued.remove(&key) {
+                self.awake.insert(key, now);
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    /// Revokes old permits. Their holders go on without one.
+    pub(crate) fn expire(&mut self, now: Instant) {
+        self.awake.retain(|_, since| now < *since + PERMIT_TIME);
+    }
+}
