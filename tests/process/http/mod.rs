@@ -7,6 +7,7 @@ mod deletes;
 mod feed;
 mod hanging_reads;
 mod items;
+mod routing;
 mod saved;
 pub(crate) mod tls;
 mod unused;

@@ -705,6 +705,11 @@ fn check_name_of(what: &str, name: &str) -> Result<(), ErrorBody> {
             "{what}'s name is 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
         )));
     }
+    if matches!(name, "." | ".." | "_batch") {
+        return Err(invalid(format!(
+            "{what} cannot have the name {name:?}, which means something else in a URL"
+        )));
+    }
     Ok(())
 }
 

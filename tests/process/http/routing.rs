@@ -1,0 +1,104 @@
+//! How a request names its key, its site and its origin, and how a caller finds the other nodes.
+
+use quorate_harness::{Dev, wait_until, words};
+use serde_json::json;
+
+use super::ask::HttpClient;
+
+#[test]
+fn a_key_may_be_a_parameter_and_no_empty_or_repeated_one_widens_a_request() {
+    let dev = Dev::of(1);
+    dev.ok(&words("bucket create b --sorted --n 1 --feed 1h"));
+    let web = HttpClient::of(&dev, 1);
+    let item = "/kv/b?key=../a+%2B%ff&sort=s";
+    assert_eq!(web.post(item, b"v").status, 200);
+    assert_eq!(web.get("/kv/b/..%2Fa%20+%ff?sort=s", &[]).body, b"v");
+    let items = |range: &str| {
+        web.get(&format!("/items/b?key=../a+%2B%ff{range}"), &[])
+            .json()
+    };
+    assert_eq!(items("")["items"][0]["sort"], "s");
+    assert_eq!(items("&eq=&prefix=&to=")["items"], json!([]));
+    assert_eq!(web.get("/v1/explain/b?key=..", &[]).json()["key"], "..");
+    for path in [
+        "/kv/b?key=",
+        "/kv/b?key",
+        "/kv/b?key=a&k%65y=b",
+        "/kv/b/a?key=a",
+        "/kv/b?key=a&prefix=a",
+        "/kv/b?prefix=&prefix=a",
+        "/items/b?key=a&to=&to=a",
+        "/index/b?key=a",
+        "/feed/b?key=a",
+        "/feed/b?part=",
+    ] {
+        assert_eq!(web.get(path, &[]).status, 400, "{path}");
+    }
+    for name in [".", "..", "_batch"] {
+        dev.refused(2, "invalid_argument", &["bucket", "create", name]);
+    }
+
+    let delete = format!("{item}&op=delete");
+    assert_eq!(web.post(&delete, b"body").status, 400);
+    assert_eq!(web.put(&delete, b"", &[]).status, 400);
+    assert_eq!(web.get(item, &[]).body, b"v");
+    assert_eq!(web.post(&delete, b"").status, 200);
+    assert_eq!(web.get(item, &[]).status, 404);
+}
+
+#[test]
+fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
+    const SHOP: &str = "https://shop.example";
+    let dev = Dev::idle();
+    let launch = |origin| {
+        let mut command =
+            dev.launch(&["--detach", "--sites", "eu=1,us=1", "--http-origins", origin]);
+        command.output().unwrap().status.code()
+    };
+    for wrong in [
+        "shop.example",
+        "https://shop.example/",
+        "https://shop.example:443",
+    ] {
+        assert_eq!(launch(wrong), Some(2), "{wrong}");
+    }
+    assert_eq!(launch(SHOP), Some(0));
+    let web = HttpClient::of(&dev, 1);
+    for (number, site) in [(1, "eu"), (2, "us")] {
+        let node =
+            json!({ "name": format!("n{number}"), "site": site, "http": dev.ports.http(number) });
+        wait_until("n1 lists the node", || {
+            web.get("/v1/nodes", &[]).json()["nodes"]
+                .as_array()
+                .unwrap()
+                .contains(&node)
+        });
+    }
+    assert_eq!(web.without_token().get("/v1/nodes", &[]).status, 401);
+
+    let refused = web.put(
+        "/kv/default/k",
+        b"v",
+        &[("X-Quorate-Site", "us"), ("Origin", SHOP)],
+    );
+    assert_eq!(refused.status, 421);
+    assert_eq!(refused.code(), "wrong_site");
+    assert_eq!(refused.header("x-quorate-site"), Some("eu"));
+    assert_eq!(refused.header("access-control-allow-origin"), Some(SHOP));
+    assert_eq!(
+        web.get("/kv/default/k", &[("X-Quorate-Site", "eu")]).status,
+        404
+    );
+
+    for (origin, status, allowed) in [
+        (SHOP, 204, Some(SHOP)),
+        ("https://shop.example.evil", 403, None),
+    ] {
+        let headers = [("Origin", origin), ("Access-Control-Request-Method", "PUT")];
+        let answer = web
+            .without_token()
+            .ask("OPTIONS", "/v1/buckets/b", &headers, b"");
+        assert_eq!(answer.status, status);
+        assert_eq!(answer.header("access-control-allow-origin"), allowed);
+    }
+}
