@@ -16,19 +16,13 @@
 //! # }
 //! ```
 
-use std::{ops::Deref, sync::Arc, thread};
+use std::ops::Deref;
 
 use futures_util::{Stream, StreamExt as _};
-use tokio::{
-    runtime::{Builder, Handle},
-    sync::oneshot,
-};
-use tokio_util::sync::DropGuard;
 
 use crate::{client::ClientBuilder, error::ConnectError, profile::Profile};
 
-/// An [async client](crate::Client) with a thread that runs its connections. Clones are cheap; dropping
-/// the last one closes the connections.
+/// An [async client](crate::Client) that any number of threads can wait for. Clones are cheap.
 ///
 /// # Panics
 ///
@@ -36,9 +30,6 @@ use crate::{client::ClientBuilder, error::ConnectError, profile::Profile};
 #[derive(Clone, Debug)]
 pub struct Client {
     inner: crate::Client,
-    runtime: Handle,
-    /// Guards that close the client and end its IO thread when dropped, even if bucket handles still exist.
-    _alive: Arc<(DropGuard, oneshot::Sender<()>)>,
 }
 
 impl Client {
@@ -57,23 +48,14 @@ impl Client {
     ///
     /// As [`ClientBuilder::connect`].
     pub fn connect_with(builder: ClientBuilder) -> Result<Self, ConnectError> {
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        let handle = runtime.handle().clone();
-        let (alive, dropped) = oneshot::channel();
-        thread::Builder::new()
-            .name("quorate-client".to_owned())
-            .spawn(move || runtime.block_on(dropped))?;
-        let inner = handle.block_on(builder.connect())?;
-        Ok(Self {
-            _alive: Arc::new((inner.pool.stop.clone().drop_guard(), alive)),
-            inner,
-            runtime: handle,
-        })
+        let runtime = builder.io_runtime()?;
+        let inner = runtime.handle.block_on(builder.connect_on(&runtime))?;
+        Ok(Self { inner })
     }
 
     /// Blocks until an operation of this client has ended, and returns its result.
     pub fn wait<F: Future>(&self, operation: F) -> F::Output {
-        self.runtime.block_on(operation)
+        self.inner.pool.runtime.handle.block_on(operation)
     }
 
     /// Turns a stream of keys into an iterator, which blocks while each page is fetched.
@@ -83,7 +65,7 @@ impl Client {
 
     /// Closes all connections, also those of clones. Returns once the nodes have been told.
     pub fn close(self) {
-        self.runtime.block_on(self.inner.close());
+        self.wait(self.inner.clone().close());
     }
 }
 

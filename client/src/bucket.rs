@@ -373,7 +373,7 @@ impl Bucket {
             })?;
             Ok(json)
         };
-        Update::new(self.0.clone(), key.as_ref(), merge).content_type(json_type())
+        Update::new(self.0.clone(), key.as_ref(), merge).default_type(json_type())
     }
 
     /// Lists the keys of the bucket, in the order of their hashes. A listing reads the whole bucket, also
@@ -425,6 +425,12 @@ impl Bucket {
     ) -> Batch<Put> {
         let puts = items.into_iter().map(|(key, value)| self.put(key, value));
         puts.collect()
+    }
+
+    /// [Deletes](Self::delete) many keys, each with its own result. For other options, collect deletes into
+    /// a [`Batch`].
+    pub fn delete_many(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Batch<Delete> {
+        keys.into_iter().map(|key| self.delete(key)).collect()
     }
 }
 

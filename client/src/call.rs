@@ -17,7 +17,8 @@ use tracing::Span;
 use crate::{
     lane::{Lane, SendError, Waiting},
     link::{InFlight, Link},
-    pool::{Pool, cost_kib},
+    pool::Pool,
+    queue::Queue,
     retry::{Backoff, Verdict},
     routing::Preference,
     table::Route,
@@ -34,6 +35,9 @@ const FEW: u32 = 3;
 const MARGIN_MAX: Duration = Duration::from_millis(100);
 /// A query is sent to a second node this much later than a get.
 const PAGE_TIME: Duration = Duration::from_millis(250);
+/// Without retry budget, a request that was refused for overload waits this much longer. To fail it would
+/// not lower the load: the next one in the queue would follow at once.
+const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
 
 /// What happens if an operation is sent twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +99,7 @@ struct Flight {
 /// The state of an operation between attempts.
 struct Call<'a> {
     pool: &'a Arc<Pool>,
+    queue: &'a Queue,
     request: &'a mut Request,
     effect: Effect,
     deadline: Instant,
@@ -129,19 +134,9 @@ pub(crate) async fn run(
         return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
     }
     let deadline = Instant::now() + timeout;
-    let cost = cost_kib(bytes_of(request));
-    let room = match pool.operations.try_acquire_many(cost) {
-        Ok(room) => Ok(Ok(room)),
-        Err(_) => Box::pin(timeout_at(deadline, pool.operations.acquire_many(cost))).await,
-    };
-    // Acquiring can fail only by timeout: the semaphore is never closed, and has enough permits for
-    // the largest operation.
-    let Ok(Ok(_room)) = room else {
-        let message = "this client has too many unfinished operations";
-        return Err(ErrorBody::overloaded(Limit::ClientOperations, message));
-    };
     let mut call = Call {
         pool,
+        queue: queue_of(pool, request),
         request,
         effect,
         deadline,
@@ -179,7 +174,7 @@ impl Call<'_> {
                 (None, Some(slow)) => self.wait_until(slow, self.deadline).await,
                 (None, None) => {
                     self.tried.clear();
-                    if !self.pause().await {
+                    if !self.pause(Duration::ZERO).await {
                         return Err(self.conclude());
                     }
                     continue;
@@ -190,15 +185,15 @@ impl Call<'_> {
                     self.answer = Some(body);
                 }
                 Try::Answer(Response::Error(body)) => {
-                    if let Some(end) = self.refused(body) {
-                        return Err(end);
-                    }
-                    if !self.pause().await {
+                    let Some(delay) = self.refused(body) else {
+                        return Err(self.conclude());
+                    };
+                    if !self.pause(delay).await {
                         return Err(self.conclude());
                     }
                 }
                 Try::Answer(response) => {
-                    self.pool.budget.earn();
+                    self.queue.record_progress();
                     return Ok(response);
                 }
                 Try::NotSent(why) => {
@@ -209,8 +204,10 @@ impl Call<'_> {
                 Try::Lost(why) => {
                     self.ambiguous |= self.effect != Effect::Read;
                     self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, why));
+                    // The first failover needs no budget, so that the loss of one node fails nothing.
+                    let is_free = self.tries == 1 && Instant::now() < self.deadline;
                     // A second attempt of an operation with `Effect::Once` could apply it twice.
-                    if self.effect == Effect::Once || !self.may_try_again() {
+                    if self.effect == Effect::Once || !(is_free || self.may_try_again()) {
                         return Err(self.conclude());
                     }
                 }
@@ -245,9 +242,13 @@ impl Call<'_> {
         drains
     }
 
-    /// Handles an error that a node returned: `Some` ends the operation, `None` continues it.
-    fn refused(&mut self, body: ErrorBody) -> Option<ErrorBody> {
+    /// Handles an error that a node returned. Returns the least pause before a retry, or `None` for no retry.
+    fn refused(&mut self, body: ErrorBody) -> Option<Duration> {
         let verdict = Verdict::of(body.code);
+        if verdict == Verdict::Final {
+            self.queue.record_progress();
+        }
+        let is_overloaded = body.code == ErrorCode::Overloaded;
         let is_unknown = body.code == ErrorCode::UnknownOutcome;
         // An unknown outcome that names a limit means that the key no longer
         // remembers this operation id. No retry can learn the outcome.
@@ -258,23 +259,28 @@ impl Call<'_> {
         let end = verdict == Verdict::Final
             || is_forgotten
             || self.few >= FEW
-            || (self.effect == Effect::Once && self.ambiguous)
-            || !self.may_try_again();
-        end.then(|| self.conclude())
+            || (self.effect == Effect::Once && self.ambiguous);
+        if end {
+            None
+        } else if self.may_try_again() {
+            Some(Duration::ZERO)
+        } else {
+            is_overloaded.then_some(OVERLOAD_PAUSE)
+        }
     }
 
     fn may_try_again(&self) -> bool {
-        Instant::now() < self.deadline && self.pool.budget.spend()
+        Instant::now() < self.deadline && self.queue.retries.spend()
     }
 
-    /// Waits before the next attempt; returns false if no time is left.
-    async fn pause(&mut self) -> bool {
+    /// Waits for `delay` and the backoff; returns false if no time is left.
+    async fn pause(&mut self, delay: Duration) -> bool {
         let seed = self.pool.seed();
         let pause = self
             .backoff
             .get_or_insert_with(|| Backoff::new(seed))
             .pause();
-        let until = Instant::now() + pause;
+        let until = Instant::now() + delay + pause;
         let is_refused_write =
             self.effect != Effect::Read && self.answer.is_some() && !self.ambiguous;
         let reserve = if is_refused_write {
@@ -282,7 +288,7 @@ impl Call<'_> {
         } else {
             Duration::ZERO
         };
-        if until + reserve >= self.deadline {
+        if until + reserve >= self.deadline || self.pool.stop.is_cancelled() {
             return false;
         }
         sleep_until(until).await;
@@ -327,6 +333,9 @@ impl Call<'_> {
         tracing::trace!(node = link.label(), "asked");
         let started = Instant::now();
         let left = self.deadline.saturating_duration_since(started);
+        if left.is_zero() {
+            return Try::NotSent("no time was left to send the request".to_owned());
+        }
         // The node should give up and answer before the client's own timeout.
         let budget = left.saturating_sub((left / 20).min(MARGIN_MAX));
         stamp(self.request, budget, self.ambiguous);
@@ -354,7 +363,7 @@ impl Call<'_> {
     /// Connects to a node. If an earlier, slow attempt of this read is answered meanwhile, stops
     /// connecting and returns that answer as `Err`.
     async fn dial(&mut self, link: &Arc<Link>) -> Result<Arc<Lane>, Try> {
-        let dialling = timeout_at(self.deadline, self.pool.dial(link));
+        let dialling = timeout_at(self.deadline, self.pool.connection_to(link.clone()));
         tokio::pin!(dialling);
         let mut slow = self.slow.take();
         let dialled = match &mut slow {
@@ -521,22 +530,12 @@ fn route_of(query: &QueryRequest) -> Route<'_> {
     }
 }
 
-fn bytes_of(request: &Request) -> usize {
-    match request {
-        Request::Put(write) | Request::Delete(write) => {
-            write.key.len() + write.value.as_ref().map_or(0, bytes::Bytes::len)
-        }
-        Request::Get(_)
-        | Request::Keys(_)
-        | Request::Query(_)
-        | Request::Wait(_)
-        | Request::Feed(_)
-        | Request::Explain(_)
-        | Request::Bucket(_)
-        | Request::Ring
-        | Request::Status
-        | Request::Maintenance(_)
-        | Request::RingChange(_) => 0,
+/// Returns the queue of a request. Long polls have their own, so that they cannot starve the others.
+pub(crate) const fn queue_of<'a>(pool: &'a Pool, request: &Request) -> &'a Queue {
+    if is_long_poll(request) {
+        &pool.long_polls
+    } else {
+        &pool.operations
     }
 }
 

@@ -1,29 +1,37 @@
 //! The connection to a cluster, and its builder.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{io, mem, sync::Arc, time::Duration};
 
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    runtime::Handle,
+    time::{Instant, timeout_at},
+};
 use tracing::{Instrument as _, field};
 
 use crate::{
     call::{self, Effect},
     error::ConnectError,
     ids::OpId,
-    pool::Pool,
+    pool::{Pool, Settings},
     profile::Profile,
+    queue::Timeout,
+    runtime::IoRuntime,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(5);
+const IN_FLIGHT_MAX: usize = 256;
 /// The upper limit of all timeouts, so that a timeout such as `Duration::MAX` cannot overflow a deadline.
 const TIMEOUT_MAX: Duration = Duration::from_hours(30 * 24);
 
 /// A connection to a cluster. Clones are cheap and share their connections; dropping the last clone
-/// closes them. It needs a tokio runtime with IO and timers.
+/// closes them. Its operations run in any tokio runtime that has timers.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) pool: Arc<Pool>,
-    timeout: Duration,
+    timeout: Timeout,
+    /// True in the clone of an operation that has its permit already, or needs none.
+    pub(crate) skips_queue: bool,
 }
 
 /// The settings of a client that is not yet connected.
@@ -39,9 +47,8 @@ pub struct Client {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is connected until `connect` is called"]
 pub struct ClientBuilder {
-    profile: Profile,
-    timeout: Duration,
-    pin: Option<String>,
+    settings: Settings,
+    runtime: Option<Handle>,
 }
 
 impl ClientBuilder {
@@ -49,15 +56,39 @@ impl ClientBuilder {
     ///
     /// The default, five seconds, outlasts the two seconds in which nodes notice a failure. With a shorter
     /// timeout, more writes end as *unknown* when a node dies. A timeout above 30 days is cut to 30 days.
+    ///
+    /// A timeout that is set, here or for one operation, includes the time in [the queue](Self::max_in_flight).
+    /// The default begins after the queue, in which an operation stays until no answer has come for five seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout.min(TIMEOUT_MAX);
+        self.settings.timeout = Timeout::Explicit(timeout.min(TIMEOUT_MAX));
+        self
+    }
+
+    /// Sets how many operations are in flight at a time: at least 1, and 256 by default. Further ones wait in
+    /// a queue. A write counts once more for each 32 KiB of its value. Waits and feeds do not count.
+    pub const fn max_in_flight(mut self, operations: usize) -> Self {
+        self.settings.in_flight_max = operations;
+        self
+    }
+
+    /// Sets whether the client uses all nodes of its site, which is the default. With `false` it dials only
+    /// the addresses of the profile, for example those of a proxy.
+    pub const fn discover(mut self, discover: bool) -> Self {
+        self.settings.discovers = discover;
+        self
+    }
+
+    /// Runs the connections on this runtime instead of a thread of their own, which saves two thread switches
+    /// for each request. While that runtime is blocked, no lock is renewed. When it ends, the client is closed.
+    pub fn runtime(mut self, runtime: Handle) -> Self {
+        self.runtime = Some(runtime);
         self
     }
 
     /// Sends every request to the node at this `HOST:PORT`. The client then fails whenever that node
     /// does, so this is for tests and diagnosis.
     pub fn pin(mut self, node: impl Into<String>) -> Self {
-        self.pin = Some(node.into());
+        self.settings.pin = Some(node.into());
         self
     }
 
@@ -66,7 +97,7 @@ impl ClientBuilder {
     /// A client never changes its site by itself, even if all nodes there are down. Another site may lack
     /// its newest writes, so its reads would go back.
     pub fn site(mut self, site: impl Into<String>) -> Self {
-        self.profile.site = Some(site.into());
+        self.settings.profile.site = Some(site.into());
         self
     }
 
@@ -77,10 +108,26 @@ impl ClientBuilder {
     /// If the certificates cannot be read or are refused, or no node answers within the timeout. Also if
     /// the nodes are not in the client's site.
     pub async fn connect(self) -> Result<Client, ConnectError> {
-        let credentials = self.profile.credentials()?;
-        let timeout = self.timeout;
-        let pool = Pool::connect(credentials, &self.profile, self.pin.as_deref(), timeout).await?;
-        Ok(Client { pool, timeout })
+        let runtime = self.io_runtime()?;
+        self.connect_on(&runtime).await
+    }
+
+    pub(crate) fn io_runtime(&self) -> io::Result<IoRuntime> {
+        match &self.runtime {
+            Some(handle) => Ok(IoRuntime::borrowed(handle.clone())),
+            None => IoRuntime::start(),
+        }
+    }
+
+    pub(crate) async fn connect_on(self, runtime: &IoRuntime) -> Result<Client, ConnectError> {
+        let timeout = self.settings.timeout;
+        let connecting = Box::pin(Pool::connect(self.settings, runtime.clone()));
+        let pool = runtime.run(connecting).await.map_err(io::Error::from)??;
+        Ok(Client {
+            pool,
+            timeout,
+            skips_queue: false,
+        })
     }
 }
 
@@ -105,9 +152,14 @@ impl Client {
     /// Returns a builder for a client with other settings.
     pub fn builder(profile: &Profile) -> ClientBuilder {
         ClientBuilder {
-            profile: profile.clone(),
-            timeout: TIMEOUT,
-            pin: None,
+            settings: Settings {
+                profile: profile.clone(),
+                timeout: Timeout::Default(TIMEOUT),
+                pin: None,
+                in_flight_max: IN_FLIGHT_MAX,
+                discovers: true,
+            },
+            runtime: None,
         }
     }
 
@@ -132,13 +184,22 @@ impl Client {
 
     /// Closes all connections, also those of clones. Returns once the nodes have been told. Later
     /// operations fail at once.
+    ///
+    /// Locks whose guards were dropped get two seconds to be released. Those that are still held are lost.
     pub async fn close(self) {
         self.pool.close().await;
     }
 
     /// Returns the timeout of an operation: `wanted` if given, else the client's default.
     pub(crate) fn timeout(&self, wanted: Option<Duration>) -> Duration {
-        wanted.map_or(self.timeout, |wanted| wanted.min(TIMEOUT_MAX))
+        self.limit(wanted).duration()
+    }
+
+    /// As [`timeout`](Self::timeout), and tells whether the caller has set it.
+    pub(crate) fn limit(&self, wanted: Option<Duration>) -> Timeout {
+        wanted.map_or(self.timeout, |wanted| {
+            Timeout::Explicit(wanted.min(TIMEOUT_MAX))
+        })
     }
 
     /// Sends a write under a new operation id of this client, which it returns with the answer.
@@ -208,7 +269,16 @@ impl Client {
             let (op, bucket) = request.named();
             tracing::debug_span!("quorate", op, bucket, tries = field::Empty)
         };
-        let call = call::run(&self.pool, request, effect, self.timeout(timeout));
+        let limit = self.limit(timeout);
+        let permit = if self.skips_queue {
+            None
+        } else {
+            Some(call::queue_of(&self.pool, request).admit(0, limit).await?)
+        };
+        let time_left = permit
+            .as_ref()
+            .map_or_else(|| limit.duration(), |permit| permit.time_left);
+        let call = call::run(&self.pool, request, effect, time_left);
         call.instrument(span).await
     }
 }

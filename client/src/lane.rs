@@ -223,6 +223,10 @@ impl Lane {
                 };
                 return;
             }
+            if !heard.asked && now.duration_since(heard.at) > QUIET {
+                // This process may have been paused. The node still gets its full time to answer the probe.
+                heard.at = now - QUIET;
+            }
             let silence = now.duration_since(heard.at);
             if silence < QUIET || (heard.asked && silence < DEAD) {
                 return;

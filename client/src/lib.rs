@@ -87,11 +87,23 @@
 //! # Errors and retries
 //!
 //! The client retries on other nodes, after random pauses, until the timeout of the operation: five
-//! seconds by default. A budget that only successes refill limits the retries. A retried write keeps its
-//! operation id, so it is applied once.
+//! seconds by default. A budget that only answers refill limits the retries. When it is empty, an overloaded
+//! cluster is asked again at most once a second. A retried write keeps its operation id,
+//! so it is applied once.
 //!
 //! An [`Error`] says whether the write was applied ([`Error::outcome`]), and whether another attempt
 //! makes sense ([`Error::retry`]).
+//!
+//! # Backpressure
+//!
+//! Start as many operations as you like: [256 are in flight](ClientBuilder::max_in_flight), and the others
+//! wait for their turn. One that times out in this queue was not applied. Waits and feeds have a queue and
+//! a retry budget of their own, and the renewal and release of a lock never queue.
+//!
+//! # Runtimes and threads
+//!
+//! A client has one thread for its connections and locks. So any thread and any tokio runtime may use it,
+//! and it outlives the runtime that made it. Like tokio, it does not survive a `fork` without `exec`.
 //!
 //! # Routing
 //!
@@ -120,8 +132,10 @@ mod ops;
 mod pending;
 mod pool;
 mod profile;
+mod queue;
 mod retry;
 mod routing;
+mod runtime;
 mod session;
 mod sibling;
 mod table;

@@ -1,8 +1,7 @@
 //! The connections of a client, and the ring that decides which one to use.
 //!
 //! Nodes are dialled when they are needed. A maintenance task detects silent nodes and reconnects
-//! to lost ones, so requests rarely have to wait for either. The pool also limits the number and
-//! the size of unfinished operations, over all connections.
+//! to lost ones, so requests rarely have to wait for either.
 
 use std::{
     sync::{
@@ -16,7 +15,6 @@ use arc_swap::ArcSwapOption;
 use quinn::Endpoint;
 use quorate_ring::{MAIN_SITE, Ring};
 use tokio::{
-    sync::Semaphore,
     task::JoinSet,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout},
 };
@@ -34,8 +32,9 @@ use crate::{
     lane::Lane,
     link::{DialCause, DialError, Link},
     profile::Profile,
-    retry::Budget,
+    queue::{Queue, Timeout},
     routing::{Preference, scatter},
+    runtime::IoRuntime,
     table::{Dice, Route, Table},
     tls::Credentials,
     transport,
@@ -43,10 +42,10 @@ use crate::{
 };
 use quorate_wire::{Request, Response, RingReply, Writers, decode_body};
 
-/// Memory for unfinished operations, in KiB: enough for 32,768 small ones.
-const OPERATIONS_KIB: usize = 128 << 10;
-/// Memory that each operation is charged in addition to its key and value, in KiB.
-const OPERATION_KIB_MIN: usize = 4;
+/// Waits and feeds in flight. Even if all go to one node, its connection has room for other requests.
+const LONG_POLLS_MAX: usize = 12_288;
+/// How long a client that ends may take to release its locks, or to tell the nodes.
+const CLOSE_LIMIT: Duration = Duration::from_secs(2);
 /// Timeout of one connection attempt.
 const DIAL_LIMIT: Duration = Duration::from_secs(1);
 /// How long the client waits for one seed address (a node listed in the profile) before it also dials
@@ -56,6 +55,16 @@ const SEED_HEAD_START: Duration = Duration::from_millis(200);
 const RING_LIMIT: Duration = Duration::from_secs(2);
 /// How often the background task checks for silent nodes, and reconnects to lost ones.
 const MAINTENANCE_PERIOD: Duration = Duration::from_millis(50);
+
+/// What a [`ClientBuilder`](crate::ClientBuilder) has collected.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) profile: Profile,
+    pub(crate) timeout: Timeout,
+    pub(crate) pin: Option<String>,
+    pub(crate) in_flight_max: usize,
+    pub(crate) discovers: bool,
+}
 
 /// The connections and the ring, shared by all clones of a client.
 #[derive(Debug)]
@@ -69,8 +78,10 @@ pub(crate) struct Pool {
     site: OnceLock<String>,
     table: ArcSwapOption<Table>,
     installing: Mutex<()>,
-    pub(crate) operations: Semaphore,
-    pub(crate) budget: Budget,
+    /// False if only the seeds may be dialled.
+    discovers: bool,
+    pub(crate) operations: Queue,
+    pub(crate) long_polls: Queue,
     pub(crate) failover: Failover,
     pub(crate) clock: ClusterClock,
     /// Held while one write asks for the cluster's time, so that the others need not.
@@ -78,6 +89,11 @@ pub(crate) struct Pool {
     writers: Mutex<Writers>,
     seeds_drawn: AtomicU64,
     tracker: TaskTracker,
+    pub(crate) runtime: IoRuntime,
+    /// The tasks that take, renew and release locks.
+    pub(crate) locks: TaskTracker,
+    /// Cancelled before `stop`, while locks can still be released.
+    pub(crate) closing: CancellationToken,
     pub(crate) stop: CancellationToken,
     _stop_on_drop: DropGuard,
 }
@@ -85,41 +101,50 @@ pub(crate) struct Pool {
 impl Pool {
     /// Connects to the first node that answers, and gets the ring from it.
     pub(crate) async fn connect(
-        credentials: Credentials,
-        profile: &Profile,
-        pin: Option<&str>,
-        patience: Duration,
+        settings: Settings,
+        runtime: IoRuntime,
     ) -> Result<Arc<Self>, ConnectError> {
+        let profile = &settings.profile;
+        let credentials = profile.credentials()?;
         let stop = CancellationToken::new();
         let link = |address: &str| Arc::new(Link::new(None, address.to_owned()));
         let pool = Arc::new(Self {
             credentials,
             endpoint: transport::dialler()?,
             seeds: profile.nodes.iter().map(|address| link(address)).collect(),
-            pinned: pin.map(link),
+            pinned: settings.pin.as_deref().map(link),
             site: profile
                 .site
                 .clone()
                 .map_or_else(OnceLock::new, OnceLock::from),
             table: ArcSwapOption::empty(),
             installing: Mutex::new(()),
-            operations: Semaphore::new(OPERATIONS_KIB),
-            budget: Budget::new(),
+            discovers: settings.discovers,
+            operations: Queue::new(settings.in_flight_max),
+            long_polls: Queue::new(LONG_POLLS_MAX),
             failover: Failover::default(),
             clock: ClusterClock::default(),
             asking_time: tokio::sync::Mutex::default(),
             writers: Mutex::default(),
             seeds_drawn: AtomicU64::new(draw_seed()?),
             tracker: TaskTracker::new(),
+            runtime,
+            locks: TaskTracker::new(),
+            closing: stop.child_token(),
             stop: stop.clone(),
             _stop_on_drop: stop.drop_guard(),
         });
-        match timeout(patience, pool.clone().bootstrap()).await {
+        match timeout(settings.timeout.duration(), pool.clone().bootstrap()).await {
             Ok(result) => result?,
             Err(_) => return Err(pool.unreachable()),
         }
         let upkeep = look_after(Arc::downgrade(&pool), pool.stop.clone());
-        pool.tracker.spawn(upkeep);
+        // A runtime that ends drops this task, which closes the client.
+        let open = pool.stop.clone().drop_guard();
+        pool.tracker.spawn(async move {
+            upkeep.await;
+            drop(open);
+        });
         Ok(pool)
     }
 
@@ -224,8 +249,24 @@ impl Pool {
         }
     }
 
-    /// The open connection to a node, or a new one.
-    pub(crate) async fn dial(self: &Arc<Self>, link: &Link) -> Result<Arc<Lane>, DialError> {
+    /// As [`dial`](Self::dial), for a caller on any runtime.
+    pub(crate) async fn connection_to(
+        self: &Arc<Self>,
+        link: Arc<Link>,
+    ) -> Result<Arc<Lane>, DialError> {
+        let pool = self.clone();
+        let dialling = Box::pin(async move { pool.dial(&link).await });
+        self.runtime
+            .run(dialling)
+            .await
+            .map_err(|error| DialError {
+                message: error.to_string(),
+                cause: DialCause::Passing,
+            })?
+    }
+
+    /// The open connection to a node, or a new one. Must run on the client's own runtime.
+    async fn dial(self: &Arc<Self>, link: &Link) -> Result<Arc<Lane>, DialError> {
         if let Some(lane) = link.lane() {
             return Ok(lane);
         }
@@ -356,7 +397,10 @@ impl Pool {
             .unwrap_or_else(PoisonError::into_inner);
         let old = self.table.load_full();
         if old.as_ref().is_none_or(|old| old.is_behind(&ring)) {
-            let table = Table::new(ring, self.site(), old.as_deref());
+            let mut table = Table::new(ring, self.site(), old.as_deref());
+            if !self.discovers {
+                table.forget_members();
+            }
             self.table.store(Some(Arc::new(table)));
         }
     }
@@ -389,6 +433,10 @@ impl Pool {
 
     /// Closes all connections, and waits until the nodes have been told.
     pub(crate) async fn close(&self) {
+        self.closing.cancel();
+        self.locks.close();
+        // A lock that cannot be released ends with its lease.
+        let _ = timeout(CLOSE_LIMIT, self.locks.wait()).await;
         self.stop.cancel();
         // Close the endpoint before waiting for the tasks, so that unfinished connection attempts end too.
         self.endpoint.close(close::SHUTDOWN.into(), b"");
@@ -431,6 +479,13 @@ impl Drop for Pool {
                 lane.close(close::SHUTDOWN);
             }
         }
+        // The thread must live until it has told the nodes.
+        let runtime = self.runtime.clone();
+        let endpoint = self.endpoint.clone();
+        self.runtime.handle.spawn(async move {
+            let _ = timeout(CLOSE_LIMIT, endpoint.wait_idle()).await;
+            drop(runtime);
+        });
     }
 }
 
@@ -438,13 +493,6 @@ fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     transport::fill_random(&mut bytes).expect("the system had randomness when the client was made");
     bytes
-}
-
-/// Returns the KiB that an operation takes from the client's memory budget, [`Pool::operations`].
-/// `bytes` is the size of its key and value.
-pub(crate) fn cost_kib(bytes: usize) -> u32 {
-    let kib = OPERATION_KIB_MIN + bytes.div_ceil(1024);
-    u32::try_from(kib.min(OPERATIONS_KIB)).expect("the total fits")
 }
 
 fn draw_seed() -> Result<u64, ConnectError> {

@@ -55,6 +55,11 @@ impl Table {
         }
     }
 
+    /// Leaves only the seeds to choose from.
+    pub(crate) fn forget_members(&mut self) {
+        self.links.clear();
+    }
+
     /// True if `ring` is newer, or has the same epoch but other addresses.
     pub(crate) fn is_behind(&self, ring: &Ring) -> bool {
         let elsewhere = || {

@@ -6,7 +6,7 @@ use quorate_wire::{
     ErrorBody, ErrorCode, FeedReply, GetReply, KeysReply, MaintenanceReply, MaintenanceRequest,
     QueryReply, Request, Response, RingRequest, RingStatus, WriteReply,
 };
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 
 use crate::{
     call::{Effect, unexpected},
@@ -17,6 +17,7 @@ use crate::{
         feed::Feed,
         get::{Get, WaitingGet},
         keys::Keys,
+        lock::LockGuard,
         query::Query,
         write::Write,
     },
@@ -70,6 +71,12 @@ pub async fn maintain(client: &Client, request: MaintenanceRequest) -> Result<Ma
 /// Sends a request about ring changes. It must not be `Plan`, which has another type of answer.
 pub async fn change_ring(client: &Client, request: RingRequest) -> Result<RingStatus> {
     client.admin().change_ring(request).await
+}
+
+/// Returns until when a lock is certainly held. The channel closes when the lock is lost.
+#[must_use]
+pub fn held_until(lock: &LockGuard) -> watch::Receiver<Instant> {
+    lock.held_until.clone()
 }
 
 /// Returns the error as a node would send it.

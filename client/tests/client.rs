@@ -4,6 +4,8 @@
 
 mod support;
 
+#[path = "client/backpressure.rs"]
+mod backpressure;
 #[path = "client/many.rs"]
 mod many;
 #[path = "client/requests.rs"]

@@ -29,7 +29,11 @@ impl Quorate {
     /// Connects, and creates the bucket if it does not exist.
     pub(crate) async fn connect(profile: &Path, run: &RunOptions) -> Result<Self, ErrorBody> {
         let connect = async {
-            let client = Client::connect(&Profile::load(profile)?).await?;
+            // As with the other drivers, one thread does all the work, and only the workload limits concurrency.
+            let builder = Client::builder(&Profile::load(profile)?)
+                .runtime(tokio::runtime::Handle::current())
+                .max_in_flight(usize::MAX);
+            let client = builder.connect().await?;
             let settings = match run.workload {
                 OpMix::E => BucketSettings::new().sorted(),
                 OpMix::Counter => BucketSettings::new().mode(Mode::Counter),

@@ -1,12 +1,15 @@
 //! Batches: many gets or writes that are sent concurrently.
 
+use std::collections::BTreeSet;
+
 use futures_util::{StreamExt as _, stream};
+use quorate_wire::Update;
 
 use super::{
     get::{Get, Got},
     write::{Write, Written},
 };
-use crate::error::Result;
+use crate::error::{Error, Result};
 
 const CONCURRENCY: usize = 64;
 
@@ -35,6 +38,11 @@ pub trait Operation {
 
     /// Sends the operation.
     fn send(self) -> impl Future<Output = Result<Self::Output>> + Send;
+
+    /// Returns bucket, key and sort key of the value that the operation replaces or deletes, if any.
+    fn replaces(&self) -> Option<(&str, &[u8], &[u8])> {
+        None
+    }
 }
 
 impl Operation for Get {
@@ -47,6 +55,15 @@ impl Operation for Get {
 
 impl<Kind: Send> Operation for Write<Kind> {
     type Output = Written;
+
+    fn replaces(&self) -> Option<(&str, &[u8], &[u8])> {
+        let write = &self.request;
+        (write.update == Update::Set).then_some((
+            write.bucket.as_str(),
+            &write.key[..],
+            &write.sort[..],
+        ))
+    }
 
     fn send(self) -> impl Future<Output = Result<Written>> + Send {
         Self::send(self)
@@ -72,8 +89,27 @@ impl<O: Operation> Batch<O> {
 
     /// Sends all operations, and returns their results in the same order. Dropping the future cancels the
     /// running operations, and does not start the others.
+    ///
+    /// Two puts or deletes of one key would have no order. Nothing is sent then, and each result is
+    /// [`InvalidArgument`](crate::ErrorCode::InvalidArgument).
     #[must_use = "each operation can fail"]
     pub async fn send(self) -> Vec<Result<O::Output>> {
+        if self.repeats_a_key() {
+            let error = Error::invalid("the batch writes one key twice; nothing was applied");
+            return self.operations.iter().map(|_| Err(error.clone())).collect();
+        }
+        self.send_unchecked().await
+    }
+
+    fn repeats_a_key(&self) -> bool {
+        let mut seen = BTreeSet::new();
+        self.operations
+            .iter()
+            .filter_map(O::replaces)
+            .any(|name| !seen.insert(name))
+    }
+
+    pub(super) async fn send_unchecked(self) -> Vec<Result<O::Output>> {
         let numbered = stream::iter(self.operations.into_iter().enumerate());
         // Let the operations complete in any order, so that a slow one does not keep others from starting.
         let sent = numbered

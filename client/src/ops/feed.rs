@@ -15,6 +15,7 @@ use crate::{
     call::{Effect, unexpected},
     error::{Error, Result, Retry},
     ids::{Context, Cursor},
+    retry::Backoff,
     sibling::Sibling,
 };
 
@@ -164,9 +165,12 @@ impl Feed {
 
     /// As [`next`](Self::next), but outlasts nodes that are down or overloaded.
     async fn insist(&mut self) -> Result<FeedPage> {
+        let mut backoff = Backoff::new(self.target.client.pool.seed());
         loop {
             match self.next().await {
-                Err(error) if error.retry() == Retry::AfterPause => tokio::time::sleep(PAUSE).await,
+                Err(error) if error.retry() == Retry::AfterPause => {
+                    tokio::time::sleep(PAUSE + backoff.pause()).await
+                }
                 page => return page,
             }
         }

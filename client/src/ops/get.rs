@@ -77,7 +77,7 @@ impl Got {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is read until it is sent"]
 pub struct Get {
-    target: Target,
+    pub(super) target: Target,
     pub(crate) request: GetRequest,
     /// True for an internal read whose values the application never sees. Later puts of the same
     /// session must not overwrite those values.

@@ -1,10 +1,14 @@
 //! A lock with a lease, on a key of a strong bucket.
+//!
+//! Tasks on the client's own runtime take, renew and release it. So a caller that is cancelled at any point
+//! leaves no lock behind, and one that blocks its runtime does not lose it.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_wire::{ErrorCode, Mode};
 use tokio::{
+    sync::watch,
     task::JoinHandle,
     time::{Instant, sleep, sleep_until, timeout_at},
 };
@@ -16,7 +20,11 @@ use super::{
     wait::PAUSE,
     write::{Delete, Put, Write},
 };
-use crate::error::{Error, Result, Retry};
+use crate::{
+    error::{Error, Result, Retry},
+    queue::Permit,
+    retry::Backoff,
+};
 
 const LEASE: Duration = Duration::from_secs(10);
 const LEASE_MIN: Duration = Duration::from_secs(1);
@@ -33,31 +41,37 @@ pub struct Lock {
 }
 
 /// A lock that is held, and renewed in the background. Dropping it releases the lock in the background.
+/// Before the process ends, wait for [`release`](Self::release) or [`Client::close`](crate::Client::close).
 #[derive(Debug)]
 #[must_use = "dropping this releases the lock"]
 pub struct LockGuard {
     token: u64,
-    lost: CancellationToken,
+    /// Until when the lock is certainly held. The channel closes when the lock is lost.
+    pub(crate) held_until: watch::Receiver<Instant>,
     release: DropGuard,
     keeper: JoinHandle<Result<()>>,
 }
 
 /// Sends a write until its outcome is known, or can no longer be learnt. Returns the key's new version.
-async fn insist<Kind>(mut write: Write<Kind>) -> Result<u64>
+/// The `permit` is for the first attempt only, so that a lock without a majority holds up nobody else.
+async fn insist<Kind>(mut write: Write<Kind>, mut permit: Option<Permit>) -> Result<u64>
 where
     Write<Kind>: Clone,
 {
+    write.target.client.skips_queue = true;
+    let mut backoff = Backoff::new(write.target.client.pool.seed());
     loop {
         let error = match write.clone().send().await {
             Ok(written) => return Ok(written.version.unwrap_or_default()),
             Err(error) => error,
         };
+        drop(permit.take());
         match error.retry() {
             Retry::SameOperation(id) => write = write.op_id(id),
             Retry::AfterPause => {}
             Retry::AfterReading | Retry::Never => return Err(error),
         }
-        sleep(PAUSE).await;
+        sleep(PAUSE / 2 + backoff.pause() / 2).await;
     }
 }
 
@@ -97,33 +111,29 @@ impl Lock {
     /// Waits until the lock is free, without polling, and takes it. Waiters get it in no particular order.
     ///
     /// This outlasts nodes that are down. To give up, drop the future, for example with
-    /// `tokio::time::timeout`. The lock may then stay taken for one lease.
+    /// `tokio::time::timeout`. A lock that was being taken just then is released in the background.
     ///
     /// # Errors
     ///
     /// [`InvalidArgument`](ErrorCode::InvalidArgument) if the bucket is not strong, or the lease is out of
     /// range; and those errors of [every operation](Error#errors-of-every-operation) that do not pass.
     pub async fn acquire(self) -> Result<LockGuard> {
-        let mode = self
-            .target
-            .client
-            .admin()
-            .bucket(&self.target.bucket)
-            .await?
-            .mode;
-        if mode != Mode::Strong || !(LEASE_MIN..=LEASE_MAX).contains(&self.lease) {
+        if !(LEASE_MIN..=LEASE_MAX).contains(&self.lease) || self.mode().await? != Mode::Strong {
             return Err(Error::invalid(
                 "a lock needs a bucket in strong mode, and a lease of 1 second to 1 day",
             ));
         }
+        let abandoned = CancellationToken::new();
+        let _on_drop = abandoned.clone().drop_guard();
         loop {
-            let sent = Instant::now();
-            match insist(self.put().if_absent()).await {
-                Ok(token) if Instant::now() < sent + self.lease / 2 => {
-                    return Ok(self.guard(token, sent));
-                }
-                // The answer has come so late that the lease may be over. Give the lock back, and try again.
-                Ok(token) => drop(self.delete(token).await),
+            let Ok(permit) = self.target.clone().admit(self.holder.len()).await else {
+                continue;
+            };
+            // If this future is dropped, the task drops its result, which releases the lock.
+            let taking = self.spawn(self.clone().take(permit, abandoned.clone()));
+            match taking.await.map_err(|_| Error::lock_lost())? {
+                Ok(Some(guard)) if !guard.is_lost() => return Ok(guard),
+                Ok(_) => {}
                 Err(error)
                     if matches!(
                         error.code(),
@@ -135,6 +145,46 @@ impl Lock {
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    async fn mode(&self) -> Result<Mode> {
+        loop {
+            match self.target.client.admin().bucket(&self.target.bucket).await {
+                Err(error) if error.retry() == Retry::AfterPause => sleep(PAUSE).await,
+                bucket => return Ok(bucket?.mode),
+            }
+        }
+    }
+
+    fn spawn<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> JoinHandle<T> {
+        let pool = &self.target.client.pool;
+        pool.locks.spawn_on(task, &pool.runtime.handle)
+    }
+
+    /// Takes the lock if it is free. `None` if that took too long.
+    async fn take(
+        self,
+        permit: Option<Permit>,
+        abandoned: CancellationToken,
+    ) -> Result<Option<LockGuard>> {
+        let sent = Instant::now();
+        let expired = async {
+            abandoned.cancelled().await;
+            sleep(self.lease).await;
+        };
+        let token = tokio::select! {
+            token = insist(self.put().if_absent(), permit) => token?,
+            () = expired => return Ok(None),
+        };
+        if sent.elapsed() < self.lease / 2 && !abandoned.is_cancelled() {
+            return Ok(Some(self.guard(token, sent)));
+        }
+        // Nobody wants the lock any longer, or the answer has come so late that the lease may be over.
+        drop(timeout_at(Instant::now() + self.lease, self.delete(token)).await);
+        Ok(None)
     }
 
     async fn wait_until_free(&self) -> Result<()> {
@@ -159,36 +209,42 @@ impl Lock {
         }
     }
 
-    fn guard(self, token: u64, sent: Instant) -> LockGuard {
-        let (lost, released) = (CancellationToken::new(), CancellationToken::new());
-        let keeper =
-            tokio::spawn(self.keep(token, sent, lost.clone().drop_guard(), released.clone()));
+    fn guard(&self, token: u64, sent: Instant) -> LockGuard {
+        let (held, held_until) = watch::channel(self.holds_until(sent));
+        let released = CancellationToken::new();
+        let keeper = self.spawn(self.clone().keep(token, sent, held, released.clone()));
         LockGuard {
             token,
-            lost,
+            held_until,
             release: released.drop_guard(),
             keeper,
         }
     }
 
-    /// Renews the lock until it is released. Dropping `_held` tells the holder that it is over.
+    /// Renews the lock until it is released. Dropping `held` tells the holder that it is over.
     async fn keep(
         self,
         mut version: u64,
         mut sent: Instant,
-        _held: DropGuard,
+        held: watch::Sender<Instant>,
         released: CancellationToken,
     ) -> Result<()> {
-        while released
-            .run_until_cancelled(sleep_until(sent + self.lease / 3))
-            .await
-            .is_some()
-        {
-            let (until, now) = (self.holds_until(sent), Instant::now());
-            let renewal = timeout_at(until, insist(self.put().if_version(version))).await;
+        loop {
+            tokio::select! {
+                biased;
+                () = released.cancelled() => break,
+                // The holder may still be at work, so the lock stays taken until its lease ends.
+                () = self.target.client.pool.closing.cancelled() => return Err(Error::lock_lost()),
+                () = sleep_until(sent + self.lease / 3) => {}
+            }
+            let until = self.holds_until(sent);
+            let now = Instant::now();
+            let renewal = timeout_at(until, insist(self.put().if_version(version), None)).await;
             // A process that was paused may have renewed in time for the nodes, but not for its own promise.
             let renewal = renewal.ok().filter(|_| Instant::now() < until);
-            (version, sent) = (renewal.ok_or_else(Error::lock_lost)??, now);
+            version = renewal.ok_or_else(Error::lock_lost)??;
+            sent = now;
+            held.send_replace(self.holds_until(sent));
         }
         timeout_at(self.holds_until(sent), self.delete(version))
             .await
@@ -197,9 +253,12 @@ impl Lock {
 
     /// Deletes only this holder's version: after the lease, another one may have the lock.
     async fn delete(&self, version: u64) -> Result<()> {
-        insist(Delete::delete(self.target.clone(), &self.key).if_version(version))
-            .await
-            .map(drop)
+        insist(
+            Delete::delete(self.target.clone(), &self.key).if_version(version),
+            None,
+        )
+        .await
+        .map(drop)
     }
 }
 
@@ -215,7 +274,14 @@ impl LockGuard {
     /// Returns when the lock may be lost: it could not be renewed in time, or somebody has changed its key.
     /// In the first case, a tenth of the lease is left to stop.
     pub async fn lost(&self) {
-        self.lost.cancelled().await;
+        let mut renewals = self.held_until.clone();
+        while renewals.changed().await.is_ok() {}
+    }
+
+    /// Returns whether the lock [may be lost](Self::lost), for code that cannot wait.
+    #[must_use]
+    pub fn is_lost(&self) -> bool {
+        self.held_until.has_changed().is_err() || *self.held_until.borrow() <= Instant::now()
     }
 
     /// Releases the lock, and wakes those who wait for it.

@@ -273,7 +273,8 @@ impl Query {
     /// # Errors
     ///
     /// Those of [`page`](Self::page) and of [a write](crate::Write::send). Some items may be deleted by
-    /// then. Call it again to delete the rest.
+    /// then. Call it again to delete the rest. An empty prefix or bound is invalid: it is usually a
+    /// variable that was not set, and could select every item.
     pub async fn delete(self) -> Result<u64> {
         self.delete_with(|_| {}).await
     }
@@ -284,13 +285,32 @@ impl Query {
     ///
     /// Those of [`delete`](Self::delete).
     pub async fn delete_with(mut self, mut progress: impl FnMut(u64)) -> Result<u64> {
+        let Range {
+            prefix, from, to, ..
+        } = &self.request.range;
+        if [prefix, from, to]
+            .into_iter()
+            .flatten()
+            .any(Bytes::is_empty)
+        {
+            return Err(Error::invalid(
+                "a prefix or bound of this delete is empty; nothing was applied. To delete without it, \
+                 leave it out",
+            ));
+        }
         let mut count = 0;
         while let Some(items) = self.next_page().await? {
             let delete = |item: &Item| {
                 let delete = Delete::delete(self.target.clone(), &item.key);
                 delete.sort(&item.sort).context(&item.context)
             };
-            let results = items.iter().map(delete).collect::<Batch<_>>().send().await;
+            // An index may list one key under several terms.
+            let results = items
+                .iter()
+                .map(delete)
+                .collect::<Batch<_>>()
+                .send_unchecked()
+                .await;
             for (item, result) in items.iter().zip(results) {
                 match result {
                     Ok(_) => count += 1,

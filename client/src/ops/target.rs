@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{client::Client, session::Session};
+use crate::{client::Client, error::Result, queue::Permit, session::Session};
 
 /// The client, bucket and session of an operation, and its timeout.
 #[derive(Clone, Debug)]
@@ -22,11 +22,23 @@ impl Target {
             timeout: None,
         }
     }
+
+    /// Waits in the client's queue once for all requests of an operation, and deducts that from its timeout.
+    /// `bytes` is the size of its value.
+    pub(crate) async fn admit(&mut self, bytes: usize) -> Result<Option<Permit>> {
+        if self.client.skips_queue {
+            return Ok(None);
+        }
+        let limit = self.client.limit(self.timeout);
+        let permit = self.client.pool.operations.admit(bytes, limit).await?;
+        self.client.skips_queue = true;
+        self.timeout = Some(permit.time_left);
+        Ok(Some(permit))
+    }
 }
 
-/// Converts a time to live to milliseconds. The result is at least 1, because nodes read 0 as "never
-/// expires".
+/// Converts a time to milliseconds. It rounds up, because nodes read 0 as "never expires".
 pub(crate) fn millis(lifetime: Duration) -> u64 {
     let millis = lifetime.as_nanos().div_ceil(1_000_000);
-    u64::try_from(millis).unwrap_or(u64::MAX).max(1)
+    u64::try_from(millis).unwrap_or(u64::MAX)
 }

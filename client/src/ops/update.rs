@@ -1,6 +1,6 @@
 //! Reads a key, merges its siblings, and writes the result.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_wire::ErrorCode;
@@ -18,7 +18,8 @@ use crate::{
 };
 
 /// A read, a merge and a write of one key, from [`Bucket::update`](crate::Bucket::update). The result
-/// is a new value: it has the bucket's ttl or [its own](Self::ttl), not that of the old values.
+/// keeps the expiry and the media type of the old value, unless new ones are set. Of siblings, it gets the
+/// latest expiry and the type of the newest. A new key gets the bucket's ttl.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {
@@ -26,6 +27,7 @@ pub struct Update<Merge> {
     get: Get,
     put: Put,
     merge: Merge,
+    keeps_type: bool,
 }
 
 impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
@@ -35,7 +37,14 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
             put: Put::put(target.clone(), key, Bytes::new()),
             target,
             merge,
+            keeps_type: true,
         }
+    }
+
+    /// Sets the media type for the case that the old value has none.
+    pub(crate) fn default_type(mut self, content_type: quorate_wire::ContentType) -> Self {
+        self.put = self.put.content_type(content_type);
+        self
     }
 
     /// Updates the item with this sort key, in a sorted bucket.
@@ -65,11 +74,12 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
-    /// Sets the media type of the new value. Without this, it has none.
+    /// Sets the media type of the new value, or with `None` no type.
     pub fn content_type(
         mut self,
         content_type: impl Into<Option<quorate_wire::ContentType>>,
     ) -> Self {
+        self.keeps_type = false;
         self.put = self.put.content_type(content_type);
         self
     }
@@ -92,6 +102,27 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         self
     }
 
+    /// Returns the write that replaces `siblings`, still without its value.
+    fn successor(&self, siblings: &[Sibling]) -> Put {
+        let mut put = self.put.clone();
+        let Some(newest) = siblings.iter().max_by_key(|sibling| sibling.written_at) else {
+            return put;
+        };
+        if self.keeps_type && newest.content_type.is_some() {
+            put = put.content_type(newest.content_type.clone());
+        }
+        if put.request.ttl_ms.is_some() {
+            return put;
+        }
+        let latest = siblings.iter().try_fold(UNIX_EPOCH, |latest, sibling| {
+            Some(latest.max(sibling.expires_at?))
+        });
+        match latest {
+            Some(end) => put.expires_at(end),
+            None => put.never_expires(),
+        }
+    }
+
     /// Updates the key.
     ///
     /// # Errors
@@ -101,6 +132,9 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
     /// the timeout. After [`UnknownOutcome`](ErrorCode::UnknownOutcome), read the key: another update
     /// might merge with the result of this one, and so apply its change twice.
     pub async fn send(mut self) -> Result<Written> {
+        let _permit = self.target.admit(0).await?;
+        self.get.target = self.target.clone();
+        self.put.target = self.target.clone();
         let client = &self.target.client;
         let deadline = Instant::now() + client.timeout(self.target.timeout);
         let left = || deadline.saturating_duration_since(Instant::now());
@@ -108,7 +142,7 @@ impl<Merge: FnMut(&[Sibling]) -> Result<Bytes>> Update<Merge> {
         loop {
             let began = Instant::now();
             let got = self.get.clone().timeout(left()).send().await?;
-            let mut put = self.put.clone();
+            let mut put = self.successor(&got.siblings);
             put.request.value = Some((self.merge)(&got.siblings)?);
             let checked = put.clone().if_match(&got.context);
             // With w = 1 the check needs every replica, so leave time for a write without it.

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_wire::{ErrorCode, Request, Response, WaitRequest, Watched, feed::WAIT_MS_MAX};
+use quorate_wire::{Request, Response, WaitRequest, Watched, feed::WAIT_MS_MAX};
 use tokio::time::{Instant, sleep};
 
 use super::Target;
 use crate::{
     call::Effect,
-    error::{Error, Result},
+    error::{Error, Result, Retry},
+    retry::Backoff,
 };
 
 /// The pause after a read that too few replicas have answered.
@@ -22,13 +23,14 @@ pub(super) fn one_wait(target: &Target, wait: Duration) -> (u32, Option<Duration
     (wait_ms, Some(timeout))
 }
 
-/// Returns the answer to the read once it differs, or `None` after `wait`. Outlasts replicas that are down.
+/// Returns the answer to the read once it differs, or `None` after `wait`. Outlasts failures that pass.
 pub(super) async fn until_changed(
     target: &Target,
     watched: Watched,
     wait: Duration,
 ) -> Result<Option<Response>> {
     let began = Instant::now();
+    let mut backoff = Backoff::new(target.client.pool.seed());
     loop {
         let (wait_ms, timeout) = one_wait(target, wait.saturating_sub(began.elapsed()));
         let request = Request::Wait(Box::new(WaitRequest {
@@ -41,7 +43,10 @@ pub(super) async fn until_changed(
         match answer.map_err(Error::of_read) {
             Ok(Response::Unchanged) if goes_on => {}
             Ok(Response::Unchanged) => return Ok(None),
-            Err(error) if goes_on && error.code() == ErrorCode::Unavailable => sleep(PAUSE).await,
+            Err(error) if goes_on && error.retry() == Retry::AfterPause => {
+                let left = wait.saturating_sub(began.elapsed());
+                sleep(PAUSE + backoff.pause().min(left)).await;
+            }
             answer => return answer.map(Some),
         }
     }

@@ -16,6 +16,7 @@ use crate::{
     call::{Effect, unexpected},
     error::{Error, Result},
     ids::{Context, OpId},
+    queue::Timeout,
     sibling::{Conflict, Sibling},
 };
 
@@ -108,7 +109,7 @@ fn has_other_values(reply: &WriteReply, op_id: OpId) -> bool {
 #[derive(Clone, Debug)]
 #[must_use = "nothing is written until it is sent"]
 pub struct Write<Kind> {
-    target: Target,
+    pub(super) target: Target,
     pub(crate) request: WriteRequest,
     pub(crate) op_id: Option<OpId>,
     /// True for a delete that reads the key if it has neither a context nor a condition.
@@ -138,7 +139,7 @@ impl Put {
     }
 
     /// Lets the value expire after this time, instead of the bucket's ttl. The time is rounded up to
-    /// whole milliseconds, and zero counts as one millisecond.
+    /// whole milliseconds. Zero means [no expiry](Self::never_expires).
     ///
     /// Nodes refuse a write with a ttl until a majority of them has compared their clocks.
     pub fn ttl(self, ttl: Duration) -> Self {
@@ -148,7 +149,7 @@ impl Put {
     /// Lets the value expire at this moment of the cluster's time, instead of after a ttl.
     pub fn expires_at(self, moment: SystemTime) -> Self {
         let since_epoch = moment.duration_since(SystemTime::UNIX_EPOCH);
-        self.expiry(None, Some(millis(since_epoch.unwrap_or_default())))
+        self.expiry(None, Some(millis(since_epoch.unwrap_or_default()).max(1)))
     }
 
     /// Keeps the value for ever, even if the bucket has a ttl.
@@ -361,6 +362,9 @@ impl<Kind> Write<Kind> {
         {
             self = self.context(seen);
         }
+        // A session's context is from before the queue, and the date in the id from after it.
+        let bytes = self.request.value.as_ref().map_or(0, Bytes::len);
+        let _permit = self.target.admit(bytes).await?;
         if self.reads_first {
             Box::pin(self.learn_what_to_delete()).await?;
         }
@@ -381,13 +385,15 @@ impl<Kind> Write<Kind> {
     /// Reads the key before the write. The time that the read takes is deducted from the write's timeout.
     async fn read(&mut self) -> Result<GetReply> {
         let target = &mut self.target;
-        let deadline = Instant::now() + target.client.timeout(target.timeout);
+        let began = Instant::now();
         let mut get = Get::new(target.clone(), &self.request.key)
             .sort(&self.request.sort)
             .unseen();
         get.request.sites = self.request.sites;
         let reply = get.reply().await;
-        target.timeout = Some(deadline.saturating_duration_since(Instant::now()));
+        if let Timeout::Explicit(limit) = target.client.limit(target.timeout) {
+            target.timeout = Some(limit.saturating_sub(began.elapsed()));
+        }
         reply
     }
 

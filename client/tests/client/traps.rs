@@ -64,10 +64,10 @@ impl TwoSiblings {
 }
 
 #[tokio::test]
-async fn only_never_expires_keeps_a_value_for_ever() {
+async fn only_a_ttl_of_zero_keeps_a_value_for_ever() {
     let node = TwoSiblings::start().await;
     let put = node.bucket.put("k", "v");
-    for (micros, ms) in [(0, 1), (1, 1), (999, 1), (1_000, 1), (1_001, 2)] {
+    for (micros, ms) in [(0, 0), (1, 1), (999, 1), (1_000, 1), (1_001, 2)] {
         put.clone()
             .ttl(Duration::from_micros(micros))
             .send()

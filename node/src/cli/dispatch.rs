@@ -77,7 +77,10 @@ impl ConnectTarget {
         if !self.nodes.is_empty() {
             profile.nodes.clone_from(&self.nodes);
         }
-        let mut builder = Client::builder(&profile);
+        // Each command limits its own concurrency.
+        let mut builder = Client::builder(&profile)
+            .runtime(tokio::runtime::Handle::current())
+            .max_in_flight(usize::MAX);
         if let Some(timeout) = self.timeout {
             builder = builder.timeout(timeout);
         }

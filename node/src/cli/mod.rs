@@ -40,6 +40,9 @@ use self::{
 /// Runs the command line of this process; returns the exit code.
 #[must_use]
 pub fn main() -> u8 {
+    if let Some(exit) = data::lock::watchdog::run_if_asked() {
+        return exit;
+    }
     let parsed = manual::grammar().try_get_matches();
     match parsed.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => {

@@ -185,3 +185,38 @@ fn a_backup_restores_collections_indexes_and_counters() {
     assert_eq!(lines(&other, "export orders").len(), 2_500);
     assert_eq!(other.ok(&words("get likes post")).values(), ["-2"]);
 }
+
+#[test]
+fn a_variable_that_is_not_set_widens_nothing() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create users --mode strong --sorted"));
+    dev.ok(&words("index create users by-city /city"));
+    dev.ok(&words("index wait users by-city"));
+    dev.ok(&words(r#"put users anna --sort a {"city":"Oslo"}"#));
+    // A line that ends with a space has an empty last argument.
+    for line in [
+        "items users anna --delete --prefix ",
+        "items users anna --delete --from ",
+        "items users anna --delete --to ",
+        "items users anna --delete --cursor ",
+        "items users anna --delete --from --reverse",
+        "find users by-city --prefix ",
+        "find users by-city --from ",
+        "put users anna new --sort --if-absent",
+        "put users anna new --sort a --if-match ",
+        "put users anna new --sort a --if-version ",
+        "put users anna new --sort a --context ",
+        "delete users anna --sort a --if-match ",
+        "delete users anna --sort a --context ",
+    ] {
+        assert_eq!(dev.run(&words(line)).exit, 2, "{line}");
+    }
+    assert_eq!(
+        dev.ok(&words("find users by-city --count ")).json["count"],
+        0
+    );
+    assert_eq!(
+        dev.ok(&words("find users by-city --count Oslo")).json["count"],
+        1
+    );
+}

@@ -10,6 +10,7 @@ mod hardship;
 mod import;
 mod init;
 mod joining;
+mod lock;
 mod maintenance;
 mod manual;
 mod process;

@@ -7,6 +7,7 @@ mod counters;
 mod directories;
 mod handoff;
 mod late;
+mod library;
 mod mirror;
 mod moving;
 mod operator;

@@ -1,36 +1,29 @@
 //! `quorate lock`: runs a command while it holds a lock.
 
-use std::{
-    ffi::OsString,
-    io::{self, IsTerminal as _, stdin},
-    os::unix::{
-        ffi::OsStrExt as _,
-        process::{CommandExt as _, ExitStatusExt as _},
-    },
-    process::{Child, Command, ExitStatus},
-    time::Duration,
-};
+mod processes;
+mod signals;
+pub(crate) mod watchdog;
 
-use nix::{
-    sys::{
-        prctl,
-        signal::{Signal, kill, killpg},
-        wait::{WaitPidFlag, WaitStatus, waitpid},
-    },
-    unistd::Pid,
-};
-use quorate_client::{Client, LockGuard};
+use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
+
+use quorate_client::{Client, LockGuard, tools};
 use quorate_server::text::parse_duration;
 use quorate_wire::ErrorCode;
 use tokio::{
     signal::unix::{SignalKind, signal},
-    time::{sleep, timeout},
+    time::sleep,
 };
 
+use self::{
+    signals::Signals,
+    watchdog::{Job, Report, Watchdog},
+};
 use crate::cli::{failure::Failure, terminal::output::note};
 
 /// A wait for the lock is mentioned after this time.
 const TELL_AFTER: Duration = Duration::from_secs(1);
+/// The longest time between SIGTERM and SIGKILL, when a command must be stopped.
+const GRACE_MAX: Duration = Duration::from_secs(10);
 
 /// Wait for a lock, run a command, and release the lock. The exit code is that of the command. If the lock
 /// may be lost, the command is stopped, and the exit code is 6. The command finds the fencing token, which is
@@ -54,18 +47,21 @@ pub(crate) struct LockArgs {
 
 impl LockArgs {
     pub(super) async fn run(&self, client: &Client) -> Result<u8, Failure> {
-        let lock = self.acquire(client).await?;
-        let ended = self.supervise(&lock).await;
+        let mut signals = Signals::catch()?;
+        let lock = tokio::select! {
+            lock = self.acquire(client) => lock?,
+            signal = signals.next() => return Ok(signals::exit_code(signal)),
+        };
+        let ended = self.supervise(&lock, &mut signals).await;
         let released = lock.release().await;
-        let status = ended?;
+        let code = ended?;
         released.map_err(|error| {
             Failure::new(
                 ErrorCode::Conflict,
                 format!("the command has ended, but: {error}"),
             )
         })?;
-        let code = status.code().or_else(|| Some(128 + status.signal()?));
-        Ok(code.and_then(|code| code.try_into().ok()).unwrap_or(1))
+        Ok(code)
     }
 
     async fn acquire(&self, client: &Client) -> Result<LockGuard, Failure> {
@@ -96,76 +92,38 @@ impl LockArgs {
         }
     }
 
-    /// Runs the command to its end. Passes on the signals that would leave it running without the lock.
-    async fn supervise(&self, lock: &LockGuard) -> Result<ExitStatus, Failure> {
-        let [mut terminate, mut interrupt, mut hangup, mut quit] = [
-            signal(SignalKind::terminate())?,
-            signal(SignalKind::interrupt())?,
-            signal(SignalKind::hangup())?,
-            signal(SignalKind::quit())?,
-        ];
-        let mut ended = signal(SignalKind::child())?;
-        let mut command = Command::new(&self.command[0]);
-        command
-            .args(&self.command[1..])
-            .env("QUORATE_FENCING_TOKEN", lock.token().to_string());
-        // In a group of its own, the command's children get the signals too. But only the group in the
-        // foreground may read from a terminal.
-        if !stdin().is_terminal() {
-            command.process_group(0);
-            // Orphans become children of this process, so that it can wait for them.
-            prctl::set_child_subreaper(true).map_err(io::Error::from)?;
-        }
-        let mut child = command
-            .spawn()
-            .map_err(|error| Failure::usage(format!("{}: {error}", self.command[0].display())))?;
-        loop {
-            if let Some(status) = end_of(&mut child)? {
-                return Ok(status);
-            }
-            tokio::select! {
-                _ = ended.recv() => {}
-                _ = terminate.recv() => send(&child, Signal::SIGTERM),
-                _ = interrupt.recv() => send(&child, Signal::SIGINT),
-                _ = hangup.recv() => send(&child, Signal::SIGHUP),
-                _ = quit.recv() => send(&child, Signal::SIGQUIT),
-                () = lock.lost() => break,
-            }
-        }
-        send(&child, Signal::SIGTERM);
-        // A tenth of the lease is left, and half of that is the command's.
-        let stopped = async {
-            while matches!(end_of(&mut child), Ok(None)) {
-                ended.recv().await;
-            }
+    /// Runs the command until all its processes have ended, and returns its exit code.
+    async fn supervise(&self, lock: &LockGuard, signals: &mut Signals) -> Result<u8, Failure> {
+        let mut child_ended = signal(SignalKind::child())?;
+        let mut held_until = tools::held_until(lock);
+        let job = Job {
+            command: &self.command,
+            token: lock.token(),
+            held_until: held_until.borrow_and_update().into_std(),
+            // A tenth of the lease is left after that time, and half of it is the command's.
+            grace: (self.lease / 20).min(GRACE_MAX),
         };
-        if timeout(self.lease / 20, stopped).await.is_err() {
-            send(&child, Signal::SIGKILL);
-            child.wait()?;
+        let mut watchdog = Watchdog::start(&job)?;
+        while !watchdog.has_ended()? {
+            tokio::select! {
+                _ = child_ended.recv() => {}
+                signal = signals.next() => watchdog.forward(signal)?,
+                renewed = held_until.changed() => match renewed {
+                    Ok(()) => watchdog.extend(held_until.borrow().into_std())?,
+                    Err(_) => break,
+                },
+            }
         }
-        Err(Failure::new(
-            ErrorCode::Conflict,
-            "the lock may be lost, so the command was stopped",
-        ))
-    }
-}
-
-/// Returns a child's status, once it and all of its process group have ended.
-fn end_of(child: &mut Child) -> io::Result<Option<ExitStatus>> {
-    let Some(status) = child.try_wait()? else {
-        return Ok(None);
-    };
-    let group = Pid::from_raw(-child.id().cast_signed());
-    while let Ok(other) = waitpid(group, Some(WaitPidFlag::WNOHANG)) {
-        if other == WaitStatus::StillAlive {
-            return Ok(None);
+        match watchdog.finish() {
+            Report::Ended(code) => Ok(code),
+            Report::NotStarted(why) => Err(Failure::usage(format!(
+                "{}: {why}",
+                self.command[0].display()
+            ))),
+            Report::Stopped => Err(Failure::new(
+                ErrorCode::Conflict,
+                "the lock may be lost, so the command was stopped",
+            )),
         }
     }
-    Ok(Some(status))
-}
-
-/// Signals a child's process group, or else the child. Its id is its own until the group has ended.
-fn send(child: &Child, signal: Signal) {
-    let id = Pid::from_raw(child.id().cast_signed());
-    let _ = killpg(id, signal).or_else(|_| kill(id, signal));
 }

@@ -3,7 +3,7 @@
 mod explain;
 mod last_context;
 mod lines;
-mod lock;
+pub(super) mod lock;
 mod query;
 mod target;
 
@@ -203,7 +203,6 @@ impl Expiry {
     fn apply(&self, put: Put) -> Put {
         match self.ttl {
             None => put,
-            Some(Duration::ZERO) => put.never_expires(),
             Some(ttl) => put.ttl(ttl),
         }
     }

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::cli::{
     failure::Failure,
     terminal::{
-        input::Encoding,
+        input::{Encoding, not_an_option},
         output::{Out, OutputFormat, note},
         quoting::{show_key, show_name},
     },
@@ -29,13 +29,13 @@ const TELL_EVERY: Duration = Duration::from_secs(2);
 #[derive(Debug, clap::Args)]
 struct QueryArgs {
     /// Only what begins with this prefix.
-    #[arg(long, allow_hyphen_values = true)]
+    #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
     prefix: Option<OsString>,
     /// The lower bound, which is included; also with --reverse.
-    #[arg(long, allow_hyphen_values = true)]
+    #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
     from: Option<OsString>,
     /// The upper bound, which is excluded.
-    #[arg(long, allow_hyphen_values = true)]
+    #[arg(long, allow_hyphen_values = true, value_parser = not_an_option())]
     to: Option<OsString>,
     /// Descending order.
     #[arg(long)]
@@ -99,6 +99,15 @@ impl ItemsArgs {
                 .print(query, &Source::Items(key.into()), out)
                 .await;
         }
+        self.query.refuse_empty_bounds()?;
+        if self
+            .query
+            .cursor
+            .as_ref()
+            .is_some_and(|cursor| cursor.as_bytes().is_empty())
+        {
+            return Err(empty_option("cursor"));
+        }
         let mut progress = Progress::new("deleted");
         let deleted = query
             .delete_with(|count| progress.reached(count))
@@ -121,6 +130,7 @@ impl ItemsArgs {
 
 impl FindArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
+        self.query.refuse_empty_bounds()?;
         let mut query = self.query.apply(client.find(&self.bucket, &self.index))?;
         if let Some(value) = &self.value {
             query = query.eq(self.query.encoding.bytes(value)?);
@@ -146,7 +156,27 @@ impl FindArgs {
     }
 }
 
+fn empty_option(name: &str) -> Failure {
+    Failure::usage(format!(
+        "--{name} is empty, so nothing was done. Give it a value, or leave it out"
+    ))
+}
+
 impl QueryArgs {
+    /// An empty bound usually comes from a shell variable that is not set, and could select everything.
+    fn refuse_empty_bounds(&self) -> Result<(), Failure> {
+        for (name, bound) in [
+            ("prefix", &self.prefix),
+            ("from", &self.from),
+            ("to", &self.to),
+        ] {
+            if bound.as_ref().is_some_and(|bound| bound.is_empty()) {
+                return Err(empty_option(name));
+            }
+        }
+        Ok(())
+    }
+
     fn apply(&self, mut query: Query) -> Result<Query, Failure> {
         if let Some(prefix) = &self.prefix {
             query = query.prefix(self.encoding.bytes(prefix)?);

@@ -4,7 +4,10 @@ use std::ffi::OsString;
 
 use quorate_wire::Name;
 
-use crate::cli::{failure::Failure, terminal::input::Encoding};
+use crate::cli::{
+    failure::Failure,
+    terminal::input::{Encoding, not_an_option},
+};
 
 /// Names a key, or one of its items.
 #[derive(Debug, clap::Args)]
@@ -19,7 +22,8 @@ pub(crate) struct KeyArgs {
         long,
         default_value = "",
         hide_default_value = true,
-        allow_hyphen_values = true
+        allow_hyphen_values = true,
+        value_parser = not_an_option()
     )]
     sort: OsString,
 }

@@ -1,8 +1,14 @@
 //! Reads keys and values from the command line, a file or stdin.
 
-use std::{ffi::OsStr, io::Read as _, os::unix::ffi::OsStrExt as _, path::PathBuf};
+use std::{
+    ffi::{OsStr, OsString},
+    io::Read as _,
+    os::unix::ffi::OsStrExt as _,
+    path::PathBuf,
+};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use quorate_server::text::unhex;
 
 use crate::cli::failure::Failure;
@@ -66,6 +72,17 @@ impl ValueInput {
             (Some(_), Some(_)) => Err(Failure::usage("give a VALUE or --file, not both")),
         }
     }
+}
+
+/// Parses a sort key or a bound. It may begin with a hyphen, but must not look like an option: in
+/// `--sort $UNSET --if-absent`, it would swallow the condition.
+pub(crate) fn not_an_option() -> impl TypedValueParser<Value = OsString> {
+    OsStringValueParser::new().try_map(|text: OsString| {
+        if matches!(text.as_bytes(), [b'-', b'-', b'a'..=b'z', ..]) {
+            return Err("the value seems to be missing. If this is the value, write it with --hex");
+        }
+        Ok(text)
+    })
 }
 
 fn stdin() -> Result<Vec<u8>, Failure> {

@@ -1,0 +1,136 @@
+//! Backpressure: a bounded number of operations is in flight, and the others wait in FIFO order.
+//!
+//! An operation that fails here was never sent, so it was certainly not applied.
+
+use std::{
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_wire::{ErrorBody, Limit};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{Instant, timeout},
+};
+
+use crate::retry::Budget;
+
+/// A value takes one more permit for each of these bytes. With the default number of permits, a burst then
+/// cannot fill a connection's buffer, through which the renewal of a lock must pass.
+const BYTES_PER_PERMIT: usize = 32 << 10;
+/// An operation leaves the queue only with half of its timeout left, or with this much. A write that is
+/// sent at the last moment would end as unknown.
+const RESERVE_MAX: Duration = Duration::from_secs(2);
+/// A queue has stalled if this many checks in a row find no progress. Checks are counted instead of time,
+/// because a caller that has blocked its runtime must first collect the answers that came meanwhile.
+const STALL_CHECKS: u32 = 4;
+
+/// How long an operation may take.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Timeout {
+    /// The caller has set it. It includes the time in the queue.
+    Explicit(Duration),
+    /// It begins after the queue. The operation leaves a queue that stalls for as long.
+    Default(Duration),
+}
+
+impl Timeout {
+    pub(crate) const fn duration(self) -> Duration {
+        let (Self::Explicit(duration) | Self::Default(duration)) = self;
+        duration
+    }
+}
+
+/// The right to be in flight, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    /// What the queue has left of the timeout.
+    pub(crate) time_left: Duration,
+    _held: OwnedSemaphorePermit,
+}
+
+/// The limits that one class of operations shares.
+#[derive(Debug)]
+pub(crate) struct Queue {
+    permits: Arc<Semaphore>,
+    size: usize,
+    answered: AtomicU64,
+    pub(crate) retries: Budget,
+}
+
+impl Queue {
+    pub(crate) fn new(in_flight_max: usize) -> Self {
+        let size = in_flight_max.clamp(1, Semaphore::MAX_PERMITS);
+        Self {
+            permits: Arc::new(Semaphore::new(size)),
+            size,
+            answered: AtomicU64::new(0),
+            retries: Budget::new(),
+        }
+    }
+
+    /// Records that the cluster has served an operation. Timeouts are no progress: a long queue would
+    /// otherwise wait for a dead cluster many times over.
+    pub(crate) fn record_progress(&self) {
+        self.answered.fetch_add(1, Ordering::Relaxed);
+        self.retries.earn();
+    }
+
+    /// Waits for the turn of an operation that sends a value of `bytes`.
+    pub(crate) async fn admit(&self, bytes: usize, limit: Timeout) -> Result<Permit, ErrorBody> {
+        let count = (1 + bytes / BYTES_PER_PERMIT).min(self.size);
+        let count = u32::try_from(count).unwrap_or(u32::MAX);
+        if let Ok(held) = self.permits.clone().try_acquire_many_owned(count) {
+            return Ok(Permit {
+                time_left: limit.duration(),
+                _held: held,
+            });
+        }
+        // Boxed, to keep the future of every operation small.
+        let permit = match limit {
+            Timeout::Explicit(limit) => Box::pin(self.wait_within(count, limit)).await,
+            Timeout::Default(limit) => Box::pin(self.wait_while_moving(count, limit)).await,
+        };
+        permit.ok_or_else(|| {
+            let message = "the operation timed out in this client's queue; nothing was applied. Send \
+                           fewer at once, or allow more time";
+            ErrorBody::overloaded(Limit::ClientOperations, message)
+        })
+    }
+
+    async fn wait_within(&self, count: u32, limit: Duration) -> Option<Permit> {
+        let began = Instant::now();
+        let reserve = (limit / 2).min(RESERVE_MAX);
+        let turn = self.permits.clone().acquire_many_owned(count);
+        let held = timeout(limit.saturating_sub(reserve), turn)
+            .await
+            .ok()?
+            .ok()?;
+        let time_left = limit.saturating_sub(began.elapsed());
+        (time_left >= reserve).then_some(Permit {
+            time_left,
+            _held: held,
+        })
+    }
+
+    async fn wait_while_moving(&self, count: u32, limit: Duration) -> Option<Permit> {
+        let mut turn = pin!(self.permits.clone().acquire_many_owned(count));
+        let mut stalls = 0;
+        while stalls < STALL_CHECKS {
+            let before = self.answered.load(Ordering::Relaxed);
+            if let Ok(held) = timeout(limit / STALL_CHECKS, &mut turn).await {
+                return Some(Permit {
+                    time_left: limit,
+                    _held: held.ok()?,
+                });
+            }
+            let has_moved = self.answered.load(Ordering::Relaxed) != before;
+            stalls = if has_moved { 0 } else { stalls + 1 };
+        }
+        None
+    }
+}

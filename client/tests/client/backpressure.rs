@@ -1,0 +1,150 @@
+//! Bursts of operations, and callers whose runtime idles or ends.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::{FutureExt as _, future::join_all};
+use quorate_client::{Client, ErrorCode, Limit, Outcome, Retry};
+use quorate_wire::{BucketInfo, Mode, Request, Response, WriteReply};
+use tokio::runtime::{Builder, Runtime};
+
+use super::{
+    LONG, handler, storing,
+    support::{
+        server::{Cluster, Reaction, error},
+        wait_until,
+    },
+    written,
+};
+
+fn runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+#[tokio::test]
+async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
+    let cluster = Cluster::start(
+        1,
+        handler(|_, request| match request {
+            Request::Bucket(_) => Reaction::Answer(Response::Bucket(BucketInfo {
+                mode: Mode::Strong,
+                ..BucketInfo::default()
+            })),
+            Request::Get(_) | Request::Wait(_) => Reaction::Silence,
+            _ => written(),
+        }),
+    );
+    let client = Client::builder(&cluster.profile)
+        .max_in_flight(1)
+        .connect()
+        .await
+        .unwrap();
+    let mut waiter = Box::pin(client.get("b", "k").unless(&None).wait(LONG).send());
+    assert!((&mut waiter).now_or_never().is_none());
+    let lock = client
+        .lock("b", "lock")
+        .lease(LONG)
+        .acquire()
+        .await
+        .unwrap();
+    let mut stuck = Box::pin(client.get("b", "k").timeout(LONG).send());
+    assert!((&mut stuck).now_or_never().is_none());
+    let put = client.put("b", "k", "v");
+    for queued in [put.clone().timeout(Duration::from_millis(50)), put.clone()] {
+        let error = queued.send().await.unwrap_err();
+        assert_eq!(error.outcome(), Outcome::NotApplied);
+        assert_eq!(error.limit(), Some(Limit::ClientOperations));
+    }
+    lock.release().await.unwrap();
+    drop(stuck);
+    put.send().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_moving_queue_may_take_longer_than_the_default_timeout() {
+    let answer = Response::Written(WriteReply::default());
+    let cluster = Cluster::start(
+        1,
+        handler(move |_, _| Reaction::Late(Duration::from_millis(100), answer.clone())),
+    );
+    let client = Client::builder(&cluster.profile)
+        .max_in_flight(1)
+        .connect()
+        .await
+        .unwrap();
+    for result in join_all((0..60_u8).map(|key| client.put("b", [key], "v").send())).await {
+        result.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn an_overload_that_outlasts_the_retry_budget_fails_nothing() {
+    let requests = AtomicUsize::new(0);
+    let cluster = Cluster::start(
+        3,
+        handler(move |_, _| match requests.fetch_add(1, Ordering::SeqCst) {
+            0..1_300 => Reaction::Answer(error(ErrorCode::Overloaded)),
+            _ => written(),
+        }),
+    );
+    let client = cluster.client(LONG).await;
+    for result in
+        join_all((0..1_000).map(|key| client.put("b", format!("{key}"), "v").send())).await
+    {
+        result.unwrap();
+    }
+}
+
+#[test]
+fn a_client_outlives_its_first_runtime_and_closes_when_it_is_dropped() {
+    let asked = Arc::new(Mutex::new(BTreeSet::new()));
+    let seen = asked.clone();
+    let cluster = Cluster::start(
+        3,
+        handler(move |node, _| {
+            seen.lock().unwrap().insert(node);
+            written()
+        }),
+    );
+    let first = runtime();
+    let client = first.block_on(cluster.client(LONG));
+    let put = |key: u32| {
+        runtime()
+            .block_on(client.put("b", key.to_be_bytes(), "v").send())
+            .unwrap()
+    };
+    put(0);
+    drop(first);
+    for key in (1..u32::MAX).take_while(|_| asked.lock().unwrap().len() < 3) {
+        put(key);
+    }
+    drop(client);
+    let all_closed = async || {
+        cluster
+            .nodes
+            .iter()
+            .all(|node| node.ended.load(Ordering::SeqCst) > 0)
+    };
+    runtime().block_on(wait_until("all nodes are told", all_closed));
+}
+
+#[test]
+fn a_client_ends_with_a_runtime_that_it_was_given() {
+    let cluster = Cluster::start(1, storing());
+    let given = runtime();
+    let builder = Client::builder(&cluster.profile)
+        .timeout(LONG)
+        .runtime(given.handle().clone());
+    let client = given.block_on(builder.connect()).unwrap();
+    drop(given);
+    let error = runtime()
+        .block_on(client.put("b", "k", "v").send())
+        .unwrap_err();
+    assert_eq!(error.retry(), Retry::Never);
+}

@@ -1,0 +1,79 @@
+//! Finds the descendants of this process in `/proc`. A process can leave its group and its session, but it
+//! stays a descendant of a subreaper.
+
+use std::{fs, thread, time::Duration};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+
+/// The pause before the next search for processes that have survived, or were forked meanwhile.
+pub(super) const KILL_PERIOD: Duration = Duration::from_millis(10);
+
+/// A part of `/proc/PID/stat`.
+pub(super) struct Process {
+    pub(super) id: Pid,
+    parent: Pid,
+    pub(super) group: Pid,
+    /// The group in the foreground of the process's terminal, if it has a terminal.
+    pub(super) foreground: Option<Pid>,
+    is_zombie: bool,
+}
+
+impl Process {
+    /// Returns `None` if the process is gone.
+    pub(super) fn read(id: Pid) -> Option<Self> {
+        let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        // The name comes before these fields, and may contain any character.
+        let fields: Vec<_> = stat.rsplit_once(") ")?.1.split(' ').collect();
+        let [state, parent, group, _session, _terminal, foreground, ..] = fields[..] else {
+            return None;
+        };
+        Some(Self {
+            id,
+            parent: parse_id(parent)?,
+            group: parse_id(group)?,
+            foreground: parse_id(foreground).filter(|group| group.as_raw() > 0),
+            is_zombie: state == "Z",
+        })
+    }
+}
+
+fn parse_id(text: &str) -> Option<Pid> {
+    text.parse().ok().map(Pid::from_raw)
+}
+
+/// Returns the descendants of this process, parents first, without those in `spared` and theirs.
+pub(super) fn descendants(spared: &[Pid]) -> Vec<Process> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let mut others: Vec<_> = entries
+        .filter_map(|entry| parse_id(entry.file_name().to_str()?))
+        .filter(|id| !spared.contains(id))
+        .filter_map(Process::read)
+        .collect();
+    let mut found = Vec::new();
+    let mut parents = vec![Pid::this()];
+    while let Some(parent) = parents.pop() {
+        for child in others.extract_if(.., |process| process.parent == parent) {
+            parents.push(child.id);
+            found.push(child);
+        }
+    }
+    found
+}
+
+/// Kills the [`descendants`], and returns when none of them runs.
+pub(super) fn kill_descendants(spared: &[Pid]) {
+    loop {
+        let found = descendants(spared);
+        for process in &found {
+            let _ = kill(process.id, Signal::SIGKILL);
+        }
+        if found.iter().all(|process| process.is_zombie) {
+            return;
+        }
+        thread::sleep(KILL_PERIOD);
+    }
+}

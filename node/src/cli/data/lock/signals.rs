@@ -1,0 +1,65 @@
+//! Catches the signals that would end `quorate lock`, so that its command gets them instead.
+
+use std::{fs, future::poll_fn, io, task::Poll};
+
+use nix::{libc, sys::signal::Signal};
+use tokio::signal::unix::{self, SignalKind};
+
+/// The signals that end a process by default, apart from real-time signals and those of a crash. Rust
+/// programs ignore SIGPIPE.
+const FATAL: [Signal; 14] = [
+    Signal::SIGHUP,
+    Signal::SIGINT,
+    Signal::SIGQUIT,
+    Signal::SIGTERM,
+    Signal::SIGABRT,
+    Signal::SIGUSR1,
+    Signal::SIGUSR2,
+    Signal::SIGALRM,
+    Signal::SIGVTALRM,
+    Signal::SIGPROF,
+    Signal::SIGXCPU,
+    Signal::SIGXFSZ,
+    Signal::SIGIO,
+    Signal::SIGPWR,
+];
+
+/// The signals that are caught, each with its number.
+pub(super) struct Signals(Vec<(i32, unix::Signal)>);
+
+impl Signals {
+    /// Installs the handlers. A signal that is ignored, as under `nohup`, stays so, also for the command.
+    pub(super) fn catch() -> io::Result<Self> {
+        let status = fs::read_to_string("/proc/self/status")?;
+        let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let ignored = mask
+            .and_then(|mask| u128::from_str_radix(mask.trim(), 16).ok())
+            .unwrap_or(0);
+        let named = FATAL.into_iter().map(|signal| signal as i32);
+        let mut caught = Vec::new();
+        for number in named.chain(libc::SIGRTMIN()..=libc::SIGRTMAX()) {
+            if ignored & (1 << (number - 1)) == 0 {
+                caught.push((number, unix::signal(SignalKind::from_raw(number))?));
+            }
+        }
+        Ok(Self(caught))
+    }
+
+    /// Waits for a signal, and returns its number. Cancel-safe.
+    pub(super) async fn next(&mut self) -> i32 {
+        poll_fn(|context| {
+            for (number, signal) in &mut self.0 {
+                if signal.poll_recv(context).is_ready() {
+                    return Poll::Ready(*number);
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
+/// Returns the exit code by which shells report that this signal has ended a process.
+pub(super) fn exit_code(signal: i32) -> u8 {
+    u8::try_from(128 + signal).unwrap_or(u8::MAX)
+}

@@ -1,0 +1,301 @@
+//! The process between `quorate lock` and its command, which stops the command before the lease ends.
+//!
+//! The holder of the lock cannot do that when it is killed or suspended. So it tells the watchdog each new
+//! deadline through a pipe. If the deadline passes or the pipe closes, the watchdog stops all its descendants.
+//! It blocks all signals, and has a process group of its own. If it is killed, the holder kills them.
+
+use std::{
+    env,
+    ffi::OsString,
+    fs::{self, File},
+    io::{self, BufRead as _, BufReader, PipeReader, PipeWriter, Write as _},
+    os::{fd::AsRawFd, unix::process::CommandExt as _},
+    process::{Child, Command},
+    sync::mpsc::{Receiver, RecvTimeoutError, sync_channel},
+    thread,
+    time::{Duration, Instant},
+};
+
+use nix::{
+    errno::Errno,
+    sys::{
+        prctl,
+        signal::{SigSet, Signal, kill, killpg},
+        wait::{WaitStatus, wait},
+    },
+    time::ClockId,
+    unistd::Pid,
+};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    processes::{KILL_PERIOD, Process, descendants, kill_descendants},
+    signals::exit_code,
+};
+
+/// Started under this name, the program is a watchdog. `pkill quorate` does not match it.
+const NAME: &str = "lock-watchdog";
+
+/// A command to run under a lock.
+pub(super) struct Job<'a> {
+    pub(super) command: &'a [OsString],
+    pub(super) token: u64,
+    pub(super) held_until: Instant,
+    /// The time between SIGTERM and SIGKILL.
+    pub(super) grace: Duration,
+}
+
+/// The watchdog's first argument. The command follows it.
+#[derive(Serialize, Deserialize)]
+struct Setup {
+    /// The paths of the two pipes. The standard streams belong to the command.
+    events: String,
+    report: String,
+    deadline: Deadline,
+    grace: Duration,
+    /// The process group for the command; 0 for a new one.
+    group: i32,
+}
+
+/// A time of the monotonic clock, which all processes share.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct Deadline(Duration);
+
+impl Deadline {
+    fn at(instant: Instant) -> Self {
+        Self(Self::now() + instant.saturating_duration_since(Instant::now()))
+    }
+
+    fn left(self) -> Duration {
+        self.0.saturating_sub(Self::now())
+    }
+
+    fn now() -> Duration {
+        ClockId::CLOCK_MONOTONIC
+            .now()
+            .expect("Linux has this clock")
+            .into()
+    }
+}
+
+/// What the watchdog reacts to.
+#[derive(Serialize, Deserialize)]
+enum Event {
+    Renewed(Deadline),
+    Signal(i32),
+    /// The lock is lost, or its holder is gone.
+    Stop,
+    /// The last descendant has ended. This is the command's exit code.
+    Ended(u8),
+}
+
+/// How the command has ended.
+#[derive(Serialize, Deserialize)]
+pub(super) enum Report {
+    Ended(u8),
+    Stopped,
+    NotStarted(String),
+}
+
+/// The holder's handle of its watchdog. Dropping it stops the command, and blocks until that has ended.
+pub(super) struct Watchdog {
+    child: Child,
+    events: (PipeReader, PipeWriter),
+    report: (PipeReader, PipeWriter),
+    /// The holder's descendants from before, such as the nodes of `quorate dev`.
+    unrelated: Vec<Pid>,
+}
+
+impl Watchdog {
+    pub(super) fn start(job: &Job<'_>) -> io::Result<Self> {
+        let events = io::pipe()?;
+        let report = io::pipe()?;
+        // With a terminal, the command stays in the shell's job, so that it can read from the terminal.
+        let on_terminal = Process::read(Pid::this()).filter(|this| this.foreground.is_some());
+        let setup = Setup {
+            events: path_of(&events.0),
+            report: path_of(&report.1),
+            deadline: Deadline::at(job.held_until),
+            grace: job.grace,
+            group: on_terminal.map_or(0, |this| this.group.as_raw()),
+        };
+        let unrelated = descendants(&[]).iter().map(|process| process.id).collect();
+        prctl::set_child_subreaper(true)?;
+        // This path works also after an upgrade has replaced the file.
+        let child = Command::new("/proc/self/exe")
+            .arg0(NAME)
+            .arg(serde_json::to_string(&setup)?)
+            .args(job.command)
+            .env("QUORATE_FENCING_TOKEN", job.token.to_string())
+            .process_group(0)
+            .spawn()?;
+        Ok(Self {
+            child,
+            events,
+            report,
+            unrelated,
+        })
+    }
+
+    pub(super) fn has_ended(&mut self) -> io::Result<bool> {
+        Ok(self.child.try_wait()?.is_some())
+    }
+
+    /// Lets the command run until this time.
+    pub(super) fn extend(&mut self, held_until: Instant) -> io::Result<()> {
+        self.send(&Event::Renewed(Deadline::at(held_until)))
+    }
+
+    /// Passes a signal on, unless the command gets it from the terminal: many programs take a second Ctrl-C
+    /// as the order to skip their cleanup.
+    pub(super) fn forward(&mut self, signal: i32) -> io::Result<()> {
+        let has_key = matches!(
+            Signal::try_from(signal),
+            Ok(Signal::SIGINT | Signal::SIGQUIT)
+        );
+        let this = Process::read(Pid::this());
+        if has_key && this.is_some_and(|this| this.foreground == Some(this.group)) {
+            return Ok(());
+        }
+        self.send(&Event::Signal(signal))
+    }
+
+    /// Stops the command if it still runs, and blocks until it has ended.
+    pub(super) fn finish(self) -> Report {
+        let report = self.report.0.try_clone();
+        drop(self);
+        let report = report
+            .ok()
+            .and_then(|pipe| serde_json::from_reader(pipe).ok());
+        report.unwrap_or(Report::Stopped)
+    }
+
+    fn send(&mut self, event: &Event) -> io::Result<()> {
+        writeln!(self.events.1, "{}", serde_json::to_string(event)?)
+    }
+}
+
+impl Drop for Watchdog {
+    fn drop(&mut self) {
+        if self.send(&Event::Stop).is_err()
+            || !self.child.wait().is_ok_and(|status| status.success())
+        {
+            kill_descendants(&self.unrelated);
+        }
+    }
+}
+
+fn path_of(pipe: &impl AsRawFd) -> String {
+    format!("/proc/{}/fd/{}", Pid::this(), pipe.as_raw_fd())
+}
+
+/// If this process was started as a watchdog, does that work and returns its exit code.
+pub(crate) fn run_if_asked() -> Option<u8> {
+    let mut args = env::args_os();
+    args.next().filter(|name| name == NAME)?;
+    let setup: Setup = serde_json::from_str(args.next()?.to_str()?).ok()?;
+    let mut command = Command::new(args.next()?);
+    command.args(args).process_group(setup.group);
+    // Open it first: when the holder has died, its id may become that of another process.
+    let reported = fs::OpenOptions::new()
+        .write(true)
+        .open(&setup.report)
+        .and_then(|pipe| {
+            let report = watch(&setup, &mut command).unwrap_or_else(|error| {
+                kill_descendants(&[]);
+                Report::NotStarted(error.to_string())
+            });
+            Ok(serde_json::to_writer(pipe, &report)?)
+        });
+    Some(u8::from(reported.is_err()))
+}
+
+fn watch(setup: &Setup, command: &mut Command) -> io::Result<Report> {
+    let pipe = File::open(&setup.events)?;
+    prctl::set_child_subreaper(true)?;
+    let mut deadline = setup.deadline;
+    if deadline.left().is_zero() {
+        return Ok(Report::Stopped);
+    }
+    let command = Pid::from_raw(command.spawn()?.id().cast_signed());
+    // The threads must inherit this mask, and the command must not.
+    SigSet::all().thread_block()?;
+    let events = listen(pipe, command)?;
+    loop {
+        match events.recv_timeout(deadline.left()) {
+            Ok(Event::Renewed(later)) => deadline = later,
+            // nix cannot send real-time signals. By default they end a process, as SIGTERM does.
+            Ok(Event::Signal(number)) => {
+                deliver(command, Signal::try_from(number).unwrap_or(Signal::SIGTERM))
+            }
+            Ok(Event::Ended(code)) => return Ok(Report::Ended(code)),
+            Ok(Event::Stop) | Err(_) => break,
+        }
+    }
+    let mut kill_at = Deadline(deadline.0.min(Deadline::now()) + setup.grace);
+    deliver(command, Signal::SIGTERM);
+    loop {
+        match events.recv_timeout(kill_at.left()) {
+            Ok(Event::Ended(_)) | Err(RecvTimeoutError::Disconnected) => {
+                return Ok(Report::Stopped);
+            }
+            Ok(Event::Renewed(_) | Event::Signal(_) | Event::Stop) => {}
+            Err(RecvTimeoutError::Timeout) => {
+                kill_descendants(&[]);
+                kill_at = Deadline(Deadline::now() + KILL_PERIOD);
+            }
+        }
+    }
+}
+
+/// Starts the threads that wait for the holder's messages, and for the end of all descendants.
+fn listen(pipe: File, command: Pid) -> io::Result<Receiver<Event>> {
+    let (sender, events) = sync_channel(1);
+    let ended = sender.clone();
+    thread::Builder::new().spawn(move || ended.send(Event::Ended(reap_all(command))))?;
+    thread::Builder::new().spawn(move || {
+        let lines = BufReader::new(pipe).lines();
+        let told = lines.map_while(|line| serde_json::from_str::<Event>(&line.ok()?).ok());
+        told.chain([Event::Stop])
+            .try_for_each(|event| sender.send(event))
+    })?;
+    Ok(events)
+}
+
+/// Waits until no child is left, and returns the exit code of the command.
+fn reap_all(command: Pid) -> u8 {
+    let mut code = None;
+    loop {
+        code = code.or(match wait() {
+            Ok(WaitStatus::Exited(id, code)) if id == command => u8::try_from(code).ok(),
+            Ok(WaitStatus::Signaled(id, signal, _)) if id == command => {
+                Some(exit_code(signal as i32))
+            }
+            Err(Errno::ECHILD) => return code.unwrap_or(1),
+            Ok(_) | Err(_) => None,
+        });
+    }
+}
+
+/// Sends a request to end to all descendants. Any other signal, such as SIGUSR1, is for the command alone:
+/// it would kill the helpers of a command that handles it.
+fn deliver(command: Pid, signal: Signal) {
+    let mut targets = descendants(&[]);
+    if ![
+        Signal::SIGTERM,
+        Signal::SIGINT,
+        Signal::SIGHUP,
+        Signal::SIGQUIT,
+    ]
+    .contains(&signal)
+    {
+        targets.retain(|process| process.id == command);
+    } else if targets.iter().any(|process| process.group == command) {
+        // This reaches also those that were forked since the search.
+        let _ = killpg(command, signal);
+        targets.retain(|process| process.group != command);
+    }
+    for process in targets {
+        let _ = kill(process.id, signal);
+    }
+}

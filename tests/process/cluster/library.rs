@@ -1,0 +1,68 @@
+//! The Rust library under bursts, and with callers that are cancelled or blocked.
+
+use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
+
+use quorate_harness::{Dev, wait_until, words};
+use tokio::task::JoinSet;
+
+const HOUR: Duration = Duration::from_hours(1);
+
+#[tokio::test]
+async fn ten_thousand_puts_at_once_wake_as_many_waiters() {
+    let dev = Dev::of(1);
+    dev.ok(&words("bucket create burst --n 1 --r 1 --w 1"));
+    let bucket = dev.client().await.bucket("burst");
+    let keys = || (0..10_000_u32).map(|key| key.to_string());
+    let waiters: Vec<_> = keys()
+        .map(|key| tokio::spawn(bucket.get(key).unless(&None).wait(HOUR).send()))
+        .collect();
+    let puts: JoinSet<_> = keys()
+        .map(|key| bucket.put(&key, key.clone()).send())
+        .collect();
+    for result in puts.join_all().await {
+        result.unwrap();
+    }
+    for (key, waiter) in keys().zip(waiters) {
+        assert_eq!(
+            waiter.await.unwrap().unwrap().unwrap().siblings[0].value,
+            key
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_lock_survives_a_blocked_caller_and_does_not_survive_a_cancelled_one() {
+    let dev = Dev::start();
+    dev.ok(&words("bucket create locks --mode strong"));
+    let client = dev.client().await;
+    let version = || dev.insist(&words("get locks blocked"))["version"].as_u64();
+    let held = client.lock("locks", "blocked").acquire().await.unwrap();
+    // This blocks the only thread of the test's runtime.
+    wait_until("the lock is renewed", || version() > Some(held.token()));
+    assert!(!held.is_lost());
+    held.release().await.unwrap();
+
+    let lock = client.lock("locks", "cancelled").lease(HOUR);
+    for polls in 1..=3 {
+        let cancelled = async {
+            let mut acquire = pin!(lock.clone().acquire());
+            let mut left = polls;
+            poll_fn(|context| {
+                left -= 1;
+                let is_over = acquire.as_mut().poll(context).is_ready() || left == 0;
+                if is_over {
+                    Poll::Ready(())
+                } else {
+                    Poll::Pending
+                }
+            })
+            .await;
+        };
+        let next = async {
+            cancelled.await;
+            lock.clone().acquire().await?.release().await
+        };
+        let next = tokio::time::timeout(Duration::from_mins(1), Box::pin(next)).await;
+        next.expect("no lock was left behind").unwrap();
+    }
+}
