@@ -15,6 +15,7 @@ from ._errors import (
 )
 from ._keys import ReadOptions, WriteOptions
 from ._lock import Lock
+from ._many import Entry
 from ._results import FeedPage, Got, Sibling, Written
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "Client",
     "Conflict",
     "Denied",
+    "Entry",
     "FeedPage",
     "Got",
     "InvalidArgument",

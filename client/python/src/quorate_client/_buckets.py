@@ -3,8 +3,12 @@
 import json
 from typing import Literal, TypedDict, Unpack
 
-from ._call import Cluster, Reply, Request, Steps, call, millis, path
+from ._arguments import millis
+from ._call import Request, call
+from ._cluster import Cluster
+from ._http import Reply
 from ._results import Json
+from ._steps import Steps
 
 
 class Settings(TypedDict, total=False):
@@ -29,7 +33,7 @@ def buckets(cluster: Cluster) -> Steps[list[Json]]:
 
 def get_bucket(cluster: Cluster, name: str) -> Steps[Json]:
     """Returns the settings of a bucket."""
-    return call(cluster, Request("GET", path("/v1/buckets", name)), _bucket_of)
+    return call(cluster, Request("GET", f"/v1/buckets/{name}"), _bucket_of)
 
 
 def put_bucket(
@@ -43,23 +47,23 @@ def put_bucket(
     """Creates a bucket, or changes the given settings. `feed` is how long changes are kept, in seconds."""
     given = {"ttl_ms": ttl, "feed_ms": feed}
     times = {field: millis(seconds) for field, seconds in given.items() if seconds is not None}
-    return call(cluster, _put(path("/v1/buckets", name), {**settings, **times}), _bucket_of)
+    return call(cluster, _put(f"/v1/buckets/{name}", {**settings, **times}), _bucket_of)
 
 
 def drop_bucket(cluster: Cluster, name: str) -> Steps[None]:
     """Drops a bucket with all its keys."""
-    return call(cluster, Request("DELETE", path("/v1/buckets", name)), _done)
+    return call(cluster, Request("DELETE", f"/v1/buckets/{name}"), _done)
 
 
 def put_index(cluster: Cluster, bucket: str, name: str, pointer: str, *, number: bool = False) -> Steps[None]:
     """Creates an index on a field of JSON values, such as "/email". Nodes build it in the background."""
     body = {"pointer": pointer, "kind": "number" if number else "text"}
-    return call(cluster, _put(path("/v1/buckets", bucket, "indexes", name), body), _done)
+    return call(cluster, _put(f"/v1/buckets/{bucket}/indexes/{name}", body), _done)
 
 
 def drop_index(cluster: Cluster, bucket: str, name: str) -> Steps[None]:
     """Drops an index."""
-    return call(cluster, Request("DELETE", path("/v1/buckets", bucket, "indexes", name)), _done)
+    return call(cluster, Request("DELETE", f"/v1/buckets/{bucket}/indexes/{name}"), _done)
 
 
 def _put(path: str, body: Json) -> Request:

@@ -1,4 +1,4 @@
-"""The two clients. They do the IO that operations ask for, and decide nothing about the protocol."""
+"""The two clients. They check arguments and run operations, and decide nothing about the protocol."""
 
 import asyncio
 import functools
@@ -8,26 +8,25 @@ import os
 import random
 import ssl
 import threading
-import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
-import httpx
-
-from . import _buckets, _keys, _ranges
-from ._call import Cluster, Emit, Pause, Reply, Send, Steps, Stream, no_answer, unreachable
-from ._errors import InvalidArgument, QuorateError, Untrusted
+from . import _buckets, _keys, _many, _ranges
+from ._arguments import Data, Parameters, is_header
+from ._cluster import Cluster, Config
+from ._drivers import iterate, iterate_async, run, run_async
+from ._errors import InvalidArgument
+from ._http import Address
 from ._lock import Lock
-from ._pools import Pools
+from ._steps import Steps, Stream
 
 P = ParamSpec("P")
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., object])
 
-# No limit on open connections: requests that wait must not hold up the renewal of a lock.
-_LIMITS = httpx.Limits(max_connections=None, max_keepalive_connections=32, keepalive_expiry=30)
-_FAILURES = (httpx.RequestError, httpx.InvalidURL, ssl.SSLError)
+# An event loop has only weak references to its tasks.
+_releases: set[asyncio.Task[None]] = set()
 
 
 class _Base:
@@ -37,54 +36,55 @@ class _Base:
         *,
         token: str,
         ca: str | os.PathLike[str] | ssl.SSLContext | None = None,
-        timeout: float = 10,
+        timeout: float | None = None,
+        site: str | None = None,
+        discover: bool = True,
+        max_connections: int = 32,
         shuffle: bool = True,
     ) -> None:
         """Takes the addresses of some nodes, such as `https://db1:8400`. It connects at the first call.
 
-        `ca` is the file of the authority to trust, instead of the system's. `timeout` bounds a call with all
-        its retries, in seconds. A client stays with one node until that fails. With `shuffle=False` it
-        tries them in the given order; otherwise many clients spread over the nodes.
+        `ca` is the file of the CA to trust, instead of the system's.
+
+        `timeout` bounds a call with its time in the queue and all its retries, in seconds. Without one, a
+        call has 10 seconds, and its time in a queue that moves does not count. `max_connections` calls run
+        at once in each process or event loop. Waits, feeds and the renewals of locks do not count.
+
+        The client uses only nodes of `site`, by default that of the first answer. It stays with one node
+        until that fails. With `shuffle=False` it tries them in the given order. With `discover`, it then
+        tries the site's other nodes, unless an address has a path, as that of a proxy does.
         """
-        self._cluster = Cluster([nodes] if isinstance(nodes, str) else nodes, token, timeout)
+        Parameters(_Base.__init__).check((), {name: it for name, it in locals().items() if name != "self"})
+        addresses = [Address.parse(str(node)) for node in ([nodes] if isinstance(nodes, str) else nodes)]
+        if not addresses:
+            raise InvalidArgument("give the address of at least one node, such as http://127.0.0.1:8400")
         if shuffle:
-            random.shuffle(self._cluster.nodes)
-        if isinstance(ca, ssl.SSLContext):
-            self._open(ca)
-        elif any(node.startswith("https:") for node in self._cluster.nodes):
-            try:
-                self._open(ssl.create_default_context(cafile=ca))
-            except OSError as error:
-                raise InvalidArgument(f"cannot read an authority from {ca}: {error}") from error
-        elif ca is not None:
+            random.SystemRandom().shuffle(addresses)
+        token = token.strip()
+        if not token or not is_header(token):
+            raise InvalidArgument("that is no token; `quorate tls token` makes one")
+        discover = discover and not any(address.path for address in addresses)
+        config = Config(addresses, token, _tls(addresses, ca), timeout, site, discover, max_connections)
+        self._cluster = Cluster(config, self._running_loop)
+
+    @staticmethod
+    def _running_loop() -> asyncio.AbstractEventLoop | None:
+        return None
+
+
+def _tls(
+    addresses: list[Address], ca: str | os.PathLike[str] | ssl.SSLContext | None
+) -> ssl.SSLContext | None:
+    if not any(address.scheme == "https" for address in addresses):
+        if ca is not None:
             raise InvalidArgument("`ca` is given, but no address begins with https://")
-        else:
-            self._open(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
-
-    def _open(self, tls: ssl.SSLContext) -> None:
-        raise NotImplementedError
-
-
-def _request(send: Send) -> httpx.Request:
-    timeouts = {"connect": send.connect_timeout, "read": send.timeout, "write": send.timeout}
-    url = send.node + send.target
-    return httpx.Request(
-        send.method, url, headers=send.headers, content=send.body, extensions={"timeout": timeouts}
-    )
-
-
-def _failure(send: Send, error: Exception) -> QuorateError:
-    why = str(error) or type(error).__name__
-    if isinstance(error, httpx.InvalidURL):
-        return InvalidArgument(f"{why}; nothing was applied")
-    if not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
-        return no_answer(why)
-    if "CERTIFICATE_VERIFY_FAILED" in why:
-        return Untrusted(
-            f"the certificate of {send.node} is not trusted ({why}); nothing was applied. Give the cluster's "
-            "authority as `ca`, and use a host name or address that is in the certificate"
-        )
-    return unreachable(why)
+        return None
+    if ca is not None and not isinstance(ca, str | os.PathLike):
+        return ca
+    try:
+        return ssl.create_default_context(cafile=ca)
+    except OSError as error:
+        raise InvalidArgument(f"cannot read a CA from {ca}: {error}") from error
 
 
 def _documented_as(operation: Callable[..., object]) -> Callable[[F], F]:
@@ -103,9 +103,12 @@ def _documented_as(operation: Callable[..., object]) -> Callable[[F], F]:
 def _blocking(
     operation: Callable[Concatenate[Cluster, P], Steps[T]],
 ) -> Callable[Concatenate["Client", P], T]:
+    parameters = Parameters(operation)
+
     @_documented_as(operation)
     def method(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._run(operation(self._cluster, *args, **kwargs))
+        parameters.check(args, kwargs)
+        return run(operation(self._cluster, *args, **kwargs))
 
     return method
 
@@ -113,14 +116,12 @@ def _blocking(
 def _iterating(
     operation: Callable[Concatenate[Cluster, P], Stream[T]],
 ) -> Callable[Concatenate["Client", P], Iterator[T]]:
+    parameters = Parameters(operation)
+
     @_documented_as(operation)
     def method(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        steps, result = operation(self._cluster, *args, **kwargs), None
-        while step := _next(steps, result):
-            if isinstance(step, Emit):
-                yield step.element
-            else:
-                result = self._do(step)
+        parameters.check(args, kwargs)
+        return iterate(operation(self._cluster, *args, **kwargs))
 
     return method
 
@@ -128,9 +129,12 @@ def _iterating(
 def _awaiting(
     operation: Callable[Concatenate[Cluster, P], Steps[T]],
 ) -> Callable[Concatenate["AsyncClient", P], Coroutine[Any, Any, T]]:
+    parameters = Parameters(operation)
+
     @_documented_as(operation)
     async def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await self._run(operation(self._cluster, *args, **kwargs))
+        parameters.check(args, kwargs)
+        return await run_async(operation(self._cluster, *args, **kwargs))
 
     return method
 
@@ -138,23 +142,14 @@ def _awaiting(
 def _streaming(
     operation: Callable[Concatenate[Cluster, P], Stream[T]],
 ) -> Callable[Concatenate["AsyncClient", P], AsyncIterator[T]]:
+    parameters = Parameters(operation)
+
     @_documented_as(operation)
-    async def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
-        steps, result = operation(self._cluster, *args, **kwargs), None
-        while step := _next(steps, result):
-            if isinstance(step, Emit):
-                yield step.element
-            else:
-                result = await self._do(step)
+    def method(self: "AsyncClient", /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
+        parameters.check(args, kwargs)
+        return iterate_async(operation(self._cluster, *args, **kwargs))
 
     return method
-
-
-def _next(steps: Stream[T], result: object) -> Send | Pause | Emit[T] | None:
-    try:
-        return steps.send(result)
-    except StopIteration:
-        return None
 
 
 class Client(_Base):
@@ -163,6 +158,9 @@ class Client(_Base):
     get = _blocking(_keys.get)
     put = _blocking(_keys.put)
     delete = _blocking(_keys.delete)
+    get_many = _blocking(_many.get_many)
+    put_many = _blocking(_many.put_many)
+    delete_many = _blocking(_many.delete_many)
     update = _blocking(_keys.update)
     wait = _blocking(_keys.wait)
     renew = _blocking(_keys.renew)
@@ -184,34 +182,39 @@ class Client(_Base):
 
     @contextmanager
     def lock(
-        self, bucket: str, key: _keys.Data, *, lease: float = 10, wait: float = math.inf, holder: str = ""
+        self, bucket: str, key: Data, *, lease: float = 10, wait: float = math.inf, holder: str = ""
     ) -> Iterator[Lock]:
         """Holds a key of a strong bucket as a lock, for a `with` block. A thread renews it.
 
         Waits until the lock is free; after `wait` seconds, raises `Conflict` or `Unavailable`. The lock
         outlasts a dead holder by `lease` seconds. If it was lost, the end of the block raises `LockLost`.
         """
-        lock, released = Lock(self._cluster, bucket, key, lease, holder), threading.Event()
+        _LOCK.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
+        lock = Lock(self._cluster, bucket, key, lease, holder)
+        keeper = threading.Thread(target=run, args=[lock._keep()], name="quorate-lock", daemon=True)
 
-        def keep() -> None:
-            while lock.held and not released.wait(lock._renew_in()):
-                self._run(lock._renew())
+        def release() -> None:
+            if lock._is_own():
+                lock._end()
+                if keeper.is_alive():
+                    keeper.join()
+                run(lock._release())
 
-        self._run(lock._acquire(wait))
-        keeper = threading.Thread(target=keep, name="quorate-lock", daemon=True)
-        keeper.start()
         try:
-            yield lock
-        finally:
-            released.set()
-            keeper.join()
-            lost = self._run(lock._release())
-        if lost:
-            raise lost
+            try:
+                run(lock._acquire(wait))
+                keeper.start()
+                yield lock
+            finally:
+                release()
+        except BaseException:
+            release()  # An interrupt may have struck the first one.
+            raise
+        lock._raise_if_lost()
 
     def close(self) -> None:
-        """Closes the connections."""
-        self._pools.own().close()
+        """Closes the connections. A later call opens new ones."""
+        self._cluster.pools.own().close()
 
     def __enter__(self) -> Self:
         return self
@@ -219,31 +222,8 @@ class Client(_Base):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _open(self, tls: ssl.SSLContext) -> None:
-        # The bare transport has no cookies, redirects, or proxies from the environment.
-        self._pools = Pools(lambda: httpx.HTTPTransport(verify=tls, limits=_LIMITS))
 
-    def _run(self, steps: Steps[T]) -> T:
-        result = None
-        try:
-            while True:
-                result = self._do(steps.send(result))
-        except StopIteration as end:
-            value: T = end.value
-            return value
-
-    def _do(self, step: Send | Pause) -> Reply | QuorateError | None:
-        if isinstance(step, Pause):
-            time.sleep(step.seconds)
-            return None
-        try:
-            response = self._pools.own().handle_request(_request(step))
-            try:
-                return Reply(response.status_code, response.headers, response.read())
-            finally:
-                response.close()
-        except _FAILURES as error:
-            return _failure(step, error)
+_LOCK = Parameters(Client.lock)
 
 
 class AsyncClient(_Base):
@@ -252,6 +232,9 @@ class AsyncClient(_Base):
     get = _awaiting(_keys.get)
     put = _awaiting(_keys.put)
     delete = _awaiting(_keys.delete)
+    get_many = _awaiting(_many.get_many)
+    put_many = _awaiting(_many.put_many)
+    delete_many = _awaiting(_many.delete_many)
     update = _awaiting(_keys.update)
     wait = _awaiting(_keys.wait)
     renew = _awaiting(_keys.renew)
@@ -273,33 +256,27 @@ class AsyncClient(_Base):
 
     @asynccontextmanager
     async def lock(
-        self, bucket: str, key: _keys.Data, *, lease: float = 10, wait: float = math.inf, holder: str = ""
+        self, bucket: str, key: Data, *, lease: float = 10, wait: float = math.inf, holder: str = ""
     ) -> AsyncIterator[Lock]:
-        """As `Client.lock`, for `async with`. A task renews the lock, so do not stall the event loop."""
-        lock, released = Lock(self._cluster, bucket, key, lease, holder), asyncio.Event()
-
-        async def keep() -> None:
-            while lock.held:
-                with suppress(TimeoutError):
-                    await asyncio.wait_for(released.wait(), lock._renew_in())
-                if released.is_set():
-                    return
-                await self._run(lock._renew())
-
-        await self._run(lock._acquire(wait))
-        keeper = asyncio.create_task(keep())
+        """As `Client.lock`, for `async with`. A task renews the lock, so a blocked event loop loses it."""
+        _LOCK.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
+        lock = Lock(self._cluster, bucket, key, lease, holder)
+        keeper = None
         try:
+            await run_async(lock._acquire(wait))
+            keeper = asyncio.create_task(run_async(lock._keep()))
             yield lock
         finally:
-            released.set()
-            await keeper
-            lost = await self._run(lock._release())
-        if lost:
-            raise lost
+            if lock._is_own():
+                lock._end()
+                if keeper:
+                    keeper.cancel()
+                await _release(lock)
+        lock._raise_if_lost()
 
     async def aclose(self) -> None:
-        """Closes the connections of the running event loop."""
-        await self._pools.own(asyncio.get_running_loop()).aclose()
+        """Closes the connections. A later call opens new ones."""
+        self._cluster.pools.own().close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -307,27 +284,18 @@ class AsyncClient(_Base):
     async def __aexit__(self, *_: object) -> None:
         await self.aclose()
 
-    def _open(self, tls: ssl.SSLContext) -> None:
-        self._pools = Pools(lambda: httpx.AsyncHTTPTransport(verify=tls, limits=_LIMITS))
+    @staticmethod
+    def _running_loop() -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
 
-    async def _run(self, steps: Steps[T]) -> T:
-        result = None
-        try:
-            while True:
-                result = await self._do(steps.send(result))
-        except StopIteration as end:
-            value: T = end.value
-            return value
 
-    async def _do(self, step: Send | Pause) -> Reply | QuorateError | None:
-        if isinstance(step, Pause):
-            await asyncio.sleep(step.seconds)
-            return None
-        try:
-            response = await self._pools.own(asyncio.get_running_loop()).handle_async_request(_request(step))
-            try:
-                return Reply(response.status_code, response.headers, await response.aread())
-            finally:
-                await response.aclose()
-        except _FAILURES as error:
-            return _failure(step, error)
+async def _release(lock: Lock) -> None:
+    try:
+        await run_async(lock._release())
+    except (asyncio.CancelledError, KeyboardInterrupt):
+        # A task of its own finishes the release, however often the caller is cancelled.
+        task = asyncio.create_task(run_async(lock._release()))
+        _releases.add(task)
+        task.add_done_callback(_releases.discard)
+        await asyncio.shield(task)
+        raise

@@ -10,9 +10,12 @@ class QuorateError(Exception):
     code = "internal"
     """The kind of the error, in the words of the command line and of HTTP."""
 
-    _is_definite = False
     limit: str | None = None
     """The name of the resource limit that has caused the error, if one has."""
+
+    _is_definite = False  # No attempt of the write was applied, not even an earlier one.
+    _is_final = False  # No retry follows, whatever the code.
+    _retry_after = 0.0
 
 
 class UnknownOutcome(QuorateError):
@@ -66,7 +69,7 @@ class Untrusted(QuorateError):
 
 
 class BadAnswer(QuorateError):
-    """Something other than a node has answered a read. A write ends with `UnknownOutcome` instead."""
+    """Something other than a node has answered. A write that may have passed it is an `UnknownOutcome`."""
 
     code = "bad_answer"
 
@@ -90,4 +93,10 @@ BY_CODE: dict[str, type[QuorateError]] = {
     "unknown_bucket": NotFound,
     "unknown_index": NotFound,
     "unknown_outcome": UnknownOutcome,
+    "wrong_site": InvalidArgument,
 }
+
+
+def coded(error: QuorateError, code: str) -> QuorateError:
+    error.code = code
+    return error

@@ -77,3 +77,8 @@ class Ids:
             self._writers().clear()
             return None
         return known if known and now < known.fresh_until else None
+
+
+def date_of(op_id: str) -> int:
+    """Returns the date of an id from `Ids.begin`, in Unix milliseconds; 0 if it has none."""
+    return int(op_id[:12], 16)

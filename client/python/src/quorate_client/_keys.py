@@ -1,29 +1,17 @@
 """Operations on one key, or on one item. Each is a method of both clients. Times are in seconds."""
 
 import time
-from collections.abc import Callable, Mapping
-from types import EllipsisType
+from collections.abc import Callable
 from typing import Literal, TypedDict, Unpack
 
-from ._call import (
-    PAUSE,
-    Cluster,
-    Pause,
-    Request,
-    Steps,
-    backoff,
-    call,
-    duration,
-    not_repeatable,
-    path,
-    to_bytes,
-)
-from ._errors import Conflict, InvalidArgument, Unavailable, UnknownOutcome
-from ._results import Got, Written, got_of, written_of
+from ._arguments import Data, Omitted, duration, invalid, is_header, to_body
+from ._call import Request, call
+from ._cluster import Cluster
+from ._errors import Conflict, InvalidArgument, QuorateError, Unavailable
+from ._results import Got, Json, Written, got_of, written_of
+from ._steps import Pause, Steps, Timer, backoff
 
-Data = str | bytes
-
-# The longest wait of one request. A node that hangs is noticed only after it.
+# The longest wait of one request. A node that hangs is noticed only after it, and proxies end long ones.
 WAIT_MAX = 5.0
 
 
@@ -47,10 +35,9 @@ class WriteOptions(Options, total=False):
 
 
 def get(cluster: Cluster, bucket: str, key: Data, **options: Unpack[ReadOptions]) -> Steps[Got]:
-    """Reads a key. If it is missing, the result has no values."""
-    timeout = options.pop("timeout", None)
-    request = Request("GET", path("/kv", bucket, key), options, timeout=timeout)
-    return call(cluster, request, lambda json, _: got_of(json))
+    """Reads a key. If it is missing, the result has no values, and is false."""
+    timer = cluster.timer(options.pop("timeout", None))
+    return _read(cluster, read_request(bucket, {"key": key, **options}), timer)
 
 
 def wait(
@@ -58,29 +45,35 @@ def wait(
     bucket: str,
     key: Data,
     *,
-    unless: Got | None = None,
+    unless: Got | Omitted = ...,
     seconds: float = 60,
     **options: Unpack[ReadOptions],
 ) -> Steps[Got | None]:
     """Waits until the key differs from the earlier read `unless`; without one, until it has a value.
 
-    Returns None if nothing has changed in time. Outlasts nodes that are down meanwhile.
+    Returns None if nothing has changed in time. Test with `is None`: a deleted key's result is false too.
+    Outlasts nodes that are down meanwhile.
     """
-    headers = {"If-None-Match": f'"{unless.context}"'} if unless and unless.context else {}
-    timeout, deadline = options.pop("timeout", None), time.monotonic() + seconds
-    request = Request("GET", path("/kv", bucket, key), options, headers, timeout=timeout)
+    timeout = options.pop("timeout", None)
+    request = read_request(bucket, {"key": key, **options})
+    request.lane = "wait"
+    if unless is not ... and unless.context:
+        request.headers["If-None-Match"] = _tag(unless.context)
+    deadline = time.monotonic() + seconds
+    pauses = backoff()
     while True:
-        request.wait = min(max(deadline - time.monotonic(), 0), WAIT_MAX)
+        request.waits_until = min(deadline, time.monotonic() + WAIT_MAX)
         try:
+            timer = cluster.timer(timeout)
             got = yield from call(
-                cluster, request, lambda json, it: None if it.status == 304 else got_of(json)
+                cluster, request, lambda json, it: None if it.status == 304 else got_of(json), timer
             )
-            if got or time.monotonic() >= deadline:
+            if got is not None or (request.waits_until == deadline and time.monotonic() >= deadline):
                 return got
         except Unavailable:
             if time.monotonic() >= deadline:
                 raise
-            yield Pause(PAUSE)
+            yield Pause(next(pauses))
 
 
 def put(
@@ -90,9 +83,9 @@ def put(
     value: Data,
     *,
     context: str | None = None,
-    if_match: Got | None = None,
+    if_match: Got | Omitted = ...,
     if_absent: bool = False,
-    if_version: int | None = None,
+    if_version: int | Omitted = ...,
     ttl: float | None = None,
     content_type: str | None = None,
     again: str | None = None,
@@ -103,12 +96,22 @@ def put(
     `if_match` takes an earlier read, and raises `Conflict` if the key has changed since. Conditions are exact
     only in strong buckets. A `ttl` of 0 means for ever. `again` takes the `op_id` of an `UnknownOutcome`.
     """
-    query = {**options, "if_version": if_version, "ttl": _ttl(ttl)}
-    request = _write("PUT", bucket, key, query, again)
-    request.headers, request.body = _conditions(context, if_match, if_absent), to_bytes(value)
-    if content_type:
-        request.headers["Content-Type"] = content_type
-    return _send(cluster, request)
+    timer = cluster.timer(options.pop("timeout", None))
+    request = write_request(
+        "PUT",
+        bucket,
+        key,
+        value,
+        context=context,
+        if_match=if_match,
+        if_absent=if_absent,
+        if_version=if_version,
+        ttl=ttl,
+        content_type=content_type,
+        again=again,
+        **options,
+    )
+    return send(cluster, request, timer)
 
 
 def delete(
@@ -116,9 +119,9 @@ def delete(
     bucket: str,
     key: Data,
     *,
-    context: str | EllipsisType | None = ...,
-    if_match: Got | None = None,
-    if_version: int | None = None,
+    context: str | Omitted | None = ...,
+    if_match: Got | Omitted = ...,
+    if_version: int | Omitted = ...,
     r: int | None = None,
     again: str | None = None,
     **options: Unpack[WriteOptions],
@@ -127,27 +130,24 @@ def delete(
 
     A `context` of None, as answers give it, has seen nothing. With siblings, it deletes nothing.
     """
-    has_read = False
-    if context is ... and if_match is None and if_version is None:
-        # The read happens here, once. If each attempt read anew, a retry could delete a newer value.
-        deadline = time.monotonic() + cluster.seconds(options.get("timeout"))
-        got = yield from get(cluster, bucket, key, **_for_read(options, r))
-        options["timeout"] = _left(deadline)
-        if got.version is None:
-            if again:
-                raise InvalidArgument("a delete with `again` needs the context of its first attempt")
-            context, has_read = got.context, True
-    headers = _conditions(context if isinstance(context, str) else None, if_match, if_absent=False)
-    if not headers and if_version is None:
-        headers = {"X-Quorate-Context": ""}  # The node must not read again.
-    request = _write("DELETE", bucket, key, {**options, "if_version": if_version}, again)
-    request.headers = headers
-    try:
-        return (yield from _send(cluster, request))
-    except UnknownOutcome as error:
-        if has_read:
-            raise not_repeatable(error) from error.__cause__
-        raise
+    timer = cluster.timer(options.pop("timeout", None))
+    request = write_request(
+        "DELETE",
+        bucket,
+        key,
+        context=context,
+        if_match=if_match,
+        if_version=if_version,
+        again=again,
+        **options,
+    )
+    if must_read(request):
+        try:
+            got = yield from _read(cluster, read_before(request, r), timer)
+        except QuorateError as error:
+            raise request.verdict(error) from error.__cause__
+        limit_delete(request, got)
+    return (yield from send(cluster, request, timer))
 
 
 def update(
@@ -166,47 +166,45 @@ def update(
     If another writer comes between, `merge` is called again. After `UnknownOutcome`, read the key: a second
     update could apply the change twice.
 
-    Like a put, it writes a new value: that has the given `ttl` and `content_type`, not those of the old ones.
+    The value keeps its expiry and its content type, unless `ttl` or `content_type` is given. Of siblings, it
+    takes the latest expiry, and the type of the newest.
     """
-    deadline = time.monotonic() + cluster.seconds(options.get("timeout"))
+
+    def write(got: Got, value: Data, condition: Json, timer: Timer) -> Steps[Written]:
+        request = write_request(
+            "PUT", bucket, key, value, ttl=ttl, content_type=content_type, **condition, **options
+        )
+        request.has_read = True
+        if got and ttl is None:
+            _keep_expiry(request, got)
+        if got and content_type is None:
+            _keep_content_type(request, got)
+        return send(cluster, request, timer)
+
+    timer = cluster.timer(options.pop("timeout", None))
+    read = read_before(write_request("PUT", bucket, key, **options), r)
     pauses = backoff()
     while True:
-        began = time.monotonic()
-        options["timeout"] = _left(deadline)
-        got = yield from get(cluster, bucket, key, **_for_read(options, r))
+        left = timer.left()
+        got = yield from _read(cluster, read, timer)
         value = merge(got.values)
         try:
             try:
                 # With w=1 the condition needs every replica, so leave time for a write without it.
-                options["timeout"] = _left(deadline) / (2 if options.get("w") == 1 else 1)
-                write = put(
-                    cluster, bucket, key, value, if_match=got, ttl=ttl, content_type=content_type, **options
-                )
-                return (yield from write)
+                first = timer.half() if options.get("w") == 1 else timer
+                return (yield from write(got, value, {"if_match": got}, first))
             except Unavailable:
-                if got.version is not None or _left(deadline) < 0.1:
+                if got.version is not None or timer.left() < timer.timeout / 10:
                     raise
             # Outside strong buckets, the condition only makes siblings rarer. So write without it.
-            options["timeout"] = _left(deadline)
-            write = put(
-                cluster,
-                bucket,
-                key,
-                value,
-                context=got.context,
-                ttl=ttl,
-                content_type=content_type,
-                **options,
-            )
-            return (yield from write)
-        except UnknownOutcome as error:
-            raise not_repeatable(error) from error.__cause__
+            return (yield from write(got, value, {"context": got.context}, timer))
         except Conflict as error:
             # Begin again only if there is time for a whole read and write.
             pause = next(pauses)
-            if error.code != "conflict" or _left(deadline) < pause + 2 * (time.monotonic() - began):
+            needed = max(2 * (left - timer.left()), timer.timeout / 10)
+            if error.code != "conflict" or timer.left() < pause + needed:
                 raise
-        yield Pause(pause)
+        yield from timer.wait(Pause(pause))
 
 
 def increment(
@@ -220,8 +218,9 @@ def increment(
     **options: Unpack[WriteOptions],
 ) -> Steps[int]:
     """Adds to a counter, or to a number in a strong bucket. Returns the sum; a counter's is one replica's."""
-    request = _write("POST", bucket, key, {**options, "op": "increment", "by": by, "ttl": _ttl(ttl)}, again)
-    return call(cluster, request, lambda json, _: int(json["value"]))
+    timer = cluster.timer(options.pop("timeout", None))
+    request = write_request("POST", bucket, key, op="increment", by=by, ttl=ttl, again=again, **options)
+    return call(cluster, request, lambda json, _: int(json["value"]), timer)
 
 
 def counter(cluster: Cluster, bucket: str, key: Data, **options: Unpack[ReadOptions]) -> Steps[int]:
@@ -243,9 +242,9 @@ def append(
     **options: Unpack[Options],
 ) -> Steps[Written]:
     """Appends to the value of a key in a strong bucket."""
-    request = _write("POST", bucket, key, {**options, "op": "append"}, again)
-    request.body = to_bytes(data)
-    return _send(cluster, request)
+    timer = cluster.timer(options.pop("timeout", None))
+    request = write_request("POST", bucket, key, data, op="append", again=again, **options)
+    return send(cluster, request, timer)
 
 
 def add(
@@ -258,7 +257,10 @@ def add(
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
     """Adds a member to a set, in a sorted bucket. `items` lists the members, each as its `sort`."""
-    return _send(cluster, _write("POST", bucket, key, {**options, "op": "add", "sort": member}, again))
+    _name_member(options, member)
+    timer = cluster.timer(options.pop("timeout", None))
+    request = write_request("POST", bucket, key, op="add", again=again, **options)
+    return send(cluster, request, timer)
 
 
 def remove(
@@ -271,7 +273,7 @@ def remove(
     **options: Unpack[WriteOptions],
 ) -> Steps[Written]:
     """Removes a member from a set. A concurrent `add` wins."""
-    options["sort"] = member
+    _name_member(options, member)
     return delete(cluster, bucket, key, r=r, **options)
 
 
@@ -289,43 +291,99 @@ def renew(
     The bucket must be strong, or keep siblings. A renewal never undoes a put or a delete. With siblings,
     it reads other replicas even with `w=1`. Its answer then has no context: you have not read the value.
     """
-    return _send(cluster, _write("POST", bucket, key, {**options, "op": "renew", "ttl": _ttl(ttl)}, again))
+    timer = cluster.timer(options.pop("timeout", None))
+    request = write_request("POST", bucket, key, op="renew", ttl=ttl, again=again, **options)
+    return send(cluster, request, timer)
 
 
-def _write(method: str, bucket: str, key: Data, options: Mapping[str, object], again: str | None) -> Request:
-    query = dict(options)
-    timeout = query.pop("timeout", None)
-    assert timeout is None or isinstance(timeout, int | float)
-    return Request(method, path("/kv", bucket, key), query, timeout=timeout, has_op_id=True, again=again)
+def read_request(bucket: str, query: Json) -> Request:
+    # The key is a parameter, because proxies rewrite dots and slashes in a path.
+    return Request("GET", f"/kv/{bucket}", query)
 
 
-def _send(cluster: Cluster, request: Request) -> Steps[Written]:
-    return call(cluster, request, lambda json, _: written_of(json))
+def write_request(
+    method: str,
+    bucket: str,
+    key: Data,
+    value: Data = b"",
+    *,
+    context: str | None | Omitted = ...,
+    if_match: Got | Omitted = ...,
+    if_absent: bool = False,
+    if_version: int | Omitted = ...,
+    ttl: float | None = None,
+    content_type: str | None = None,
+    again: str | None = None,
+    **options: object,
+) -> Request:
+    conditions = [context not in (..., None, ""), if_match is not ..., if_absent, if_version is not ...]
+    if sum(conditions) > 1:
+        raise invalid("give only one of context, if_match, if_absent and if_version")
+    query = {"key": key, "ttl": None if ttl is None else duration(ttl), **options}
+    headers = {"Content-Type": content_type} if content_type else {}
+    if if_version is not ...:
+        query["if_version"] = if_version
+    elif if_match is not ... and if_match.context:
+        headers["If-Match"] = _tag(if_match.context)
+    elif if_match is not ... or if_absent:
+        headers["If-None-Match"] = "*"
+    elif context is not ... and (context or method == "DELETE"):
+        headers["X-Quorate-Context"] = context or ""
+    body = to_body(value)
+    return Request(
+        method, f"/kv/{bucket}", query, headers, body, has_op_id=True, op_id=again, is_unknown=bool(again)
+    )
 
 
-def _conditions(context: str | None, if_match: Got | None, if_absent: bool) -> dict[str, str]:
-    if bool(context) + (if_match is not None) + if_absent > 1:
-        raise InvalidArgument("give only one of context, if_match and if_absent; nothing was applied")
-    if context:
-        return {"X-Quorate-Context": context}
-    if if_match and if_match.context:
-        return {"If-Match": f'"{if_match.context}"'}
-    return {"If-None-Match": "*"} if if_match or if_absent else {}
+def send(cluster: Cluster, request: Request, timer: Timer) -> Steps[Written]:
+    return call(cluster, request, lambda json, _: written_of(json), timer)
 
 
-def _for_read(options: WriteOptions, r: int | None) -> ReadOptions:
-    """Returns the options of the read that comes before a write."""
-    read: ReadOptions = {"r": r, "timeout": options.get("timeout")}
+def must_read(delete: Request) -> bool:
+    """True if a delete has neither a context nor a condition."""
+    return not delete.headers and "if_version" not in delete.query
+
+
+def read_before(write: Request, r: int | None) -> Request:
+    query = {name: write.query.get(name) for name in ("key", "sort", "sites")}
+    return Request("GET", write.path, query | {"r": r})
+
+
+def limit_delete(delete: Request, got: Got) -> None:
+    """Limits a delete to what was read. If the node read for each attempt, a retry could delete more."""
+    # For a strong key, a context would be a condition.
+    is_strong = got.version is not None
+    if delete.op_id and not is_strong:
+        raise InvalidArgument("a delete with `again` needs the context of its first attempt")
+    delete.headers["X-Quorate-Context"] = "" if is_strong else got.context or ""
+    delete.has_read = not is_strong
+
+
+def _read(cluster: Cluster, request: Request, timer: Timer) -> Steps[Got]:
+    return call(cluster, request, lambda json, _: got_of(json), timer)
+
+
+def _keep_expiry(put: Request, got: Got) -> None:
+    ends = [sibling.expires_at for sibling in got.siblings if sibling.expires_at]
+    if len(ends) < len(got.siblings):
+        put.query["ttl"] = duration(0)
+    else:
+        put.expires_ms = round(max(ends).timestamp() * 1000)
+
+
+def _keep_content_type(put: Request, got: Got) -> None:
+    newest = max(got.siblings, key=lambda sibling: sibling.written_at)
+    if newest.content_type:
+        put.headers["Content-Type"] = newest.content_type
+
+
+def _name_member(options: WriteOptions, member: Data) -> None:
     if "sort" in options:
-        read["sort"] = options["sort"]
-    if "sites" in options:
-        read["sites"] = options["sites"]
-    return read
+        raise invalid("the member is the sort key, so give no `sort`")
+    options["sort"] = member
 
 
-def _ttl(ttl: float | None) -> str | None:
-    return None if ttl is None else duration(ttl)
-
-
-def _left(deadline: float) -> float:
-    return max(deadline - time.monotonic(), 0.001)
+def _tag(context: str) -> str:
+    if not is_header(context):
+        raise invalid(f"{context!r} is no context")
+    return f'"{context}"'

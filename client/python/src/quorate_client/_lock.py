@@ -3,13 +3,16 @@
 import math
 import os
 import time
-from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 
-from ._call import PAUSE, Cluster, Pause, Steps
+from ._arguments import Data
+from ._call import Request
+from ._cluster import Cluster
 from ._errors import Conflict, InvalidArgument, LockLost, QuorateError, Unavailable, UnknownOutcome
-from ._keys import Data, delete, get, put, wait
-from ._results import Written
+from ._keys import get, send, wait, write_request
+from ._pool import Lane
+from ._steps import Pause, Signal, Steps, Timer, backoff
 
 
 class Lock:
@@ -20,28 +23,34 @@ class Lock:
     the lock protects should refuse a token below the highest that it has seen."""
 
     def __init__(self, cluster: Cluster, bucket: str, key: Data, lease: float, holder: Data) -> None:
-        if not 1 <= lease <= 86_400:
-            raise InvalidArgument("a lease lasts from 1 second to 1 day")
-        self._cluster, self._bucket, self._key = cluster, bucket, key
-        self._lease, self._holder = lease, holder
+        self._cluster = cluster
+        self._bucket = bucket
+        self._key = key
+        self._lease = lease
+        self._holder = holder
         self._pid = os.getpid()
         self._version = 0
         self._sent = -math.inf
+        self._unsettled: Request | None = None
+        """The put whose outcome is not known. It may have given this holder a newer version."""
+        self._ending = Signal()
+        self._was_lost = False
 
     @property
     def held(self) -> bool:
         """False once the lock could not be renewed in time, or its key was changed. Long work checks this."""
-        return os.getpid() == self._pid and time.monotonic() < self._until()
+        return self._is_own() and time.monotonic() < self._until()
+
+    def _is_own(self) -> bool:
+        return os.getpid() == self._pid
 
     def _until(self) -> float:
         # A tenth of the lease is left for clocks that differ, and for the holder to stop.
         return self._sent + self._lease * 0.9
 
-    def _renew_in(self) -> float:
-        return max(self._sent + self._lease / 3 - time.monotonic(), 0)
-
     def _acquire(self, seconds: float) -> Steps[None]:
         deadline = time.monotonic() + seconds
+        pauses = backoff()
         while True:
             try:
                 yield from self._until_free(deadline)
@@ -50,7 +59,8 @@ class Lock:
             except (Unavailable, UnknownOutcome):
                 if time.monotonic() >= deadline:
                     raise
-                yield Pause(PAUSE)
+                yield from self._give_back()
+                yield Pause(next(pauses))
 
     def _until_free(self, deadline: float) -> Steps[None]:
         got = yield from get(self._cluster, self._bucket, self._key)
@@ -60,67 +70,99 @@ class Lock:
             left = deadline - time.monotonic()
             if left <= 0:
                 raise Conflict(f"the lock {got.key!r} is still held by {got.value!r}; try again later")
-            got = (yield from wait(self._cluster, self._bucket, self._key, unless=got, seconds=left)) or got
+            changed = yield from wait(self._cluster, self._bucket, self._key, unless=got, seconds=left)
+            got = got if changed is None else changed
 
     def _take(self) -> Steps[bool]:
-        sent = time.monotonic()
+        timer = Timer(self._lease, is_strict=False)
+        timer.was_admitted = True
         try:
-            self._version = yield from self._put(0, sent + self._lease)
+            sent = yield from self._put(0, "plain", timer)
         except Conflict:
             return False
         if time.monotonic() > sent + self._lease / 2:
-            # The answer has come so late that the lease may end before a renewal. Give the lock back.
-            with suppress(Conflict):
-                yield from delete(self._cluster, self._bucket, self._key, if_version=self._version)
+            # The answer has come so late that the lease may end before a renewal.
             raise Unavailable("taking the lock took over half of its lease; choose a longer lease")
-        self.token, self._sent = self._version, sent
+        self.token = self._version
+        self._sent = sent
         return True
 
-    def _renew(self) -> Steps[None]:
-        sent = time.monotonic()
-        try:
-            self._version = yield from self._put(self._version, self._until())
-        except QuorateError:
-            sent = -math.inf
-        # A lock that has once looked lost stays so, even if the nodes have renewed it.
-        self._sent = sent if self.held else -math.inf
+    def _keep(self) -> Steps[None]:
+        """Renews the lock until its block ends, or it is lost."""
+        while True:
+            yield Pause(max(self._sent + self._lease / 3 - time.monotonic(), 0), self._ending)
+            if self._ending.is_set or not self.held:
+                return
+            try:
+                timer = Timer(self._until() - time.monotonic(), is_strict=True)
+                sent = yield from self._put(self._version, "lock", timer)
+            except QuorateError:
+                sent = -math.inf
+            # A lock that has once looked lost stays so, even if the nodes have renewed it.
+            self._sent = sent if self.held else -math.inf
 
-    def _put(self, version: int, until: float) -> Steps[int]:
-        def write(again: str | None, timeout: float) -> Steps[Written]:
-            place = self._cluster, self._bucket, self._key
-            return put(
-                *place, self._holder, if_version=version, ttl=self._lease, again=again, timeout=timeout
-            )
+    def _put(self, version: int, lane: Lane, timer: Timer) -> Steps[float]:
+        """Sends a put until its outcome is known, or the time is over. Returns when its lease began."""
+        request = write_request(
+            "PUT", self._bucket, self._key, self._holder, if_version=version, ttl=self._lease
+        )
+        request.lane = lane
+        self._unsettled = request
+        pauses = backoff()
+        while True:
+            try:
+                yield from self._settle(request, timer)
+                return request.dated_at
+            except QuorateError as error:
+                can_repeat = (
+                    error.op_id if isinstance(error, UnknownOutcome) else isinstance(error, Unavailable)
+                )
+                pause = next(pauses)
+                if not can_repeat or timer.left() <= pause or self._ending.is_set:
+                    self._unsettled = request if error.maybe_applied else None
+                    raise
+            yield from timer.wait(Pause(pause, self._ending))
 
-        written = yield from _insist(write, until)
+    def _settle(self, put: Request, timer: Timer) -> Steps[None]:
+        written = yield from send(self._cluster, put, timer)
         assert written.version is not None
-        return written.version
+        self._version = written.version
+        self._unsettled = None
 
-    def _release(self) -> Steps[LockLost | None]:
-        """Returns the error for the holder, if the lock was lost before."""
-        if os.getpid() != self._pid:
-            return None
-        was_held, self._sent = self.held, -math.inf
-        try:
+    def _end(self) -> None:
+        """Ends the renewals. It may be repeated after an interrupt, as `_release` may."""
+        if not self._ending.is_set:
+            self._was_lost = not self.held
+        self._ending.set()
+
+    def _release(self) -> Steps[None]:
+        self._sent = -math.inf
+        if not (yield from self._give_back()):
+            self._was_lost = True
+
+    def _give_back(self) -> Steps[bool]:
+        """Deletes what this holder has written, if anything. False if somebody else has changed the key."""
+        timer = Timer(min(self._lease, self._cluster.timer().timeout), is_strict=False)
+        if self._unsettled and self._unsettled.op_id:
+            # The put may still be on its way. Its repetition is applied once, and tells the version.
+            with suppress(QuorateError):
+                yield from self._settle(replace(self._unsettled, lane="lock", is_unknown=True), timer)
+        self._unsettled = None
+        is_unchanged = True
+        if self._version:
             # Only this holder's version: after the lease, another one may have the lock.
-            yield from delete(self._cluster, self._bucket, self._key, if_version=self._version)
-        except Conflict:
-            was_held = False
-        except QuorateError:
-            pass  # The lease ends by itself.
-        if was_held:
-            return None
-        return LockLost(f"the lock {self._key!r} was lost before its block ended; check what the block did")
+            request = write_request("DELETE", self._bucket, self._key, if_version=self._version)
+            request.lane = "lock"
+            try:
+                yield from send(self._cluster, request, timer)
+            except QuorateError as error:
+                # After any other error, the lease ends by itself.
+                is_unchanged = not isinstance(error, Conflict)
+            self._version = 0
+        return is_unchanged
 
-
-def _insist(write: Callable[[str | None, float], Steps[Written]], until: float) -> Steps[Written]:
-    """Sends a write until its outcome is known, or the time is over."""
-    again = None
-    while True:
-        try:
-            return (yield from write(again, max(until - time.monotonic(), 0.001)))
-        except (Unavailable, UnknownOutcome) as error:
-            again = error.op_id if isinstance(error, UnknownOutcome) else None
-            if (error.maybe_applied and not again) or time.monotonic() + PAUSE >= until:
-                raise
-        yield Pause(PAUSE)
+    def _raise_if_lost(self) -> None:
+        if self._was_lost:
+            raise LockLost(
+                f"the lock {self._key!r} was lost before its block ended; check what the block did"
+            )

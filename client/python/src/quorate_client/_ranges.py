@@ -4,10 +4,14 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-from ._call import PAUSE, Cluster, Emit, Pause, Reply, Request, Stream, call, path, to_bytes
+from ._arguments import Data, Omitted, invalid, to_bytes
+from ._call import Request, call
+from ._cluster import Cluster
 from ._errors import Conflict, Unavailable
-from ._keys import WAIT_MAX, Data
+from ._http import Reply
+from ._keys import WAIT_MAX
 from ._results import FeedPage, Got, Json, got_of, name_of
+from ._steps import Emit, Pause, Stream, backoff
 
 T = TypeVar("T")
 
@@ -19,17 +23,17 @@ def items(
     bucket: str,
     key: Data,
     *,
-    prefix: Data | None = None,
-    start: Data | None = None,
-    stop: Data | None = None,
+    prefix: Data | Omitted = ...,
+    start: Data | Omitted = ...,
+    stop: Data | Omitted = ...,
     reverse: bool = False,
     limit: int | None = None,
     r: int | None = None,
 ) -> Stream[Got]:
     """Yields the items of a collection, in the order of their sort keys. `stop` is excluded."""
-    query = {"prefix": prefix, "from": start, "to": stop, "reverse": reverse, "r": r}
+    query = {"key": key, "prefix": prefix, "from": start, "to": stop, "reverse": reverse, "r": r}
     name = to_bytes(key).decode(errors="surrogateescape")
-    request = Request("GET", path("/items", bucket, key), query)
+    request = Request("GET", f"/items/{bucket}", query)
     return _pages(cluster, request, limit, lambda item: got_of(item, name))
 
 
@@ -37,11 +41,11 @@ def find(
     cluster: Cluster,
     bucket: str,
     index: str,
-    term: Data | float | None = None,
+    term: Data | float | Omitted = ...,
     *,
-    prefix: Data | None = None,
-    start: Data | float | None = None,
-    stop: Data | float | None = None,
+    prefix: Data | Omitted = ...,
+    start: Data | float | Omitted = ...,
+    stop: Data | float | Omitted = ...,
     skipped: bool = False,
     reverse: bool = False,
     limit: int | None = None,
@@ -53,14 +57,16 @@ def find(
     instead the keys that such a query may miss: a value is no JSON or has over 256 KiB, or its field has
     another type or over 64 elements.
     """
+    if term is not ... and (prefix, start, stop) != (..., ..., ...):
+        raise invalid("give a term or a range, not both")
     query = {"eq": term, "prefix": prefix, "from": start, "to": stop, "reverse": reverse, "r": r}
     query["skipped"] = skipped
-    return _pages(cluster, Request("GET", path("/index", bucket, index), query), limit, got_of)
+    return _pages(cluster, Request("GET", f"/index/{bucket}/{index}", query), limit, got_of)
 
 
-def keys(cluster: Cluster, bucket: str, *, prefix: Data | None = None) -> Stream[tuple[str, str]]:
+def keys(cluster: Cluster, bucket: str, *, prefix: Data | Omitted = ...) -> Stream[tuple[str, str]]:
     """Yields each key of a bucket with its sort key, which is empty unless the bucket is sorted. No order."""
-    request = Request("GET", path("/kv", bucket), {"prefix": prefix})
+    request = Request("GET", f"/kv/{bucket}", {"prefix": prefix})
     return _pages(cluster, request, None, lambda item: (name_of(item, "key"), name_of(item, "sort")))
 
 
@@ -68,6 +74,8 @@ def _pages(cluster: Cluster, request: Request, limit: int | None, parse: Callabl
     def page_of(json: Json, _: Reply) -> tuple[list[T], str | None]:
         return [parse(item) for item in json["items"]], json["cursor"]
 
+    if request.query.get("to") in ("", b""):
+        return  # Nothing is below the empty bound, but a node would take it for none.
     cursor = None
     while limit is None or limit > 0:
         request.query = {**request.query, "cursor": cursor, "limit": min(limit or PAGE_MAX, PAGE_MAX)}
@@ -102,14 +110,15 @@ def feed(
     def page_of(json: Json, _: Reply) -> FeedPage:
         changes = [got_of(change) for change in json["changes"]]
         begins = not cursor and not from_now
-        if json.get("stalled"):
+        if json.get("stalled") and request.node:
             # This node cannot read some key, so the next page comes from another one.
-            cluster.current = (cluster.current + 1) % len(cluster.nodes)
+            request.node.avoid()
         return FeedPage(
             begins, changes, json["snapshot_ends"], json["cursor"], json["current"], json["silent"]
         )
 
-    request = Request("GET", path("/feed", bucket))
+    request = Request("GET", f"/feed/{bucket}", lane="wait")
+    pauses = backoff()
     progress_at = time.monotonic()
     while True:
         request.query = {
@@ -118,7 +127,7 @@ def feed(
             "part": part and f"{part[0]}/{part[1]}",
             "limit": limit,
         }
-        request.wait = WAIT_MAX if cursor and not until_current else 0
+        request.waits_until = time.monotonic() + (WAIT_MAX if cursor and not until_current else 0)
         try:
             page = yield from call(cluster, request, page_of)
         except Conflict as error:
@@ -134,5 +143,6 @@ def feed(
             if until_current and page.current:
                 return
             progress_at = time.monotonic()
+            pauses = backoff()
             continue
-        yield Pause(PAUSE)
+        yield Pause(next(pauses))

@@ -22,7 +22,7 @@ class Sibling:
 
 @dataclass(frozen=True, slots=True)
 class Got:
-    """The state of a key, or of an item. It has no values if it is missing or deleted.
+    """The state of a key, or of an item. If that is missing or deleted, it has no values, and is false.
 
     In `key` and `sort`, bytes that are not UTF-8 are escaped as by `os.fsdecode`. Calls take them back so.
     """
@@ -34,6 +34,9 @@ class Got:
     """A write with this context replaces exactly these values."""
     version: int | None
     """In strong buckets: a number that rises with each change."""
+
+    def __bool__(self) -> bool:
+        return bool(self.siblings)
 
     @property
     def values(self) -> list[bytes]:

@@ -1,0 +1,114 @@
+"""Refuses wrong arguments before anything is sent, so that none can widen a request.
+
+The annotations of an operation are the rule. A parameter that must not be None has the default `...`.
+"""
+
+import inspect
+import math
+import re
+from collections.abc import Callable, Mapping, Sequence
+from types import EllipsisType, UnionType
+from typing import Any, Literal, Union, Unpack, get_args, get_origin, get_type_hints
+
+from ._errors import InvalidArgument
+
+Data = str | bytes | bytearray | memoryview
+Omitted = EllipsisType
+
+# A node hangs up on a longer body, and that could look like a lost answer.
+_BODY_BYTES_MAX = 4 << 20
+_KEY_BYTES_MAX = 4096
+_SORT_BYTES_MAX = 1024
+
+# Proxies resolve dots in a path, and `_batch` is a route.
+_NAME = re.compile(r"(?!(\.\.?|_batch)$)[A-Za-z0-9._-]{1,64}")
+_HEADER = re.compile(r"(?! )[ -~]*(?<! )")
+
+# What a value of the right type must also be, by the name of its parameter.
+_GROUPS: list[tuple[str, Callable[[Any], object], str]] = [
+    ("bucket index name", _NAME.fullmatch, "a name of 1 to 64 letters, digits, '.', '_' or '-'"),
+    ("key", lambda it: 0 < len(to_bytes(it)) <= _KEY_BYTES_MAX, f"1 to {_KEY_BYTES_MAX} bytes"),
+    ("sort member", lambda it: len(to_bytes(it)) <= _SORT_BYTES_MAX, f"at most {_SORT_BYTES_MAX} bytes"),
+    ("context content_type", _HEADER.fullmatch, "printable ASCII"),
+    ("again site", lambda it: it and _HEADER.fullmatch(it), "printable ASCII, and not empty"),
+    ("timeout max_connections", lambda it: 0 < it < math.inf, "finite and above zero"),
+    ("ttl feed limit if_version", lambda it: 0 <= it < 2**64, "finite and not negative"),
+    ("r pr w pw", lambda it: 0 <= it < 256, "a number of replicas"),
+    ("seconds wait patience", lambda it: it >= 0, "zero or more seconds"),
+    ("lease", lambda it: 1 <= it <= 86_400, "from 1 second to 1 day"),
+    ("term start stop", lambda it: not isinstance(it, float) or math.isfinite(it), "finite"),
+    ("part", lambda it: [type(number) for number in it] == [int, int], "a pair such as (1, 4)"),
+]
+_RULES = {name: (test, expected) for names, test, expected in _GROUPS for name in names.split()}
+
+
+class Parameters:
+    """The parameters of a function, without its first."""
+
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._classes: dict[str, tuple[type, ...]] = {}
+        self._positional: list[str] = []
+        for parameter in list(inspect.signature(function).parameters.values())[1:]:
+            hints = {parameter.name: parameter.annotation}
+            if get_origin(parameter.annotation) is Unpack:
+                hints = get_type_hints(get_args(parameter.annotation)[0])
+            elif parameter.kind is parameter.POSITIONAL_OR_KEYWORD:
+                self._positional.append(parameter.name)
+            self._classes |= {name: _classes_of(hint) for name, hint in hints.items()}
+
+    def check(self, args: Sequence[object], kwargs: Mapping[str, object]) -> None:
+        for name, value in (*zip(self._positional, args, strict=False), *kwargs.items()):
+            classes = self._classes.get(name)
+            if classes is None:
+                raise invalid(f"`{name}` is none of the parameters {', '.join(self._classes)}")
+            if not isinstance(value, classes) or (type(value) is bool and bool not in classes):
+                expected = " or ".join(it.__name__ for it in classes if it is not Omitted)
+                raise invalid(f"`{name}` must be {expected}, not {type(value).__name__}")
+            if name in _RULES and value is not None and value is not ...:
+                test, expected = _RULES[name]
+                if not test(value):
+                    raise invalid(f"`{name}` must be {expected}, not {value!r:.80}")
+
+
+def _classes_of(hint: Any) -> tuple[type, ...]:
+    origin = get_origin(hint)
+    if origin in (Union, UnionType):
+        return tuple(it for member in get_args(hint) for it in _classes_of(member))
+    if origin is Literal:
+        return (str,)
+    return (int, float) if hint is float else (origin or hint,)
+
+
+def invalid(why: str) -> InvalidArgument:
+    return InvalidArgument(f"{why}; nothing was applied")
+
+
+def is_header(text: str) -> bool:
+    return _HEADER.fullmatch(text) is not None
+
+
+def to_bytes(data: Data) -> bytes:
+    if isinstance(data, str):
+        try:
+            return data.encode("utf-8", "surrogateescape")
+        except UnicodeError as error:
+            raise invalid(str(error)) from None
+    if not isinstance(data, (bytes, bytearray, memoryview)):
+        raise invalid(f"a value must be str or bytes, not {type(data).__name__}")
+    return bytes(data)
+
+
+def to_body(value: Data) -> bytes:
+    body = to_bytes(value)
+    if len(body) > _BODY_BYTES_MAX:
+        raise invalid(f"a value has at most {_BODY_BYTES_MAX} bytes")
+    return body
+
+
+def millis(seconds: float) -> int:
+    """Rounds up, because a ttl of zero means "for ever"."""
+    return math.ceil(seconds * 1000)
+
+
+def duration(seconds: float) -> str:
+    return f"{millis(seconds)}ms"

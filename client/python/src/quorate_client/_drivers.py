@@ -1,0 +1,145 @@
+"""Runs operations, by blocking or in an event loop. Only this module waits.
+
+Functions of the standard library are looked up at each use, because gevent may patch them after the import.
+"""
+
+import asyncio
+import os
+import select
+import socket
+import threading
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, suppress
+from typing import TypeVar
+
+from ._steps import Emit, Pause, Poll, Signal, Step, Steps, Stream
+
+T = TypeVar("T")
+
+# An event loop that cannot watch sockets, as the default one of Windows, tries them after so many seconds.
+_POLL_INTERVAL = 0.005
+
+
+def run(steps: Steps[T]) -> T:
+    result = None
+    try:
+        while True:
+            result = _block(steps.send(result))
+    except StopIteration as end:
+        value: T = end.value
+        return value
+    finally:
+        # After an interrupt, the operation gives back its socket and its place in the pool.
+        steps.close()
+
+
+async def run_async(steps: Steps[T]) -> T:
+    result = None
+    try:
+        while True:
+            result = await _suspend(steps.send(result))
+    except StopIteration as end:
+        value: T = end.value
+        return value
+    finally:
+        steps.close()
+
+
+def iterate(steps: Stream[T]) -> Iterator[T]:
+    result = None
+    with closing(steps), suppress(StopIteration):
+        while True:
+            step = steps.send(result)
+            result = (yield step.element) if isinstance(step, Emit) else _block(step)
+
+
+async def iterate_async(steps: Stream[T]) -> AsyncIterator[T]:
+    result = None
+    with closing(steps), suppress(StopIteration):
+        while True:
+            step = steps.send(result)
+            result = (yield step.element) if isinstance(step, Emit) else await _suspend(step)
+
+
+def _block(step: Step) -> object:
+    if isinstance(step, Poll):
+        _poll(step)
+    elif isinstance(step, Pause):
+        _pause(step.seconds, step.until or Signal())
+    else:
+        try:
+            return socket.getaddrinfo(step.host, step.port, type=socket.SOCK_STREAM)
+        except OSError as error:
+            return error
+    return None
+
+
+def _poll(step: Poll) -> None:
+    if hasattr(select, "poll"):
+        poller = select.poll()
+        poller.register(step.descriptor, select.POLLOUT if step.for_writing else select.POLLIN)
+        poller.poll(min(step.seconds, 3600) * 1000)
+    elif step.for_writing:
+        select.select([], [step.descriptor], [step.descriptor], step.seconds)
+    else:
+        select.select([step.descriptor], [], [], step.seconds)
+
+
+def _pause(seconds: float, signal: Signal) -> None:
+    def wake() -> None:
+        with suppress(RuntimeError):  # A signal may be set twice.
+            asleep.release()
+
+    asleep = threading.Lock()
+    asleep.acquire()
+    signal.wake = wake
+    if not signal.is_set:
+        asleep.acquire(timeout=seconds)
+
+
+async def _suspend(step: Step) -> object:
+    loop = asyncio.get_running_loop()
+    if isinstance(step, Poll):
+        await _poll_async(loop, step)
+    elif isinstance(step, Pause):
+        await _pause_async(loop, step.seconds, step.until or Signal())
+    else:
+        try:
+            async with asyncio.timeout(step.seconds):
+                return await loop.getaddrinfo(step.host, step.port, type=socket.SOCK_STREAM)
+        except OSError as error:
+            return error
+    return None
+
+
+async def _poll_async(loop: asyncio.AbstractEventLoop, step: Poll) -> None:
+    watch = loop.add_writer if step.for_writing else loop.add_reader
+    unwatch = loop.remove_writer if step.for_writing else loop.remove_reader
+    ready = Signal()
+    pid = os.getpid()
+    try:
+        try:
+            watch(step.descriptor, ready.set)
+            await _pause_async(loop, step.seconds, ready)
+        finally:
+            # A forked process shares the kernel's list of watched sockets with its parent.
+            if os.getpid() == pid:
+                unwatch(step.descriptor)
+    except NotImplementedError:
+        await asyncio.sleep(_POLL_INTERVAL)
+
+
+async def _pause_async(loop: asyncio.AbstractEventLoop, seconds: float, signal: Signal) -> None:
+    def wake() -> None:
+        if not woken.done() and not loop.is_closed():
+            woken.set_result(None)
+
+    if signal.is_set:
+        return
+    woken = loop.create_future()
+    signal.wake = wake
+    alarm = loop.call_later(seconds, wake)
+    try:
+        await woken
+    finally:
+        alarm.cancel()

@@ -1,0 +1,218 @@
+"""HTTP/1.1 on sockets that never block, with llhttp as the parser.
+
+A connection belongs to no thread or event loop. TLS runs in memory, so closing a connection sends nothing:
+a forked process can close its copy without harm to the parent.
+"""
+
+import ipaddress
+import os
+import socket
+import ssl
+from contextlib import suppress
+from functools import partial
+from types import SimpleNamespace
+from typing import Any, NamedTuple, Self
+from urllib.parse import quote, urlsplit
+
+import httptools
+
+from ._errors import InvalidArgument
+from ._steps import Poll, Resolve, Steps, Timer
+
+_READ_BYTES = 64 << 10
+
+
+class Address(NamedTuple):
+    scheme: str
+    host: str
+    port: int
+    authority: str
+    path: str
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        with suppress(ValueError):
+            url = urlsplit(text)
+            is_plain = not (url.query or url.fragment or "@" in url.netloc or " " in url.netloc)
+            if url.scheme in ("http", "https") and url.hostname and url.port != 0 and is_plain:
+                host = url.hostname.encode("idna").decode()
+                port = url.port or (443 if url.scheme == "https" else 80)
+                authority = url.netloc.lower().replace(url.hostname, host, 1)
+                return cls(url.scheme, host, port, authority, quote(url.path.rstrip("/"), safe="/%"))
+        raise InvalidArgument(f"{text!r} is no address of a node, such as http://127.0.0.1:8400")
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{self.authority}{self.path}"
+
+
+class Reply(NamedTuple):
+    status: int
+    headers: dict[bytes, bytes]
+    body: bytes
+
+    def header(self, name: bytes) -> str:
+        """Takes the name in lower case. A missing header is empty."""
+        return self.headers.get(name, b"").decode("latin-1")
+
+
+class Deadline:
+    """The part of a call's time that one attempt may use."""
+
+    def __init__(self, timer: Timer, seconds: float) -> None:
+        self.timer = timer
+        self._seconds = seconds
+        self._reserved = timer.left() - seconds
+
+    def left(self) -> float:
+        return self.timer.left() - self._reserved
+
+    def poll(self, sock: socket.socket, *, for_writing: bool = False) -> Steps[None]:
+        left = self.left()
+        if left <= 0:
+            raise TimeoutError("timed out")
+        return self.timer.wait(Poll(min(left, self._seconds / 4), sock.fileno(), for_writing))
+
+
+class Connection:
+    """Carries one request at a time. Its methods raise `OSError`."""
+
+    _socket: socket.socket
+    _tls: ssl.SSLObject | None = None
+    is_reusable = False
+    idle_since = 0.0
+
+    def open(self, address: Address, tls: ssl.SSLContext | None, deadline: Deadline) -> Steps[None]:
+        targets = yield from _resolve(address, deadline)
+        while True:
+            share = Deadline(deadline.timer, deadline.left() / len(targets))
+            try:
+                yield from self._connect(*targets.pop(0), share)
+                break
+            except OSError:
+                self.close()
+                if not targets:
+                    raise
+        if address.scheme == "https":
+            assert tls
+            yield from self._shake_hands(tls, address.host, deadline)
+
+    def close(self) -> None:
+        if hasattr(self, "_socket"):
+            self._socket.close()
+
+    def is_quiet(self) -> bool:
+        """False if the peer has closed this idle connection, or has sent what nobody asked for."""
+        try:
+            self._socket.recv(1)
+        except OSError as error:
+            return isinstance(error, BlockingIOError)
+        return False
+
+    def exchange(self, request: bytes, deadline: Deadline) -> Steps[Reply]:
+        self.is_reusable = False
+        if self._tls:
+            self._tls.write(request)
+            request = self._outgoing.read()
+        try:
+            yield from self._send(request, deadline)
+        except ConnectionError:
+            # A peer that refuses a long body may answer and hang up before it has read all.
+            return (yield from self._read_reply(deadline))
+        yield from deadline.poll(self._socket)
+        return (yield from self._read_reply(deadline))
+
+    def _connect(self, family: int, target: Any, deadline: Deadline) -> Steps[None]:
+        self._socket = socket.socket(family)
+        self._socket.setblocking(False)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        with suppress(BlockingIOError):
+            self._socket.connect(target)
+        while True:
+            yield from deadline.poll(self._socket, for_writing=True)
+            if code := self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                raise OSError(code, os.strerror(code))
+            with suppress(OSError):
+                self._socket.getpeername()
+                return
+
+    def _shake_hands(self, tls: ssl.SSLContext, host: str, deadline: Deadline) -> Steps[None]:
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+        while True:
+            with suppress(ssl.SSLWantReadError):
+                # The last message of the handshake leaves with the first request.
+                return self._tls.do_handshake()
+            yield from self._send(self._outgoing.read(), deadline)
+            yield from self._receive_records(deadline)
+
+    def _send(self, data: bytes, deadline: Deadline) -> Steps[None]:
+        rest = memoryview(data)
+        while rest:
+            try:
+                rest = rest[self._socket.send(rest) :]
+            except BlockingIOError:
+                yield from deadline.poll(self._socket, for_writing=True)
+
+    def _receive(self, deadline: Deadline) -> Steps[bytes]:
+        # The socket comes before the deadline: an answer that has arrived is never a timeout.
+        while True:
+            try:
+                return self._socket.recv(_READ_BYTES)
+            except BlockingIOError:
+                yield from deadline.poll(self._socket)
+
+    def _receive_records(self, deadline: Deadline) -> Steps[None]:
+        if records := (yield from self._receive(deadline)):
+            self._incoming.write(records)
+        else:
+            self._incoming.write_eof()
+
+    def _decrypt(self, tls: ssl.SSLObject, deadline: Deadline) -> Steps[bytes]:
+        while True:
+            try:
+                return tls.read(_READ_BYTES)
+            except ssl.SSLWantReadError:
+                yield from self._receive_records(deadline)
+
+    def _read_reply(self, deadline: Deadline) -> Steps[Reply]:
+        fields: dict[bytes, bytes] = {}
+        chunks: list[bytes] = []
+        events: list[str] = []
+        # Only built-in callbacks: the parser would turn an interrupt of Python code into an error of its own.
+        callbacks = SimpleNamespace(
+            on_message_begin=partial(events.append, "begin"),
+            on_header=fields.__setitem__,
+            on_body=chunks.append,
+            on_message_complete=partial(events.append, "end"),
+        )
+        parser = httptools.HttpResponseParser(callbacks)
+        while "end" not in events:
+            data = yield from (self._decrypt(self._tls, deadline) if self._tls else self._receive(deadline))
+            if not data:
+                break
+            try:
+                parser.feed_data(data)
+            except (httptools.HttpParserError, httptools.HttpParserUpgrade) as error:
+                raise ConnectionError(f"the answer is not HTTP: {error}") from None
+        headers = {name.lower(): value for name, value in fields.items()}
+        status = parser.get_status_code()
+        if events == ["begin", "end"] and status >= 200:
+            is_closing = b"close" in headers.get(b"connection", b"").lower()
+            has_more = self._tls is not None and self._incoming.pending > 0
+            self.is_reusable = parser.get_http_version() == "1.1" and not is_closing and not has_more
+        elif "end" in events:
+            raise ConnectionError("the request has more than one answer")
+        elif not chunks or b"content-length" in headers or b"transfer-encoding" in headers:
+            raise ConnectionError("the connection was closed before the end of the answer")
+        return Reply(status, headers, b"".join(chunks))
+
+
+def _resolve(address: Address, deadline: Deadline) -> Steps[list[tuple[int, Any]]]:
+    with suppress(ValueError):
+        family = socket.AF_INET if ipaddress.ip_address(address.host).version == 4 else socket.AF_INET6
+        return [(family, (address.host, address.port))]
+    found = yield from deadline.timer.wait(Resolve(deadline.left() / 2, address.host, address.port))
+    if isinstance(found, OSError):
+        raise found
+    return [(family, target) for family, *_, target in found]

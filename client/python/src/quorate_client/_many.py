@@ -1,0 +1,263 @@
+"""Operations on many keys. Each key has the request of the single call, and batches carry these."""
+
+import json
+import math
+from base64 import b64encode
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Generic, TypeVar, Unpack
+
+from . import _keys
+from ._answers import error_of, result_of
+from ._arguments import Data, Omitted, Parameters, duration, invalid, to_bytes
+from ._call import Request, call, node_timeout
+from ._cluster import Cluster, Message, Node
+from ._errors import QuorateError, Unavailable, UnknownOutcome
+from ._http import Deadline, Reply
+from ._keys import ReadOptions, WriteOptions
+from ._results import Got, Json, Written, got_of, written_of
+from ._retry import Attempts, is_retried
+from ._steps import Steps, Timer
+
+T = TypeVar("T")
+
+# A node runs so many operations of a batch at once, and gives each the batch's whole timeout.
+_WAVE = 32
+_OPERATIONS_MAX = 4 * _WAVE
+# nginx takes 1 MiB by default. The rest is for the operation ids.
+_BYTES_MAX = 1_000_000
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A key in a call on many keys, with arguments of its own. They mean the same as in the single call."""
+
+    key: Data
+    value: Data | Omitted = ...
+    _: KW_ONLY
+    sort: Data | Omitted = ...
+    context: str | None | Omitted = ...
+    if_match: Got | Omitted = ...
+    if_absent: bool | Omitted = ...
+    if_version: int | Omitted = ...
+    ttl: float | None | Omitted = ...
+    content_type: str | None | Omitted = ...
+    again: str | None | Omitted = ...
+
+
+_GET = Parameters(_keys.get)
+_PUT = Parameters(_keys.put)
+_DELETE = Parameters(_keys.delete)
+
+
+def get_many(
+    cluster: Cluster, bucket: str, keys: Iterable[Data | Entry], **options: Unpack[ReadOptions]
+) -> Steps[list[Got | QuorateError]]:
+    """Reads any number of keys. Returns for each, in order, what `get` would return or raise.
+
+    A `timeout` of the call or the client bounds the whole call. Without one, it goes on while nodes answer.
+    """
+    timeout = options.pop("timeout", None)
+    requests = [_keys.read_request(bucket, it) for it in _arguments(keys, options, _GET)]
+    return (yield from _run(cluster, requests, got_of, cluster.timer(timeout)))
+
+
+def put_many(
+    cluster: Cluster,
+    bucket: str,
+    entries: Mapping[str, Data] | Mapping[bytes, Data] | Iterable[tuple[Data, Data] | Entry],
+    *,
+    ttl: float | None = None,
+    content_type: str | None = None,
+    **options: Unpack[WriteOptions],
+) -> Steps[list[Written | QuorateError]]:
+    """Writes any number of different keys. Returns for each, in order, what `put` would return or raise.
+
+    The writes are independent: some may fail while others succeed. `timeout` is as in `get_many`.
+    """
+    timeout = options.pop("timeout", None)
+    pairs = entries.items() if isinstance(entries, Mapping) else entries
+    puts = _arguments(pairs, {**options, "ttl": ttl, "content_type": content_type}, _PUT)
+    if any("value" not in it for it in puts):
+        raise invalid("each entry needs a key and a value")
+    _refuse_repeats(puts)
+    requests = [_keys.write_request("PUT", bucket, **it) for it in puts]
+    return (yield from _run(cluster, requests, written_of, cluster.timer(timeout)))
+
+
+def delete_many(
+    cluster: Cluster,
+    bucket: str,
+    keys: Iterable[Data | Entry],
+    *,
+    r: int | None = None,
+    **options: Unpack[WriteOptions],
+) -> Steps[list[Written | QuorateError]]:
+    """Deletes any number of different keys. Returns for each, in order, what `delete` would return or raise.
+
+    The deletes are independent: some may fail while others succeed. `timeout` is as in `get_many`.
+    """
+    timeout = options.pop("timeout", None)
+    deletes = _arguments(keys, options, _DELETE)
+    _refuse_repeats(deletes)
+    requests = dict(enumerate(_keys.write_request("DELETE", bucket, **it) for it in deletes))
+    reads = {at: _keys.read_before(it, r) for at, it in requests.items() if _keys.must_read(it)}
+    timer = cluster.timer(timeout)
+    results: dict[int, Written | QuorateError] = {}
+    for at, got in zip(reads, (yield from _run(cluster, reads.values(), got_of, timer)), strict=True):
+        try:
+            if isinstance(got, QuorateError):
+                raise got
+            _keys.limit_delete(requests[at], got)
+        except QuorateError as error:
+            results[at] = requests.pop(at).verdict(error)
+    results.update(
+        zip(requests, (yield from _run(cluster, requests.values(), written_of, timer)), strict=True)
+    )
+    return [results[at] for at in range(len(deletes))]
+
+
+def _arguments(entries: Iterable[Any], common: Mapping[str, object], single: Parameters) -> list[Json]:
+    """Returns the checked arguments of the single call for each entry."""
+    if isinstance(entries, Data | Mapping):
+        raise invalid(f"give a list of keys, not one {type(entries).__name__}")
+    calls = []
+    for entry in entries:
+        if not isinstance(entry, Entry):
+            entry = Entry(*entry) if isinstance(entry, tuple) and len(entry) == 2 else Entry(entry)
+        own = {name: value for name, value in vars(entry).items() if value is not ... or name == "key"}
+        single.check((), own)
+        calls.append({**common, **own})
+    return calls
+
+
+def _refuse_repeats(writes: list[Json]) -> None:
+    seen = set()
+    for write in writes:
+        name = to_bytes(write["key"]), to_bytes(write.get("sort", ""))
+        if name in seen:
+            raise invalid(
+                f"the key {write['key']!r} is given twice, and the writes of one call have no order"
+            )
+        seen.add(name)
+
+
+def _run(
+    cluster: Cluster, requests: Iterable[Request], parse: Callable[[Json], T], timer: Timer
+) -> Steps[list[T | QuorateError]]:
+    results: list[T | QuorateError] = []
+    for chunk in _chunks(requests):
+        answers = yield from _Batch(cluster, chunk, parse).run(timer)
+        results += answers
+        if not timer.is_strict and not all(isinstance(it, Unavailable | UnknownOutcome) for it in answers):
+            timer.reset(timer.timeout)
+    return results
+
+
+@dataclass
+class _Operation:
+    request: Request
+    fields: Json
+    size: int
+
+
+def _chunks(requests: Iterable[Request]) -> Iterator[list[_Operation]]:
+    chunk: list[_Operation] = []
+    size = 0
+    for operation in map(_operation_of, requests):
+        if chunk and (len(chunk) == _OPERATIONS_MAX or size + operation.size > _BYTES_MAX):
+            yield chunk
+            chunk = []
+            size = 0
+        chunk.append(operation)
+        size += operation.size
+    if chunk:
+        yield chunk
+
+
+def _operation_of(request: Request) -> _Operation:
+    headers = request.headers
+    given = request.query | {
+        "op": request.method.lower(),
+        "bucket": request.path.removeprefix("/kv/"),
+        "value": request.body if request.method == "PUT" else None,
+        "content_type": headers.get("Content-Type"),
+        "context": headers.get("X-Quorate-Context"),
+        "if_match": headers.get("If-Match", "").strip('"') or None,
+        "if_absent": "If-None-Match" in headers or None,
+    }
+    fields: Json = {name: value for name, value in given.items() if value is not None and value is not ...}
+    for name in fields.keys() & {"key", "sort", "value"}:
+        fields[f"{name}_base64"] = b64encode(to_bytes(fields.pop(name))).decode()
+    return _Operation(request, fields, len(json.dumps(fields)))
+
+
+class _Batch(Generic[T]):
+    """Each attempt sends only the operations that have no final result yet, under their first ids."""
+
+    def __init__(self, cluster: Cluster, operations: list[_Operation], parse: Callable[[Json], T]) -> None:
+        self._cluster = cluster
+        self._parse = parse
+        self._pending = dict(enumerate(operations))
+        self._failures: dict[int, QuorateError] = {}
+        self._results: dict[int, T | QuorateError] = {}
+
+    def run(self, timer: Timer) -> Steps[list[T | QuorateError]]:
+        first = self._pending[0]
+        if first.size > _BYTES_MAX:
+            # Without base64, the value may still fit.
+            try:
+                return [(yield from call(self._cluster, first.request, lambda it, _: self._parse(it), timer))]
+            except QuorateError as error:
+                return [error]
+        try:
+            while self._pending:
+                attempts = Attempts(self._cluster, timer, "plain", needs_time=first.request.has_op_id)
+                yield from attempts.run(self._attempt)
+        except QuorateError as error:
+            for at, operation in self._pending.items():
+                self._results[at] = operation.request.verdict(self._failures.get(at, error))
+        return [self._results[at] for at in sorted(self._results)]
+
+    def _attempt(self, node: Node, deadline: Deadline) -> Steps[None]:
+        self._failures = {}
+        try:
+            reply = yield from self._cluster.exchange(node, self._encode(deadline.left()), deadline)
+            answers = result_of(node.address, reply, self._decode)
+        except QuorateError as error:
+            for operation in self._pending.values():
+                operation.request.failed(self._cluster, error)
+            raise
+        for at, result, was_resent in answers:
+            request = self._pending[at].request
+            if isinstance(result, QuorateError):
+                request.failed(self._cluster, result)
+                if is_retried(result):
+                    self._failures[at] = result
+                    continue
+                result = request.verdict(result)
+            else:
+                request.succeeded(self._cluster, was_resent=was_resent)
+            self._results[at] = result
+            del self._pending[at]
+        for failure in self._failures.values():
+            # A full answer is no failure of the node, as long as each batch gets further.
+            if failure.limit != "batch_answer_bytes" or len(self._pending) == len(answers):
+                raise failure
+
+    def _encode(self, seconds: float) -> Message:
+        operations = []
+        for operation in self._pending.values():
+            request = operation.request
+            request.begin(self._cluster)
+            identity = {"op_id": request.op_id, "retry": request.is_unknown} if request.op_id else {}
+            operations.append(operation.fields | identity)
+        timeout = duration(node_timeout(seconds) / math.ceil(len(operations) / _WAVE))
+        body = json.dumps({"operations": operations, "timeout": timeout}).encode()
+        return Message("POST", "/kv/_batch", {"Content-Type": "application/json"}, body)
+
+    def _decode(self, body: Json, _: Reply) -> list[tuple[int, T | QuorateError, bool]]:
+        return [
+            (at, error_of(it["error"]) if "error" in it else self._parse(it), it.get("resent", False))
+            for at, it in zip(self._pending, body["results"], strict=True)
+        ]
