@@ -5,10 +5,7 @@
 //! pass, the number of connections and handshakes and their duration are bounded. The node decides what
 //! a client may do, from the [`Principal`] made here.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
-};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quinn::{Connection, Endpoint, Incoming, ServerConfig, VarInt};
@@ -23,6 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    access::{Credential, Port, Registration, User},
     budget::MemoryBudget,
     codec::ANSWER_PARTS,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, code},
@@ -68,8 +66,6 @@ pub(super) struct QuicAcceptor {
     pub(super) me: NodeId,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
-    pub(super) connections: Arc<AtomicUsize>,
-    pub(super) handshakes: Arc<AtomicUsize>,
 }
 
 /// Why a connection was refused.
@@ -87,22 +83,6 @@ enum AcceptError {
     Silent,
 }
 
-/// Increments a counter, and decrements it when dropped.
-struct Counted(Arc<AtomicUsize>);
-
-impl Counted {
-    fn new(count: &Arc<AtomicUsize>) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(count.clone())
-    }
-}
-
-impl Drop for Counted {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
-    }
-}
-
 impl QuicAcceptor {
     /// Accepts connections until the node stops.
     pub(super) async fn run(self, endpoint: Endpoint) {
@@ -116,14 +96,14 @@ impl QuicAcceptor {
             let Some(incoming) = incoming else {
                 return;
             };
-            if self.host.buffers.budget.quic_connections()
-                <= self.connections.load(Ordering::Relaxed)
-            {
+            let connections = &self.host.connections;
+            let registration = connections.admit(Port::Quic, incoming.remote_address());
+            if registration.is_excess {
                 self.host.metrics.refused(Limit::Connections);
                 incoming.refuse();
                 continue;
             }
-            let many = HANDSHAKES_BEFORE_RETRY <= self.handshakes.load(Ordering::Relaxed);
+            let many = HANDSHAKES_BEFORE_RETRY < connections.unauthenticated(Port::Quic);
             if many && incoming.may_retry() {
                 // Ignore the result: `retry` cannot fail after `may_retry` returned true.
                 let _ = incoming.retry();
@@ -131,25 +111,33 @@ impl QuicAcceptor {
             }
             let acceptor = self.clone();
             self.tasks
-                .spawn(async move { Box::pin(acceptor.handle(incoming)).await });
+                .spawn(async move { Box::pin(acceptor.handle(incoming, &registration)).await });
         }
     }
 
-    async fn handle(self, incoming: Incoming) {
+    async fn handle(self, incoming: Incoming, registration: &Registration) {
         let address = incoming.remote_address();
-        let counted = Counted::new(&self.connections);
-        let handshake = Counted::new(&self.handshakes);
         let connected = timeout(HANDSHAKE_TIMEOUT, self.handshake(incoming)).await;
-        drop(handshake);
         let outcome = match connected {
-            Ok(Ok((connection, identity, alpn))) => match alpn {
-                Alpn::Peer => self.peer(&connection, &identity).await,
-                Alpn::Client => self.client(&connection, &identity).await,
-            },
+            Ok(Ok((connection, identity, alpn))) => {
+                let served = async {
+                    match alpn {
+                        Alpn::Peer => self.peer(&connection, &identity, registration).await,
+                        Alpn::Client => self.client(&connection, &identity, registration).await,
+                    }
+                };
+                let outcome = registration
+                    .closing
+                    .run_until_cancelled(Box::pin(served))
+                    .await;
+                outcome.unwrap_or_else(|| {
+                    connection.close(code(close::ROLE), b"the node has closed this connection");
+                    Ok(())
+                })
+            }
             Ok(Err(refusal)) => Err(refusal),
             Err(_) => Err(AcceptError::Silent),
         };
-        drop(counted);
         match outcome {
             Ok(()) => {}
             // Not a problem: clients dial several addresses at once, and drop all but the first that answers.
@@ -195,7 +183,12 @@ impl QuicAcceptor {
         greeted
     }
 
-    async fn peer(&self, connection: &Connection, identity: &Identity) -> Result<(), AcceptError> {
+    async fn peer(
+        &self,
+        connection: &Connection,
+        identity: &Identity,
+        registration: &Registration,
+    ) -> Result<(), AcceptError> {
         let id = NodeId::of_name(&identity.name);
         let (hello, (send, control)) = self.hello(connection).await?;
         if hello.joins {
@@ -213,10 +206,12 @@ impl QuicAcceptor {
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
         link.note_back();
-        let _caller = Counted::new(&self.host.callers);
-        let peers = self.host.callers.load(Ordering::Relaxed);
+        registration.authenticate(User {
+            name: identity.name.clone(),
+            credential: Credential::MemberCertificate,
+        });
+        let peers = self.host.connections.members();
         set_window(connection, self.host.buffers.budget.peer_window(peers));
-        self.host.metrics.connected("peer", 1);
         self.spawn_peer_lane(connection, id, control);
         loop {
             // All three branches are cancel-safe.
@@ -232,7 +227,6 @@ impl QuicAcceptor {
                 },
             }
         }
-        self.host.metrics.connected("peer", -1);
         Ok(())
     }
 
@@ -266,6 +260,7 @@ impl QuicAcceptor {
         &self,
         connection: &Connection,
         identity: &Identity,
+        registration: &Registration,
     ) -> Result<(), AcceptError> {
         let principal = Arc::new(Principal {
             name: identity.name.clone(),
@@ -276,10 +271,13 @@ impl QuicAcceptor {
                 CertificateRole::Admin | CertificateRole::Node => Role::Admin,
             },
         });
+        registration.authenticate(User {
+            name: identity.name.clone(),
+            credential: Credential::ClientCertificate,
+        });
         let (_, (send, frames)) = self.hello(connection).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
-        self.host.metrics.connected("client", 1);
         let pool = self.host.buffers.answers.part(ANSWER_PARTS);
         let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
         let spawn = |send, frames| {
@@ -290,7 +288,6 @@ impl QuicAcceptor {
         while let Ok((send, recv)) = connection.accept_bi().await {
             spawn(send, Frames::new(recv));
         }
-        self.host.metrics.connected("client", -1);
         Ok(())
     }
 
@@ -324,9 +321,9 @@ impl QuicAcceptor {
             answers: lane.clone(),
             arriving: arriving.clone(),
         };
-        let (budget, connections) = (self.host.buffers.budget, self.connections.clone());
+        let budget = self.host.buffers.budget;
         self.tasks.spawn(async move {
-            let window = || budget.client_window(connections.load(Ordering::Relaxed));
+            let window = || budget.client_window(intake.host.connections.served(Port::Quic));
             let ended = intake.run(requests, window).await;
             close_if_garbage(&intake.connection, ended.err());
         });

@@ -24,6 +24,7 @@ use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persi
 
 use self::{beginning::read, record::MembershipFile};
 use super::{
+    access::ConnectionLimits,
     budget::{MemoryBudget, available_memory},
     clock::Clock,
     cut::Cut,
@@ -52,6 +53,7 @@ pub(super) struct Booted {
     pub(super) me: NodeId,
     pub(super) site: String,
     pub(super) keys: EndpointKeys,
+    pub(super) connection_limits: ConnectionLimits,
     pub(super) tokens: TokenKey,
     pub(super) record: MembershipFile,
 }
@@ -61,6 +63,8 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     config.validate()?;
     let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
         .map_err(|problem| ServeError::config(&problem))?;
+    let files = usize::try_from(process::raise_open_files()?).unwrap_or(usize::MAX);
+    let connection_limits = ConnectionLimits::new(budget, files);
     let credentials = credentials(config)?;
     let cluster = credentials.identity().cluster;
     let ClusterKey { secret, tokens } = cluster_key(&config.tls.cluster_key)?;
@@ -74,7 +78,10 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         through: through(config),
         cut: Cut::of(config),
     };
-    let (mut engine, opened) = FjallEngine::open(&config.data_dir, store_options(config, budget)?)?;
+    let (mut engine, opened) = FjallEngine::open(
+        &config.data_dir,
+        store_options(config, budget, connection_limits.store_files),
+    )?;
     report(&config.data_dir, &opened);
     let mut record = MembershipFile::read(config, cluster);
     let site = beginning::bind_site(config, &engine, &me.site)?;
@@ -116,6 +123,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     node.handle_known(&known_members(config, &engine, &me)?);
     let keys = endpoint_keys(&config.data_dir.join("net.keys"))?;
     Ok(Booted {
+        connection_limits,
         node,
         engine,
         budget,
@@ -141,16 +149,12 @@ fn limits(config: &NodeConfig, budget: MemoryBudget) -> Limits {
     }
 }
 
-fn store_options(config: &NodeConfig, budget: MemoryBudget) -> Result<FjallOptions, ServeError> {
-    let defaults = budget.store_options();
-    // The store's cache of open tables gets half of the file descriptors. Connections and compactions
-    // need the rest.
-    let files = usize::try_from(process::raise_open_files()? / 2).unwrap_or(usize::MAX);
-    Ok(FjallOptions {
-        open_files_max: defaults.open_files_max.min(files),
+fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usize) -> FjallOptions {
+    FjallOptions {
+        open_files_max,
         disk_low_bytes: config.disk_free_min.0,
-        ..defaults
-    })
+        ..budget.store_options()
+    }
 }
 
 /// The addresses of members that can tell this node about the cluster.

@@ -15,8 +15,8 @@ const MIB: usize = 1 << 20;
 
 /// The smallest budget. With values of the largest size, queues and compactions alone take over 300 MiB.
 const TOTAL_MIN: usize = 512 * MIB;
-/// The memory that does not depend on the budget: the program, its threads, the Merkle trees, HTTP
-/// connections, and the blocks that compactions and scans read.
+/// The memory that does not depend on the budget: the program, its threads, the Merkle trees,
+/// and the blocks that compactions and scans read.
 const FIXED_BYTES: usize = 96 * MIB;
 /// The memtables in memory: one is filled, one is written to disk, and compactions keep older ones.
 const MEMTABLES: usize = 4;
@@ -86,6 +86,12 @@ impl MemoryBudget {
         self.share(256 * KIB, 8_192)
     }
 
+    /// At this limit, connections may outgrow the reserve. So [`resident`](crate::resident) stops them earlier
+    /// if the rest of the budget is in use.
+    pub(crate) fn http_connections(self) -> usize {
+        self.share(48 * KIB, 65_536)
+    }
+
     pub(crate) fn redis_connections(self) -> usize {
         self.share(128 * KIB, 10_000)
     }
@@ -153,6 +159,9 @@ impl MemoryBudget {
             store_bytes_max: self.store_queue_bytes(),
             // A hit in this cache needs no other thread, so it gets more than the block cache.
             recent_bytes_max: self.cache_bytes() / 4 * 3,
+            waiters_max: self.share(32 * KIB, 131_072),
+            // A replica has listeners for the waiters of all nodes.
+            listeners_max: self.share(4 * KIB, 1 << 20),
             hints_max: self.total / (4 * KIB),
             ..usual
         }

@@ -48,12 +48,13 @@ impl Buffers {
     }
 
     /// Replaces the answer to a get or query by a refusal if the node has no room for it, or if it would
-    /// exceed the `room` of its connection.
-    pub(super) fn check(&self, response: &mut Response, room: usize, metrics: &Metrics) {
+    /// exceed the `room` of its connection. Then calls `count`.
+    pub(super) fn check(&self, response: &mut Response, room: usize, count: impl FnOnce(Limit)) {
         if let bytes @ TINY_BYTES.. = read_bytes(response)
             && (room < bytes || self.answers.is_exhausted())
         {
-            *response = Response::Error(no_memory(Limit::AnswerBytes, metrics));
+            count(Limit::AnswerBytes);
+            *response = Response::Error(overloaded(Limit::AnswerBytes));
         }
     }
 
@@ -77,7 +78,7 @@ impl Buffers {
             return Ok(Response::Error(no_memory(Limit::AnswerBytes, metrics)));
         };
         let mut response = ask().await?;
-        self.check(&mut response, usize::MAX, metrics);
+        self.check(&mut response, usize::MAX, |limit| metrics.refused(limit));
         if let Response::Got(got) = &mut response {
             for sibling in &mut got.siblings {
                 sibling.value = sibling.value.take().map(|value| self.hold(value));
@@ -98,6 +99,11 @@ pub(super) async fn reserve_in_time(pool: &Arc<BytePool>, bytes: usize) -> Optio
 /// Counts a request that is refused for lack of memory, and returns its error.
 pub(super) fn no_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
     metrics.refused(limit);
+    overloaded(limit)
+}
+
+/// Returns the error for a request that a limit has refused.
+pub(super) fn overloaded(limit: Limit) -> ErrorBody {
     let message = format!("limit {limit} is reached on this node; nothing was applied");
     ErrorBody::overloaded(limit, message)
 }

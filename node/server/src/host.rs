@@ -20,7 +20,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
     time::Duration,
@@ -48,6 +48,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    access::Connections,
     buffers::Buffers,
     clients::Clients,
     clock::Clock,
@@ -79,8 +80,7 @@ pub(super) struct Host {
     pub(super) buffers: Buffers,
     pub(super) recent_events: RecentEvents,
     pub(super) clients: Clients,
-    /// The number of connections from other nodes to this one.
-    pub(super) callers: Arc<AtomicUsize>,
+    pub(super) connections: Arc<Connections>,
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
@@ -213,6 +213,7 @@ pub(super) struct HostParts {
     pub(super) clock: Clock,
     pub(super) metrics: Metrics,
     pub(super) buffers: Buffers,
+    pub(super) connections: Arc<Connections>,
     pub(super) cluster: u128,
     pub(super) name: String,
     pub(super) site: String,
@@ -292,7 +293,7 @@ impl Host {
             buffers: parts.buffers,
             recent_events: RecentEvents::default(),
             clients: Clients::default(),
-            callers: Arc::default(),
+            connections: parts.connections,
             cluster: parts.cluster,
             name: parts.name,
             site: parts.site,
@@ -354,8 +355,9 @@ impl Host {
         match request.asker {
             Recipient::Nobody => self.metrics.cancelled(op, took),
             Recipient::Lane { batch, frame } => {
-                self.buffers
-                    .check(&mut response, batch.room(), &self.metrics);
+                self.buffers.check(&mut response, batch.room(), |limit| {
+                    self.metrics.limit_reached(limit)
+                });
                 self.metrics.served(op, &response, took);
                 answer(&batch.lane, frame, &response);
             }
@@ -615,7 +617,7 @@ impl Host {
 
     /// Whether any other node has a connection to this one.
     pub(super) fn is_reached(&self) -> bool {
-        self.callers.load(Ordering::Relaxed) != 0
+        self.connections.members() != 0
     }
 
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.

@@ -20,6 +20,7 @@
 )]
 
 mod accept;
+mod access;
 mod address;
 mod boot;
 mod budget;
@@ -59,10 +60,7 @@ pub mod view;
 
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicUsize},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -81,6 +79,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
     accept::QuicAcceptor,
+    access::{Connections, Port},
     boot::{Booted, record::MembershipFile},
     buffers::Buffers,
     clock::Clock,
@@ -90,6 +89,7 @@ use self::{
     http::Web,
     join::Joiner,
     link::Link,
+    listener::BACKLOG,
     metrics::Metrics,
     readers::{ReadResult, Readers},
     redis::Front,
@@ -218,6 +218,7 @@ impl Sockets {
         let listen = |address: &String, key| {
             let listener = parse(address).and_then(|address| {
                 let listener = TcpListener::bind(address)?;
+                socket2::SockRef::from(&listener).listen(BACKLOG.into())?;
                 listener.set_nonblocking(true)?;
                 Ok(listener)
             });
@@ -252,6 +253,23 @@ struct Server {
     reads: mpsc::Receiver<ReadResult>,
 }
 
+/// The tasks of the HTTP port. They end before the others, because they owe their clients answers.
+#[derive(Default)]
+struct HttpTasks {
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl HttpTasks {
+    /// Makes every connection answer what it has accepted, and waits until all have closed.
+    async fn stop(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        // Only a client that does not read its answer takes longer.
+        let _ = timeout(STOP_TIMEOUT / 2, self.tasks.wait()).await;
+    }
+}
+
 async fn live(
     config: &NodeConfig,
     booted: Booted,
@@ -267,7 +285,8 @@ async fn live(
     if process == ProcessUse::Own {
         let buffers = &host.buffers;
         let pools = [&buffers.requests, &buffers.answers, &buffers.reads].map(Arc::clone);
-        resident::watch(buffers.budget.total(), pools).map_err(ServeError::Start)?;
+        resident::watch(buffers.budget.total(), pools, host.connections.clone())
+            .map_err(ServeError::Start)?;
         tasks.spawn(signals(stop.clone()));
         if let Some(file) = config.file.clone() {
             let reload = Reload {
@@ -281,16 +300,19 @@ async fn live(
             tasks.spawn(reload.run(ended.clone()));
         }
     }
-    let (completing, thread) = server.spawn(&tasks, &ended);
+    let http_tasks = HttpTasks::default();
+    let (completing, thread) = server.spawn(&tasks, &http_tasks, &ended);
     tracing::info!(
         name = config.name,
         memory = text::size(host.buffers.budget.total() as u64),
         listen = config.listen,
         http = config.http,
+        http_connections = host.connections.limits.of(Port::Http),
         threads = config.threads(),
         "serving"
     );
     let reason = until_stopped(&host, stop).await;
+    stop.now.run_until_cancelled(http_tasks.stop()).await;
     endpoint.close(code(close::SHUTDOWN), b"the node stops");
     let _ = timeout(GOODBYE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
@@ -409,6 +431,7 @@ fn assemble(
         clock,
         metrics,
         buffers,
+        connections: Connections::new(booted.connection_limits),
         cluster,
         name: config.name.clone(),
         site: booted.site,
@@ -442,7 +465,12 @@ fn assemble(
 impl Server {
     /// Starts every task. Returns the handles of the two that must end last: the store's thread, and
     /// the task that passes its results to the node.
-    fn spawn(self, tasks: &TaskTracker, ended: &CancellationToken) -> (JoinHandle<()>, StoreJoin) {
+    fn spawn(
+        self,
+        tasks: &TaskTracker,
+        http_tasks: &HttpTasks,
+        ended: &CancellationToken,
+    ) -> (JoinHandle<()>, StoreJoin) {
         let host = self.host;
         let running = run_links(
             self.links,
@@ -459,8 +487,6 @@ impl Server {
             me: self.me,
             tasks: tasks.clone(),
             stop: ended.clone(),
-            connections: Arc::new(AtomicUsize::new(0)),
-            handshakes: Arc::new(AtomicUsize::new(0)),
         };
         tasks.spawn(acceptor.run(self.endpoint));
         let tokens = self.tokens;
@@ -473,10 +499,12 @@ impl Server {
             host.clone(),
             tokens,
             self.http_settings,
-            tasks.clone(),
-            ended.clone(),
+            http_tasks.tasks.clone(),
+            http_tasks.stop.clone(),
         );
-        tasks.spawn(http::serve(web, self.http, self.public_tls.subscribe()));
+        http_tasks
+            .tasks
+            .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
         tasks.spawn(surroundings_ticker(
             host.clone(),
             self.record,

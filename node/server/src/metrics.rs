@@ -46,6 +46,7 @@ use self::{
     reads::Reads,
 };
 pub(super) use self::{cluster::ClusterState, op::Op};
+use crate::access::{Connections, Port};
 
 /// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its
 /// client.
@@ -142,6 +143,7 @@ pub(super) struct Metrics {
     agreement: Family<Label, Counter>,
     http: Family<Label, Counter>,
     connections: Family<Label, Gauge>,
+    connections_max: Family<Label, Gauge>,
     in_flight: Gauge,
     epoch: Gauge,
     members: Family<Label, Gauge>,
@@ -278,8 +280,13 @@ impl Metrics {
             ),
             connections: family(
                 &mut registry,
-                "quic_connections",
+                "connections",
                 "Open connections to this node",
+            ),
+            connections_max: family(
+                &mut registry,
+                "connections_max",
+                "The limit of open connections",
             ),
             epoch: single(&mut registry, "ring_version", "Epoch of the current ring"),
             in_flight: single(
@@ -335,7 +342,14 @@ impl Metrics {
         self.repairs[usize::from(blocking)].inc();
     }
 
+    /// Counts a request that the server has refused by itself, also among the errors of the dashboard.
     pub(super) fn refused(&self, limit: Limit) {
+        self.limit_reached(limit);
+        self.load.count_error(ErrorCode::Overloaded);
+    }
+
+    /// Counts only the limit. If a client gets an error for it, [`served`](Self::served) counts that.
+    pub(super) fn limit_reached(&self, limit: Limit) {
         self.refusals
             .get_or_create(&[("limit", limit.as_str())])
             .inc();
@@ -359,8 +373,21 @@ impl Metrics {
         self.http.get_or_create(&[("class", class)]).inc();
     }
 
-    pub(super) fn connected(&self, role: &'static str, by: i64) {
-        self.connections.get_or_create(&[("role", role)]).inc_by(by);
+    pub(super) fn show_connections(&self, connections: &Connections) {
+        let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        for (port, name) in [
+            (Port::Http, "http"),
+            (Port::Redis, "redis"),
+            (Port::Quic, "quic"),
+        ] {
+            let label = [("port", name)];
+            self.connections
+                .get_or_create(&label)
+                .set(gauge(connections.served(port)));
+            self.connections_max
+                .get_or_create(&label)
+                .set(gauge(connections.limits.of(port)));
+        }
     }
 
     /// Returns all metrics in the text format of Prometheus.

@@ -40,7 +40,7 @@ pub(super) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::warn!(bucket, key, count, "many siblings");
         }
         Event::Refused { limit } => {
-            metrics.refused(*limit);
+            metrics.limit_reached(*limit);
             tracing::debug!(%limit, "refused");
         }
         Event::ClocksCorrected { ahead_ms } => {

@@ -12,7 +12,7 @@ use std::{
 
 use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_purge_delay};
 
-use super::{pool::BytePool, process::resident};
+use super::{access::Connections, pool::BytePool, process::resident};
 
 /// The fastest growth of the process that the pauses between two checks allow for, in bytes a millisecond.
 const GROWTH: usize = 2 << 20;
@@ -29,8 +29,13 @@ const HUGE_PAGES_ROOM: usize = 256 << 20;
 /// Starts a thread that runs until the process ends.
 ///
 /// When the process is large, the allocator returns freed memory to the system at once, which costs page
-/// faults. If it still grows, the `pools` admit only one large request or read at a time.
-pub(super) fn watch(budget: usize, pools: [Arc<BytePool>; 3]) -> io::Result<()> {
+/// faults. If it still grows, the `pools` admit only one large request or read at a time. At last, the
+/// number of HTTP `connections` stops growing.
+pub(super) fn watch(
+    budget: usize,
+    pools: [Arc<BytePool>; 3],
+    connections: Arc<Connections>,
+) -> io::Result<()> {
     let large = budget - (budget / 3).min(1 << 30);
     let critical = budget - (budget / 4).min(512 << 20);
     // The delay in milliseconds, and the smallest piece in KiB. Usually only whole huge pages are returned.
@@ -71,6 +76,7 @@ pub(super) fn watch(budget: usize, pools: [Arc<BytePool>; 3]) -> io::Result<()> 
             } else {
                 blocked = None;
             }
+            connections.set_short_of_memory(bytes > critical.midpoint(budget));
             let pause = Duration::from_millis((large.saturating_sub(bytes) / GROWTH) as u64);
             thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
         }

@@ -75,6 +75,7 @@ impl Host {
             }
         };
         self.show_cluster();
+        self.metrics.show_connections(&self.connections);
         process::text() + &self.metrics.encode(&snapshot)
     }
 }

@@ -9,9 +9,24 @@ use axum::{
 use quorate_core::message::Principal;
 
 use super::{headers::SITE, refusal::HttpError, web::Web};
+use crate::access::{Registration, User};
 use crate::address::host_of;
 
 impl Web {
+    /// Enters the first valid token of a connection in the register. Each request is still checked by itself:
+    /// a proxy sends those of many users over one connection.
+    pub(super) fn register_user(&self, registration: &Registration, headers: &HeaderMap) {
+        if !registration.is_authenticated()
+            && let Some(Ok(given)) = headers
+                .get(header::AUTHORIZATION)
+                .map(|given| given.to_str())
+            && let Some((_, token)) = given.split_once(' ')
+            && let Ok(principal) = self.principal(headers)
+        {
+            registration.authenticate(User::of_token(&principal, token));
+        }
+    }
+
     /// Refuses a request that is meant for another site, where the client would not see its own writes.
     pub(super) fn check_site(&self, headers: &HeaderMap) -> Result<(), HttpError> {
         let own = self.host.site.as_str();

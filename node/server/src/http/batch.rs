@@ -172,7 +172,7 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
     let batch: BatchBody = serde_json::from_slice(&body)
         .map_err(|error| HttpError::bad(format!("that is no batch: {error}")))?;
     if batch.operations.len() > OPERATIONS_MAX {
-        web.host.metrics.refused(Limit::BatchOperations);
+        web.host.metrics.limit_reached(Limit::BatchOperations);
         return Err(HttpError::bad(format!(
             "a batch has at most {OPERATIONS_MAX} operations (limit batch_operations), not {}",
             batch.operations.len()
@@ -218,9 +218,9 @@ impl Results {
     fn push(&mut self, web: &Web, begun: Begun, answer: Answer) {
         let (mut answer, op_id) =
             answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
-        web.host
-            .buffers
-            .check(&mut answer, usize::MAX, &web.host.metrics);
+        web.host.buffers.check(&mut answer, usize::MAX, |limit| {
+            web.host.metrics.refused(limit)
+        });
         let (bucket, key) = (&begun.bucket, &begun.key);
         let (status, mut json) = match answer {
             quorate_wire::Response::Got(reply) => {
@@ -321,10 +321,11 @@ fn begin(
         if let quorate_wire::Request::Delete(delete) = &mut request {
             complete_delete(web, principal, delete, has_context).await?;
         }
+        let _permit = web.admit(&mut request).await?;
         let pending = web.host.ask(request, principal);
         let op_id = pending.op_id();
         // A request remains without an answer only if the node stops.
-        let response = pending.await.unwrap_or_else(|_| {
+        let response = web.outcome(pending).await.unwrap_or_else(|| {
             let message = "the node stopped before it knew the outcome";
             quorate_wire::Response::Error(ErrorBody::new(ErrorCode::UnknownOutcome, message))
         });

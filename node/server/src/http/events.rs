@@ -3,10 +3,10 @@
 //! Each reader fetches new entries at most five times per second. Events that repeat faster arrive as
 //! one entry with a count. A reader that stops reading is disconnected.
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, time::Duration};
 
 use axum::{
-    Extension, Json,
+    Json,
     body::Body,
     extract::State,
     http::{HeaderMap, header},
@@ -19,7 +19,6 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    connections::Activity,
     refusal::HttpError,
     web::{Web, WebState},
 };
@@ -56,7 +55,6 @@ pub(super) async fn recent(
 /// `/events`: the latest events, followed by new ones as they happen.
 pub(super) async fn stream(
     State(web): WebState,
-    Extension(activity): Extension<Arc<Activity>>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
     permit(&web, &headers).await?;
@@ -69,12 +67,10 @@ pub(super) async fn stream(
     let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
     let (sender, body) = Channel::<Bytes, Infallible>::new(QUEUE);
     let (host, stop) = (web.host.clone(), web.stop.clone());
-    // Mark the connection as busy for the whole stream, so that it is not evicted as idle between events.
-    let busy = activity.begin();
     web.tasks.spawn(async move {
         let told = Box::pin(tell(sender, &host.recent_events, after.unwrap_or(0)));
         let _ = stop.run_until_cancelled(told).await;
-        drop((place, busy));
+        drop(place);
     });
     let kind = [(header::CONTENT_TYPE, "text/event-stream")];
     Ok((kind, Body::new(body)).into_response())

@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
-    connections::Activity,
     data::{PAGE_LIMIT, cursor_of},
     events::send,
     headers::{EVENT_STREAM, set},
@@ -28,7 +27,10 @@ use super::{
     unused,
     web::{Web, WebState},
 };
-use crate::view::{self, data::ItemView};
+use crate::{
+    access::Registration,
+    view::{self, data::ItemView},
+};
 
 /// Tells an `EventSource` to reconnect one second after its stream has ended.
 const RETRY: &str = "retry: 1000\n\n";
@@ -73,7 +75,7 @@ pub(super) struct FeedView<'a> {
 
 pub(super) async fn follow(
     State(web): WebState,
-    Extension(activity): Extension<Arc<Activity>>,
+    Extension(registration): Extension<Arc<Registration>>,
     request: Request,
 ) -> Result<Response, HttpError> {
     let (given, mut headers): (FeedParameters, _) =
@@ -89,6 +91,7 @@ pub(super) async fn follow(
             .map(|token| (header::AUTHORIZATION, token)),
     );
     web.principal(&headers)?;
+    web.register_user(&registration, &headers);
     unused::refuse(
         "a page of a feed",
         &[("token", !is_stream && given.token.is_some())],
@@ -147,11 +150,10 @@ pub(super) async fn follow(
     };
     request.wait_ms = WAIT_MS_MAX;
     let (sender, body) = Channel::<Bytes, Infallible>::new(1);
-    let busy = activity.begin();
     web.clone().tasks.spawn(async move {
         let told = Box::pin(tell(&web, &headers, sender, request, first));
         let _ = web.stop.run_until_cancelled(told).await;
-        drop((place, busy));
+        drop(place);
     });
     // Only a new connection lets a load balancer choose another node when the stream has ended.
     let headers = [

@@ -13,8 +13,8 @@ mod accept;
 mod access;
 mod batch;
 mod buckets;
+mod closing;
 mod cluster;
-mod connections;
 mod cors;
 mod data;
 mod events;
@@ -31,6 +31,7 @@ mod size;
 mod stall;
 mod target;
 mod unused;
+mod waiting;
 mod web;
 mod write;
 
@@ -45,14 +46,17 @@ use axum::{
     routing::{get, post, put},
 };
 use quorate_core::message::ClientProtocol;
-use quorate_wire::Limit;
+use quorate_wire::{ErrorCode, Limit};
 use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::web::{HttpSettings, Web};
 use self::{
-    connections::Activity, refusal::HttpError, server::Transport, target::KeyPath, web::WebState,
+    refusal::{HttpError, Uncounted},
+    server::Transport,
+    target::KeyPath,
+    web::WebState,
 };
-use crate::files::PublicTls;
+use crate::{access::Registration, files::PublicTls};
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 /// The content security policy: only files from this node are used, no text becomes markup, and no
@@ -200,12 +204,12 @@ fn not_allowed(allowed: &str) -> HttpError {
 /// Checks every request except those for health and metrics.
 async fn guard(
     State(web): WebState,
-    Extension(activity): Extension<Arc<Activity>>,
+    Extension(registration): Extension<Arc<Registration>>,
     Extension(transport): Extension<Transport>,
     request: Request,
     next: Next,
 ) -> Response {
-    if activity.reserved {
+    if registration.is_excess {
         web.host.metrics.refused(Limit::HttpConnections);
         return HttpError::overloaded(Limit::HttpConnections).into_response();
     }
@@ -217,6 +221,7 @@ async fn guard(
     if let Err(refusal) = web.check_site(request.headers()) {
         return refusal.into_response();
     }
+    web.register_user(&registration, request.headers());
     next.run(request).await
 }
 
@@ -232,6 +237,12 @@ async fn finish(State(web): WebState, request: Request, next: Next) -> Response 
         None => next.run(request).await,
     };
     web.host.metrics.http_response(response.status().as_u16());
+    if response.extensions().get::<Uncounted>().is_some() {
+        web.host
+            .metrics
+            .load
+            .count_error(ErrorCode::InvalidArgument);
+    }
     // After the count, so that the metrics show a refused stream as refused.
     if is_feed_stream && response.status().is_server_error() {
         response = feed::ask_to_reconnect(response).await;

@@ -11,7 +11,11 @@ use axum::{
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use serde_json::{Value, json};
 
-use crate::view::error::error_json;
+use crate::{buffers::overloaded, view::error::error_json};
+
+/// Marks the answer to a bad request that has not reached the node, and so is not in its load yet.
+#[derive(Clone, Copy)]
+pub(super) struct Uncounted;
 
 /// An error as an HTTP answer.
 #[derive(Debug)]
@@ -19,6 +23,9 @@ pub(super) struct HttpError {
     status: StatusCode,
     json: Value,
     headers: Vec<(HeaderName, HeaderValue)>,
+    /// The limit that has refused the request.
+    pub(super) limit: Option<Limit>,
+    is_from_node: bool,
 }
 
 impl HttpError {
@@ -26,6 +33,8 @@ impl HttpError {
         Self {
             status,
             json: json!({ "error": { "code": code, "message": message } }),
+            limit: None,
+            is_from_node: false,
             headers: Vec::new(),
         }
     }
@@ -37,8 +46,15 @@ impl HttpError {
 
     /// Returns the error for a request that exceeds `limit` of the HTTP interface.
     pub(super) fn overloaded(limit: Limit) -> Self {
-        let message = format!("limit {limit} is reached on this node; nothing was applied");
-        Self::from(ErrorBody::overloaded(limit, message))
+        Self::from(overloaded(limit))
+    }
+
+    /// Returns an error with which the node has answered.
+    pub(super) fn of_node(error: ErrorBody) -> Self {
+        Self {
+            is_from_node: true,
+            ..Self::from(error)
+        }
     }
 
     /// Returns the error for a request that the node did not answer before it stopped.
@@ -127,6 +143,8 @@ impl From<ErrorBody> for HttpError {
         let refusal = Self {
             status,
             json: error_json(&error),
+            limit: error.limit,
+            is_from_node: false,
             headers: Vec::new(),
         };
         if status == StatusCode::SERVICE_UNAVAILABLE {
@@ -141,6 +159,13 @@ impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let mut response = (self.status, axum::Json(self.json)).into_response();
         response.headers_mut().extend(self.headers);
+        // Browsers ask for pages that do not exist, such as icons.
+        if !self.is_from_node
+            && self.status.is_client_error()
+            && self.status != StatusCode::NOT_FOUND
+        {
+            response.extensions_mut().insert(Uncounted);
+        }
         response
     }
 }

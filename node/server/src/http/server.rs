@@ -3,9 +3,10 @@
 //! A connection is closed if it sends nothing, sends too slowly, or does not read its answer. If
 //! there are too many connections, a new one replaces an idle one.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::Router;
+use http_body_util::BodyExt as _;
 use hyper::{
     Request,
     body::Incoming,
@@ -20,18 +21,20 @@ use quorate_wire::Limit;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
-    sync::watch,
-    time::timeout,
+    sync::{Semaphore, watch},
+    task::yield_now,
+    time::{sleep, timeout},
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
-use tokio_util::{either::Either, sync::CancellationToken};
+use tokio_util::either::Either;
 
 use super::{
-    connections::{ConnectionSlot, Connections},
+    closing::{CROSSING_TIME, close},
     stall::Impatient,
     web::Web,
 };
 use crate::{
+    access::{Port, Registration},
     files::PublicTls,
     listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE, accept},
 };
@@ -46,6 +49,22 @@ const HEADERS_MAX: usize = 64;
 const HEADER_BYTES_MAX: usize = 32 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a connection beyond the limit may take to send its one request. A closing connection has as long
+/// to finish its TLS handshake.
+const EXCESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most requests that start before all other tasks have run. Without this limit, a burst on thousands of
+/// connections would delay the heartbeats and answers of peers, until these count as lost.
+const STARTING_MAX: usize = 128;
+/// For at most this time, a stopping node takes connections from the backlog.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What the tasks of all connections share.
+struct HttpServer {
+    web: Arc<Web>,
+    router: TowerToHyperService<Router>,
+    tls: watch::Receiver<PublicTls>,
+    starting: Arc<Semaphore>,
+}
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(
@@ -54,33 +73,23 @@ pub(super) async fn serve(
     listener: TcpListener,
     tls: watch::Receiver<PublicTls>,
 ) {
-    let connections = Connections::default();
-    let make_room = || connections.make_room();
-    while let Some(stream) = accept(&listener, &web.stop, make_room).await {
-        let Some(place) = connections.admit() else {
-            web.host.metrics.refused(Limit::HttpConnections);
-            continue;
-        };
-        let (router, stop) = (router.clone(), web.stop.clone());
-        let tls = tls.borrow().http.clone();
-        web.tasks.spawn(async move {
-            let greeted = tokio::select! {
-                biased;
-                () = place.activity.evicted() => return,
-                () = stop.cancelled() => return,
-                greeted = Box::pin(greet(stream, tls)) => greeted,
-            };
-            match greeted {
-                Ok(Either::Left(plain)) => {
-                    Box::pin(connection(plain, Transport::Plain, router, stop, &place)).await;
-                }
-                Ok(Either::Right(tls)) => {
-                    Box::pin(connection(tls, Transport::Tls, router, stop, &place)).await;
-                }
-                Err(error) => tracing::debug!(%error, "http connection refused"),
-            }
-        });
+    let server = Arc::new(HttpServer {
+        web: web.clone(),
+        router: TowerToHyperService::new(router),
+        tls,
+        starting: Arc::new(Semaphore::new(STARTING_MAX)),
+    });
+    let next = || accept(&listener, &web.host.connections, Port::Http);
+    while let Some((stream, address)) = web.stop.run_until_cancelled(next()).await {
+        server.clone().spawn(stream, address);
     }
+    // The clients in the backlog have sent their requests. Closing the listener would reset them.
+    let backlog = async {
+        while let Ok((stream, address)) = timeout(Duration::from_millis(1), next()).await {
+            server.clone().spawn(stream, address);
+        }
+    };
+    let _ = timeout(BACKLOG_TIMEOUT, backlog).await;
 }
 
 /// How a request has come.
@@ -90,62 +99,137 @@ pub(super) enum Transport {
     Tls,
 }
 
-/// Detects from the first byte whether a client uses TLS, and then completes the handshake.
-async fn greet(
-    stream: TcpStream,
-    tls: TlsAcceptor,
-) -> io::Result<Either<TcpStream, TlsStream<TcpStream>>> {
-    let mut first = [0];
-    timeout(HEADERS_TIMEOUT, stream.peek(&mut first)).await??;
-    if first != [TLS_HANDSHAKE] {
-        return Ok(Either::Left(stream));
+impl HttpServer {
+    fn spawn(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
+        let registration = self.web.host.connections.admit(Port::Http, address);
+        self.web.tasks.clone().spawn(async move {
+            // Each stage is boxed, so that a connection holds the memory of only one.
+            let greeted = Box::pin(self.greet(stream, &registration)).await;
+            match greeted {
+                Ok(Either::Left(plain)) => {
+                    Box::pin(self.converse(plain, Transport::Plain, &registration)).await;
+                }
+                Ok(Either::Right(tls)) => {
+                    Box::pin(self.converse(tls, Transport::Tls, &registration)).await;
+                }
+                Err(error) => tracing::debug!(%error, "http connection refused"),
+            }
+        });
     }
-    Ok(Either::Right(
-        timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??,
-    ))
-}
 
-async fn connection<S: AsyncRead + AsyncWrite + Unpin>(
-    stream: S,
-    transport: Transport,
-    router: Router,
-    stop: CancellationToken,
-    place: &ConnectionSlot,
-) {
-    let activity = &place.activity;
-    let stream = TokioIo::new(Impatient::new(stream, WRITE_TIMEOUT, activity.clone()));
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new())
-        .header_read_timeout(HEADERS_TIMEOUT)
-        .max_headers(HEADERS_MAX)
-        .max_buf_size(HEADER_BYTES_MAX)
-        .keep_alive(!activity.reserved);
-    let router = TowerToHyperService::new(router);
-    let service = service_fn(|mut request: Request<Incoming>| {
-        let busy = activity.begin();
-        request.extensions_mut().insert(activity.clone());
-        request.extensions_mut().insert(transport);
-        let answer = router.call(request);
-        async move {
-            let answer = answer.await;
-            drop(busy);
-            answer
+    /// Waits until a connection is to close, and returns the reason.
+    async fn closing(&self, registration: &Registration) -> Limit {
+        // Biased: a stop is the better reason. All branches are cancel-safe.
+        tokio::select! {
+            biased;
+            () = self.web.stop.cancelled() => Limit::Draining,
+            () = registration.closing.cancelled() => Limit::HttpConnections,
+            () = sleep(EXCESS_TIMEOUT), if registration.is_excess => Limit::HttpConnections,
         }
-    });
-    let connection = http.serve_connection(stream, service);
-    tokio::pin!(connection);
-    // Biased: eviction and stopping come first. After a stop, the request in progress is still
-    // answered.
-    let ended = tokio::select! {
-        biased;
-        () = activity.evicted() => return,
-        () = stop.cancelled() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await
+    }
+
+    /// Detects from the first byte whether a client uses TLS, and then completes the handshake.
+    async fn greet(
+        &self,
+        stream: TcpStream,
+        registration: &Registration,
+    ) -> io::Result<Either<TcpStream, Box<TlsStream<TcpStream>>>> {
+        let closed_after = |grace: Duration| async move {
+            self.closing(registration).await;
+            sleep(grace).await;
+        };
+        let mut first = [0];
+        // Biased, here and below: what the client has sent comes first.
+        let has_spoken = tokio::select! {
+            biased;
+            peeked = timeout(HEADERS_TIMEOUT, stream.peek(&mut first)) => peeked.is_ok(),
+            () = closed_after(CROSSING_TIME) => false,
+        };
+        if !has_spoken {
+            registration.closing.cancel();
         }
-        ended = connection.as_mut() => ended,
-    };
-    if let Err(error) = ended {
+        if first != [TLS_HANDSHAKE] {
+            return Ok(Either::Left(stream));
+        }
+        let tls: TlsAcceptor = self.tls.borrow().http.clone();
+        self.pace().await;
+        let handshake = Box::pin(tls.accept(stream));
+        tokio::select! {
+            biased;
+            shaken = timeout(HANDSHAKE_TIMEOUT, handshake) => Ok(Either::Right(Box::new(shaken??))),
+            () = closed_after(EXCESS_TIMEOUT) => Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+
+    /// Waits, in the order of arrival, while [`STARTING_MAX`] others have just started.
+    async fn pace(&self) {
+        let permit = self.starting.clone().acquire_owned().await;
+        // A task of its own returns the permit, so that a slow request delays nobody.
+        self.web.tasks.spawn(async move {
+            yield_now().await;
+            drop(permit);
+        });
+    }
+
+    async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: S,
+        transport: Transport,
+        registration: &Arc<Registration>,
+    ) {
+        let mut stream = Impatient::new(stream, WRITE_TIMEOUT, registration.clone());
+        let refusal = self.answer(&mut stream, transport, registration).await;
+        close(&mut stream, refusal, &self.web.host).await;
+    }
+
+    /// Answers the requests of a connection. Returns a reason if it ends while the client may send another.
+    async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
+        &self,
+        stream: &mut S,
+        transport: Transport,
+        registration: &Arc<Registration>,
+    ) -> Option<Limit> {
+        let service = service_fn(|mut request: Request<Incoming>| {
+            let busy = registration.busy();
+            request.extensions_mut().insert(registration.clone());
+            request.extensions_mut().insert(transport);
+            Box::pin(async move {
+                self.pace().await;
+                let response = self.router.call(request).await?;
+                // The body owns the guard, so a stream is busy until its end.
+                let keep_busy = move |error: axum::Error| {
+                    let _busy = &busy;
+                    error
+                };
+                Ok::<_, Infallible>(
+                    response.map(|body| axum::body::Body::new(body.map_err(keep_busy))),
+                )
+            })
+        });
+        let connection = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADERS_TIMEOUT)
+            .max_headers(HEADERS_MAX)
+            .max_buf_size(HEADER_BYTES_MAX)
+            // Otherwise each connection would keep a buffer as large as its largest answer.
+            .writev(true)
+            .keep_alive(!registration.is_excess)
+            .serve_connection(TokioIo::new(stream), service);
+        tokio::pin!(connection);
+        // Biased: a request that has arrived is read first, and gets a proper answer.
+        let ended = tokio::select! {
+            biased;
+            ended = connection.as_mut() => ended,
+            reason = self.closing(registration) => {
+                if !registration.is_busy() {
+                    return Some(reason);
+                }
+                connection.as_mut().graceful_shutdown();
+                connection.await
+            }
+        };
+        let error = ended.err()?;
         tracing::debug!(%error, "http connection closed");
+        error.is_timeout().then_some(Limit::HttpConnections)
     }
 }

@@ -14,25 +14,25 @@ use tokio::{
     time::{Instant, Sleep, sleep},
 };
 
-use super::connections::{Activity, Busy};
+use crate::access::{Busy, Registration};
 
 /// A stream with a timeout for writes.
 pub(super) struct Impatient<S> {
     stream: S,
     patience: Duration,
     alarm: Pin<Box<Sleep>>,
-    activity: Arc<Activity>,
+    registration: Arc<Registration>,
     /// Marks the connection as busy while the other side accepts no data.
     waiting: Option<Busy>,
 }
 
 impl<S> Impatient<S> {
-    pub(super) fn new(stream: S, patience: Duration, activity: Arc<Activity>) -> Self {
+    pub(super) fn new(stream: S, patience: Duration, registration: Arc<Registration>) -> Self {
         Self {
             stream,
             patience,
             alarm: Box::pin(sleep(patience)),
-            activity,
+            registration,
             waiting: None,
         }
     }
@@ -47,7 +47,7 @@ impl<S> Impatient<S> {
             return poll;
         }
         if self.waiting.is_none() {
-            self.waiting = Some(self.activity.begin());
+            self.waiting = Some(self.registration.busy());
             self.alarm.as_mut().reset(Instant::now() + self.patience);
         }
         match self.alarm.as_mut().poll(context) {
@@ -77,6 +77,15 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
         self.check(context, poll)
     }
 
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let poll = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
+        self.check(context, poll)
+    }
+
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let poll = Pin::new(&mut self.stream).poll_flush(context);
         self.check(context, poll)
@@ -90,6 +99,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::access::{Connections, Port};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     #[tokio::test]
@@ -98,7 +108,7 @@ mod tests {
         let mut near = Impatient::new(
             near,
             Duration::from_millis(1),
-            Arc::new(Activity::new(false)),
+            Connections::with_files(1_024).admit_local(Port::Http),
         );
         let error = near.write_all(b"too much for it").await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);

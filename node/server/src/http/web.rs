@@ -8,21 +8,29 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use quorate_core::message::Principal;
-use quorate_wire::{Limit, WaitRequest, Watched, feed::WAIT_MS_MAX};
+use quorate_wire::{ErrorBody, Limit, Request};
 use serde_json::Value;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::Instant,
+    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
+    time::{Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{connections::CONNECTIONS_MAX, refusal::HttpError};
-use crate::{address::OwnAddress, host::Host, token::Tokens};
+use super::refusal::HttpError;
+use crate::{
+    address::OwnAddress,
+    buffers::overloaded,
+    host::{Host, PendingResponse},
+    pool::BytePool,
+    token::Tokens,
+};
 
 /// The maximum number of readers of `/events`.
 const STREAMS_MAX: usize = 32;
-/// Requests that wait, and streams of feeds, leave a quarter of the connections to the others.
-const WAITING_MAX: usize = CONNECTIONS_MAX / 4 * 3 - STREAMS_MAX;
+/// HTTP gets one of this many parts of the node's requests in flight. Its other requests queue.
+const REQUEST_PARTS: usize = 4;
+/// Waiters that queue for the memory of answers get one of this many parts of it.
+const LARGE_ANSWER_PARTS: usize = 2;
 
 /// What the node's configuration says about HTTP.
 pub(crate) struct HttpSettings {
@@ -42,6 +50,9 @@ pub(crate) struct Web {
     pub(super) stop: CancellationToken,
     pub(super) streams: Arc<Semaphore>,
     waiting: Arc<Semaphore>,
+    in_flight: Semaphore,
+    pub(super) large_answers: Arc<BytePool>,
+    pub(super) started: Instant,
 }
 
 pub(super) type WebState = State<Arc<Web>>;
@@ -55,12 +66,15 @@ impl Web {
         stop: CancellationToken,
     ) -> Self {
         Self {
+            waiting: Arc::new(Semaphore::new(host.connections.limits.http_waiters())),
+            in_flight: Semaphore::new(host.buffers.budget.limits().requests_max / REQUEST_PARTS),
+            large_answers: host.buffers.answers.part(LARGE_ANSWER_PARTS),
+            started: Instant::now(),
             host,
             tokens,
             settings,
             tasks,
             stop,
-            waiting: Arc::new(Semaphore::new(WAITING_MAX)),
             streams: Arc::new(Semaphore::new(STREAMS_MAX)),
         }
     }
@@ -75,55 +89,81 @@ impl Web {
 
     /// Takes a place for a request that waits.
     pub(super) fn waiting(&self) -> Result<OwnedSemaphorePermit, HttpError> {
-        self.waiting.clone().try_acquire_owned().map_err(|_| {
-            self.host.metrics.refused(Limit::Waiters);
-            HttpError::overloaded(Limit::Waiters)
-        })
+        let permit = self.waiting.clone().try_acquire_owned();
+        permit.map_err(|_| self.refuse(Limit::Waiters).into())
     }
 
-    /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
-    /// again every few seconds, and before the answer.
-    pub(super) async fn wait_for(
+    /// Counts a request that a limit refuses, and returns its error.
+    pub(super) fn refuse(&self, limit: Limit) -> ErrorBody {
+        self.host.metrics.refused(limit);
+        overloaded(limit)
+    }
+
+    /// Queues a read or write until the node has room for it, and takes that time off its timeout. Refuses it
+    /// when half of its timeout has passed, or when the node stops. Hold the permit until the answer.
+    pub(super) async fn admit(
         &self,
-        principal: impl Fn() -> Result<Principal, HttpError>,
-        watched: Watched,
-        wait: Duration,
-        timeout_ms: u32,
-    ) -> Result<quorate_wire::Response, HttpError> {
-        let (_place, began) = (
-            (!wait.is_zero()).then(|| self.waiting()).transpose()?,
-            Instant::now(),
+        request: &mut Request,
+    ) -> Result<Option<SemaphorePermit<'_>>, ErrorBody> {
+        if self.stop.is_cancelled() {
+            return Err(self.refuse(Limit::Draining));
+        }
+        let timeout_ms = match request {
+            Request::Get(get) => &mut get.timeout_ms,
+            Request::Put(write) | Request::Delete(write) => &mut write.timeout_ms,
+            Request::Keys(keys) => &mut keys.timeout_ms,
+            Request::Query(query) => &mut query.timeout_ms,
+            Request::Wait(wait) if wait.wait_ms == 0 => &mut wait.timeout_ms,
+            // The node queues waiters by itself, and operators must get through an overload.
+            Request::Wait(_)
+            | Request::Feed(_)
+            | Request::Explain(_)
+            | Request::Bucket(_)
+            | Request::Ring
+            | Request::Status
+            | Request::Maintenance(_)
+            | Request::RingChange(_) => return Ok(None),
+        };
+        if let Ok(permit) = self.in_flight.try_acquire() {
+            return Ok(Some(permit));
+        }
+        let began = Instant::now();
+        let half_ms = *timeout_ms / 2;
+        let queued = timeout(
+            Duration::from_millis(half_ms.into()),
+            self.in_flight.acquire(),
         );
-        loop {
-            let left_ms = wait
-                .saturating_sub(began.elapsed())
-                .as_micros()
-                .div_ceil(1_000);
-            let wait_ms = u32::try_from(left_ms).map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
-            let request = WaitRequest {
-                watched: watched.clone(),
-                wait_ms,
-                timeout_ms: timeout_ms.saturating_add(wait_ms),
-            };
-            let answer = self
-                .ask(
-                    quorate_wire::Request::Wait(Box::new(request)),
-                    &principal()?,
-                )
-                .await?;
-            if answer != quorate_wire::Response::Unchanged || wait <= began.elapsed() {
-                return principal().map(|_| answer);
-            }
+        let Some(Ok(Ok(permit))) = self.stop.run_until_cancelled(Box::pin(queued)).await else {
+            return Err(self.refuse(Limit::RequestsInFlight));
+        };
+        *timeout_ms -=
+            u32::try_from(began.elapsed().as_millis()).map_or(half_ms, |ms| ms.min(half_ms));
+        Ok(Some(permit))
+    }
+
+    /// Waits for the node's answer. `None` if the node stops without one.
+    pub(super) async fn outcome(&self, pending: PendingResponse) -> Option<quorate_wire::Response> {
+        // Biased: a stopping node refuses at once, which tells the client more.
+        tokio::select! {
+            biased;
+            answer = pending => answer.ok(),
+            () = self.stop.cancelled() => None,
         }
     }
 
     /// Sends a request to the node on behalf of an HTTP client, and waits for the answer.
     pub(super) async fn ask(
         &self,
-        request: quorate_wire::Request,
+        mut request: Request,
         from: &Principal,
     ) -> Result<quorate_wire::Response, HttpError> {
-        answered(self.host.ask_paced(request, from).await.ok())
+        let _permit = self.admit(&mut request).await?;
+        let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
+        let answer = Box::pin(self.host.ask_paced(request, from));
+        match self.stop.run_until_cancelled(answer).await {
+            None if waits => Err(self.refuse(Limit::Draining).into()),
+            answer => answered(answer.and_then(Result::ok)),
+        }
     }
 }
 
@@ -132,7 +172,7 @@ pub(super) fn answered(
     answer: Option<quorate_wire::Response>,
 ) -> Result<quorate_wire::Response, HttpError> {
     match answer {
-        Some(quorate_wire::Response::Error(error)) => Err(HttpError::from(error)),
+        Some(quorate_wire::Response::Error(error)) => Err(HttpError::of_node(error)),
         Some(response) => Ok(response),
         None => Err(HttpError::stopping()),
     }

@@ -316,7 +316,10 @@ pub(super) async fn receive(web: &Web, request: Request) -> Result<(Bytes, ByteL
     if length > BODY_BYTES_MAX {
         return Err(too_long());
     }
-    let received = timeout(BODY_TIMEOUT, collect(web, request.into_body(), length)).await;
+    let received = timeout(BODY_TIMEOUT, collect(web, request.into_body(), length));
+    let Some(received) = web.stop.run_until_cancelled(Box::pin(received)).await else {
+        return Err(web.refuse(Limit::Draining).into());
+    };
     received.unwrap_or_else(|_| {
         let message = "the body took too long to arrive; nothing was applied";
         let refusal = HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message);
@@ -382,10 +385,12 @@ async fn send(
             .value_bytes_max(&bucket)
             .is_some_and(|max| max < size)
     };
+    let mut request = wrap(write);
+    let _permit = web.admit(&mut request).await?;
     client_is_there(web).await;
-    let pending = web.host.ask(wrap(write), principal);
+    let pending = web.host.ask(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
-    let answer = answered(pending.await.ok());
+    let answer = answered(web.outcome(pending).await);
     let refused = |refusal: HttpError| {
         let refusal = refusal.or_too_large(is_too_large).with(OP_ID, &op_id);
         if conditional {

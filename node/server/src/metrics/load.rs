@@ -85,16 +85,20 @@ impl Load {
         };
         requests.fetch_add(1, Ordering::Relaxed);
         if let Response::Error(error) = response {
-            let is_failure = FAILURES.contains(&error.code);
-            let errors = if is_failure {
-                &self.failed
-            } else {
-                &self.refused
-            };
-            errors.fetch_add(1, Ordering::Relaxed);
+            self.count_error(error.code);
         } else if let Some(times) = times {
             times[usize::from(bin_of(took))].fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Counts an error that a client has got.
+    pub(crate) fn count_error(&self, code: ErrorCode) {
+        let errors = if FAILURES.contains(&code) {
+            &self.failed
+        } else {
+            &self.refused
+        };
+        errors.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the counts since the last call, as the report about `second`.

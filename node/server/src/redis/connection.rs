@@ -25,13 +25,14 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    front::{Front, Stranger},
+    front::Front,
     input::{Input, InputEnd},
     outbox::{Outbox, Outgoing, Over, Stalls},
     session::{COMMAND_BYTES, RedisSession},
     transaction::QueuedBytes,
 };
 use crate::{
+    access::Registration,
     buffers::{MEMORY_WAIT, reserve_in_time},
     frames::{ARRIVAL_TIMEOUT, STALL_TIMEOUT},
     pool::{ByteLease, BytePool, SMALL_BYTES},
@@ -48,13 +49,13 @@ const LINGER_BYTES: u64 = 4 << 20;
 const ANSWER_BYTES: usize = 1 << 20;
 
 /// Serves a client until it leaves, or the node stops.
-pub(super) async fn converse<S>(front: &Arc<Front>, stream: S, stranger: Stranger)
+pub(super) async fn converse<S>(front: &Arc<Front>, stream: S, registration: &Arc<Registration>)
 where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reader, writer) = split(stream);
     let ((outbox, outgoing), stalls) = (Outbox::new(), Stalls::default());
-    let session = RedisSession::new(front.clone(), outbox, stalls.clone());
+    let session = RedisSession::new(front.clone(), registration.clone(), outbox, stalls.clone());
     let writer = ReplyWriter {
         stream: writer,
         answers: front.host.buffers.answers.clone(),
@@ -72,7 +73,8 @@ where
     let mut conversation = Conversation {
         session,
         parser: Parser::default(),
-        stranger: Some(stranger),
+        evicted: registration.closing.clone(),
+        has_authenticated: false,
         answer_bytes: writer.answer_bytes.clone(),
         ahead: 0,
         large: None,
@@ -84,9 +86,10 @@ where
         conversation.session.subscriber.overflowed(),
     );
     let left = conversation.session.left.clone();
+    let evicted = registration.closing.clone();
     let writing = front.tasks.spawn(async move {
         overflowed
-            .run_until_cancelled(write(writer, outgoing))
+            .run_until_cancelled(evicted.run_until_cancelled(Box::pin(write(writer, outgoing))))
             .await;
         drop(ends);
         // A blocking pop must not take an element that nobody can send.
@@ -97,12 +100,11 @@ where
     if let Some(error) = farewell {
         let _ = input.during(conversation.session.answer(error)).await;
     }
-    let stranger = conversation.stranger.take();
     drop(conversation);
     // Let the writer task send the replies to the last commands.
     let _ = input.during(writing).await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
-    if stranger.is_none() {
+    if registration.is_authenticated() {
         let _ = timeout(
             LINGER,
             copy(&mut input.stream.take(LINGER_BYTES), &mut sink()),
@@ -115,7 +117,9 @@ where
 struct Conversation {
     session: RedisSession,
     parser: Parser,
-    stranger: Option<Stranger>,
+    /// Cancelled when the register of connections closes this one.
+    evicted: CancellationToken,
+    has_authenticated: bool,
     /// The estimated size of a reply.
     answer_bytes: Arc<AtomicUsize>,
     /// The bytes of pipelined commands received since the client last had no unanswered ones.
@@ -139,9 +143,9 @@ impl Conversation {
             loop {
                 match self.parser.command() {
                     // Nobody can fill the memory for pipelines without a token.
-                    Ok(Some(words)) if self.stranger.is_some() => {
-                        let replaced = self.stranger.as_ref()?.replaced.clone();
-                        replaced
+                    Ok(Some(words)) if !self.has_authenticated => {
+                        let evicted = self.evicted.clone();
+                        evicted
                             .run_until_cancelled(self.command(words))
                             .await?
                             .ok()?;
@@ -169,7 +173,7 @@ impl Conversation {
                 biased;
                 () = &mut closing => return None,
                 () = gone.cancelled() => return None,
-                () = replaced(self.stranger.as_ref()) => return None,
+                () = self.evicted.cancelled() => return None,
                 read = input.read(self.parser.buffer()) => match read {
                     Ok(()) => {}
                     Err(InputEnd::Closed) => return None,
@@ -193,9 +197,7 @@ impl Conversation {
         session.handle(words).await?;
         self.since.take_if(|_| session.held().all == 0);
         self.parser.trusted = session.is_known();
-        if self.parser.trusted {
-            self.stranger = None;
-        }
+        self.has_authenticated |= self.parser.trusted;
         Ok(())
     }
 }
@@ -284,14 +286,6 @@ async fn stalled(front: &Front, since: Option<Instant>) -> Option<Reply> {
     let message = "TRYAGAIN a large command or transaction paused while other clients needed its memory; \
                    nothing of it was applied";
     Some(Reply::Error(message.to_owned()))
-}
-
-/// Waits until a new connection evicts this unauthenticated one. Never returns after authentication.
-async fn replaced(stranger: Option<&Stranger>) {
-    match stranger {
-        Some(stranger) => stranger.replaced.cancelled().await,
-        None => pending().await,
-    }
 }
 
 /// Writes the replies in the order of their commands. Replies that are already complete share one

@@ -1,9 +1,7 @@
-//! The state that all Redis connections share: bearer tokens, limits, and the list of unauthenticated
-//! connections.
+//! The state that all Redis connections share: bearer tokens and limits.
 
-use std::collections::BTreeMap;
 use std::sync::{
-    Arc, Mutex, MutexGuard,
+    Arc,
     atomic::{AtomicU64, Ordering},
 };
 
@@ -24,6 +22,7 @@ use super::{
     standing::Standing, stats::Stats, waiting::Lines,
 };
 use crate::{
+    access::Port,
     address::OwnAddress,
     buffers::{MEMORY_WAIT, no_memory, reserve_in_time},
     config::{RedisMulti, RedisPipeline},
@@ -61,8 +60,6 @@ pub(crate) struct Front {
     pub(super) tls: watch::Receiver<PublicTls>,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
-    pub(super) connections: Arc<Semaphore>,
-    pub(super) strangers: Strangers,
     pub(super) cursors: ScanCursors,
     pub(super) standing: Arc<Standing>,
     pub(super) stats: Stats,
@@ -94,7 +91,6 @@ impl Front {
         tasks: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
-        let connections = host.buffers.budget.redis_connections();
         let counting = host.clone();
         let refused = move |limit| counting.metrics.refused(limit);
         let standing = Standing::new(host.clone(), buckets.clone(), address, stop.clone());
@@ -115,8 +111,6 @@ impl Front {
             tls,
             tasks,
             stop,
-            connections: Arc::new(Semaphore::new(connections)),
-            strangers: Strangers::default(),
             cursors: ScanCursors::default(),
             sessions: AtomicU64::new(0),
         }
@@ -132,7 +126,7 @@ impl Front {
     /// The most bytes of unanswered commands, or of their estimated replies, on one connection.
     pub(super) fn window(&self) -> usize {
         let budget = self.host.buffers.budget;
-        budget.client_window(budget.redis_connections() - self.connections.available_permits())
+        budget.client_window(self.host.connections.served(Port::Redis))
     }
 
     /// The most bytes of the reply to a command on many keys.
@@ -188,74 +182,5 @@ impl Front {
 
     pub(super) fn next_session(&self) -> u64 {
         self.sessions.fetch_add(1, Ordering::Relaxed) + 1
-    }
-}
-
-/// The connections that have not authenticated yet, oldest first. At the limit of connections, a new
-/// one evicts the oldest of these, so clients without a token cannot keep others out.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Strangers(Arc<Mutex<StrangerTable>>);
-
-#[derive(Debug, Default)]
-struct StrangerTable {
-    next: u64,
-    open: BTreeMap<u64, CancellationToken>,
-}
-
-/// An unauthenticated connection. Dropped when its client authenticates or disconnects.
-#[derive(Debug)]
-pub(super) struct Stranger {
-    all: Strangers,
-    number: u64,
-    /// Cancelled when the connection is evicted to make room for a new one.
-    pub(super) replaced: CancellationToken,
-}
-
-impl Strangers {
-    fn table(&self) -> MutexGuard<'_, StrangerTable> {
-        self.0.lock().expect("a panic ends the process")
-    }
-
-    pub(super) fn admit(&self) -> Stranger {
-        let mut table = self.table();
-        table.next += 1;
-        let (number, replaced) = (table.next, CancellationToken::new());
-        table.open.insert(number, replaced.clone());
-        Stranger {
-            all: self.clone(),
-            number,
-            replaced,
-        }
-    }
-
-    /// Evicts the oldest unauthenticated connection. Returns false if there is none.
-    pub(super) fn replace(&self) -> bool {
-        let oldest = self.table().open.pop_first();
-        oldest.is_some_and(|(_, replaced)| {
-            replaced.cancel();
-            true
-        })
-    }
-}
-
-impl Drop for Stranger {
-    fn drop(&mut self) {
-        self.all.table().open.remove(&self.number);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_oldest_gives_way_unless_its_client_is_known() {
-        let strangers = Strangers::default();
-        let [known, oldest, newest] = [(); 3].map(|()| strangers.admit());
-        drop(known);
-        assert!(strangers.replace());
-        assert!(oldest.replaced.is_cancelled() && !newest.replaced.is_cancelled());
-        drop((oldest, newest));
-        assert!(!strangers.replace());
     }
 }

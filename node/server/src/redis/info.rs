@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 
 use super::front::Front;
-use crate::{host::service::ServiceStage, process};
+use crate::{access::Port, host::service::ServiceStage, process};
 
 /// The Redis release that this interface reports. Client libraries choose their commands by this version.
 pub(super) const REDIS_VERSION: &str = "7.2.0";
@@ -72,10 +72,10 @@ fn server(front: &Front, text: &mut InfoText) {
 }
 
 fn clients(front: &Front, text: &mut InfoText) {
-    let most = front.host.buffers.budget.redis_connections();
+    let most = front.host.connections.limits.of(Port::Redis);
     text.field(
         "connected_clients",
-        most - front.connections.available_permits(),
+        front.host.connections.served(Port::Redis),
     );
     text.field("maxclients", most);
     text.field("blocked_clients", front.stats.blocked.load(Relaxed));

@@ -60,21 +60,20 @@ mod transaction;
 mod turns;
 mod waiting;
 
-use std::{io::Write as _, sync::Arc, time::Duration};
+use std::{io::Write as _, sync::Arc};
 
 use quorate_wire::Limit;
 use tokio::{
     net::{TcpListener, TcpStream},
-    sync::OwnedSemaphorePermit,
     time::timeout,
 };
 
+use self::connection::converse;
 pub(super) use self::front::{Front, RedisSettings};
-use self::{connection::converse, front::Stranger};
-use crate::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE};
-
-/// At the connection limit: how long a new connection waits for an evicted, unauthenticated one to close.
-const REPLACED_WITHIN: Duration = Duration::from_secs(1);
+use crate::{
+    access::{Port, Registration},
+    listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE},
+};
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
@@ -84,8 +83,9 @@ pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
         .tasks
         .spawn(front.stop.clone().run_until_cancelled_owned(watch));
     let mut listener = Some(listener);
-    while let Some(stream) = front.standing.accept(&mut listener).await {
-        let Some(permit) = permit(&front).await else {
+    while let Some((stream, address)) = front.standing.accept(&mut listener).await {
+        let registration = front.host.connections.admit(Port::Redis, address);
+        if registration.is_excess {
             front.host.metrics.refused(Limit::RedisConnections);
             front.stats.count_rejected();
             // Not `try_write`, which writes nothing until the runtime has polled the new socket.
@@ -94,39 +94,22 @@ pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
                 .into_std()
                 .and_then(|mut socket| socket.write_all(refusal));
             continue;
-        };
+        }
         front.stats.count_connection();
-        let (one, stranger) = (front.clone(), front.strangers.admit());
-        front.tasks.spawn(async move {
-            one.host.metrics.connected("redis", 1);
-            Box::pin(greet(&one, stream, stranger)).await;
-            one.host.metrics.connected("redis", -1);
-            drop(permit);
-        });
+        let one = front.clone();
+        front
+            .tasks
+            .spawn(async move { Box::pin(greet(&one, stream, &registration)).await });
     }
-}
-
-/// Returns a permit for a new connection. At the limit, closes an unauthenticated connection to free
-/// its permit. Returns `None` if all connections are authenticated.
-async fn permit(front: &Front) -> Option<OwnedSemaphorePermit> {
-    let permits = &front.connections;
-    if let Ok(permit) = permits.clone().try_acquire_owned() {
-        return Some(permit);
-    }
-    if !front.strangers.replace() {
-        return None;
-    }
-    let freed = timeout(REPLACED_WITHIN, permits.clone().acquire_owned());
-    freed.await.ok()?.ok()
 }
 
 /// Detects from the first byte whether a client uses TLS, and then serves the connection.
-async fn greet(front: &Arc<Front>, stream: TcpStream, stranger: Stranger) {
+async fn greet(front: &Arc<Front>, stream: TcpStream, registration: &Arc<Registration>) {
     let mut first = [0];
     let peeked = tokio::select! {
         biased;
         () = front.closing() => return,
-        () = stranger.replaced.cancelled() => return,
+        () = registration.closing.cancelled() => return,
         peeked = stream.peek(&mut first) => peeked,
     };
     match peeked {
@@ -134,16 +117,16 @@ async fn greet(front: &Arc<Front>, stream: TcpStream, stranger: Stranger) {
             let handshake = front.tls.borrow().redis.accept(stream);
             let shaken = tokio::select! {
                 biased;
-                () = stranger.replaced.cancelled() => return,
+                () = registration.closing.cancelled() => return,
                 shaken = timeout(HANDSHAKE_TIMEOUT, handshake) => shaken,
             };
             match shaken {
-                Ok(Ok(stream)) => converse(front, stream, stranger).await,
+                Ok(Ok(stream)) => converse(front, stream, registration).await,
                 Ok(Err(error)) => tracing::debug!(%error, "redis connection refused"),
                 Err(_) => {}
             }
         }
-        Ok(1) => converse(front, stream, stranger).await,
+        Ok(1) => converse(front, stream, registration).await,
         Ok(_) | Err(_) => {}
     }
 }

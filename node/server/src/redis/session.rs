@@ -27,6 +27,7 @@ use super::{
     transaction::{QueuedBytes, Transaction, Watch, several_keys},
 };
 use crate::{
+    access::{Registration, User},
     buffers::TINY_BYTES,
     config::{REDIS_DATABASES, RedisPipeline},
     pool::SMALL_BYTES,
@@ -54,6 +55,7 @@ pub(super) struct RedisSession {
     pub(super) subscriber: Subscriber,
     pub(super) transaction: Option<Transaction>,
     pub(super) watch: Watch,
+    registration: Arc<Registration>,
     user: Option<Principal>,
     token: Bytes,
     /// When the session last checked its bearer token.
@@ -74,7 +76,12 @@ fn unknown_user() -> Reply {
 }
 
 impl RedisSession {
-    pub(super) fn new(front: Arc<Front>, outbox: Outbox, stalls: Stalls) -> Self {
+    pub(super) fn new(
+        front: Arc<Front>,
+        registration: Arc<Registration>,
+        outbox: Outbox,
+        stalls: Stalls,
+    ) -> Self {
         Self {
             who: Who::new(front.next_session()),
             subscriber: Subscriber::new(front.channels.clone()),
@@ -82,6 +89,7 @@ impl RedisSession {
             front,
             outbox,
             stalls,
+            registration,
             user: None,
             token: Bytes::new(),
             checked: Instant::now(),
@@ -483,7 +491,10 @@ impl RedisSession {
             return Err(Reply::error("syntax error"));
         };
         let wrong = || error("WRONGPASS invalid username-password pair or user is disabled.");
-        self.user = Some(self.front.principal(token).ok_or_else(wrong)?);
+        let principal = self.front.principal(token).ok_or_else(wrong)?;
+        self.registration
+            .authenticate(User::of_token(&principal, &String::from_utf8_lossy(token)));
+        self.user = Some(principal);
         (self.token, self.checked) = (token.clone(), Instant::now());
         Ok(Reply::OK)
     }

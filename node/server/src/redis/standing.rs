@@ -28,20 +28,19 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
+    access::Port,
     address::OwnAddress,
     host::{
         Host,
         service::{Service, ServiceStage},
     },
-    listener::accept,
+    listener::{BACKLOG, accept},
 };
 
 /// The time between two looks at the state of the node.
 const WATCH_EVERY: Duration = Duration::from_millis(100);
 /// The pause after a failed attempt to listen again.
 const LISTEN_AGAIN: Duration = Duration::from_secs(1);
-/// The most connections that wait to be accepted. The system may allow fewer.
-const BACKLOG: u32 = 1_024;
 
 /// Whether this node is of use to Redis clients.
 pub(super) struct Standing {
@@ -162,7 +161,10 @@ impl Standing {
     ///
     /// While the node is drained, there is no listener. Only a refused connection makes a client try the
     /// next address of a name.
-    pub(super) async fn accept(&self, listener: &mut Option<TcpListener>) -> Option<TcpStream> {
+    pub(super) async fn accept(
+        &self,
+        listener: &mut Option<TcpListener>,
+    ) -> Option<(TcpStream, SocketAddr)> {
         let mut drained = self.is_drained.subscribe();
         loop {
             if let Some(open) = listener {
@@ -170,7 +172,8 @@ impl Standing {
                 tokio::select! {
                     biased;
                     _ = drained.wait_for(|is_drained| *is_drained) => {}
-                    stream = accept(open, &self.stop, || {}) => return stream,
+                    () = self.stop.cancelled() => return None,
+                    accepted = accept(open, &self.host.connections, Port::Redis) => return Some(accepted),
                 }
             }
             *listener = None;
@@ -178,7 +181,7 @@ impl Standing {
             let socket = bind(self.address.bound);
             let let_back = drained.wait_for(|is_drained| !is_drained);
             self.stop.run_until_cancelled(let_back).await?.ok()?;
-            match socket.and_then(|socket| socket.listen(BACKLOG)) {
+            match socket.and_then(|socket| socket.listen(BACKLOG.into())) {
                 Ok(open) => *listener = Some(open),
                 Err(error) => {
                     tracing::warn!(%error, "the port for Redis clients cannot be opened again; retrying");

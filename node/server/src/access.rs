@@ -1,0 +1,9 @@
+//! Who is connected to this node, on any of its ports, and how many may be.
+
+mod connections;
+mod limits;
+
+pub(crate) use self::{
+    connections::{Busy, Connections, Credential, Registration, User},
+    limits::{ConnectionLimits, Port},
+};

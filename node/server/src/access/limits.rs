@@ -1,0 +1,76 @@
+//! Derives the limits of connections from the memory and from the limit of open files.
+//!
+//! The store's files are set aside first, because it cannot go on if it fails to open one.
+
+use crate::budget::MemoryBudget;
+
+/// The files for journals, compactions, listeners, certificates and `/proc`.
+const OTHER_FILES: usize = 128;
+
+/// A kind of port on which a node accepts connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    Http,
+    Redis,
+    /// Clients and peers. All share one socket, so they need no files.
+    Quic,
+}
+
+/// How many connections a node serves.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ConnectionLimits {
+    budget: MemoryBudget,
+    /// The most tables that the store keeps open.
+    pub(crate) store_files: usize,
+    /// The most connections of HTTP and Redis together.
+    pub(super) sockets: usize,
+    /// The further sockets of each of these two ports, for connections that are being refused or closed.
+    pub(super) spare: usize,
+}
+
+impl ConnectionLimits {
+    /// Divides the `files` that the process may open.
+    pub(crate) fn new(budget: MemoryBudget, files: usize) -> Self {
+        let store_files = budget.store_options().open_files_max.min(files / 2);
+        let left = files.saturating_sub(store_files + OTHER_FILES);
+        let spare = (left / 16).min(512);
+        Self {
+            budget,
+            store_files,
+            sockets: left - 2 * spare,
+            spare,
+        }
+    }
+
+    /// The most connections on a port. HTTP and Redis each leave an eighth of the sockets to the other.
+    pub(crate) fn of(self, port: Port) -> usize {
+        let sockets = self.sockets - self.sockets / 8;
+        match port {
+            Port::Http => self.budget.http_connections().min(sockets),
+            Port::Redis => self.budget.redis_connections().min(sockets),
+            Port::Quic => self.budget.quic_connections(),
+        }
+    }
+
+    /// The most HTTP requests that wait or stream. They leave some connections to the writes that wake them.
+    pub(crate) fn http_waiters(self) -> usize {
+        self.of(Port::Http) - self.of(Port::Http) / 16
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_smallest_memory_takes_ten_thousand_waiters_and_the_store_keeps_its_files() {
+        let budget = MemoryBudget::new(None, None).unwrap();
+        assert!(ConnectionLimits::new(budget, 16_384).http_waiters() > 10_000);
+        for files in [1_024, 4_096, 16_384, 1 << 20] {
+            let limits = ConnectionLimits::new(budget, files);
+            assert!(limits.store_files >= 512);
+            assert!(limits.sockets + 2 * limits.spare + limits.store_files < files);
+            assert!(limits.http_waiters() < budget.limits().waiters_max);
+        }
+    }
+}

@@ -1,0 +1,92 @@
+//! Reads that wait for a change: `?wait=60s`.
+
+use std::time::Duration;
+
+use quorate_core::message::Principal;
+use quorate_wire::{Limit, Request, Response, WaitRequest, Watched};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::{refusal::HttpError, web::Web};
+
+/// The seconds between two checks of a waiter's token.
+const TOKEN_CHECK_SECONDS: u64 = 5;
+/// The pause of a waiter whose read the node has refused for now.
+const BACKOFF: Duration = Duration::from_millis(100);
+/// The memory that a waiter reserves after its answer has found none.
+const LARGE_ANSWER_BYTES: usize = 1 << 20;
+
+impl Web {
+    /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
+    /// again every few seconds, and before the answer.
+    pub(super) async fn wait_for(
+        &self,
+        principal: impl Fn() -> Result<Principal, HttpError>,
+        watched: Watched,
+        wait: Duration,
+        timeout_ms: u32,
+    ) -> Result<Response, HttpError> {
+        let _permit = (!wait.is_zero()).then(|| self.waiting()).transpose()?;
+        let from = principal()?;
+        let mut answer = Box::pin(self.until_changed(&from, watched, wait, timeout_ms));
+        loop {
+            // On whole seconds, so that the checks of thousands of waiters wake the thread once.
+            let check = Duration::from_secs(self.started.elapsed().as_secs() + TOKEN_CHECK_SECONDS);
+            // Biased: the answer comes first. It is not dropped at a check.
+            tokio::select! {
+                biased;
+                answer = &mut answer => return principal().and(answer),
+                () = sleep_until(self.started + check) => drop(principal()?),
+            }
+        }
+    }
+
+    /// Thousands of waiters may wake together, and overload the node for a moment. Those that are refused
+    /// then read again, as long as their clients wait anyway.
+    async fn until_changed(
+        &self,
+        from: &Principal,
+        watched: Watched,
+        wait: Duration,
+        timeout_ms: u32,
+    ) -> Result<Response, HttpError> {
+        let began = Instant::now();
+        let left = || wait.saturating_sub(began.elapsed());
+        let mut memory = None;
+        loop {
+            // A request that holds memory must not sleep.
+            let left_ms = if memory.is_some() {
+                0
+            } else {
+                left().as_micros().div_ceil(1_000)
+            };
+            let wait_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
+            let request = Request::Wait(Box::new(WaitRequest {
+                watched: watched.clone(),
+                wait_ms,
+                timeout_ms: timeout_ms.saturating_add(wait_ms),
+            }));
+            let answer = self.ask(request, from).await;
+            memory = None;
+            match answer {
+                _ if left().is_zero() => return answer,
+                Ok(Response::Unchanged) => {}
+                Err(error) if error.limit == Some(Limit::RequestsInFlight) => sleep(BACKOFF).await,
+                Err(error)
+                    if matches!(
+                        error.limit,
+                        Some(Limit::AnswerBytes | Limit::RequestBytesInFlight)
+                    ) =>
+                {
+                    sleep(BACKOFF).await;
+                    let reserve = timeout(left(), self.large_answers.reserve(LARGE_ANSWER_BYTES));
+                    memory = self
+                        .stop
+                        .run_until_cancelled(reserve)
+                        .await
+                        .and_then(Result::ok);
+                }
+                answer => return answer,
+            }
+        }
+    }
+}
