@@ -9,6 +9,7 @@
 
 mod cli;
 mod cluster;
+mod conformance;
 mod http;
 mod load;
 mod packaging;

@@ -2,7 +2,6 @@
 //!
 //! Most tests check durability: at the end, each key holds its last acknowledged write.
 
-mod contexts;
 mod counters;
 mod directories;
 mod handoff;

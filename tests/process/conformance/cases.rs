@@ -1,0 +1,106 @@
+//! Reads `tests/conformance/cases.txt`, whose head describes its format.
+
+use std::fs;
+
+use quorate_harness::workspace;
+use serde_json::{Map, Value, json};
+
+#[derive(Default)]
+pub(super) struct Case {
+    pub(super) title: String,
+    /// The sentences of the documents that the case proves.
+    pub(super) quotes: Vec<String>,
+    /// The library in which the case cannot be written.
+    pub(super) except: Option<String>,
+    /// Each step with its line number.
+    pub(super) steps: Vec<(usize, String)>,
+}
+
+pub(super) fn all() -> Vec<Case> {
+    let text = fs::read_to_string(workspace().join("tests/conformance/cases.txt")).unwrap();
+    let mut cases = Vec::new();
+    for (number, line) in (1..).zip(text.lines()) {
+        if line.is_empty() || line.trim().starts_with('#') {
+            continue;
+        }
+        let Some(line) = line.strip_prefix("  ") else {
+            cases.push(Case {
+                title: line.to_owned(),
+                ..Case::default()
+            });
+            continue;
+        };
+        let case = cases.last_mut().unwrap();
+        match line.split_once(' ') {
+            Some((">", quote)) => case.quotes.push(quote.to_owned()),
+            Some(("except", library)) => case.except = Some(library.to_owned()),
+            _ => case.steps.push((number, line.to_owned())),
+        }
+    }
+    cases
+}
+
+/// One side of a step: the arguments of a call, or the answer that it must have.
+#[derive(Clone, Default)]
+pub(super) struct Terms {
+    pub(super) words: Vec<Value>,
+    pub(super) options: Map<String, Value>,
+    /// The parts behind each `|`.
+    pub(super) entries: Vec<Self>,
+}
+
+impl Terms {
+    pub(super) fn parse(text: &str) -> Self {
+        let value =
+            |word: &str| serde_json::from_str::<Value>(word).unwrap_or_else(|_| json!(word));
+        let mut terms = Self::default();
+        let mut parts = text.split('|');
+        for word in parts.next().unwrap().split_whitespace() {
+            if let Some((name, word)) = word.split_once('=') {
+                terms.options.insert(name.to_owned(), value(word));
+            } else {
+                terms.words.push(value(word));
+            }
+        }
+        for part in parts {
+            let (times, entry) = part.trim().split_once(" times ").unwrap_or(("1", part));
+            for number in 0..times.parse::<usize>().unwrap() {
+                terms
+                    .entries
+                    .push(Self::parse(&entry.replace('%', &number.to_string())));
+            }
+        }
+        terms
+    }
+
+    pub(super) fn to_json(&self) -> Value {
+        let entries: Vec<Value> = self.entries.iter().map(Self::to_json).collect();
+        json!({ "words": self.words, "options": self.options, "entries": entries })
+    }
+
+    /// Returns true if these terms describe `answer`.
+    pub(super) fn describe(&self, answer: &Value) -> bool {
+        let outcome = answer["error"].as_str().unwrap_or("ok");
+        let entries = answer["entries"].as_array().map_or(&[][..], Vec::as_slice);
+        outcome == self.words.first().and_then(Value::as_str).unwrap_or("ok")
+            && (answer["maybe_applied"] == true) == (outcome == "unknown_outcome")
+            && self
+                .options
+                .iter()
+                .all(|(name, wanted)| answer.get(name).is_some_and(|found| fits(wanted, found)))
+            && self.entries.len() == entries.len()
+            && self
+                .entries
+                .iter()
+                .zip(entries)
+                .all(|(terms, entry)| terms.describe(entry))
+    }
+}
+
+fn fits(wanted: &Value, found: &Value) -> bool {
+    let Some((low, high)) = wanted.as_str().and_then(|text| text.split_once("..")) else {
+        return wanted == found;
+    };
+    let range = low.parse::<u64>().unwrap() + 1..high.parse().unwrap_or(u64::MAX);
+    found.as_u64().is_some_and(|number| range.contains(&number))
+}

@@ -1,0 +1,206 @@
+//! Runs the conformance suite, `tests/conformance/cases.txt`, against real nodes.
+//!
+//! This module interprets the cases, causes the faults, and judges the answers. A driver for each library
+//! only makes the calls. All libraries take each step at the same time, so they share the slow faults.
+//!
+//! `QUORATE_LIBRARIES` names the libraries, by default `rust`. `ONLY` selects cases by a part of their title.
+
+mod cases;
+mod documents;
+mod proxy;
+mod rust;
+
+use std::{env, process::Command, thread, time::Duration};
+
+use quorate_harness::{Dev, Dialogue, wait_until, words, workspace};
+use serde_json::{Map, Value, json};
+use tokio::runtime::Runtime;
+
+use self::{
+    cases::{Case, Terms},
+    proxy::Proxy,
+    rust::RustDriver,
+};
+
+enum Driver {
+    Rust(RustDriver),
+    /// A program that answers each line of JSON with one.
+    Program(Dialogue),
+}
+
+/// One library on its way through the cases.
+struct Library<'a> {
+    name: &'a str,
+    dev: &'a Dev,
+    runtime: &'a Runtime,
+    driver: Driver,
+    /// A second user of the cluster, for the steps that begin with `other`.
+    other: RustDriver,
+    proxy: Proxy,
+    /// The last value of each field of the answers, for `$field`.
+    fields: Map<String, Value>,
+}
+
+#[test]
+fn the_libraries_pass_all_cases() {
+    let dev = Dev::idle();
+    let started = dev
+        .launch(&words("--detach --sites eu=3,us=1"))
+        .output()
+        .unwrap();
+    assert!(started.status.success(), "{started:?}");
+    dev.wait_until_settled();
+    let runtime = Runtime::new().unwrap();
+    let names = env::var("QUORATE_LIBRARIES").unwrap_or_else(|_| "rust".to_owned());
+    let mut libraries: Vec<_> = names
+        .split(' ')
+        .map(|name| Library::start(name, &dev, &runtime))
+        .collect();
+    let only = env::var("ONLY").unwrap_or_default();
+    let mut cases = cases::all();
+    cases.retain(|case| case.title == "Setup" || case.title.contains(&only));
+    assert!(cases.len() > 1, "no title contains {only:?}");
+    let failures: Vec<String> = cases
+        .iter()
+        .flat_map(|case| run(case, &dev, &mut libraries))
+        .collect();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+/// Runs a case, and returns the steps that have failed.
+fn run(case: &Case, dev: &Dev, libraries: &mut [Library<'_>]) -> Vec<String> {
+    println!("{}", case.title);
+    let first_line = case.steps[0].0;
+    let prelude =
+        ["faults", "connect proxy discover=false"].map(|step| (first_line, step.to_owned()));
+    let mut failures = Vec::new();
+    for (line, step) in prelude.iter().chain(&case.steps) {
+        match step.split_once(' ') {
+            Some(("quorate", command)) => drop(dev.insist(&words(command))),
+            Some(("sleep", seconds)) => {
+                thread::sleep(Duration::from_secs(seconds.parse().unwrap()))
+            }
+            _ => thread::scope(|scope| {
+                let mut threads = Vec::new();
+                for library in &mut *libraries {
+                    let name = library.name;
+                    if case.except.as_deref() != Some(name) {
+                        let step = step.replace('@', &format!("{name}-{first_line}-"));
+                        threads.push((name, scope.spawn(move || library.take(&step))));
+                    }
+                }
+                for (name, thread) in threads {
+                    if let Err(answer) = thread.join().unwrap() {
+                        let failure = format!("cases.txt:{line}: {name}: {step}");
+                        println!("{failure}\n    got {answer:.600}");
+                        failures.push(failure);
+                    }
+                }
+            }),
+        }
+    }
+    failures
+}
+
+impl<'a> Library<'a> {
+    fn start(name: &'a str, dev: &'a Dev, runtime: &'a Runtime) -> Self {
+        let program = |program: &str, arguments: &str| {
+            let mut command = Command::new(program);
+            command.args(words(arguments)).arg(dev.path("http.token"));
+            Driver::Program(Dialogue::start(
+                command.current_dir(workspace().join("tests/conformance")),
+            ))
+        };
+        let driver = match name {
+            "rust" => Driver::Rust(RustDriver::new(dev.profile())),
+            "python" => program("python3", "-B driver.py Client"),
+            "python-async" => program("python3", "-B driver.py AsyncClient"),
+            "js" => program("node", "driver.mjs"),
+            _ => panic!("there is no library {name:?}"),
+        };
+        let mut other = RustDriver::new(dev.profile());
+        let node = Terms::parse(&format!("{} discover=false timeout=60", dev.address(1)));
+        runtime.block_on(other.ask("connect", node));
+        let proxy = runtime.block_on(Proxy::start(dev));
+        Self {
+            name,
+            dev,
+            runtime,
+            driver,
+            other,
+            proxy,
+            fields: Map::new(),
+        }
+    }
+
+    /// Takes a step. The error is the answer that the step does not allow.
+    fn take(&mut self, step: &str) -> Result<(), String> {
+        if let Some(step) = step.strip_prefix("until ") {
+            wait_until(step, || self.take(step));
+            return Ok(());
+        }
+        let mut step = step.to_owned();
+        for (name, value) in &self.fields {
+            step = step.replace(&format!("${name}"), &value.to_string());
+        }
+        let (call, expected) = step.split_once(" -> ").unwrap_or((&step, "ok"));
+        let answer = self.answer(call);
+        if expected
+            .split(" or ")
+            .any(|terms| Terms::parse(terms).describe(&answer))
+        {
+            Ok(())
+        } else {
+            Err(answer.to_string())
+        }
+    }
+
+    fn answer(&mut self, call: &str) -> Value {
+        let (verb, rest) = call.split_once(' ').unwrap_or((call, ""));
+        let mut terms = Terms::parse(rest);
+        match verb {
+            "faults" => {
+                self.proxy.script(rest);
+                return json!({});
+            }
+            "sent" => return self.proxy.sent(),
+            "other" => {
+                let verb = terms.words.remove(0);
+                return self
+                    .runtime
+                    .block_on(self.other.ask(verb.as_str().unwrap(), terms));
+            }
+            "connect" => {
+                terms.words = terms
+                    .words
+                    .iter()
+                    .map(|node| json!(self.address(node)))
+                    .collect();
+                // The default timeouts are too short for a busy machine.
+                terms.options.entry("timeout").or_insert(json!(30));
+            }
+            _ => {}
+        }
+        let answer = match &mut self.driver {
+            Driver::Rust(driver) => self.runtime.block_on(driver.ask(verb, terms)),
+            Driver::Program(program) => program.ask(&json!([verb, terms.to_json()]).to_string()),
+        };
+        self.fields.extend(answer.as_object().unwrap().clone());
+        answer
+    }
+
+    /// Returns the address of `proxy`, or of a node such as `n1`.
+    fn address(&self, node: &Value) -> String {
+        let (quic, http) = match node.as_str().unwrap() {
+            "proxy" => (self.proxy.quic, self.proxy.http),
+            name => {
+                let number: u16 = name[1..].parse().unwrap();
+                (self.dev.ports.quic(number), self.dev.ports.http(number))
+            }
+        };
+        match self.driver {
+            Driver::Rust(_) => quic.to_string(),
+            Driver::Program(_) => format!("http://{http}"),
+        }
+    }
+}

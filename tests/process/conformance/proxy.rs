@@ -1,0 +1,318 @@
+//! A proxy in front of n1, for QUIC and HTTP. It counts the operations on data, and causes the faults that
+//! no real node shows on demand.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+};
+
+use bytes::BytesMut;
+use quinn::{Endpoint, Incoming, RecvStream};
+use quorate_client::tls::{Alpn, Credentials, SERVER_NAME};
+use quorate_harness::Dev;
+use quorate_wire::{Frame, FrameReader, Request, Response, frame::Header};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{TcpListener, TcpStream},
+};
+
+#[derive(Clone)]
+pub(super) struct Proxy {
+    pub(super) quic: SocketAddr,
+    pub(super) http: SocketAddr,
+    script: Arc<Mutex<Script>>,
+}
+
+#[derive(Default)]
+struct Script {
+    faults: VecDeque<String>,
+    attempts: usize,
+    ids: BTreeSet<Vec<u8>>,
+    marked: usize,
+}
+
+/// What happens to one attempt.
+#[derive(PartialEq)]
+enum Fate {
+    Pass,
+    /// The node executes the attempt, and the connection breaks in place of the answer.
+    Lose,
+    /// The proxy answers with this error of a node.
+    Refuse(Value),
+    /// The proxy answers with a page of HTML, and this status.
+    Page(u16),
+}
+
+impl Proxy {
+    pub(super) async fn start(dev: &Dev) -> Self {
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        let profile = dev.profile();
+        let node = Credentials::load(
+            &profile.ca,
+            &dev.path("node1/node.pem"),
+            &dev.path("node1/node.key"),
+        );
+        let mut endpoint =
+            Endpoint::server(node.unwrap().server_config().unwrap(), any_port).unwrap();
+        let client = profile
+            .credentials()
+            .unwrap()
+            .client_config(Alpn::Client, None);
+        endpoint.set_default_client_config(client.unwrap());
+        let listener = TcpListener::bind(any_port).await.unwrap();
+        let proxy = Self {
+            quic: endpoint.local_addr().unwrap(),
+            http: listener.local_addr().unwrap(),
+            script: Arc::default(),
+        };
+        let (quic, http) = (dev.ports.quic(1), dev.ports.http(1));
+        let shared = proxy.clone();
+        tokio::spawn(async move {
+            loop {
+                tokio::select! {
+                    Some(incoming) = endpoint.accept() => {
+                        tokio::spawn(shared.clone().relay_quic(incoming, endpoint.clone(), quic));
+                    }
+                    Ok((stream, _)) = listener.accept() => {
+                        tokio::spawn(shared.clone().relay_http(stream, http));
+                    }
+                }
+            }
+        });
+        proxy
+    }
+
+    /// Sets the faults of the next attempts, and begins to count anew.
+    pub(super) fn script(&self, faults: &str) {
+        let faults = faults.split_whitespace().map(str::to_owned).collect();
+        *self.script.lock().unwrap() = Script {
+            faults,
+            ..Script::default()
+        };
+    }
+
+    pub(super) fn sent(&self) -> Value {
+        let script = self.script.lock().unwrap();
+        json!({ "attempts": script.attempts, "ids": script.ids.len(), "marked": script.marked })
+    }
+
+    /// Counts an attempt, and returns its fate.
+    async fn decide(&self, op_id: Option<&[u8]>, is_marked: bool) -> Fate {
+        let fault = {
+            let mut script = self.script.lock().unwrap();
+            script.attempts += 1;
+            script.ids.extend(op_id.map(<[u8]>::to_vec));
+            script.marked += usize::from(is_marked);
+            let fault = script.faults.pop_front().unwrap_or_default();
+            if fault.ends_with("...") {
+                script.faults.push_front(fault.clone());
+            }
+            fault
+        };
+        let fault = fault.trim_end_matches('.');
+        while fault == "hold" && self.is_holding() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        let (code, detail) = fault.split_once(':').unwrap_or((fault, ""));
+        let mut error = json!({ "code": code, "message": "the script says so" });
+        match (code, detail) {
+            ("" | "pass" | "hold", _) => return Fate::Pass,
+            ("lose", _) => return Fate::Lose,
+            ("page", status) => return Fate::Page(status.parse().unwrap()),
+            (_, "") => {}
+            (_, "definite") => error["definite"] = json!(true),
+            (_, limit) => error["limit"] = json!(limit),
+        }
+        Fate::Refuse(error)
+    }
+
+    fn is_holding(&self) -> bool {
+        self.script.lock().unwrap().faults == ["hold..."]
+    }
+
+    async fn relay_quic(
+        self,
+        incoming: Incoming,
+        endpoint: Endpoint,
+        node: SocketAddr,
+    ) -> Option<()> {
+        let client = incoming.await.ok()?;
+        let node = endpoint.connect(node, SERVER_NAME).ok()?.await.ok()?;
+        let (mut to_client, mut from_client) = client.accept_bi().await.ok()?;
+        let (mut to_node, mut from_node) = node.open_bi().await.ok()?;
+        let (mut requests, mut answers) = (FrameReader::new(), FrameReader::new());
+        let mut lost = BTreeSet::new();
+        loop {
+            let frame = tokio::select! {
+                request = next_frame(&mut from_client, &mut requests) => request?,
+                answer = next_frame(&mut from_node, &mut answers) => {
+                    let answer = answer.filter(|answer| !lost.contains(&answer.id))?;
+                    to_client.write_all(&encode(&answer)).await.ok()?;
+                    continue;
+                }
+            };
+            let fate = match Request::decode(frame.kind, &frame.body) {
+                Ok(Request::Put(write) | Request::Delete(write)) => {
+                    self.decide(Some(&write.op_id[..]), write.resent).await
+                }
+                Ok(Request::Get(_) | Request::Query(_) | Request::Wait(_)) => {
+                    self.decide(None, false).await
+                }
+                _ => Fate::Pass,
+            };
+            if let Fate::Refuse(error) = fate {
+                let mut bytes = BytesMut::new();
+                let refusal = Response::Error(serde_json::from_str(&error.to_string()).unwrap());
+                refusal.append_to(&mut bytes, frame.id).unwrap();
+                to_client.write_all(&bytes).await.ok()?;
+            } else {
+                lost.extend((fate == Fate::Lose).then_some(frame.id));
+                to_node.write_all(&encode(&frame)).await.ok()?;
+            }
+        }
+    }
+
+    /// Serves one request, and closes the connection.
+    async fn relay_http(self, client: TcpStream, node: SocketAddr) -> Option<()> {
+        let mut client = BufReader::new(client);
+        let request = Message::read(&mut client).await?;
+        let target = request.head[0].split(' ').nth(1)?;
+        let answer = if target == "/kv/_batch" {
+            self.relay_batch(request, node).await?
+        } else if ["/kv/", "/items/", "/index/"]
+            .iter()
+            .any(|root| target.starts_with(root))
+        {
+            let op_id = request.header("x-quorate-op-id").map(str::as_bytes);
+            match self.decide(op_id, target.contains("retry=true")).await {
+                Fate::Pass => request.ask(node).await?,
+                Fate::Lose => return request.ask(node).await.map(drop),
+                Fate::Refuse(error) => Message::answer(
+                    status(&error),
+                    "application/json",
+                    json!({ "error": error }).to_string(),
+                ),
+                Fate::Page(status) => {
+                    Message::answer(status, "text/html", "<h1>Sorry</h1>".to_owned())
+                }
+            }
+        } else {
+            request.ask(node).await?
+        };
+        client.write_all(&answer.encode()).await.ok()
+    }
+
+    /// Each operation of a batch has a fate of its own, as it has over QUIC.
+    async fn relay_batch(&self, mut request: Message, node: SocketAddr) -> Option<Message> {
+        let mut batch: Value = serde_json::from_slice(&request.body).unwrap();
+        let operations = batch["operations"].as_array_mut()?;
+        let mut fates = Vec::new();
+        for operation in std::mem::take(operations) {
+            let op_id = operation["op_id"].as_str().map(str::as_bytes);
+            let fate = self.decide(op_id, operation["retry"] == true).await;
+            if !matches!(fate, Fate::Refuse(_)) {
+                operations.push(operation);
+            }
+            fates.push(fate);
+        }
+        request.body = batch.to_string().into_bytes();
+        let mut answer = request.ask(node).await?;
+        let mut body: Value = serde_json::from_slice(&answer.body).unwrap();
+        for (at, fate) in fates.iter().enumerate() {
+            if let (Fate::Refuse(error), Some(Value::Array(results))) =
+                (fate, body.get_mut("results"))
+            {
+                results.insert(at, json!({ "status": status(error), "error": error }));
+            }
+        }
+        answer.body = body.to_string().into_bytes();
+        (!fates.contains(&Fate::Lose)).then_some(answer)
+    }
+}
+
+async fn next_frame(stream: &mut RecvStream, reader: &mut FrameReader) -> Option<Frame> {
+    loop {
+        if let Some(frame) = reader.next_frame().unwrap() {
+            return Some(frame);
+        }
+        reader.feed(stream.read_chunk(usize::MAX, true).await.ok()??.bytes);
+    }
+}
+
+fn encode(frame: &Frame) -> Vec<u8> {
+    let length = frame.body.len().try_into().unwrap();
+    let header = Header {
+        length,
+        kind: frame.kind,
+        flags: frame.flags,
+        id: frame.id,
+    };
+    [&header.encode()[..], &frame.body[..]].concat()
+}
+
+/// Returns the HTTP status with which a node sends an error.
+fn status(error: &Value) -> u16 {
+    match error["code"].as_str().unwrap() {
+        "invalid_argument" | "bad_context" => 400,
+        "denied" => 403,
+        "conflict" | "counter_full" | "op_id_reused" | "too_many_siblings" => 409,
+        "internal" => 500,
+        _ => 503,
+    }
+}
+
+/// A request or an answer of HTTP/1.1.
+struct Message {
+    head: Vec<String>,
+    body: Vec<u8>,
+}
+
+impl Message {
+    fn answer(status: u16, content_type: &str, body: String) -> Self {
+        let head = vec![
+            format!("HTTP/1.1 {status} Scripted"),
+            format!("content-type: {content_type}"),
+        ];
+        Self {
+            head,
+            body: body.into_bytes(),
+        }
+    }
+
+    async fn read(stream: &mut BufReader<TcpStream>) -> Option<Self> {
+        let mut message = Self {
+            head: Vec::new(),
+            body: Vec::new(),
+        };
+        loop {
+            let line = (&mut *stream).lines().next_line().await.ok()??;
+            match line.to_lowercase().split_once(": ") {
+                Some(("content-length", bytes)) => message.body = vec![0; bytes.parse().unwrap()],
+                Some(("connection", _)) => {}
+                _ if line.is_empty() => break,
+                _ => message.head.push(line),
+            }
+        }
+        stream.read_exact(&mut message.body).await.ok()?;
+        Some(message)
+    }
+
+    fn header(&self, wanted: &str) -> Option<&str> {
+        let mut headers = self.head.iter().filter_map(|line| line.split_once(": "));
+        headers.find_map(|(name, value)| name.eq_ignore_ascii_case(wanted).then_some(value))
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let (head, bytes) = (self.head.join("\r\n"), self.body.len());
+        let head = format!("{head}\r\nconnection: close\r\ncontent-length: {bytes}\r\n\r\n");
+        [head.as_bytes(), &self.body[..]].concat()
+    }
+
+    async fn ask(&self, node: SocketAddr) -> Option<Self> {
+        let mut stream = TcpStream::connect(node).await.ok()?;
+        stream.write_all(&self.encode()).await.ok()?;
+        Self::read(&mut BufReader::new(stream)).await
+    }
+}
