@@ -27,7 +27,7 @@ export class UnknownOutcomeError extends QuorateError {
     const advice = opId ? `repeat it with opId "${opId}"` : "read before you write again";
     const why = cause instanceof Error ? cause.message : String(cause);
     // The last attempt's "nothing was applied" does not hold for the earlier ones.
-    const last = why.replace(/(;|, and) nothing was applied/, "");
+    const last = why.replace(/(;|, and) (nothing was|was not) applied/g, "");
     super("unknown_outcome", `the write may have been applied; ${advice}. Last failure: ${last}`, { cause });
     this.opId = opId;
   }
@@ -56,3 +56,6 @@ export class BadAnswerError extends QuorateError {}
 
 /** A lock was not renewed in time, or somebody has changed its key. Another holder may have it. */
 export class LockLostError extends QuorateError {}
+
+/** Returns the error for a wrong argument. */
+export const invalid = (why: string) => new InvalidError("invalid_argument", `${why}; nothing was applied`);

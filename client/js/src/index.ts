@@ -3,7 +3,18 @@
 /// <reference types="node" preserve="true" />
 
 export { Client } from "./client.js";
-export * from "./errors.js";
+export {
+  BadAnswerError,
+  ConflictError,
+  DeniedError,
+  InvalidError,
+  LockLostError,
+  NotFoundError,
+  QuorateError,
+  TlsError,
+  UnavailableError,
+  UnknownOutcomeError,
+} from "./errors.js";
 export type { Listing, Page } from "./listing.js";
 export type { Lock } from "./lock.js";
 export type * from "./types.js";

@@ -1,6 +1,8 @@
 // Follows the cursors of a listing. A page may be short or empty: only a missing cursor means the end.
 
-import type { Call, Nodes } from "./nodes.js";
+import { invalid } from "./errors.js";
+import type { Call } from "./operation.js";
+import type { Sender } from "./sender.js";
 import type { ListOptions } from "./types.js";
 import type { KeyJson } from "./wire.js";
 
@@ -24,12 +26,12 @@ export class Listing<T> implements AsyncIterable<T> {
   readonly #read: (cursor: string | undefined, limit: number) => Promise<Page<T>>;
   readonly #options: ListOptions;
 
-  constructor(nodes: Nodes, call: Call, options: ListOptions, convert: (json: KeyJson) => T) {
+  constructor(sender: Sender, call: Call, options: ListOptions, convert: (json: KeyJson) => T) {
     this.#options = options;
     this.#read = async (cursor, limit) => {
       const query = { ...call.query, cursor, limit: Math.min(limit, PAGE_MAX) };
       let answer;
-      do answer = await nodes.send<PageJson | undefined>({ ...call, query }, options);
+      do answer = await sender.send<PageJson | undefined>({ ...call, query }, options);
       while (!answer.json); // A wait has ended without a change.
       const { json, etag } = answer;
       return { items: json.items.map(convert), cursor: json.cursor ?? undefined, tag: etag };
@@ -37,12 +39,14 @@ export class Listing<T> implements AsyncIterable<T> {
   }
 
   /** Reads one page, which may be short or empty although more follow. */
-  page(): Promise<Page<T>> {
+  async page(...none: []): Promise<Page<T>> {
+    refuse(none);
     return this.#read(this.#options.cursor, this.#options.limit ?? PAGE_MAX);
   }
 
   /** Reads all results, up to the option `limit`. */
-  async toArray(): Promise<T[]> {
+  async toArray(...none: []): Promise<T[]> {
+    refuse(none);
     const all = [];
     for await (const item of this) all.push(item);
     return all;
@@ -52,10 +56,17 @@ export class Listing<T> implements AsyncIterable<T> {
     let { cursor, limit: left = Infinity } = this.#options;
     while (left > 0) {
       const page = await this.#read(cursor, left);
-      yield* page.items.slice(0, left);
+      for (const item of page.items.slice(0, left)) {
+        this.#options.signal?.throwIfAborted();
+        yield item;
+      }
       if (page.cursor === undefined) return;
       cursor = page.cursor;
       left -= page.items.length;
     }
   }
+}
+
+function refuse(surplus: unknown[]): void {
+  if (surplus.length > 0) throw invalid("a limit or cursor is an option of the call that makes the listing");
 }

@@ -1,53 +1,138 @@
 // A lock is a strong key that exists while somebody holds it. Its ttl is the lease, and the version of
 // the write that took it is the fencing token. `quorate lock` and the Rust client use the same form.
 
-import { ConflictError, LockLostError, UnavailableError, UnknownOutcomeError } from "./errors.js";
-import { backoff, sleep } from "./nodes.js";
-import type * as T from "./types.js";
-import type { Bytes, LockOptions, WriteOptions, Written } from "./types.js";
-import { invalid } from "./wire.js";
+import * as calls from "./calls.js";
+import { ConflictError, invalid, LockLostError, UnavailableError, UnknownOutcomeError } from "./errors.js";
+import type { Call } from "./operation.js";
+import { backoff } from "./retry.js";
+import type { Sender } from "./sender.js";
+import { onAbort, sleep, throwIfAborted, waitFor, within } from "./time.js";
+import type { Bytes, LockOptions } from "./types.js";
+import { gotOf, type KeyJson } from "./wire.js";
 
-/** The calls of the client that a lock needs. */
-interface Keys {
-  get(bucket: string, key: Bytes, options: T.GetOptions): Promise<T.Got>;
-  wait(bucket: string, key: Bytes, options: T.WaitOptions): Promise<T.Got>;
-  put(bucket: string, key: Bytes, value: Bytes, options: T.PutOptions): Promise<Written>;
-  delete(bucket: string, key: Bytes, options: T.DeleteOptions): Promise<Written>;
-}
+const LEASE = 10_000;
+/** The rest of the lease is left for clocks that differ, and for the holder to stop. */
+const TRUSTED = 0.9;
+/** So many milliseconds, an aborted acquisition waits until it has given the lock back. */
+const GRACE = 1_000;
 
-interface Terms {
-  client: Keys;
-  bucket: string;
-  key: Bytes;
-  holder: Bytes;
-  lease: number;
-  timeout: number;
-}
+/** The requests of one contender for a lock. */
+export class Lease {
+  readonly length: number;
+  /** The version of the last write that was acknowledged. */
+  version = 0;
+  /** When that write was first sent. The lease has begun no earlier. */
+  sent = 0;
+  readonly #holder: Bytes;
 
-export async function acquire(terms: Terms, { signal }: LockOptions): Promise<Lock> {
-  const { client, bucket, key, holder, lease, timeout } = terms;
-  if (!(lease >= 1_000 && lease <= 86_400_000)) throw invalid("a lease is from 1 second to 1 day");
-  for (;;) {
-    let got = await client.get(bucket, key, { timeout, signal });
-    if (got.version === undefined) throw invalid(`a lock needs a strong bucket, and "${bucket}" is not one`);
-    while (got.values.length > 0) {
-      got = await client.wait(bucket, key, { unless: got.context, timeout, signal });
+  constructor(
+    readonly sender: Sender,
+    readonly target: calls.Target,
+    readonly options: LockOptions,
+    /** Lets `close` wait for work that may have to give the lock back. */
+    readonly track: (work: Promise<unknown>) => void,
+  ) {
+    this.length = options.lease ?? LEASE;
+    this.#holder = options.holder ?? "";
+  }
+
+  /** Returns for how long the holder may still rely on the lock. */
+  left(): number {
+    return this.sent + this.length * TRUSTED - performance.now();
+  }
+
+  async acquire(): Promise<Lock> {
+    const deadline = performance.now() + (this.options.wait ?? Infinity);
+    const signals = [this.options.signal, this.sender.closed];
+    for (let round = 0; ; round++) {
+      await this.#untilFree(deadline);
+      const taking = this.#take();
+      this.track(taking);
+      const ended = (report: () => void) => void taking.then(report, report);
+      await waitFor<void>(within(this.length), signals, ended).catch(async (reason) => {
+        const returned = taking.then((lock) => lock?.release()).catch(() => {});
+        await waitFor<void>(within(GRACE), [], (report) => void returned.then(report));
+        throw reason;
+      });
+      const lock = await taking;
+      if (lock) return lock;
+      // After one lost race, the next read names the holder.
+      if (round > 0 && performance.now() > deadline) {
+        throw new UnavailableError("unavailable", "the lock was not taken in time; try again later");
+      }
+      await sleep(backoff(round), signals);
     }
+  }
+
+  async renew(isWanted: () => boolean): Promise<void> {
     const sent = performance.now();
+    const call = calls.put(this.target, this.#holder, { ifVersion: this.version, ttl: this.length });
+    this.version = await this.#insist(call, isWanted);
+    this.sent = sent;
+  }
+
+  /** Touches only this holder's version: after the lease, another one may have the lock. */
+  async giveBack(): Promise<void> {
+    await this.#insist(calls.remove(this.target, { ifVersion: this.version }), () => false);
+  }
+
+  async #untilFree(deadline: number): Promise<void> {
+    const read = calls.read(this.target, {});
+    let got = gotOf((await this.sender.send<KeyJson>(read, this.options)).json);
+    if (got.version === undefined) throw invalid(`a lock needs a strong bucket, not "${this.target.bucket}"`);
+    while (got.values.length > 0) {
+      const left = deadline - performance.now();
+      if (left <= 0) throw new ConflictError("conflict", `"${got.values}" holds the lock; try again later`);
+      const call = calls.waiting(read, `"${got.context}"`, Math.min(left, calls.WAIT));
+      const { json } = await this.sender.send<KeyJson | undefined>(call, this.options);
+      if (json) got = gotOf(json);
+    }
+  }
+
+  /** Returns undefined if the contender should try again. */
+  async #take(): Promise<Lock | undefined> {
+    const call = calls.put(this.target, this.#holder, { ifAbsent: true, ttl: this.length });
+    call.onDated = () => (this.sent = performance.now());
     try {
-      const taken = await client.put(bucket, key, holder, { ifAbsent: true, ttl: lease, timeout, signal });
-      const token = taken.version as number;
-      if (performance.now() < sent + lease / 2) return new Lock(terms, token, sent);
-      // The answer came so late that the lease may be over. Give the lock back, and try again.
-      await client.delete(bucket, key, { ifVersion: token, timeout, signal });
+      this.version = await this.sender.send<KeyJson>(call, this.options).then(
+        ({ json }) => json.version as number,
+        (error) => {
+          if (!(error instanceof UnknownOutcomeError && error.opId)) throw error;
+          // Even after an abort, the outcome is needed: without the version, the lock cannot be given back.
+          return this.#insist({ ...call, opId: error.opId }, () => false);
+        },
+      );
+      const signals = [this.options.signal, this.sender.closed];
+      const isLate = performance.now() > this.sent + this.length / 2;
+      if (!isLate && !signals.some((signal) => signal?.aborted)) return new Lock(this);
+      await this.giveBack();
+      throwIfAborted(signals);
     } catch (error) {
       // If an unknown write has taken the lock, its lease ends like that of a dead holder.
       if (!(error instanceof ConflictError || error instanceof UnknownOutcomeError)) throw error;
     }
+    return undefined;
+  }
+
+  /** Repeats a write under one operation id, while `isWanted`. Returns the new version. */
+  async #insist(call: Call, isWanted: () => boolean): Promise<number> {
+    let { opId } = call;
+    for (let round = 0; ; round++) {
+      const timeout = Math.min(this.left() > 0 ? this.left() : GRACE, this.sender.timeout(this.options));
+      try {
+        const { json } = await this.sender.send<KeyJson>({ ...call, opId }, { lane: "lock", timeout });
+        return json.version as number;
+      } catch (error) {
+        if (error instanceof UnknownOutcomeError && error.opId) opId = error.opId;
+        else if (!(error instanceof UnavailableError)) throw error;
+        if (!isWanted()) throw error;
+      }
+      await sleep(backoff(round), []);
+    }
   }
 }
 
-/** A lock that is held, and renewed in the background until it is released. */
+/** A lock that is held. Until it is released or lost, it is renewed, and keeps the process alive. */
 export class Lock {
   /**
    * The fencing token, which is higher for each later holder. A paused process may act after its lease,
@@ -56,70 +141,91 @@ export class Lock {
   readonly token: number;
   /** Aborts with a `LockLostError` when the lock may be lost, at best a tenth of the lease before its end. */
   readonly signal: AbortSignal;
-  readonly #terms: Terms;
-  readonly #released = new AbortController();
-  readonly #kept: Promise<void>;
+  readonly #lease: Lease;
+  readonly #lost = new AbortController();
+  readonly #forget: () => void;
+  #error: LockLostError | undefined;
+  /** Until then, the holder may rely on the lock. */
+  #until = 0;
+  #timers: ReturnType<typeof setTimeout>[] = [];
+  #renewal: Promise<void> | undefined;
+  #release: Promise<void> | undefined;
 
-  constructor(terms: Terms, token: number, sent: number) {
-    const lost = new AbortController();
-    this.#terms = terms;
-    this.token = token;
-    this.signal = lost.signal;
-    this.#kept = this.#keep(token, sent).catch((cause) => {
-      const message = "the lock may be lost: it was not renewed or released in time, or its key has changed";
-      lost.abort(new LockLostError("lock_lost", message, { cause }));
+  constructor(lease: Lease) {
+    this.#lease = lease;
+    this.token = lease.version;
+    // No timer fires while the holder blocks the event loop, so the signal looks at the clock when asked.
+    this.signal = Object.defineProperties(this.#lost.signal, {
+      aborted: { get: () => this.#loss() !== undefined },
+      throwIfAborted: { value: () => this.#throwIfLost() },
     });
+    this.#schedule();
+    this.#forget = onAbort(lease.sender.closed, () => {
+      this.#lose(lease.sender.closed.reason);
+      this.release().catch(() => {});
+    });
+  }
+
+  /** False once the lock is released, or may be lost. It is right even while the event loop is blocked. */
+  get held(): boolean {
+    return !this.#loss() && !this.#release;
   }
 
   /** Releases the lock, and wakes those who wait. Fails with `LockLostError` if it was lost before. */
   async release(): Promise<void> {
-    this.#released.abort();
-    await this.#kept;
-    this.signal.throwIfAborted();
+    this.#loss();
+    this.#release ??= this.#giveBack();
+    this.#lease.track(this.#release);
+    await this.#release;
+    this.#throwIfLost();
   }
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.release();
   }
 
-  async #keep(version: number, sent: number): Promise<void> {
-    const { client, bucket, key, holder, lease } = this.#terms;
-    const released = this.#released.signal;
-    for (;;) {
-      await sleep(sent + lease / 3 - performance.now(), released).catch(() => {});
-      // A tenth of the lease is left for clocks that differ, and for the holder to stop.
-      const until = sent + lease * 0.9;
-      // Only this holder's version is touched: after the lease, another one may have the lock.
-      const ifVersion = version;
-      if (released.aborted) {
-        await this.#insist(until, (how) => client.delete(bucket, key, { ...how, ifVersion }));
-        return;
-      }
-      sent = performance.now();
-      const renew = (how: WriteOptions) => client.put(bucket, key, holder, { ...how, ifVersion, ttl: lease });
-      version = (await this.#insist(until, renew)).version as number;
-      // A paused process may have renewed in time for the nodes, but not for its own promise.
-      if (performance.now() > until) throw new Error("the renewal came too late");
-    }
+  #schedule(): void {
+    const { sent, length } = this.#lease;
+    const at = (time: number, act: () => void) => setTimeout(act, Math.max(time - performance.now(), 0));
+    this.#until = sent + length * TRUSTED;
+    this.#timers.forEach(clearTimeout);
+    this.#timers = [
+      at(sent + length / 3, () => (this.#renewal = this.#renew().catch((cause) => this.#lose(cause)))),
+      at(this.#until, () => this.#lose()),
+    ];
   }
 
-  /** Repeats a write, under one operation id, until its outcome is known or the time is over. */
-  async #insist(until: number, write: (how: WriteOptions) => Promise<Written>): Promise<Written> {
-    let opId: string | undefined;
-    let cause: unknown;
-    for (let round = 0; ; round++) {
-      const left = until - performance.now();
-      if (left <= 0) throw new Error("the lease is over", { cause });
-      try {
-        return await write({ opId, timeout: Math.min(left, this.#terms.timeout) });
-      } catch (error) {
-        if (error instanceof UnknownOutcomeError && error.opId) opId = error.opId;
-        else if (!(error instanceof UnavailableError)) throw error;
-        // Whoever releases a lock does not want to wait for the end of a long lease.
-        if (this.#released.signal.aborted) throw error;
-        cause = error;
-      }
-      await sleep(Math.min(backoff(round), until - performance.now()));
-    }
+  async #renew(): Promise<void> {
+    if (this.held) await this.#lease.renew(() => this.held);
+    // A lock that has once looked lost stays so, even if the nodes have renewed it.
+    if (this.held) this.#schedule();
+  }
+
+  async #giveBack(): Promise<void> {
+    this.#stop();
+    await this.#renewal;
+    await this.#lease.giveBack().catch((cause) => this.#lose(cause));
+  }
+
+  #loss(): LockLostError | undefined {
+    if (!this.#release && performance.now() >= this.#until) this.#lose();
+    return this.#error;
+  }
+
+  #throwIfLost(): void {
+    if (this.#loss()) throw this.#error;
+  }
+
+  #lose(cause: unknown = new Error("the lease is over")): void {
+    if (this.#error) return;
+    const message = "the lock may be lost: it was not renewed or released in time, or its key has changed";
+    this.#error = new LockLostError("lock_lost", message, { cause });
+    this.#stop();
+    this.#lost.abort(this.#error);
+  }
+
+  #stop(): void {
+    this.#timers.forEach(clearTimeout);
+    this.#forget();
   }
 }

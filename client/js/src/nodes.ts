@@ -1,331 +1,231 @@
-// Sends a request to one node after the other, until it has an answer or its time is over.
+// What the client knows of its cluster: the site, the time, the nodes, and which of them to ask next.
 //
-// A write has one operation id for all attempts. Once an attempt may have been applied, no later refusal
-// can turn the result into "not applied", unless the node calls it definite. The client stays with a node
-// until that node fails.
+// The client stays with a node until that node fails. Given addresses come first. A discovered address may
+// be out of reach, or lead to another cluster from here, so it gets no call before it has answered a probe.
+// Nothing runs in the background: calls refresh what is stale.
 
-import { setTimeout as delay } from "node:timers/promises";
-import * as errors from "./errors.js";
-import { BadAnswerError, QuorateError, TlsError, UnavailableError, UnknownOutcomeError } from "./errors.js";
+import { bytes } from "./bytes.js";
+import { InvalidError, invalid } from "./errors.js";
 import { Ids } from "./ids.js";
-import { type Fetch, fetchTrusting } from "./tls.js";
-import type { CallOptions, ClientOptions } from "./types.js";
-import { bytes, duration, invalid, type Query, searchOf } from "./wire.js";
+import { broken, type Failure, refusal, silence } from "./retry.js";
+import { type Signals, SingleFlight, waitFor, within } from "./time.js";
+import {
+  type Exchange,
+  type HttpRequest,
+  IS_NODE,
+  overFetch,
+  type Reply,
+  type Transport,
+} from "./transport.js";
+import type { ClientOptions } from "./types.js";
+import { parse } from "./wire.js";
 
-export interface Call {
-  /** Any method but GET is a write. */
-  method: "GET" | "PUT" | "POST" | "DELETE";
-  path: string;
-  /** A field of the answer, so that a proxy's 200 cannot pass for it. Without one, the answer is 204. */
-  expect?: string;
-  query?: Query;
-  headers?: Record<string, string | undefined>;
-  body?: Buffer;
-  /** How long the node may wait for a change, beyond the timeout. */
-  waits?: number;
-  /** The id of an earlier call, which this one repeats. */
-  opId?: string;
-  /** The caller could not send the same write again, so its error names no operation id. */
-  unrepeatable?: boolean;
+/** The kinds of requests. Each has its own pool, so that none can starve another. */
+export type Lane = "plain" | "wait" | "lock";
+
+const LIST_FRESH_FOR = 60_000;
+/** For so many milliseconds after a failure, other nodes are preferred. */
+const AVOID_FOR = 10_000;
+const PROBES_MAX = 8;
+
+export class Node {
+  /** A discovered node has answered a probe, and has been within reach since. */
+  isProbed = false;
+  /** Undefined while the node is healthy. */
+  avoidUntil: number | undefined;
+  /** What `Retry-After` has asked for. A node that is full of waiters may still serve plain calls. */
+  readonly pauses: { [L in Lane]?: { until: number; failure: Failure } } = {};
+  readonly hello = new SingleFlight<Reply | Failure>();
+
+  constructor(
+    readonly url: string,
+    readonly isGiven: boolean,
+  ) {}
+
+  pausedFor(lane: Lane): number {
+    return Math.max((this.pauses[lane]?.until ?? 0) - performance.now(), 0);
+  }
 }
-
-export interface Answer<Json> {
-  /** Undefined only for the statuses 204 and 304. */
-  json: Json;
-  text: string;
-  etag: string | undefined;
-  /** Nodes have made several attempts of the write. */
-  resent: boolean;
-}
-
-interface Failure {
-  error: QuorateError;
-  /** The attempt may have been applied. */
-  doubt: boolean;
-  /** No attempt was applied, and none will be. */
-  definite?: boolean;
-  /** The write's date is ahead of the cluster's time. */
-  early?: boolean;
-  /** Where another attempt may succeed: nowhere, on other nodes, on few attempts, or at any time. */
-  retry: "never" | "elsewhere" | "few" | "always";
-}
-
-const CODES = new Map<string, [typeof QuorateError, Failure["retry"]]>([
-  ["unknown_outcome", [UnavailableError, "always"]],
-  ["overloaded", [UnavailableError, "always"]],
-  ["stale", [UnavailableError, "always"]],
-  ["index_building", [UnavailableError, "always"]],
-  ["unavailable", [UnavailableError, "few"]],
-  ["internal", [QuorateError, "few"]],
-  ["not_available_yet", [QuorateError, "never"]],
-  ["resync", [QuorateError, "never"]],
-  ["conflict", [errors.ConflictError, "never"]],
-  ["too_many_siblings", [errors.ConflictError, "never"]],
-  ["counter_full", [errors.ConflictError, "never"]],
-  ["op_id_reused", [errors.ConflictError, "never"]],
-  ["denied", [errors.DeniedError, "never"]],
-  ["not_found", [errors.NotFoundError, "never"]],
-  ["unknown_bucket", [errors.NotFoundError, "never"]],
-  ["unknown_index", [errors.NotFoundError, "never"]],
-  ["invalid_argument", [errors.InvalidError, "never"]],
-  ["bad_context", [errors.InvalidError, "never"]],
-]);
-const FEW = 3;
-const TIMEOUT = 10_000;
-const TIMEOUT_MAX = 86_400_000;
-/** Codes of failures in the handshake. Other failures of TLS may come after the request was sent. */
-const HANDSHAKE = /CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG/;
-
-/** Sleeps, unless the signal ends it with its reason. */
-export async function sleep(ms: number, signal?: AbortSignal): Promise<void> {
-  await delay(Math.max(ms, 0), undefined, { signal }).catch(() => signal?.throwIfAborted());
-}
-
-/** Returns a random pause below a limit that doubles, which spreads many clients best. */
-export const backoff = (round: number) => Math.random() * Math.min(10 * 2 ** round, 1_000);
 
 export class Nodes {
-  readonly #urls: string[];
-  readonly #token: string;
-  readonly #timeout: number | undefined;
-  readonly #fetch: Fetch;
-  readonly #ids = new Ids();
-  #current: number;
+  readonly ids = new Ids();
+  readonly #options: ClientOptions;
+  readonly #transport: Promise<Transport>;
+  readonly #discovers: boolean;
+  readonly #probing = new SingleFlight<void>();
+  /** The node that has failed last is at the end. */
+  #all: Node[];
+  #site: string | undefined;
+  /** Another site in which a given address has turned out to be. */
+  #secondSite: string | undefined;
+  #listedAt: number | undefined;
+  #nextProbe = 0;
 
-  constructor(urls: readonly string[], options: ClientOptions) {
+  constructor(addresses: unknown[], options: ClientOptions & { maxConnections: number }) {
+    const urls = [...new Set(addresses.map(baseOf))];
     if (urls.length === 0) throw invalid("give the address of at least one node");
-    this.#urls = urls.map(baseOf);
-    this.#current = Math.floor(Math.random() * urls.length);
-    this.#timeout = options?.timeout;
-    this.#token = options?.token?.trim() ?? "";
-    if (!/^[!-~]+$/.test(this.#token)) throw invalid("the option token needs a token of `quorate tls token`");
-    const { ca, fetch: custom } = options;
-    if (ca !== undefined && (custom || this.#urls.some((url) => url.startsWith("http:")))) {
-      throw invalid("the option ca needs addresses with https://, and excludes the option fetch");
+    const usesFetch = options.fetch !== undefined || !IS_NODE;
+    const ca = options.ca && String(bytes(options.ca));
+    if (ca && (usesFetch || urls.some((url) => url.startsWith("http:")))) {
+      throw invalid("the option ca needs Node.js and addresses with https://, and excludes the option fetch");
     }
-    this.#fetch =
-      ca === undefined
-        ? (url, init) => (custom ?? fetch)(url, { ...init, redirect: "manual" })
-        : fetchTrusting(bytes(ca));
+    this.#options = options;
+    this.#site = options.site;
+    this.#discovers = options.discover ?? urls.every((url) => new URL(url).origin === url);
+    this.#all = (options.shuffle === false ? urls : shuffled(urls)).map((url) => new Node(url, true));
+    this.#transport = usesFetch
+      ? Promise.resolve(overFetch(options.fetch))
+      : import("./sockets.js").then(({ overSockets }) => overSockets(ca, options.maxConnections));
   }
 
-  timeout(options: CallOptions): number {
-    const timeout = options.timeout ?? this.#timeout ?? TIMEOUT;
-    if (!(timeout > 0 && timeout <= TIMEOUT_MAX)) throw invalid("a timeout is above 0 ms, and at most a day");
-    return timeout;
+  async close(): Promise<void> {
+    (await this.#transport).close();
   }
 
-  /** Leaves the node in use, although it has answered. */
-  failOver(): void {
-    this.#current = (this.#current + 1) % this.#urls.length;
+  /** Returns the nodes that may get calls, the best one first. */
+  usable(): Node[] {
+    const now = performance.now();
+    const rank = (node: Node) => ((node.avoidUntil ?? 0) > now ? 2 : Number(!node.isGiven));
+    return this.#all.filter((node) => node.isGiven || node.isProbed).sort((a, b) => rank(a) - rank(b));
   }
 
-  async send<Json>(call: Call, options: CallOptions): Promise<Answer<Json>> {
-    const { signal } = options;
-    const isWrite = call.method !== "GET";
-    const isOfData = !call.path.startsWith("/v1/");
-    let opId = call.opId;
-    let isDated = true;
-    const makesId = isWrite && isOfData && opId === undefined;
-    const headers = this.#headers({ ...call.headers, "x-quorate-op-id": opId });
-    const count = this.#urls.length;
-    const timeout = this.timeout(options);
-    let deadline = performance.now() + timeout;
-    const failures = new Map<string, Failure>();
-    let doubt = false;
-    let few = 0;
-    const unknown = (cause: unknown) => new UnknownOutcomeError(call.unrepeatable ? undefined : opId, cause);
+  /** Returns how many nodes a call may hope for. */
+  count(): number {
+    return this.#all.filter((node) => node.isGiven || node.isProbed || node.avoidUntil === undefined).length;
+  }
 
-    try {
-      for (let attempt = 1, at = this.#current; ; attempt++, at = (at + 1) % count) {
-        signal?.throwIfAborted();
-        const began = performance.now();
-        const url = this.#urls[at] as string;
-        // A silent node must leave time for others.
-        const share = () => Math.max(Math.min(deadline - performance.now(), timeout / Math.min(count, FEW)), 1);
-        let unsent: Failure | undefined;
-        if (makesId && opId === undefined) {
-          const told = this.#ids.isFresh() || (await this.#askTime(url, share(), signal));
-          signal?.throwIfAborted();
-          isDated = told === true;
-          if (typeof told === "object") unsent = told;
-          else opId = headers["x-quorate-op-id"] = this.#ids.begin(told);
-        }
-        const time = share();
-        const search = searchOf({
-          ...call.query,
-          // The node gives up first, because only it can say that nothing was applied.
-          timeout: isOfData ? duration(time * 0.8) : undefined,
-          // Without the mark, a node takes an id with a recent date for a first attempt.
-          retry: opId !== undefined && (doubt || call.opId !== undefined) ? true : undefined,
-        });
-        const limit = time + (call.waits ?? 0);
-        const result = unsent ?? (await this.#attempt<Json>(url, { call, search, headers, limit, signal }));
-        const isSettled = "error" in result ? /^(conflict|not_found)$/.test(result.error.code) : !result.resent;
-        if (makesId && opId && !doubt && isSettled) this.#ids.end(opId);
-        if (!("error" in result)) return result;
+  avoid(node: Node): void {
+    node.avoidUntil = performance.now() + AVOID_FOR;
+    this.#all.sort((a, b) => Number(a === node) - Number(b === node));
+  }
 
-        doubt = (doubt || (isWrite && result.doubt)) && !result.definite;
-        // While nothing can have been applied, the write may take an id with a better date.
-        if (makesId && !doubt && (result.early || !isDated)) {
-          opId = undefined;
-          if (result.early) result.retry = "few";
-        }
-        signal?.throwIfAborted();
-        if (result.retry === "never") {
-          // The key has forgotten the id, so that no repetition can learn the outcome.
-          if (result.doubt) opId = undefined;
-          throw result.error;
-        }
-        if (this.#current === at) this.#current = (at + 1) % count;
-        failures.set(url, result);
-        // Feeds and waiters outlast a missing quorum until their timeout.
-        if (result.retry === "few" && call.waits === undefined) few++;
-        deadline += Math.min(performance.now() - began, call.waits ?? 0);
-        const pause = attempt % count === 0 ? backoff(attempt / count) : 0;
-        const isHopeless =
-          (few >= Math.max(count, FEW) && !doubt) ||
-          (failures.size === new Set(this.#urls).size &&
-            [...failures.values()].every((failure) => failure.retry === "elsewhere"));
-        // An attempt that the deadline interrupts would turn "not applied" into "unknown".
-        if (isHopeless || performance.now() + pause > deadline - timeout / 10) throw summary(failures);
-        if (pause > 0) await sleep(pause, signal);
-      }
-    } catch (error) {
-      throw doubt ? unknown(error) : error;
+  failed(node: Node, lane: Lane, failure: Failure): void {
+    this.avoid(node);
+    if (failure.error.code === "unreachable" || failure.retry === "elsewhere") node.isProbed = false;
+    if (failure.retryAfter) node.pauses[lane] = { until: performance.now() + failure.retryAfter, failure };
+  }
+
+  throwIfSitesDiffer(): void {
+    if (this.#secondSite === undefined) return;
+    const sites = `the addresses are of the sites ${this.#site} and ${this.#secondSite}`;
+    throw new InvalidError("invalid_argument", `${sites}; give those of one site, or the option site`);
+  }
+
+  /** Asks for the site, the time and the nodes, if any is needed. A failure means: try another node. */
+  async prepare(node: Node, how: { needsTime: boolean; limit: number; signals: Signals }) {
+    const { needsTime, limit, signals } = how;
+    if (this.#listedAt !== undefined && (!needsTime || this.ids.isFresh())) {
+      if (!this.#discovers || performance.now() < this.#listedAt + LIST_FRESH_FOR) return undefined;
+      this.#listedAt = performance.now(); // Other calls go on with the old list.
     }
-  }
-
-  #headers(given: Record<string, string | undefined>): Record<string, string> {
-    const headers: Record<string, string> = {
-      accept: "application/json",
-      authorization: `Bearer ${this.#token}`,
-    };
-    for (const [name, value] of Object.entries(given)) {
-      if (value === undefined) continue;
-      // `fetch` would refuse it too, but in a way that looks like a broken connection.
-      if (/[^ -~]/.test(value)) throw invalid(`${name} cannot be ${JSON.stringify(value)}`);
-      headers[name] = value;
-    }
-    return headers;
-  }
-
-  async #attempt<Json>(
-    url: string,
-    how: { call: Call; search: string; headers: Record<string, string>; limit: number; signal?: AbortSignal },
-  ): Promise<Answer<Json> | Failure> {
-    const { call, search, headers, limit, signal } = how;
-    const init = { method: call.method, headers, body: call.body };
-    const reply = await this.#exchange(url + call.path + search, init, limit, signal);
-    if ("error" in reply) return reply;
-    const { response, text } = reply;
-    const json = parse(text);
-    if (!isAnswer(call, response.status, json)) return refusal(response.status, text);
-    const etag = response.headers.get("etag") ?? undefined;
-    return { json, text, etag, resent: response.headers.get("x-quorate-resent") !== null };
-  }
-
-  /** Returns whether the node knows the cluster's time. After a failure, the write itself was not sent. */
-  async #askTime(url: string, limit: number, signal?: AbortSignal): Promise<boolean | Failure> {
-    const reply = await this.#exchange(`${url}/health/live`, { method: "GET", headers: {} }, limit, signal);
-    return "error" in reply ? { ...reply, doubt: false } : reply.hasTime;
-  }
-
-  async #exchange(
-    url: string,
-    init: Omit<Parameters<Fetch>[1], "signal">,
-    limit: number,
-    signal?: AbortSignal,
-  ): Promise<{ response: Awaited<ReturnType<Fetch>>; text: string; hasTime: boolean } | Failure> {
-    const controller = new AbortController();
-    const abort = () => controller.abort();
-    const timer = setTimeout(abort, limit);
-    signal?.addEventListener("abort", abort);
-    try {
-      const sent = performance.now();
-      const response = await this.#fetch(url, { ...init, signal: controller.signal });
-      const hasTime = this.#ids.heard(response.headers.get("x-quorate-time"), sent);
-      return { response, text: await response.text(), hasTime };
-    } catch (error) {
-      return broken(controller.signal.aborted ? new Error(`no answer in ${Math.round(limit)} ms`) : error);
-    } finally {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", abort);
-    }
-  }
-}
-
-function baseOf(address: string): string {
-  const url = URL.canParse(address) ? new URL(address) : undefined;
-  if (!url || !/^https?:$/.test(url.protocol)) {
-    throw invalid(`${JSON.stringify(address)} is not an address such as http://127.0.0.1:8400`);
-  }
-  return url.origin + url.pathname.replace(/\/$/, "");
-}
-
-function parse(text: string) {
-  try {
-    return JSON.parse(text);
-  } catch {
+    const reply = await node.hello.join(limit, signals, async (signal) => {
+      const first = await this.#hello(node, limit, signal);
+      // An answer that has waited for a blocked event loop tells an old time.
+      const isOld = !("error" in first) && first.header("x-quorate-time") && !this.ids.isFresh();
+      return needsTime && isOld ? this.#hello(node, limit, signal) : first;
+    });
+    this.throwIfSitesDiffer();
+    if (reply === undefined) return broken(silence(limit), { mayBeSent: false });
+    if ("error" in reply) return { ...reply, doubt: false };
+    if (reply.status >= 500 || reply.status === 421) return { ...refusal(reply), doubt: false };
+    // A proxy may pass only the paths of data. The call itself will show what else is wrong.
+    this.#listedAt = performance.now();
     return undefined;
   }
-}
 
-function isAnswer(call: Call, status: number, json: Record<string, unknown> | undefined): boolean {
-  if (call.expect === undefined) return status === 204;
-  if (status === 304) return call.waits !== undefined;
-  return (status <= 300 || (status === 404 && json?.found === false)) && json?.[call.expect] !== undefined;
-}
-
-function refusal(status: number, text: string): Failure {
-  const { code, message, limit, definite } = parse(text)?.error ?? {};
-  const known = CODES.get(code);
-  if (known && status >= 400) {
-    const [Kind, retry] = known;
-    const doubt = code === "unknown_outcome";
-    const error = new Kind(doubt ? "unavailable" : code, message);
-    const early = limit === "future_date";
-    return { error, doubt, definite, early, retry: doubt && limit !== undefined ? "never" : retry };
+  /** Probes some discovered nodes at once, until one of them answers. */
+  async probe(limit: number, signals: Signals, except: ReadonlySet<Node>): Promise<void> {
+    const unknown = this.#all.filter((node) => !node.isGiven && !node.isProbed && !except.has(node));
+    const began = performance.now();
+    if (unknown.length === 0 || began < this.#nextProbe) return;
+    await this.#probing.join(limit, signals, async (signal) => {
+      const probes = unknown.slice(0, PROBES_MAX);
+      const ask = async (node: Node) => {
+        const reply = await this.#hello(node, limit * 0.9, signal);
+        if ("error" in reply || !membersOf(reply)) throw new Error("not a node of this site");
+        node.isProbed = true;
+        node.avoidUntil = undefined;
+      };
+      await Promise.any(probes.map(ask)).catch(() => {
+        if (signal.aborted) return;
+        for (const node of probes) this.avoid(node);
+        // Calls spend at most a fifth of their time on addresses that swallow packets.
+        this.#nextProbe = began + 5 * (performance.now() - began) + 250;
+      });
+    });
   }
-  const said = `status ${status} with ${JSON.stringify(text.slice(0, 80))} is not an answer of Quorate`;
-  const error = new BadAnswerError("bad_answer", `${said}; check the address, and any proxy on the way`);
-  // Whatever a proxy says, it may have passed the request on.
-  return { error, doubt: true, retry: status >= 500 || status === 429 ? "always" : "elsewhere" };
-}
 
-/** Judges an exception of `fetch`. Only a failure to connect proves that nothing was sent. */
-function broken(thrown: unknown): Failure {
-  const causes = rootsOf(thrown);
-  const why = causes.map((cause) => String(cause?.message).trim()).join(", ");
-  if (causes.every((cause) => HANDSHAKE.test(cause?.code ?? "") || /wrong version number/.test(why))) {
-    const advice = "pass the cluster's authority as the option ca, and use a host in the node's certificate";
-    const error = new TlsError("tls", `TLS failed (${why}); ${advice}`, { cause: thrown });
-    return { error, doubt: false, retry: "elsewhere" };
+  /** Sends one request, whose `url` is relative to the node. An abort is a failure like any other. */
+  async exchange(
+    node: Node,
+    request: HttpRequest,
+    limit: number,
+    signals: Signals,
+  ): Promise<Reply | Failure> {
+    const transport = await this.#transport;
+    const headers = {
+      accept: "application/json",
+      authorization: `Bearer ${this.#options.token.trim()}`,
+      ...(this.#site && { "x-quorate-site": this.#site }),
+      ...request.headers,
+    };
+    const sent = performance.now();
+    let exchange: Exchange | undefined;
+    const fail = (error: unknown) => broken(error, { mayBeSent: exchange?.mayBeSent() ?? false });
+    const reply = await waitFor<Reply | Failure>(within(limit), signals, (report) => {
+      exchange = transport.send({ ...request, url: node.url + request.url, headers });
+      exchange.reply.catch(fail).then(report);
+      return exchange.cancel;
+    }).catch(() => fail(new Error("aborted")));
+    if (reply === undefined) return fail(silence(limit));
+    // Another cluster refuses the token. Its time and its site are not ours.
+    if ("error" in reply || reply.status === 401) return reply;
+    this.ids.heard(reply.header("x-quorate-time"), sent);
+    if (node.isGiven) this.#learnSite(reply.header("x-quorate-site"));
+    return reply;
   }
-  const isUnsent = (cause: NodeJS.ErrnoException) =>
-    ["connect", "getaddrinfo"].includes(cause?.syscall ?? "") ||
-    cause?.code === "UND_ERR_CONNECT_TIMEOUT" ||
-    cause?.message === "bad port";
-  const error = new UnavailableError("unreachable", why, { cause: thrown });
-  return { error, doubt: !causes.every(isUnsent), retry: "always" };
-}
 
-/** Returns the innermost causes. A host with several addresses has one for each. */
-function rootsOf(error: unknown): NodeJS.ErrnoException[] {
-  if (error instanceof AggregateError && error.errors.length > 0) return error.errors.flatMap(rootsOf);
-  return error instanceof Error && error.cause ? rootsOf(error.cause) : [error as NodeJS.ErrnoException];
-}
-
-/** Returns one error with the last failure of each node. Its kind is that of the most telling one. */
-function summary(failures: Map<string, Failure>): QuorateError {
-  const all = [...failures.values()].map((failure) => failure.error);
-  const reached = all.filter((error) => error.code !== "unreachable");
-  const cause = reached.find((error) => error.constructor === UnavailableError) ?? reached[0];
-  const each = [...failures].map(([url, failure]) => `\n  ${url}: ${failure.error.message}`).join("");
-  if (!cause) {
-    const message = `no node answered; check the addresses, and that the nodes run:${each}`;
-    return new UnavailableError("unreachable", message, { cause: all[0] });
+  #learnSite(ofGivenNode: string | undefined): void {
+    if (!ofGivenNode || this.#options.site !== undefined) return;
+    this.#site ??= ofGivenNode;
+    if (ofGivenNode !== this.#site) this.#secondSite = ofGivenNode;
   }
-  const Kind = cause.constructor as typeof QuorateError;
-  return new Kind(cause.code, `no node could serve the request:${each}`, { cause });
+
+  async #hello(node: Node, limit: number, signal: AbortSignal): Promise<Reply | Failure> {
+    const reply = await this.exchange(node, { method: "GET", url: "/v1/nodes", headers: {} }, limit, [
+      signal,
+    ]);
+    const members = "error" in reply ? undefined : membersOf(reply);
+    if (!members) return reply;
+    const known = new Map(this.#all.map((one) => [one.url, one]));
+    const listed = new Set<string>();
+    for (const { site, http } of members) {
+      const address = `${new URL(node.url).protocol}//${http}`;
+      if (!URL.canParse(address)) continue;
+      const url = new URL(address).origin;
+      if (known.get(url)?.isGiven) this.#learnSite(site);
+      else if (this.#discovers && site === this.#site) listed.add(url);
+    }
+    const added = shuffled([...listed].filter((url) => !known.has(url))).map((url) => new Node(url, false));
+    this.#all = [...this.#all.filter((one) => one.isGiven || listed.has(one.url)), ...added];
+    return reply;
+  }
+}
+
+function membersOf(reply: Reply): { site: string; http: string }[] | undefined {
+  const members = parse(reply.text)?.nodes;
+  return Array.isArray(members) ? members.filter((member) => typeof member?.http === "string") : undefined;
+}
+
+function baseOf(address: unknown): string {
+  const url = typeof address === "string" && URL.canParse(address) ? new URL(address) : undefined;
+  if (!url || !/^https?:$/.test(url.protocol) || url.href !== url.origin + url.pathname) {
+    throw invalid("an address is a string such as http://127.0.0.1:8400, without a user or a query");
+  }
+  return url.href.replace(/\/+$/, "");
+}
+
+function shuffled(urls: string[]): string[] {
+  const drawn = urls.map((url) => ({ url, lot: Math.random() }));
+  return drawn.sort((a, b) => a.lot - b.lot).map(({ url }) => url);
 }

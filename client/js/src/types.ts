@@ -6,14 +6,23 @@ export type Bytes = string | Uint8Array;
 export interface ClientOptions {
   /** A bearer token, from `quorate tls token`. */
   token: string;
-  /** The certificate of the cluster's authority, as PEM. Only it is trusted then. */
+  /** The certificate of the cluster's CA, as PEM. Only it is trusted then. */
   ca?: Bytes;
   /**
-   * How long a request may take with all its retries; 10 seconds. A silent node gets a part of that.
-   * Each read and write of an `update` or `delete` is a request, and so is each page.
+   * How long a call, or a page of a listing, may take with its retries and its time in the queue. A silent
+   * node gets a part of that. By default it is 10 seconds, in which a queue that moves does not count; and
+   * waits and feeds outlast an outage of a minute. Time in which the event loop is blocked never counts.
    */
   timeout?: number;
-  /** Replaces the global `fetch`, for a proxy or for tracing. It cannot be combined with `ca`. */
+  /** The most requests in flight: 32, in a browser 4. Waits, feeds and held locks do not count. */
+  maxConnections?: number;
+  /** The only site whose nodes are used. By default it is that of the addresses, which must agree. */
+  site?: string;
+  /** Whether the site's other nodes serve when the given ones fail; true, unless an address has a path. */
+  discover?: boolean;
+  /** Whether the addresses are tried in a random order, which spreads many clients; true. */
+  shuffle?: boolean;
+  /** Sends the requests instead, for a proxy or for tracing. It cannot be combined with `ca`. */
   fetch?: (url: string, init: RequestInit) => Promise<Response>;
 }
 
@@ -75,6 +84,27 @@ export type DeleteOptions = WriteOptions & Pick<GetOptions, "r"> & Omit<Conditio
 
 export type UpdateOptions = GetOptions & Omit<PutOptions, keyof Conditions | "opId">;
 
+export type ChangeOptions = WriteOptions & Expiry;
+export type AddOptions = Omit<ChangeOptions, "sort">;
+export type RemoveOptions = Omit<DeleteOptions, "sort">;
+
+/** One of many keys, or an item of it. */
+export interface GetEntry {
+  key: Bytes;
+  sort?: Bytes;
+}
+
+export interface PutEntry extends GetEntry, Conditions, Pick<PutOptions, "ttl" | "contentType" | "opId"> {
+  value: Bytes;
+}
+
+export type DeleteEntry = GetEntry & Pick<DeleteOptions, "context" | "ifMatch" | "ifVersion" | "opId">;
+
+export type GetManyOptions = Omit<GetOptions, "sort">;
+/** `ttl` and `contentType` apply to the entries that have none of their own. */
+export type PutManyOptions = Omit<PutOptions, keyof Conditions | "sort" | "opId">;
+export type DeleteManyOptions = Omit<DeleteOptions, keyof DeleteEntry>;
+
 export interface WaitOptions extends GetOptions {
   /** The context of an earlier answer. Without it, the wait ends when the key has a value. */
   unless?: string;
@@ -98,12 +128,18 @@ export interface RangeOptions extends ListOptions {
   r?: number;
 }
 
+export interface WaitItemsOptions extends RangeOptions {
+  /** The `tag` of an earlier page. */
+  unless?: string;
+}
+
+/** Give `eq`, or a range, or `skipped`. The whole index is `{ from: "" }`. */
 export interface FindOptions extends Omit<RangeOptions, "prefix" | "from" | "to"> {
-  /** The exact term. Give a number with more than 15 digits as a string, because JavaScript rounds it. */
-  eq?: Bytes | number;
+  /** The exact term. Give a number with more than 15 digits as a bigint, because JavaScript rounds it. */
+  eq?: Bytes | number | bigint;
   prefix?: Bytes;
-  from?: Bytes | number;
-  to?: Bytes | number;
+  from?: Bytes | number | bigint;
+  to?: Bytes | number | bigint;
   /**
    * Finds, instead of a range, the keys that other queries may miss: a value is no JSON or has over 256 KiB,
    * or its field has another type or over 64 elements.
@@ -116,6 +152,8 @@ export interface FeedOptions extends CallOptions {
   cursor?: string;
   /** Without a cursor, leaves out the snapshot. *Now* is when the first page is read. */
   fromNow?: boolean;
+  /** Ends after the first page that is `current`. */
+  untilCurrent?: boolean;
   /** Follows only a part of the keys, from `"1/4"` to `"4/4"` for example. */
   part?: `${number}/${number}`;
   /** The most changes in a page: 100 by default, at most 1,000. */
@@ -127,6 +165,8 @@ export interface LockOptions extends CallOptions {
   lease?: number;
   /** The key's value while the lock is held, so that a get shows who has it. */
   holder?: Bytes;
+  /** How long to wait for another holder, before a `ConflictError`; by default for ever. */
+  wait?: number;
 }
 
 export interface Sibling {
@@ -164,6 +204,8 @@ export interface Written {
   others: Buffer[];
   /** The new version of a strong key. */
   version: number | undefined;
+  /** The nodes that had the write on disk before the answer. */
+  durableOn: string[];
   opId: string;
 }
 
@@ -203,6 +245,12 @@ export interface BucketSettings {
   valueBytesMax?: number;
   siblingsWarn?: number;
   siblingsMax?: number;
+}
+
+export interface IndexSettings {
+  /** The field, as a JSON pointer such as `/email`. */
+  pointer: string;
+  kind?: "text" | "number";
 }
 
 export interface Bucket extends BucketSettings {

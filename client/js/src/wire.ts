@@ -1,6 +1,6 @@
 // Translates between JavaScript's values and the URLs and JSON of a node.
 
-import { InvalidError } from "./errors.js";
+import { bytes, fromBase64, hex, latin1 } from "./bytes.js";
 import type { Bucket, BucketSettings, Bytes, Got, Item, Name, Written } from "./types.js";
 
 /** Query parameters. Undefined ones are left out. */
@@ -24,6 +24,7 @@ export interface KeyJson extends BytesJson<"key" | "sort"> {
 
 export interface WrittenJson extends KeyJson {
   context: string;
+  durable_on: string[];
   op_id: string;
 }
 
@@ -36,35 +37,16 @@ export interface FeedJson {
   silent: string[];
 }
 
-export const invalid = (message: string) => new InvalidError("invalid_argument", message);
-
-/** Returns a copy, so that each retry sends the same bytes, whatever the caller does with them. */
-export function bytes(given: Bytes): Buffer {
-  // UTF-8 has no form for half of a surrogate pair, so different strings would get the same bytes.
-  if (typeof given === "string" && /\p{Surrogate}/u.test(given)) {
-    throw invalid("a string has half of a surrogate pair; pass bytes instead");
+export function parse(text: string) {
+  try {
+    return JSON.parse(text);
+  } catch {
+    return undefined;
   }
-  if (typeof given === "string" || given instanceof Uint8Array) return Buffer.from(given);
-  throw invalid(`keys and values are strings or Uint8Arrays, not ${typeof given}; encode it first`);
 }
 
-function escape(given: Bytes): string {
-  const hex = (char: string) => `%${char.charCodeAt(0).toString(16).padStart(2, "0")}`;
-  return bytes(given)
-    .toString("latin1")
-    .replace(/[^\w.~-]/g, hex);
-}
-
-/** Slashes are escaped too, so that `fetch` finds no segments to normalise in a key such as `a/../b`. */
-export function pathOf(root: string, ...names: Bytes[]): string {
-  const segments = names.map(escape);
-  // No escape protects these two: the URL standard reads `%2e` as a dot.
-  if (segments.some((segment) => segment === "." || segment === "..")) {
-    throw invalid('fetch cannot send the names "." and ".."; give such keys a prefix');
-  }
-  if (segments.includes("")) throw invalid("a key, and the name of a bucket or index, cannot be empty");
-  return [root, ...segments].join("/");
-}
+const escape = (given: Bytes) =>
+  latin1(given).replace(/[^\w.~-]/g, (char) => `%${hex(char.charCodeAt(0), 2)}`);
 
 export function searchOf(query: Query): string {
   const pairs = Object.entries(query).flatMap(([name, value]) =>
@@ -73,14 +55,11 @@ export function searchOf(query: Query): string {
   return pairs.length > 0 ? `?${pairs.join("&")}` : "";
 }
 
-export function duration(ms: number | undefined): string | undefined {
-  if (ms === undefined) return undefined;
-  if (!Number.isFinite(ms) || ms < 0) throw invalid(`${ms} is not a number of milliseconds`);
-  return `${Math.ceil(ms)}ms`;
-}
+/** Rounds up, because a ttl of zero means "for ever". */
+export const duration = (ms: number | undefined) => (ms === undefined ? undefined : `${Math.ceil(ms)}ms`);
 
 function decode(text: string | undefined, base64: string | undefined): Buffer {
-  return base64 === undefined ? Buffer.from(text ?? "") : Buffer.from(base64, "base64");
+  return base64 === undefined ? bytes(text ?? "") : fromBase64(base64);
 }
 
 export function nameOf(json: KeyJson): Name {
@@ -108,13 +87,17 @@ export function writtenOf(json: WrittenJson): Written {
   // The node's context covers all values of the key. A write with it would replace values never read.
   // That of a strong key is only a condition.
   const context = others.length > 0 && json.version === undefined ? "" : json.context;
-  return { context, others, version: json.version, opId: json.op_id };
+  return { context, others, version: json.version, durableOn: json.durable_on, opId: json.op_id };
 }
 
 export function settingsJson({ ttl, feed, ...rest }: BucketSettings): string {
   const snake = (name: string) => name.replace(/[A-Z]/g, (letter) => `_${letter.toLowerCase()}`);
   const fields = Object.entries(rest).map(([name, value]) => [snake(name), value]);
-  return JSON.stringify({ ...Object.fromEntries(fields), ttl_ms: ttl, feed_ms: feed });
+  return JSON.stringify({
+    ...Object.fromEntries(fields),
+    ttl_ms: ttl && Math.ceil(ttl),
+    feed_ms: feed && Math.ceil(feed),
+  });
 }
 
 export function bucketOf(json: object): Bucket {

@@ -71,22 +71,22 @@ describe("a client", { timeout: 300_000 }, () => {
       for (const step of steps) {
         const [verb, value = ""] = step.split(" ");
         const calls: Record<string, () => Promise<{ context: string }>> = {
-          get: () => db.get("sorted", name, item),
+          get: () => db.get("sorted", name, { sort: "m" }),
           other: () => db.put("sorted", name, value, item).then(() => ({ context })),
           put: () => db.put("sorted", name, value, { ...item, context }),
           delete: () => db.delete("sorted", name, { ...item, context }),
-          add: () => db.add("sorted", name, "m", item),
+          add: () => db.add("sorted", name, "m", { w: 3 }),
           renew: () => db.renew("sorted", name, 0, item),
         };
         ({ context } = await calls[verb]!());
       }
-      assert.deepEqual(texts(await db.get("sorted", name, item)), values, name);
+      assert.deepEqual(texts(await db.get("sorted", name, { sort: "m" })), values, name);
     }
   });
 
-  it("takes any bytes as keys and values, and refuses the keys that fetch would change", async () => {
+  it("takes any bytes as keys and values", async () => {
     const every = Buffer.from(Array.from({ length: 256 }, (_, byte) => byte));
-    const keys = [every, "a/../b", "./a", "a/.", "...", "%2e", "a\\..\\b", "/", "?#+ &", "grüße"];
+    const keys = [every, ".", "..", "a/../b", "./a", "a/.", "...", "%2e", "a\\..\\b", "/", "?#+ &", "grüße"];
     await db.putBucket("bytes", { sorted: true, sloppy: false });
     for (const key of keys) await db.put("bytes", key, key, { sort: key, w: 3 });
     for (const key of keys) {
@@ -96,7 +96,7 @@ describe("a client", { timeout: 300_000 }, () => {
     }
     const listed = (await db.keys("bytes").toArray()).map(({ key }) => key).sort(Buffer.compare);
     assert.deepEqual(listed, keys.map((key) => Buffer.from(key)).sort(Buffer.compare));
-    for (const key of [".", "..", "", "\ud800"]) await assert.rejects(db.put("bytes", key, "v"), InvalidError);
+    for (const key of ["", "\ud800"]) await assert.rejects(db.put("bytes", key, "v"), InvalidError);
     await assert.rejects(db.put("bytes", "k", {} as string), InvalidError);
     await assert.rejects(db.put("bytes", "k", Buffer.alloc(5 << 20)), InvalidError);
   });

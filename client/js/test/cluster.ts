@@ -51,7 +51,7 @@ export class Cluster {
   }
 
   client(urls = this.urls, options: Partial<ClientOptions> = {}): Client {
-    return new Client(urls, { token: this.token, timeout: TIMEOUT, ...options });
+    return new Client(urls, { token: this.token, timeout: TIMEOUT, discover: false, ...options });
   }
 }
 

@@ -76,8 +76,9 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
   });
 
   it("gets a definite answer for a retry on a busy key", async (t) => {
-    const crowd = firstAttempts(async ({ method }, response) => {
-      for (let turn = 0; method === "POST" && turn < 100; turn++) await db.increment("strong", "busy");
+    let turn = 0;
+    const crowd = firstAttempts(async (_, response) => {
+      for (; turn < 100; turn++) await db.increment("strong", "busy");
       return Boolean(response.destroy());
     });
     const lossy = cluster.client((await proxies(t, cluster.urls, crowd)).urls, { timeout: 120_000 });
@@ -224,10 +225,7 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
 
   it("updates on the small side of a cut, and follows a feed on the large one", async (t) => {
     await db.putBucket("orders", { feed: 3_600_000 });
-    // The client begins with its last node.
-    const random = t.mock.method(Math, "random", () => 0.99);
-    const feed = cluster.client().feed("orders");
-    random.mock.restore();
+    const feed = cluster.client([...cluster.urls].reverse(), { shuffle: false }).feed("orders");
     await feed.next();
     await cluster.dev("cut", "n3");
     // Until the node notices the cut, it would wait for the others as long as it may.

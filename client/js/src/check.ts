@@ -1,0 +1,198 @@
+// Checks arguments before anything is sent, for callers that no compiler has checked.
+//
+// A mistake must never widen a request. So an option that narrows one may be left out, but not be undefined.
+// The compiler ensures that each table names exactly the options of its type.
+
+import { type Binary, bytes, isBytes } from "./bytes.js";
+import { invalid } from "./errors.js";
+import type * as T from "./types.js";
+
+/** Returns the argument, or a copy if the caller could change it. Throws `InvalidError`. */
+type Rule<Checked = unknown> = (given: unknown, name: string) => Checked;
+export type Rules<Options> = { [Name in keyof Options]-?: Rule };
+/** The last argument of a method. As a rest parameter, it shows surplus arguments too. */
+export type Last<Options> = [options?: Options];
+
+const DAY = 86_400_000;
+
+function rule<Checked>(expected: string, holds: (given: unknown) => boolean): Rule<Checked> {
+  return (given, name) => {
+    if (holds(given)) return given as Checked;
+    // Text is not shown, because it may be a token or a value in the wrong place.
+    const isShown = given === null || ["undefined", "number", "boolean"].includes(typeof given);
+    throw invalid(`${name} must be ${expected}, not ${isShown ? given : `this ${typeof given}`}`);
+  };
+}
+
+function optional(inner: Rule): Rule {
+  return (given, name) => (given === undefined ? undefined : inner(given, name));
+}
+
+const text = (expected: string, pattern: RegExp) =>
+  rule<string>(expected, (given) => typeof given === "string" && pattern.test(given));
+const isBetween = (given: unknown, min: number, max = Number.MAX_SAFE_INTEGER) =>
+  typeof given === "number" && given >= min && given <= max;
+const whole = (min: number, max?: number) =>
+  rule(
+    `a whole number from ${min}${max ? ` to ${max}` : ""}`,
+    (given) => Number.isInteger(given) && isBetween(given, min, max),
+  );
+const oneOf = (...words: unknown[]) => rule(words.join(" or "), (given) => words.includes(given));
+const textOrBytes = rule<T.Bytes>("a string or a Uint8Array", isBytes);
+
+function sized(min: number, max: number): Rule<Binary> {
+  return (given, name) => {
+    const copy = bytes(textOrBytes(given, name));
+    if (isBetween(copy.length, min, max)) return copy;
+    throw invalid(`${name} must have ${min} to ${max} bytes, not ${copy.length}`);
+  };
+}
+
+function numberOr(other: Rule): Rule {
+  return (given, name) => (Number.isFinite(given) || typeof given === "bigint" ? given : other(given, name));
+}
+
+/** A name is in the path, where a proxy would resolve `.` and `..`. `_batch` is a route. */
+export const name = text("1 to 64 letters, digits, '.', '_' or '-'", /^(?!\.\.?$|_batch$)[\w.-]{1,64}$/);
+export const key = sized(1, 4_096);
+export const sort = sized(0, 4_096);
+/** A node would close the connection at a longer one, which could not be told from a lost answer. */
+export const value = sized(0, 4 << 20);
+export const duration = rule<number>("a number of milliseconds from 0", (given) => isBetween(given, 0));
+export const callback = rule("a function", (given) => typeof given === "function");
+export const addend = rule<number | bigint>(
+  "a whole number below 2^53, or a bigint of 64 bits",
+  (given) => Number.isSafeInteger(given) || (typeof given === "bigint" && BigInt.asIntN(64, given) === given),
+);
+export const list = rule<Iterable<unknown>>(
+  "an array, or another iterable",
+  (given) => !isBytes(given) && !(given instanceof String) && Symbol.iterator in Object(given),
+);
+const plain = rule<object>(
+  "a plain object",
+  (given) =>
+    typeof given === "object" &&
+    given !== null &&
+    Object.getPrototypeOf(Object.getPrototypeOf(given) ?? given) === null,
+);
+const flag = oneOf(true, false);
+const replicas = optional(whole(0, 255));
+const opaque = text("the string from an earlier answer", /^[!-~]*$/);
+const timeout = optional(rule("above 0 ms, and at most a day", (ms) => ms !== 0 && isBetween(ms, 0, DAY)));
+
+/** Returns a checked copy of an object, without its undefined fields. */
+export function fields<Options>(given: Options, rules: Rules<NoInfer<Options>>, what: string): Options {
+  const copy: Record<string, unknown> = {};
+  for (const [field, content] of Object.entries(plain(given, what))) {
+    if (!Object.hasOwn(rules, field)) {
+      throw invalid(`${JSON.stringify(field)} is unknown in ${what}; use ${Object.keys(rules).join(", ")}`);
+    }
+    const checked = rules[field as keyof Options](content, field);
+    if (checked !== undefined) copy[field] = checked;
+  }
+  return copy as Options;
+}
+
+export function options<Options>(last: Last<Options>, rules: Rules<NoInfer<Options>>): Options {
+  if (last.length > 1) throw invalid("there are too many arguments; pass all options in one object");
+  const [given = {} as Options] = last;
+  return fields(given, rules, "the options");
+}
+
+export const token = text("a token of `quorate tls token`", /^\s*[!-~]+\s*$/);
+const isPem = (given: unknown) => isBytes(given) && String(bytes(given)).includes("-BEGIN CERTIFICATE-");
+
+export const CLIENT: Rules<T.ClientOptions> = {
+  token,
+  timeout,
+  ca: optional(rule("the content of a PEM file", isPem)),
+  fetch: optional(callback),
+  maxConnections: optional(whole(1)),
+  site: optional(name),
+  discover: optional(flag),
+  shuffle: optional(flag),
+};
+const signal = optional(rule("an AbortSignal", (given) => given instanceof AbortSignal));
+export const CALL: Rules<T.CallOptions> = { timeout, signal };
+
+const sites = optional(rule('a number or "all"', (given) => given === "all" || Number.isInteger(given)));
+const opId = optional(text("the opId of an error", /^(-?[0-9a-f]){32}$/i));
+const contentType = optional(text("up to 255 printable characters of ASCII", /^[ -~]{0,255}$/));
+const QUORUM = { ...CALL, sites, w: replicas, pw: replicas, sloppy: optional(flag) };
+const CONDITIONS = { ifMatch: opaque, ifVersion: whole(0) };
+// Without a context, a put replaces nothing, but a delete removes everything.
+const OF_PUT = { ...CONDITIONS, sort, opId, context: optional(opaque), ifAbsent: flag };
+const OF_DELETE = { ...CONDITIONS, opId, context: opaque };
+
+export const GET_MANY: Rules<T.GetManyOptions> = { ...CALL, sites, r: replicas, pr: replicas };
+export const PUT_MANY: Rules<T.PutManyOptions> = { ...QUORUM, ttl: duration, contentType };
+export const DELETE_MANY: Rules<T.DeleteManyOptions> = { ...QUORUM, r: replicas };
+export const GET_ENTRY: Rules<T.GetEntry> = { key, sort };
+export const PUT_ENTRY: Rules<T.PutEntry> = { key, value, ...OF_PUT, ttl: duration, contentType };
+export const DELETE_ENTRY: Rules<T.DeleteEntry> = { key, sort, ...OF_DELETE };
+
+export const GET: Rules<T.GetOptions> = { ...GET_MANY, sort };
+export const PUT: Rules<T.PutOptions> = { ...PUT_MANY, ...OF_PUT };
+export const REMOVE: Rules<T.RemoveOptions> = { ...DELETE_MANY, ...OF_DELETE };
+export const DELETE: Rules<T.DeleteOptions> = { ...REMOVE, sort };
+export const UPDATE: Rules<T.UpdateOptions> = { ...GET, ...PUT_MANY };
+export const WRITE: Rules<T.WriteOptions> = { ...QUORUM, sort, opId };
+export const ADD: Rules<T.AddOptions> = { ...QUORUM, opId, ttl: duration };
+export const CHANGE: Rules<T.ChangeOptions> = { ...ADD, sort };
+export const WAIT: Rules<T.WaitOptions> = { ...GET, unless: optional(opaque) };
+
+export const LIST: Rules<T.ListOptions> = {
+  ...CALL,
+  prefix: sort,
+  limit: whole(0),
+  cursor: optional(opaque),
+};
+export const RANGE: Rules<T.RangeOptions> = {
+  ...LIST,
+  from: sort,
+  // Nothing lies below the empty bound, but a node takes it for no bound.
+  to: key,
+  reverse: optional(flag),
+  r: replicas,
+};
+export const WAIT_ITEMS: Rules<T.WaitItemsOptions> = { ...RANGE, unless: optional(opaque) };
+export const FIND: Rules<T.FindOptions> = {
+  ...RANGE,
+  eq: numberOr(value),
+  from: numberOr(sort),
+  to: numberOr(key),
+  skipped: flag,
+};
+export const FEED: Rules<T.FeedOptions> = {
+  ...CALL,
+  cursor: optional(opaque),
+  fromNow: optional(flag),
+  untilCurrent: optional(flag),
+  part: text('a string such as "1/4"', /^\d+\/\d+$/),
+  limit: optional(whole(1)),
+};
+export const LOCK: Rules<T.LockOptions> = {
+  ...CALL,
+  lease: optional(rule("from 1,000 ms to a day", (given) => isBetween(given, 1_000, DAY))),
+  holder: optional(value),
+  wait: duration,
+};
+
+export const BUCKET: Rules<T.BucketSettings> = {
+  mode: oneOf("siblings", "lww", "counter", "strong"),
+  sorted: flag,
+  ttl: duration,
+  feed: duration,
+  placement: name,
+  n: replicas,
+  r: replicas,
+  w: replicas,
+  pr: replicas,
+  pw: replicas,
+  sloppy: flag,
+  valueBytesMax: whole(0),
+  siblingsWarn: whole(0),
+  siblingsMax: whole(0),
+};
+export const pointer = text('a JSON pointer, such as "/email"', /^(\/|$)/);
+export const INDEX: Rules<T.IndexSettings> = { pointer, kind: optional(oneOf("text", "number")) };

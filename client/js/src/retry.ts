@@ -1,0 +1,142 @@
+// Judges a failed attempt: whether it may have been applied, and whether another one is worth its load.
+
+import * as errors from "./errors.js";
+import { BadAnswerError, QuorateError, TlsError, UnavailableError } from "./errors.js";
+import { type Reply, rootsOf } from "./transport.js";
+import { parse } from "./wire.js";
+
+export interface Failure {
+  error: QuorateError;
+  /** The attempt may have been applied. */
+  doubt: boolean;
+  /** No attempt was applied, and none will be. */
+  definite?: boolean;
+  /** The name of the limit that the node has met. */
+  limit?: string;
+  /** Where another attempt may succeed: nowhere, on other nodes, on few attempts, or at any time. */
+  retry: "never" | "elsewhere" | "few" | "always";
+  /** For so many milliseconds, the node wants no requests. */
+  retryAfter?: number;
+}
+
+export interface ErrorJson {
+  code: string;
+  message: string;
+  limit?: string;
+  definite?: boolean;
+}
+
+const CODES = new Map<string, [typeof QuorateError, Failure["retry"]]>([
+  ["unknown_outcome", [UnavailableError, "always"]],
+  ["overloaded", [UnavailableError, "always"]],
+  ["stale", [UnavailableError, "always"]],
+  ["index_building", [UnavailableError, "always"]],
+  ["unavailable", [UnavailableError, "few"]],
+  ["internal", [QuorateError, "few"]],
+  ["resync", [QuorateError, "never"]],
+  ["conflict", [errors.ConflictError, "never"]],
+  ["too_many_siblings", [errors.ConflictError, "never"]],
+  ["counter_full", [errors.ConflictError, "never"]],
+  ["op_id_reused", [errors.ConflictError, "never"]],
+  ["denied", [errors.DeniedError, "never"]],
+  ["not_found", [errors.NotFoundError, "never"]],
+  ["unknown_bucket", [errors.NotFoundError, "never"]],
+  ["unknown_index", [errors.NotFoundError, "never"]],
+  ["invalid_argument", [errors.InvalidError, "never"]],
+  ["bad_context", [errors.InvalidError, "never"]],
+  ["wrong_site", [errors.InvalidError, "elsewhere"]],
+]);
+/** Codes of failures in the handshake. Other failures of TLS may come after the request was sent. */
+const HANDSHAKE = /CERT|^UNABLE_TO_|^INVALID_(CA|PURPOSE)$|WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG/;
+const RETRY_AFTER_MAX = 60_000;
+
+/** Returns a random pause below a limit that doubles (full jitter), which spreads many clients best. */
+export const backoff = (round: number) => Math.random() * Math.min(10 * 2 ** round, 1_000);
+
+const TOKENS_PER_ANSWER = 0.2;
+const TOKENS_PER_SECOND = 10;
+
+/** A token bucket. Each retry takes a token; answers and time refill it. */
+export class RetryBudget {
+  readonly #capacity: number;
+  #tokens: number;
+  #filledAt = performance.now();
+
+  constructor(capacity: number) {
+    this.#capacity = this.#tokens = capacity;
+  }
+
+  earn(): void {
+    this.#tokens += TOKENS_PER_ANSWER;
+  }
+
+  spend(): boolean {
+    const passed = performance.now() - this.#filledAt;
+    this.#filledAt += passed;
+    this.#tokens = Math.min(this.#tokens + (passed / 1_000) * TOKENS_PER_SECOND, this.#capacity);
+    if (this.#tokens < 1) return false;
+    this.#tokens--;
+    return true;
+  }
+}
+
+/** Judges the error of a node. Undefined if it is none. */
+export function failureOf(json: ErrorJson | undefined): Failure | undefined {
+  const known = json && CODES.get(json.code);
+  if (!known) return undefined;
+  const { code, message, limit, definite } = json;
+  const [Kind, retry] = known;
+  const doubt = code === "unknown_outcome";
+  const error = new Kind(doubt ? "unavailable" : code, message);
+  return { error, doubt, definite, limit, retry: doubt && limit !== undefined ? "never" : retry };
+}
+
+/** Judges a reply that is not the expected answer. */
+export function refusal(reply: Reply): Failure {
+  const { status, text } = reply;
+  const retryAfter = retryAfterOf(reply.header("retry-after") ?? "");
+  const failure = status >= 400 ? failureOf(parse(text)?.error) : undefined;
+  // Other refusals concern one key or index, and must not stop all calls to the node.
+  if (failure) return failure.error.code === "overloaded" ? { ...failure, retryAfter } : failure;
+  const said = `status ${status} with ${JSON.stringify(text.slice(0, 80))} is not an answer of Quorate`;
+  const error = new BadAnswerError("bad_answer", `${said}; check the address, and any proxy on the way`);
+  // With 4xx, a proxy has refused the request. Whatever else it says, it may have passed the request on.
+  const doubt = status < 400 || status >= 500;
+  const mayPass = status >= 500 || status === 408 || status === 429;
+  return { error, doubt, retryAfter, retry: mayPass ? "always" : "elsewhere" };
+}
+
+function retryAfterOf(header: string): number | undefined {
+  const ms = /^\d+$/.test(header) ? Number(header) * 1_000 : Date.parse(header) - Date.now();
+  return ms > 0 ? Math.min(ms, RETRY_AFTER_MAX) : undefined;
+}
+
+/** Judges an exception of the transport. */
+export function broken(thrown: unknown, { mayBeSent }: { mayBeSent: boolean }): Failure {
+  const causes = rootsOf(thrown);
+  const why = causes.map((cause) => String(cause?.message).trim()).join(", ");
+  if (causes.every((cause) => HANDSHAKE.test(cause?.code ?? "") || /wrong version number/.test(why))) {
+    const advice = "pass the cluster's CA as the option ca, and use a host in the node's certificate";
+    const error = new TlsError("tls", `TLS failed (${why}); ${advice}`, { cause: thrown });
+    return { error, doubt: false, retry: "elsewhere" };
+  }
+  const error = new UnavailableError("unreachable", why, { cause: thrown });
+  return { error, doubt: mayBeSent, retry: "always" };
+}
+
+export const silence = (ms: number) => new Error(`no answer in ${Math.round(ms)} ms`);
+
+/** Returns one error with the last failure of each node. Its kind is that of the most telling one. */
+export function summary(failures: Map<string, Failure>): QuorateError {
+  const all = [...failures.values()].map((failure) => failure.error);
+  const ours = all.filter((error) => error.code !== "wrong_site");
+  const reached = ours.length > 0 ? ours.filter((error) => error.code !== "unreachable") : all;
+  const cause = reached.find((error) => error.constructor === UnavailableError) ?? reached[0];
+  const each = [...failures].map(([url, failure]) => `\n  ${url}: ${failure.error.message}`).join("");
+  if (!cause) {
+    const message = `no node answered; check the addresses, and that the nodes run:${each}`;
+    return new UnavailableError("unreachable", message, { cause: all[0] });
+  }
+  const Kind = cause.constructor as typeof QuorateError;
+  return new Kind(cause.code, `no node could serve the request:${each}`, { cause });
+}

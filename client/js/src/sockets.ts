@@ -1,0 +1,65 @@
+// The transport of Node.js. Unlike `fetch`, it takes a CA, owns its sockets, and knows whether a request
+// can have left. Idle sockets do not keep the process alive. No other module imports from Node.js.
+
+import * as http from "node:http";
+import * as https from "node:https";
+import { setImmediate as nextTurn } from "node:timers/promises";
+import type { Exchange, HttpRequest, Reply, Transport } from "./transport.js";
+
+/** Closes idle connections before a proxy does. */
+const IDLE_TIMEOUT = 4_000;
+/** After so many milliseconds without a request, the event loop may have been blocked. */
+const QUIET = 100;
+
+export function overSockets(ca: string | undefined, maxConnections: number): Transport {
+  const options = { keepAlive: true, timeout: IDLE_TIMEOUT, maxFreeSockets: Math.max(maxConnections, 256) };
+  const plain = new http.Agent(options);
+  const secure = new https.Agent({ ...options, ca });
+  let lastSent = 0;
+
+  const send = ({ url, method, headers, body }: HttpRequest): Exchange => {
+    const isSecure = url.startsWith("https:");
+    let request: http.ClientRequest | undefined;
+    let isConnected = false;
+    let isOver = false;
+    const receive = async (): Promise<Reply> => {
+      if (performance.now() - lastSent > QUIET) {
+        // The loop polls between two turns, and drops the sockets that the peer has closed meanwhile.
+        await nextTurn();
+        await nextTurn();
+        if (isOver) throw new Error("cancelled");
+      }
+      lastSent = performance.now();
+      const agent = isSecure ? secure : plain;
+      const sent = (request = (isSecure ? https : http).request(url, { method, headers, agent }));
+      sent.on("socket", (socket) => {
+        if (sent.reusedSocket) isConnected = true;
+        else socket.once(isSecure ? "secureConnect" : "connect", () => (isConnected = true));
+      });
+      const reply = await replyTo(sent.end(body));
+      // A proxy may refuse a body without reading it. Then the socket is of no more use.
+      isOver = sent.writableFinished;
+      return reply;
+    };
+    const cancel = () => {
+      if (!isOver) request?.destroy();
+      isOver = true;
+    };
+    return { reply: receive(), mayBeSent: () => isConnected, cancel };
+  };
+  return { send, close: () => [plain, secure].forEach((agent) => agent.destroy()) };
+}
+
+function replyTo(request: http.ClientRequest): Promise<Reply> {
+  return new Promise((resolve, reject) => {
+    request.on("error", reject).on("response", (response) => {
+      const header = (name: string) => response.headers[name]?.toString();
+      let text = "";
+      response
+        .setEncoding("utf8")
+        .on("data", (chunk) => (text += chunk))
+        .on("error", reject)
+        .on("end", () => resolve({ status: response.statusCode ?? 0, header, text }));
+    });
+  });
+}

@@ -1,0 +1,67 @@
+// One HTTP request. Node.js sends it through `sockets.ts`; browsers, and the option `fetch`, use `fetch`.
+
+import type { ClientOptions } from "./types.js";
+
+export const IS_NODE = globalThis.process?.versions?.node !== undefined;
+
+export interface HttpRequest {
+  url: string;
+  method: string;
+  headers: Record<string, string>;
+  body?: Uint8Array<ArrayBuffer>;
+}
+
+export interface Reply {
+  status: number;
+  header(name: string): string | undefined;
+  text: string;
+}
+
+export interface Exchange {
+  reply: Promise<Reply>;
+  /** False only if no byte of the request can have left. */
+  mayBeSent(): boolean;
+  /** Closes the connection, unless the reply is complete. */
+  cancel(): void;
+}
+
+export interface Transport {
+  send(request: HttpRequest): Exchange;
+  close(): void;
+}
+
+export function overFetch(custom: ClientOptions["fetch"]): Transport {
+  const send = ({ url, ...request }: HttpRequest): Exchange => {
+    const controller = new AbortController();
+    const { signal } = controller;
+    let mayBeSent = true;
+    const receive = async (): Promise<Reply> => {
+      try {
+        // A browser's cache would hold a read back until an earlier one of the same URL has ended.
+        const init: RequestInit = { ...request, signal, redirect: "manual", cache: "no-store" };
+        const response = await (custom ?? fetch)(url, init);
+        const header = (name: string) => response.headers.get(name) ?? undefined;
+        return { status: response.status, header, text: await response.text() };
+      } catch (error) {
+        mayBeSent = !rootsOf(error).every(isOfConnect);
+        throw error;
+      }
+    };
+    return { reply: receive(), mayBeSent: () => mayBeSent, cancel: () => controller.abort() };
+  };
+  return { send, close() {} };
+}
+
+function isOfConnect(cause: NodeJS.ErrnoException): boolean {
+  return (
+    ["connect", "getaddrinfo"].includes(cause?.syscall ?? "") ||
+    cause?.code === "UND_ERR_CONNECT_TIMEOUT" ||
+    cause?.message === "bad port"
+  );
+}
+
+/** Returns the innermost causes. A host with several addresses has one for each. */
+export function rootsOf(error: unknown): NodeJS.ErrnoException[] {
+  if (error instanceof AggregateError && error.errors.length > 0) return error.errors.flatMap(rootsOf);
+  return error instanceof Error && error.cause ? rootsOf(error.cause) : [error as NodeJS.ErrnoException];
+}
