@@ -1,0 +1,92 @@
+// Makes the calls of `cases.txt` in JavaScript: `driver.mjs TOKEN_FILE`.
+// Each line of input is a call, and each line of output is its answer, both as JSON.
+
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { setTimeout } from "node:timers/promises";
+import { Client, QuorateError } from "../../client/js/dist/index.js";
+
+const PATIENCE_MS = 180_000;
+let db, begun, lock, feed;
+
+const camelCase = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+const millis = (seconds) => (typeof seconds === "number" ? seconds * 1000 : seconds);
+
+function optionsOf(terms) {
+  const options = {};
+  for (const [name, value] of Object.entries(terms.options)) {
+    const isTime = ["lease", "timeout", "ttl"].includes(name);
+    options[name === "again" ? "opId" : camelCase(name)] = isTime ? millis(value) : value;
+  }
+  return options;
+}
+
+function entryOf(terms) {
+  const [key, value] = terms.words;
+  return { key, ...(value === undefined ? {} : { value }), ...optionsOf(terms) };
+}
+
+async function call(verb, terms) {
+  const { words } = terms;
+  const [bucket, key, last] = words;
+  const options = optionsOf(terms);
+  switch (verb) {
+    case "connect":
+      db = new Client(words, { token: readFileSync(process.argv[2], "utf8"), ...options });
+      feed = undefined;
+      return;
+    case "begin":
+      begun = call(words[0], { ...terms, words: words.slice(1) }).catch((error) => error);
+      return;
+    case "finish":
+      return begun;
+    case "lock":
+      lock = await db.lock(bucket, key, options);
+      return lock;
+    case "lost":
+      if (!lock.signal.aborted) await once(lock.signal, "abort");
+      return;
+    case "unlock":
+      return lock.release();
+    case "follow":
+      feed ??= db.feed(bucket);
+      for (;;) {
+        const page = (await feed.next()).value;
+        if (page.changes.some((change) => String(change.key) === key)) return;
+      }
+    case "items":
+      return db.items(bucket, key, options).toArray();
+    case "find":
+      return db.find(bucket, key, { eq: last, ...options }).toArray();
+    case "increment":
+      return db.increment(bucket, key, 1, options);
+    case "renew":
+      return db.renew(bucket, key, millis(last), options);
+    case "update":
+      return db.update(bucket, key, (values) => values.map(String).sort().join("") + last, options);
+    case "get_many":
+    case "put_many":
+    case "delete_many":
+      return db[camelCase(verb)](bucket, terms.entries.map(entryOf), options);
+    default:
+      return db[verb](...words, options);
+  }
+}
+
+function show(result = {}) {
+  if (result instanceof QuorateError) {
+    const { code, applied, opId = null, message } = result;
+    return { error: code, maybe_applied: applied === "maybe", op_id: opId, message };
+  }
+  if (result instanceof Error) return { error: result.stack };
+  if (Array.isArray(result)) return { entries: result.map(show) };
+  if (typeof result === "bigint") return { number: Number(result) };
+  return { values: result.values?.map(String).sort(), context: result.context, token: result.token };
+}
+
+for await (const line of createInterface(process.stdin)) {
+  const hangs = setTimeout(PATIENCE_MS, new Error("the call does not end"));
+  console.log(JSON.stringify(await Promise.race([call(...JSON.parse(line)), hangs]).then(show, show)));
+}
+process.exit();

@@ -1,0 +1,112 @@
+"""Makes the calls of `cases.txt` in Python: `driver.py Client|AsyncClient TOKEN_FILE`.
+
+Each line of input is a call, and each line of output is its answer, both as JSON.
+"""
+
+import asyncio
+import json
+import os
+import sys
+from pathlib import Path
+
+import quorate_client
+from quorate_client import Entry, Got, QuorateError, Written
+
+IS_ASYNC = sys.argv[1] == "AsyncClient"
+PATIENCE_SECONDS = 180
+
+
+async def invoke(function, *words, **options):
+    if IS_ASYNC:
+        return await function(*words, **options)
+    return await asyncio.to_thread(function, *words, **options)
+
+
+async def next_of(iterator):
+    return await invoke(anext if IS_ASYNC else next, iterator, None)
+
+
+class Driver:
+    async def answer(self, verb, terms):
+        try:
+            return self.show(await asyncio.wait_for(self.call(verb, **terms), PATIENCE_SECONDS))
+        except Exception as error:
+            return self.show(error)
+
+    async def call(self, verb, words, options, entries):
+        # The condition takes the result of the read, not its context.
+        if "if_match" in options:
+            options["if_match"] = self.got
+        match verb:
+            case "connect":
+                token = Path(sys.argv[2]).read_text()
+                self.db = getattr(quorate_client, sys.argv[1])(words, token=token, **options)
+                self.feed = None
+            case "begin":
+                self.begun = asyncio.create_task(self.call(words[0], words[1:], options, entries))
+            case "finish":
+                return await self.begun
+            case "lock":
+                self.block = self.db.lock(*words, **options)
+                self.lock = await invoke(self.block.__aenter__ if IS_ASYNC else self.block.__enter__)
+                return {"token": self.lock.token}
+            case "lost":
+                while self.lock.held:
+                    await asyncio.sleep(0.05)
+            case "unlock":
+                await invoke(self.block.__aexit__ if IS_ASYNC else self.block.__exit__, None, None, None)
+            case "follow":
+                self.feed = self.feed or self.db.feed(words[0])
+                while all(change.key != words[1] for change in (await next_of(self.feed)).changes):
+                    pass
+            case "items" | "find":
+                await next_of(getattr(self.db, verb)(*words, **options))
+            case "update":
+                suffix = words.pop().encode()
+                return await invoke(
+                    self.db.update, *words, lambda it: b"".join(sorted(it)) + suffix, **options
+                )
+            case "get_many" | "put_many" | "delete_many":
+                entries = [Entry(*entry["words"], **entry["options"]) for entry in entries]
+                return await invoke(getattr(self.db, verb), *words, entries, **options)
+            case _:
+                return await invoke(getattr(self.db, verb), *words, **options)
+        return {}
+
+    def show(self, result):
+        match result:
+            case Got():
+                self.got = result
+                return {
+                    "values": sorted(value.decode() for value in result.values),
+                    "context": result.context,
+                }
+            case Written():
+                return {"context": result.context}
+            case int():
+                return {"number": result}
+            case list():
+                return {"entries": [self.show(entry) for entry in result]}
+            case QuorateError():
+                return {
+                    "error": result.code,
+                    "maybe_applied": result.maybe_applied,
+                    "op_id": getattr(result, "op_id", None),
+                    "message": str(result),
+                }
+            case TypeError() if "unexpected keyword" in str(result):
+                return {"error": "invalid_argument"}
+            case dict():
+                return result
+        return {"error": repr(result)}
+
+
+async def main():
+    driver = Driver()
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        print(json.dumps(await driver.answer(*json.loads(line))), flush=True)
+    # After a failed case, a thread may still be inside its call.
+    os._exit(0)
+
+
+asyncio.run(main())
