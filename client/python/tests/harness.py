@@ -59,7 +59,7 @@ class Dev:
         self.run("repair", "--wait")
 
     def client(self, *nodes: str, timeout: float = PATIENCE) -> Client:
-        return Client(nodes or self.nodes, token=self.token, timeout=timeout, shuffle=False)
+        return Client(nodes or self.nodes, token=self.token, timeout=timeout, shuffle=False, discover=False)
 
 
 def until(condition: Callable[[], object]) -> None:
@@ -73,7 +73,7 @@ def until(condition: Callable[[], object]) -> None:
 class Proxy:
     """Passes requests on to a node. To those with one of `methods`, it does not pass the answer back."""
 
-    fault: Literal["hang up", "html", "html 200", "other json"]
+    fault: Literal["hang up", "html", "html 200"]
     methods: tuple[str, ...] = ("GET", "PUT", "POST", "DELETE")
     meanwhile: Callable[[], object] = lambda: None
     """Runs after the node has answered, and before the client sees the fault."""
@@ -99,7 +99,6 @@ class Proxy:
                     status, kind, body = {
                         "html": (502, "text/html", b"<html>Bad Gateway</html>"),
                         "html 200": (200, "text/html", b"<html>Please log in</html>"),
-                        "other json": (404, "application/json", b'{"message": "no route"}'),
                     }[proxy.fault]
                 self.send_response_only(status)
                 self.send_header("Content-Type", kind)

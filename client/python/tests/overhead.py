@@ -1,34 +1,53 @@
-"""Measures what the client adds to a request, beside a bare `httpx.Client`: `overhead.py TOKEN NODE`."""
+"""Compares the client's CPU time for a call with redis-py's: `overhead.py TOKEN NODE REDIS_URL`."""
 
-import random
+import asyncio
+import inspect
 import statistics
 import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable
 
-import httpx
+import redis.asyncio
 
-from quorate_client import Client
+from quorate_client import AsyncClient, Client
 
-token, node = sys.argv[1:]
-db, value = Client(node, token=token), bytes(range(32, 127))
-bare = httpx.Client(base_url=node, headers={"Authorization": f"Bearer {token}"})
-db.put_bucket("overhead", mode="lww")
-db.put("overhead", "k", value)  # Retries until a node that has just started takes writes.
-calls: dict[str, Callable[[], object]] = {
-    "put httpx": lambda: bare.put("/kv/overhead/k", content=value).raise_for_status(),
-    "put client": lambda: db.put("overhead", "k", value),
-    "get httpx": lambda: bare.get("/kv/overhead/k").raise_for_status(),
-    "get client": lambda: db.get("overhead", "k"),
-}
-elapsed, busy = defaultdict(list), defaultdict(list)
-for _ in range(1000):  # In random turns, so that other load on the machine slows all alike.
-    for name, call in random.sample(list(calls.items()), len(calls)):
-        began, began_busy = time.perf_counter(), time.thread_time()
-        call()
-        busy[name].append((time.thread_time() - began_busy) * 1000)
-        elapsed[name].append((time.perf_counter() - began) * 1000)
-db.drop_bucket("overhead")
-for name in calls:
-    print(f"{name:10}  {statistics.median(elapsed[name]):.3f} ms  {statistics.median(busy[name]):.3f} ms CPU")
+ROUNDS = 20
+CALLS = 100
+VALUE = bytes(range(32, 127))
+
+
+async def measure(calls: dict[str, Callable[[], object]]) -> None:
+    seconds = defaultdict(list)
+    for _ in range(ROUNDS):  # In turns, so that other load on the machine slows all alike.
+        for name, call in calls.items():
+            began = time.process_time()
+            for _ in range(CALLS):
+                if inspect.iscoroutine(result := call()):
+                    await result
+            seconds[name].append((time.process_time() - began) / CALLS)
+    for name in calls:
+        print(f"{name:20} {statistics.median(seconds[name]) * 1e6:5.0f} µs of CPU time")
+
+
+async def main(token: str, node: str, redis_url: str) -> None:
+    db = Client(node, token=token)
+    peer = redis.Redis.from_url(redis_url)
+    db.put_bucket("overhead", mode="strong")
+    db.put("overhead", "k", VALUE)
+    peer.set("overhead", VALUE, ex=3600)
+    async with (
+        AsyncClient(node, token=token) as async_db,
+        redis.asyncio.Redis.from_url(redis_url) as async_peer,
+    ):
+        calls: dict[str, Callable[[], object]] = {
+            "get": lambda: db.get("overhead", "k"),
+            "get, redis-py": lambda: peer.get("overhead"),
+            "async get": lambda: async_db.get("overhead", "k"),
+            "async get, redis-py": lambda: async_peer.get("overhead"),
+        }
+        await measure(calls)
+    db.drop_bucket("overhead")
+
+
+asyncio.run(main(*sys.argv[1:]))

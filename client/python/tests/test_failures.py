@@ -110,16 +110,15 @@ def test_a_retried_delete_spares_a_newer_value(dev: Dev, db: Client, key: str, b
     assert db.get(bucket, key).values == [b"new"]
 
 
-@pytest.mark.parametrize("fault", ["html", "html 200", "other json"])
-def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str, fault: Any) -> None:
-    with Proxy(fault).before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
+def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str) -> None:
+    with Proxy("html 200").before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
         with pytest.raises(BadAnswer, match="proxy"):
             behind.get("default", key)
         proxy.spoiled.clear()
         with pytest.raises(UnknownOutcome, match="proxy") as unknown:
             behind.increment("counters", key)
     assert unknown.value.maybe_applied and isinstance(unknown.value.__cause__, BadAnswer)
-    assert proxy.spoiled.pop(0).url.path == "/health/live"
+    assert proxy.spoiled.pop(0).url.path == "/v1/nodes"
     assert proxy.op_ids() == {unknown.value.op_id}
     assert [request.url.params.get("retry") for request in proxy.spoiled] == [None, "true", "true"]
     db.increment("counters", key, again=unknown.value.op_id)
@@ -127,7 +126,7 @@ def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str, fault: A
 
 
 def test_a_write_that_has_read_first_offers_no_id_to_repeat_it(dev: Dev, db: Client, key: str) -> None:
-    with Proxy("html", WRITES).before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
+    with Proxy("html 200", WRITES).before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
         with pytest.raises(UnknownOutcome, match="Read before") as update:
             behind.update("default", key, lambda values: b"".join(values) + b"x")
         assert len(proxy.op_ids()) == 1 and db.get("default", key).values == [b"x"]

@@ -168,7 +168,7 @@ def test_waiting(db: Client, key: str) -> None:
     assert db.wait("default", key, unless=got, seconds=0.05) is None
     db.delete("default", key)
     gone = db.wait("default", key, unless=got)
-    assert gone and gone.values == []
+    assert gone is not None and not gone
 
 
 def test_a_copy_follows_the_feed_through_a_resync(db: Client) -> None:

@@ -4,30 +4,13 @@ import json
 from collections.abc import Callable
 from typing import TypeVar
 
-from ._errors import (
-    BY_CODE,
-    BadAnswer,
-    Denied,
-    InvalidArgument,
-    QuorateError,
-    Unavailable,
-    UnknownOutcome,
-    coded,
-)
+from ._errors import BY_CODE, BadAnswer, QuorateError, Unavailable, UnknownOutcome, coded
 from ._http import Address, Reply
 from ._results import Json
 
 T = TypeVar("T")
 
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
-_BY_STATUS: dict[int, type[QuorateError]] = {
-    400: InvalidArgument,
-    401: Denied,
-    403: Denied,
-    413: InvalidArgument,
-    414: InvalidArgument,
-    431: InvalidArgument,
-}
 
 
 def result_of(address: Address, reply: Reply, parse: Callable[[Json, Reply], T]) -> T:
@@ -67,7 +50,7 @@ def _of_proxy(address: Address, reply: Reply) -> QuorateError:
         return UnknownOutcome(text)
     if reply.status in (408, 429):
         return coded(Unavailable(text), "overloaded")
-    error = _BY_STATUS.get(reply.status, BadAnswer)(text)
+    error = BadAnswer(text)
     # With these statuses, a proxy has not passed the request on.
     error._is_final = 400 <= reply.status < 500
     return error

@@ -102,10 +102,11 @@ class Queue:
         # A write without the time for its answer would end as unknown.
         needed = min(max(timer.timeout / 5, 3 * self._slowest), at_arrival / 2)
         if not ticket.is_set or timer.left() < needed:
-            raise Unavailable(
+            error = Unavailable(
                 "the call timed out in the client's queue; nothing was applied. Check that the nodes answer, "
                 "make fewer calls at once, or raise `timeout` or `max_connections`"
             )
+            raise coded(error, "overloaded")
 
     def _leave(self, ticket: _Ticket) -> None:
         ticket.has_left = True
