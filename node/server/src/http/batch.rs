@@ -242,8 +242,11 @@ impl Results {
                 }
             }
             quorate_wire::Response::Written(reply) => {
-                let written = WriteView::new(bucket, key, &reply);
-                (StatusCode::OK, view::json(written))
+                let mut written = view::json(WriteView::new(bucket, key, &reply));
+                if reply.resent {
+                    written["resent"] = json!(true);
+                }
+                (StatusCode::OK, written)
             }
             quorate_wire::Response::Error(error) => {
                 let unmet = begun.is_conditional && error.code == ErrorCode::Conflict;
