@@ -5,6 +5,7 @@
 //! same generator measures other stores, and `peers` starts them for a comparison.
 
 mod compare;
+mod connections;
 mod driver;
 mod fault;
 mod html;
@@ -39,6 +40,7 @@ fn main() -> ExitCode {
     let outcome = match BenchCli::parse().verb {
         BenchCommand::Run(options) => run(*options),
         BenchCommand::Compare(options) => compare::run(&options).map(|()| true),
+        BenchCommand::Connections(options) => block_on(connections::run(&options)),
         BenchCommand::Peers(options) => block_on(peers::run(&options)),
     };
     match outcome {

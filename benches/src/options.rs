@@ -28,6 +28,25 @@ pub(crate) enum BenchCommand {
     /// Needs `etcd` and `valkey-server` in PATH, and `quorate` there or beside this program. Takes about
     /// five minutes; `--rounds 1` takes one.
     Peers(PeersOptions),
+    /// Measure what thousands of HTTP connections and waiters cost a node of `quorate dev`.
+    Connections(ConnectionsOptions),
+}
+
+/// The options of `connections`.
+#[derive(Debug, Args)]
+pub(crate) struct ConnectionsOptions {
+    /// The directory of a `quorate dev` that has just started.
+    #[arg(long, default_value = "quorate-dev")]
+    pub(crate) dir: PathBuf,
+    /// The HTTP address of its first node.
+    #[arg(long, default_value = "127.0.0.1:8400")]
+    pub(crate) http: String,
+    /// The number of idle connections, and of waiters.
+    #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u32).range(1..))]
+    pub(crate) connections: u32,
+    /// How long the waiters are measured. Each rate takes a twelfth of this.
+    #[arg(long, default_value = "60s", value_parser = parse_duration)]
+    pub(crate) duration: Duration,
 }
 
 /// The mix of operations. The letters are those of YCSB.

@@ -597,3 +597,52 @@ fn an_expired_value_does_not_come_back_after_its_removal() {
     let next = page(&mut story, node, &cursor).unwrap();
     assert!(next.current && next.changes.is_empty(), "{next:?}");
 }
+
+/// The cut is too short for the node to notice. So only the renewal of its listeners can tell the waiter.
+#[test]
+fn a_long_wait_outlives_its_listeners_and_notices_a_lost_ring() {
+    for (is_lost, within_ms) in [(false, 500), (true, 5_500)] {
+        let mut story = patient(17, 0);
+        let (owners, node) = cast(&story);
+        let mut request = waiting(&story, "default", None);
+        if let Request::Wait(wait) = &mut request {
+            wait.wait_ms = 60_000;
+            wait.timeout_ms = 65_000;
+        }
+        let waiter = story.send_operator(node, request, 65_000);
+        story.wait(17_000);
+        let began = story.world.now;
+        if is_lost {
+            part(&mut story, node, &owners);
+        }
+        let (op, _) = story.put(owners[0], KEY, None);
+        story.wait(100);
+        story.world.network.mend();
+        assert_eq!(story.hear(waiter).ops(), [op]);
+        assert!(story.world.now < began + within_ms * MS, "{is_lost}");
+    }
+}
+
+#[test]
+fn waiters_and_pages_that_wake_together_share_two_permits() {
+    let mut options = Options::calm(18);
+    options.data.feed_ms = HOUR_MS;
+    options.limits.awake_max = 2;
+    let mut story = Story::with(options);
+    let page = Request::Feed(FeedRequest {
+        wait_ms: 5_000,
+        ..next_page(&after_a_snapshot(&mut story))
+    });
+    let seen = story.get(0, KEY, 3).seen();
+    let wait = waiting(&story, "default", Some(seen.context.clone()));
+    let herd = [(); 20]
+        .map(|()| [&wait, &page].map(|request| story.send_operator(0, request.clone(), 9_000)));
+    story.wait(1_000);
+    let began = story.world.now;
+    let (op, _) = story.put(0, KEY, Some(seen));
+    for [waiter, page] in herd {
+        assert_eq!(story.hear(waiter).ops(), [op]);
+        assert_eq!(story.hear(page).code(), None);
+    }
+    assert!(story.world.now < began + 2_000 * MS);
+}

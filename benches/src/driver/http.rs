@@ -26,13 +26,18 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    /// Checks that every server answers a read.
-    pub(crate) async fn connect(servers: &Servers, bucket: &str) -> Result<Self, ErrorBody> {
-        let http = Self {
+    /// Returns a client that connects at its first request.
+    pub(crate) fn new(servers: &Servers, bucket: &str) -> Self {
+        Self {
             pool: TcpPool::new(&servers.addresses),
             token: servers.password.clone().unwrap_or_default(),
             bucket: bucket.to_owned(),
-        };
+        }
+    }
+
+    /// Checks that every server answers a read.
+    pub(crate) async fn connect(servers: &Servers, bucket: &str) -> Result<Self, ErrorBody> {
+        let http = Self::new(servers, bucket);
         for _ in &servers.addresses {
             http.read("probe").await?;
             // Without an idle connection, the next read goes to the next server.

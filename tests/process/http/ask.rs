@@ -129,18 +129,7 @@ impl HttpClient {
         let bytes = bytes.to_vec();
         let sent = std::thread::spawn(move || drop(sending.write_all(&bytes)));
         let mut reader = BufReader::new(stream);
-        let mut answer = head(&mut reader);
-        let length = answer
-            .header("content-length")
-            .map(|text| text.parse().unwrap());
-        match length {
-            Some(length) => {
-                answer.body.resize(length, 0);
-                reader.read_exact(&mut answer.body).unwrap();
-            }
-            None if matches!(answer.status, 204 | 304) => {}
-            None => panic!("an answer without a length: {answer:?}"),
-        }
+        let answer = read_response(&mut reader);
         drop(reader);
         sent.join().unwrap();
         answer
@@ -190,6 +179,23 @@ impl EventStream {
             }
         }
     }
+}
+
+/// Reads the next response of a connection.
+pub(crate) fn read_response(reader: &mut BufReader<TcpStream>) -> HttpResponse {
+    let mut answer = head(reader);
+    let length = answer
+        .header("content-length")
+        .map(|text| text.parse().unwrap());
+    match length {
+        Some(length) => {
+            answer.body.resize(length, 0);
+            reader.read_exact(&mut answer.body).unwrap();
+        }
+        None if matches!(answer.status, 204 | 304) => {}
+        None => panic!("an answer without a length: {answer:?}"),
+    }
+    answer
 }
 
 fn head(reader: &mut BufReader<TcpStream>) -> HttpResponse {

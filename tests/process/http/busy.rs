@@ -4,10 +4,10 @@ use std::{io::Write as _, net::TcpStream};
 
 use quorate_harness::{Dev, wait_until};
 
-use super::ask::HttpClient;
-
-/// Most HTTP connections on which a node serves data requests at the same time.
-const CONNECTIONS_MAX: usize = 256;
+use super::{
+    ask::HttpClient,
+    capacity::{CONNECTIONS_MAX, assert_refused, with_few_files},
+};
 
 /// Starts a put whose body never ends. An empty `length` selects chunked encoding.
 fn unfinished(web: &HttpClient, number: usize, length: &str) -> TcpStream {
@@ -26,19 +26,8 @@ fn unfinished(web: &HttpClient, number: usize, length: &str) -> TcpStream {
 }
 
 #[test]
-fn idle_connections_hold_up_nobody() {
-    let dev = Dev::start();
-    let web = HttpClient::of(&dev, 1);
-    let idle: Vec<TcpStream> = (0..2 * CONNECTIONS_MAX).map(|_| web.connect()).collect();
-    for path in ["/health/live", "/health/ready", "/metrics"] {
-        assert_eq!(web.get(path, &[]).status, 200, "{path}");
-    }
-    drop(idle);
-}
-
-#[test]
 fn unfinished_uploads_hold_up_nobody() {
-    let dev = Dev::start();
+    let dev = with_few_files();
     let web = HttpClient::of(&dev, 1);
     let many = |count: usize, length: &str| -> Vec<TcpStream> {
         (0..count)
@@ -50,12 +39,13 @@ fn unfinished_uploads_hold_up_nobody() {
     assert_eq!(put.status, 200, "{put:?}");
 
     // With all connections in use, monitoring still works, and data requests get an error.
-    let rest = many(CONNECTIONS_MAX - streamed.len() - announced.len(), "");
-    let refused = web.get("/kv/default/k", &[]);
-    assert_eq!(
-        (refused.status, refused.code()),
-        (503, "overloaded".to_owned())
-    );
+    let mut rest = many(CONNECTIONS_MAX - streamed.len() - announced.len(), "");
+    let refused = wait_until("all connections are busy", || {
+        // The connection of the last request may have counted for a moment after its answer.
+        rest.extend(many(1, ""));
+        Some(web.get("/kv/default/k", &[])).filter(|answer| answer.status != 200)
+    });
+    assert_refused(&refused, "http_connections");
     assert_eq!(web.get("/health/ready", &[]).status, 200);
     let samples = web.metrics();
     assert!(1.0 <= samples["quorate_refusals_total{limit=\"http_connections\"}"]);

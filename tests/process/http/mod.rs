@@ -3,6 +3,7 @@
 pub(crate) mod ask;
 mod buckets;
 mod busy;
+mod capacity;
 mod deletes;
 mod feed;
 mod hanging_reads;

@@ -1,0 +1,129 @@
+//! Measures what many HTTP connections cost a node: memory when idle, CPU time when waiting, and throughput.
+
+use std::{
+    fs,
+    io::{self, Write as _},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytesize::ByteSize;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use quorate_wire::ErrorBody;
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    driver::{Driver as _, Servers, http::Http},
+    load::internal,
+    machine::{ProcessUsage, Processes},
+    options::ConnectionsOptions,
+};
+
+const BUCKET: &str = "default";
+const KEY: &str = "connections";
+/// The numbers of connections whose rates are compared.
+const FEW: usize = 64;
+const MANY: usize = 4_000;
+const ROUNDS: usize = 3;
+
+/// Prints the three figures. Fails if any request fails.
+pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody> {
+    let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).map_err(internal)?;
+    setrlimit(Resource::RLIMIT_NOFILE, files, files).map_err(internal)?;
+    let read = |name: &str| {
+        let path = options.dir.join(name);
+        fs::read_to_string(&path).map_err(|error| internal(format!("{}: {error}", path.display())))
+    };
+    let servers = Servers {
+        addresses: vec![options.http.clone()],
+        password: Some(read("http.token")?.trim().to_owned()),
+        pids: vec![read("node1/node.pid")?.trim().parse().map_err(internal)?],
+    };
+    let mut node = Processes::of(&servers.pids);
+    let mut usage = || node.usage().pop().unwrap_or_default();
+    let print = |line: String| writeln!(io::stdout(), "{line}").map_err(internal);
+    let step = options.duration / 12;
+    let writer = Http::connect(&servers, BUCKET).await?;
+    let context = writer.read(KEY).await?.context;
+    writer
+        .write(KEY, vec![b'x'; 100].into(), context.as_ref())
+        .await?;
+
+    usage();
+    sleep(step).await;
+    let empty = usage();
+    let bytes_each = |now: ProcessUsage| {
+        let grown = now
+            .resident
+            .unwrap_or(0)
+            .saturating_sub(empty.resident.unwrap_or(0));
+        ByteSize(grown / u64::from(options.connections))
+    };
+    let mut clients = Vec::new();
+    for _ in 0..options.connections {
+        let client = Http::new(&servers, BUCKET);
+        client.read(KEY).await?;
+        clients.push(Arc::new(client));
+    }
+    print(format!(
+        "{} idle connections: {} each",
+        clients.len(),
+        bytes_each(usage())
+    ))?;
+
+    for _ in 0..ROUNDS {
+        let [few, many] = [FEW, MANY].map(|count| count.min(clients.len()));
+        let of_few = rate(&clients[..few], step).await?;
+        let of_many = rate(&clients[..many], step).await?;
+        let ratio = of_many / of_few;
+        print(format!(
+            "gets/s: {of_few:.0} on {few} connections, {of_many:.0} on {many}: {ratio:.2}"
+        ))?;
+    }
+
+    let mut waiters = JoinSet::new();
+    for (number, client) in clients.into_iter().enumerate() {
+        waiters.spawn(async move {
+            client
+                .read(&format!("never-{number}?wait=1h"))
+                .await
+                .map(drop)
+        });
+    }
+    sleep(step).await;
+    usage();
+    sleep(options.duration).await;
+    let waiting = usage();
+    if let Some(ended) = waiters.try_join_next() {
+        return Err(internal(format!("a waiter has ended: {ended:?}")));
+    }
+    print(format!(
+        "{} idle waiters: {:.1} % of a core, against {:.1} % without; {} each",
+        waiters.len(),
+        100.0 * waiting.cpu.div_duration_f64(options.duration),
+        100.0 * empty.cpu.div_duration_f64(step),
+        bytes_each(waiting),
+    ))?;
+    Ok(true)
+}
+
+/// Returns the gets a second of clients that each have one in progress.
+async fn rate(clients: &[Arc<Http>], duration: Duration) -> Result<f64, ErrorBody> {
+    let began = Instant::now();
+    let mut tasks = JoinSet::new();
+    for client in clients.iter().cloned() {
+        tasks.spawn(async move {
+            let mut gets = 0_u32;
+            while began.elapsed() < duration {
+                client.read(KEY).await?;
+                gets += 1;
+            }
+            Ok(gets)
+        });
+    }
+    let gets: Result<u32, ErrorBody> = tasks.join_all().await.into_iter().sum();
+    Ok(f64::from(gets?) / began.elapsed().as_secs_f64())
+}

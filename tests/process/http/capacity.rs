@@ -1,0 +1,170 @@
+//! Thousands of connections and waiters, and what clients get beyond the limits and at a stop.
+
+use std::{
+    io::{BufRead as _, BufReader, Write as _},
+    net::TcpStream,
+};
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use quorate_harness::{Dev, bash, wait_until};
+
+use super::ask::{HttpClient, HttpResponse, read_response};
+
+/// The limits of a node with 1,024 files.
+pub(super) const CONNECTIONS_MAX: usize = 294;
+const WAITERS_MAX: usize = 276;
+
+/// Starts one node that may open only 1,024 files.
+pub(super) fn with_few_files() -> Dev {
+    allow_many_files();
+    let dev = Dev::idle();
+    let [quic, http] = [dev.ports.quic(1), dev.ports.http(1)].map(|address| address.port());
+    let line = format!(
+        "ulimit -n 1024; quorate dev --detach --nodes 1 --base-port {quic} --base-http {http}"
+    );
+    let output = bash(dev.dir.path(), &line).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    dev
+}
+
+/// Raises this process's limit of open files, and returns it.
+fn allow_many_files() -> u64 {
+    let (_, files) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+    setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
+    files
+}
+
+/// A connection that stays open.
+struct KeepAlive(BufReader<TcpStream>);
+
+impl KeepAlive {
+    fn asking(web: &HttpClient, path: &str, headers: &[(&str, &str)]) -> Self {
+        let mut connection = Self(BufReader::with_capacity(1_024, web.connect()));
+        connection.send(&web.head("GET", path, headers, None));
+        connection
+    }
+
+    fn send(&mut self, request: &str) {
+        self.0.get_mut().write_all(request.as_bytes()).unwrap();
+    }
+
+    fn answer(&mut self) -> HttpResponse {
+        read_response(&mut self.0)
+    }
+
+    fn skip_to(&mut self, wanted: &str) {
+        assert!(
+            (&mut self.0).lines().any(|line| line.unwrap() == wanted),
+            "the stream ended"
+        );
+    }
+}
+
+#[track_caller]
+pub(super) fn assert_refused(answer: &HttpResponse, limit: &str) {
+    assert_eq!(
+        (answer.status, answer.header("retry-after")),
+        (503, Some("1")),
+        "{answer:?}"
+    );
+    assert_eq!(answer.code(), "overloaded");
+    let message = answer.json()["error"]["message"].to_string();
+    assert!(
+        message.contains(limit) && message.contains("nothing was applied"),
+        "{message}"
+    );
+}
+
+fn until_waiting(web: &HttpClient, count: usize) {
+    let count = f64::from(u32::try_from(count).unwrap());
+    wait_until("all requests wait", || {
+        web.metrics()["quorate_waiters"] >= count
+    });
+}
+
+#[test]
+fn ten_thousand_connections_wait_and_wake_at_once() {
+    // Fewer on a system that allows a process less than 20,000 files.
+    let count = usize::try_from(allow_many_files() / 2).unwrap().min(10_000);
+    let dev = Dev::of(1);
+    dev.ok(&["bucket", "set", "default", "--feed", "1h"]);
+    let web = HttpClient::of(&dev, 1);
+    let open = |count, path: &str, headers: &[(&str, &str)]| -> Vec<KeepAlive> {
+        (0..count)
+            .map(|_| KeepAlive::asking(&web, path, headers))
+            .collect()
+    };
+    let mut waiters = open(count, "/kv/default/flag?wait=10m&timeout=1m", &[]);
+    until_waiting(&web, count);
+    assert_eq!(
+        web.put("/kv/default/flag?timeout=1m", b"on", &[]).status,
+        200
+    );
+    for waiter in &mut waiters {
+        assert_eq!(waiter.answer().body, b"on");
+    }
+
+    // The connections are idle now, and count against no limit of work.
+    let events = [("Accept", "text/event-stream")];
+    let mut streams = open(count / 25, "/feed/default?timeout=1m", &events);
+    for stream in &mut streams {
+        stream.skip_to("event: change");
+    }
+    let get = web.head("GET", "/kv/default/flag?timeout=1m", &[], None);
+    for worker in &mut waiters {
+        worker.send(&get);
+    }
+    for worker in &mut waiters {
+        assert_eq!(worker.answer().body, b"on");
+    }
+}
+
+#[test]
+fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
+    let dev = with_few_files();
+    let web = HttpClient::of(&dev, 1);
+    let path = "/kv/default/never?wait=10m";
+    let mut open: Vec<_> = (0..WAITERS_MAX)
+        .map(|_| KeepAlive::asking(&web, path, &[]))
+        .collect();
+    until_waiting(&web, WAITERS_MAX);
+    assert_refused(&web.get(path, &[]), "waiters");
+    assert_eq!(web.without_token().get(path, &[]).status, 401);
+    assert!(web.metrics()["quorate_refusals_total{limit=\"waiters\"}"] >= 1.0);
+    wait_until("the load shows both errors", || {
+        let load = web.get("/v1/load", &[]).json();
+        let seconds = load["seconds"].as_array().unwrap();
+        ["failed", "refused"]
+            .iter()
+            .all(|kind| seconds.iter().any(|second| second[kind].as_u64() > Some(0)))
+    });
+
+    let upload = web.head("PUT", "/kv/default/k", &[("Content-Length", "9")], None);
+    for unfinished in ["", "PUT /kv/def", &upload] {
+        let mut connection = KeepAlive::asking(&web, "/health/live", &[]);
+        assert_eq!(connection.answer().status, 200);
+        connection.send(unfinished);
+        open.push(connection);
+    }
+    dev.node("stop", 1);
+    for connection in &mut open {
+        assert_refused(&connection.answer(), "draining");
+    }
+}
+
+#[test]
+fn idle_connections_give_way_and_a_request_that_crosses_the_close_is_refused() {
+    let dev = with_few_files();
+    let web = HttpClient::of(&dev, 1);
+    let mut oldest = KeepAlive::asking(&web, "/health/live", &[]);
+    assert_eq!(oldest.answer().status, 200);
+    let _idle: Vec<_> = (0..2 * CONNECTIONS_MAX).map(|_| web.connect()).collect();
+    for path in ["/health/live", "/health/ready", "/metrics"] {
+        assert_eq!(web.get(path, &[]).status, 200, "{path}");
+    }
+    oldest.send(&web.head("PUT", "/kv/default/late", &[], Some(0)));
+    assert_refused(&oldest.answer(), "http_connections");
+    wait_until("a new connection is served", || {
+        web.get("/kv/default/late", &[]).status == 404
+    });
+}
