@@ -1,7 +1,8 @@
-//! The dashboard in a real browser, with a real cluster.
+//! The dashboard and other pages in a real browser, with a real cluster, also behind real proxies.
 
 mod browser;
 mod data;
+mod proxies;
 
 use quorate_harness::{Dev, copy_dir};
 use serde_json::json;

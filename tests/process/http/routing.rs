@@ -1,5 +1,7 @@
 //! How a request names its key, its site and its origin, and how a caller finds the other nodes.
 
+use std::io::{BufRead as _, BufReader, Write as _};
+
 use quorate_harness::{Dev, wait_until, words};
 use serde_json::json;
 
@@ -89,6 +91,13 @@ fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
         web.get("/kv/default/k", &[("X-Quorate-Site", "eu")]).status,
         404
     );
+
+    let stream = web.head("GET", "/events", &[], None);
+    let mut connection = web.connect();
+    connection.write_all(stream.as_bytes()).unwrap();
+    let lines = BufReader::new(connection).lines().map(Result::unwrap);
+    let mut head = lines.take_while(|line| !line.is_empty());
+    assert!(head.any(|line| line == "x-accel-buffering: no"));
 
     for (origin, status, allowed) in [
         (SHOP, 204, Some(SHOP)),
