@@ -51,8 +51,8 @@ impl Proxy {
         let profile = dev.profile();
         let node = Credentials::load(
             &profile.ca,
-            &dev.path("node1/node.pem"),
-            &dev.path("node1/node.key"),
+            &dev.path("node1/tls/node.pem"),
+            &dev.path("node1/tls/node.key"),
         );
         let mut endpoint =
             Endpoint::server(node.unwrap().server_config().unwrap(), any_port).unwrap();

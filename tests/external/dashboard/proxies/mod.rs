@@ -84,7 +84,7 @@ impl Setup {
             json!({ "token": setup.dev.token(), "node": setup.node, "proxies": setup.proxies });
         setup
             .browser
-            .eval(&format!("Object.assign(window, {names}); {SCRIPT}"));
+            .eval(&format!("void Object.assign(window, {names}); {SCRIPT}"));
         setup
     }
 
@@ -248,8 +248,9 @@ fn an_event_source_of_another_origin_resumes_after_a_kill_a_drain_and_an_overloa
         let _ = stream.write_all(wait.as_bytes());
         stream
     };
-    let crowd: Vec<_> = (0..400).map(waiter).collect();
+    let mut crowd = Vec::new();
     wait_until("the page reads a refusal", || {
+        crowd.extend((0..50).map(waiter));
         let script = "ask(`${node}/kv/default/never?wait=1ms`).then((it) => it.headers.has('Retry-After'), String)";
         setup.browser.eval(script) == true
     });
