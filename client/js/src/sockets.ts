@@ -3,6 +3,7 @@
 
 import * as http from "node:http";
 import * as https from "node:https";
+import type { Socket } from "node:net";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Exchange, HttpRequest, Reply, Transport } from "./transport.js";
 
@@ -15,6 +16,7 @@ export function overSockets(ca: string | undefined, maxConnections: number): Tra
   const options = { keepAlive: true, timeout: IDLE_TIMEOUT, maxFreeSockets: Math.max(maxConnections, 256) };
   const plain = new http.Agent(options);
   const secure = new https.Agent({ ...options, ca });
+  for (const agent of [plain, secure]) agent.on("free", (socket: Socket) => socket.on("data", drop));
   let lastSent = 0;
 
   const send = ({ url, method, headers, body }: HttpRequest): Exchange => {
@@ -33,6 +35,7 @@ export function overSockets(ca: string | undefined, maxConnections: number): Tra
       const agent = isSecure ? secure : plain;
       const sent = (request = (isSecure ? https : http).request(url, { method, headers, agent }));
       sent.on("socket", (socket) => {
+        socket.off("data", drop);
         if (sent.reusedSocket) isConnected = true;
         else socket.once(isSecure ? "secureConnect" : "connect", () => (isConnected = true));
       });
@@ -48,6 +51,11 @@ export function overSockets(ca: string | undefined, maxConnections: number): Tra
     return { reply: receive(), mayBeSent: () => isConnected, cancel };
   };
   return { send, close: () => [plain, secure].forEach((agent) => agent.destroy()) };
+}
+
+/** Data on an idle socket answers no request: the peer is about to close it. */
+function drop(this: Socket): void {
+  this.destroy();
 }
 
 function replyTo(request: http.ClientRequest): Promise<Reply> {

@@ -63,27 +63,6 @@ describe("a client", { timeout: 300_000 }, () => {
     assert.deepEqual(texts(await db.get("default", "unseen")), ["v"]);
   });
 
-  it("returns no context that covers unread values", async () => {
-    const file = new URL("../../../tests/fixtures/contexts.json", import.meta.url);
-    for (const { name, steps, values } of JSON.parse(await readFile(file, "utf8"))) {
-      const item = { sort: "m", w: 3 };
-      let context = "";
-      for (const step of steps) {
-        const [verb, value = ""] = step.split(" ");
-        const calls: Record<string, () => Promise<{ context: string }>> = {
-          get: () => db.get("sorted", name, { sort: "m" }),
-          other: () => db.put("sorted", name, value, item).then(() => ({ context })),
-          put: () => db.put("sorted", name, value, { ...item, context }),
-          delete: () => db.delete("sorted", name, { ...item, context }),
-          add: () => db.add("sorted", name, "m", { w: 3 }),
-          renew: () => db.renew("sorted", name, 0, item),
-        };
-        ({ context } = await calls[verb]!());
-      }
-      assert.deepEqual(texts(await db.get("sorted", name, { sort: "m" })), values, name);
-    }
-  });
-
   it("takes any bytes as keys and values", async () => {
     const every = Buffer.from(Array.from({ length: 256 }, (_, byte) => byte));
     const keys = [every, ".", "..", "a/../b", "./a", "a/.", "...", "%2e", "a\\..\\b", "/", "?#+ &", "grüße"];

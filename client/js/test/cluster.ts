@@ -21,13 +21,13 @@ export class Cluster {
   urls: string[] = [];
   token = "";
 
-  async start(): Promise<void> {
+  async start(...flags: string[]): Promise<void> {
     this.dir = await mkdtemp(join(tmpdir(), "quorate-js-"));
     for (let attempt = 1; this.urls.length === 0; attempt++) {
       const port = randomInt(11_000, 32_000);
       const ports = ["--base-port", port, "--base-http", port + 3, "--base-redis", port + 6].map(String);
       try {
-        await this.dev("--fresh", "--detach", ...ports);
+        await this.dev("--fresh", "--detach", ...ports, ...flags);
         this.urls = [3, 4, 5].map((offset) => `http://127.0.0.1:${port + offset}`);
       } catch (error) {
         if (attempt === 5) throw error; // Before that, assume that a port was taken.
@@ -38,7 +38,7 @@ export class Cluster {
 
   async stop(): Promise<void> {
     await this.dev("stop");
-    await rm(this.dir, { recursive: true });
+    await rm(this.dir, { recursive: true, maxRetries: 5 });
   }
 
   async run(...args: string[]): Promise<string> {

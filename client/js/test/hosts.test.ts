@@ -1,0 +1,270 @@
+// Bursts, aborts, a blocked event loop, and the places where the library runs. Nothing may be left behind.
+
+import assert from "node:assert/strict";
+import { execFile, spawn } from "node:child_process";
+import { getEventListeners, once } from "node:events";
+import { readFile, writeFile } from "node:fs/promises";
+import { createServer, type RequestListener } from "node:http";
+import type { AddressInfo } from "node:net";
+import { join } from "node:path";
+import { text } from "node:stream/consumers";
+import { after, before, describe, it, type TestContext } from "node:test";
+import { fileURLToPath } from "node:url";
+import { promisify } from "node:util";
+import { Worker } from "node:worker_threads";
+import { Client, InvalidError, LockLostError } from "quorate-client";
+import { Cluster, proxies, texts } from "./cluster.js";
+
+const block = (ms: number) => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+const times = <T>(length: number, make: (at: number) => T) => Array.from({ length }, (_, at) => make(at));
+const MISSING = JSON.stringify({ found: false, siblings: [] });
+
+async function serve(t: TestContext, listener: RequestListener) {
+  const server = createServer(listener);
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  t.after(() => server.close().closeAllConnections());
+  return { server, url: `http://127.0.0.1:${(server.address() as AddressInfo).port}` };
+}
+
+function event<T = void>() {
+  let fire!: (value: T) => void;
+  return { fired: new Promise<T>((resolve) => (fire = resolve)), fire };
+}
+
+describe("a client in its host", { timeout: 300_000 }, () => {
+  const cluster = new Cluster();
+  let db: Client;
+  before(async () => {
+    await cluster.start("--http-origins", "*");
+    db = cluster.client();
+    await db.putBucket("strong", { mode: "strong", feed: 3_600_000 });
+  });
+  after(() => cluster.stop());
+  const connect = () =>
+    `new Client(${JSON.stringify(cluster.urls)}, { token: "${cluster.token.trim()}", timeout: 60000 })`;
+
+  it("sends 10,000 calls over 32 connections, with one listener on their signal", async (t) => {
+    const { server, url } = await serve(t, ({ url }, response) => {
+      const value = /key=(\d+)/.exec(url!)?.[1];
+      response.end(JSON.stringify({ found: true, siblings: [{ value }] }));
+    });
+    let connections = 0;
+    server.on("connection", () => connections++);
+    const client = new Client(url, { token: "t" });
+    const { signal } = new AbortController();
+    const calls = times(10_000, (at) => client.get("b", `${at}`, { signal }));
+    assert.equal(getEventListeners(signal, "abort").length, 1);
+    assert.deepEqual((await Promise.all(calls)).flatMap(texts), times(10_000, String));
+    assert.deepEqual([connections, getEventListeners(signal, "abort").length], [32, 0]);
+  });
+
+  it("bounds its retries on a failing node, and honours Retry-After", async (t) => {
+    let attempts = 0;
+    let code = "unavailable";
+    const { url } = await serve(t, ({ url }, response) => {
+      if (url === "/v1/nodes") return void response.end("{}");
+      attempts++;
+      response.writeHead(503, { "retry-after": "60" }).end(JSON.stringify({ error: { code } }));
+    });
+    const client = cluster.client([url]);
+    const began = performance.now();
+    await Promise.all(times(500, () => assert.rejects(client.put("b", "k", "v"), { code, applied: "no" })));
+    assert.ok(attempts <= 500 + 96 + (performance.now() - began) / 100, `${attempts} attempts`);
+    code = "overloaded";
+    attempts = 0;
+    for (const key of "ab") await assert.rejects(client.get("b", key, { timeout: 20_000 }), { code });
+    assert.equal(attempts, 1);
+  });
+
+  it("frees the place and the socket of an aborted call, and releases a lock past a full pool", async (t) => {
+    const arrived = event();
+    const closed = event();
+    let holdsNext = false;
+    const { urls } = await proxies(t, cluster.urls, (_, response) => {
+      if (!holdsNext) return false;
+      holdsNext = false;
+      response.on("close", closed.fire);
+      arrived.fire();
+      return true;
+    });
+    const narrow = cluster.client(urls, { maxConnections: 1 });
+    const lock = await narrow.lock("strong", "narrow", { lease: 600_000 });
+    const controller = new AbortController();
+    const { signal } = controller;
+    holdsNext = true;
+    const sent = assert.rejects(narrow.put("strong", "sent", "v", { signal }), { applied: "maybe" });
+    const queued = assert.rejects(narrow.put("strong", "queued", "v", { signal }), { name: "AbortError" });
+    const many = narrow.putMany("strong", [["queued", "v"]], { signal });
+    await arrived.fired;
+    await lock.release();
+    controller.abort();
+    await Promise.all([sent, queued, closed.fired]);
+    assert.match(String(await many), /aborted.*not applied/);
+    assert.deepEqual(texts(await narrow.get("strong", "queued")), []);
+  });
+
+  it("gives a lock back after an abort in its acquisition, and when it is closed", async (t) => {
+    const controller = new AbortController();
+    const { signal } = controller;
+    const { urls } = await proxies(t, cluster.urls, ({ opId }) => {
+      if (!opId || signal.aborted) return false;
+      controller.abort();
+      return true;
+    });
+    const client = cluster.client(urls);
+    await assert.rejects(client.lock("strong", "aborted", { signal, lease: 600_000 }), {
+      name: "AbortError",
+    });
+    const lock = await client.lock("strong", "closed", { lease: 600_000 });
+    await assert.rejects(db.lock("strong", "closed", { wait: 0 }), { name: "ConflictError" });
+    await Promise.all([assert.rejects(client.wait("strong", "never"), { code: "closed" }), client.close()]);
+    assert.equal(lock.signal.aborted, true);
+    for (const key of ["aborted", "closed"]) assert.deepEqual(texts(await db.get("strong", key)), []);
+  });
+
+  it("loses a lock to a blocked event loop at once, but no call", async (t) => {
+    const lock = await db.lock("strong", "blocked", { lease: 4_000 });
+    const { signal } = lock;
+    let seen: boolean[] = [];
+    const { url } = await serve(t, (_, response) => {
+      if (seen.length === 0) {
+        block(4_000);
+        seen = [signal.aborted, lock.held];
+      }
+      response.end(MISSING);
+    });
+    const client = cluster.client([url], { timeout: 3_500, maxConnections: 1 });
+    await Promise.all([client.get("b", "sent"), client.get("b", "queued")]);
+    assert.deepEqual(seen, [true, false]);
+    assert.ok(signal.reason instanceof LockLostError);
+    await assert.rejects(lock.release(), LockLostError);
+  });
+
+  it("sends no write on a socket that was closed while the loop was blocked", async (t) => {
+    const { server, url } = await serve(t, ({ method }, response) => {
+      response.writeHead(method === "GET" ? 200 : 403, { "x-quorate-time": Date.now() }).end(MISSING);
+    });
+    const connected = once(server, "connection");
+    const client = cluster.client([url]);
+    await client.get("b", "k");
+    const [socket] = await connected;
+    // So a node closes an idle connection.
+    socket.write("HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+    socket.destroy();
+    block(200);
+    await assert.rejects(client.put("b", "k", "v"), { applied: "no", message: /403/ });
+  });
+
+  it("sends no call to a discovered address that does not answer as a node", async (t) => {
+    const asked = new Set();
+    const stranger = await serve(t, ({ url }, response) => {
+      asked.add(url);
+      response.writeHead(401).end('{"error":{"code":"denied"}}');
+    });
+    const nodes = [{ site: "eu", http: new URL(stranger.url).host }];
+    const { url } = await serve(t, ({ url }, response) => {
+      if (url === "/v1/nodes") response.setHeader("x-quorate-site", "eu").end(JSON.stringify({ nodes }));
+      else response.writeHead(asked.size > 0 ? 404 : 502).end(MISSING);
+    });
+    await cluster.client([url], { discover: true }).get("b", "k");
+    assert.deepEqual([...asked], ["/v1/nodes"]);
+  });
+
+  it("refuses surplus, misplaced and undefined arguments, and sends nothing", async (t) => {
+    const fetch = t.mock.fn(async () => new Response("", { status: 403 }));
+    const untyped: any = cluster.client(cluster.urls, { fetch });
+    const key = ["b", "k"];
+    const groups: [string, unknown[]][] = [
+      ["buckets", []],
+      ["keys feed getBucket dropBucket", ["b"]],
+      ["get delete counter items find wait waitItems lock dropIndex", key],
+      ["put append add remove", [...key, "v"]],
+      ["renew increment", [...key, 1]],
+      ["update withLock", [...key, () => "v"]],
+      ["getMany deleteMany", ["b", ["k"]]],
+      ["putMany", ["b", [["k", "v"]]]],
+      ["putBucket", ["b", {}]],
+      ["putIndex", [...key, { pointer: "/a" }]],
+    ];
+    const methods = groups.flatMap(([names, given]) => names.split(" ").map((name) => ({ name, given })));
+    assert.deepEqual(
+      new Set(["constructor", "close", ...methods.map(({ name }) => name)]),
+      new Set(Object.getOwnPropertyNames(Client.prototype)),
+    );
+    const refused = (name: string, ...given: unknown[]) => {
+      const call = async () => (await untyped[name](...given))?.next?.();
+      return assert.rejects(call, InvalidError, `${name} ${JSON.stringify(given)}`);
+    };
+    const narrowing = ["sort", "ifMatch", "ifVersion", "ifAbsent", "eq", "prefix", "from", "to", "ttl"];
+    const options = [null, "text", 5, [], new Map(), { if_absent: true }, { timeout: "5" }, { signal: {} }];
+    for (const { name, given } of methods) {
+      await refused(name, ...given, {}, {});
+      for (const wrong of options) await refused(name, ...given, wrong);
+      for (const option of narrowing) await refused(name, ...given, { [option]: undefined });
+      for (const at of given.keys()) await refused(name, ...[...given].fill(null, at, at + 1));
+    }
+    await refused("delete", ...key, { context: undefined });
+    await refused("increment", ...key, undefined);
+    await refused("deleteMany", "b", "key");
+    await refused("putMany", "b", ["kv"]);
+    await refused("find", ...key, {});
+    await refused("items", ...key, { to: "" });
+    await refused("putBucket", "b", { mode: undefined });
+    await refused("dropIndex", "b", "..");
+    for (const given of [[], [cluster.urls], [cluster.urls, "token"], [[undefined], { token: "t" }]]) {
+      assert.throws(() => Reflect.construct(Client, given), InvalidError);
+    }
+    assert.equal(fetch.mock.callCount(), 0);
+  });
+
+  it("lets worker threads and the processes of a cluster end by themselves", async () => {
+    const file = fileURLToPath(new URL("worker.js", import.meta.url));
+    await writeFile(
+      file,
+      `import assert from "node:assert";
+      import cluster from "node:cluster";
+      import { Client } from "quorate-client";
+      const db = ${connect()};
+      await db.withLock("strong", "turn", () => db.increment("strong", "workers"), { lease: 600000 });
+      if (process.argv[2] && cluster.isPrimary) cluster.fork();
+      for await (const _ of db.feed("strong")) break;
+      for await (const _ of db.keys("strong")) break;
+      await assert.rejects(db.wait("strong", "never", { signal: AbortSignal.timeout(50) }));
+      assert(!process.getActiveResourcesInfo().includes("Timeout"));
+      cluster.worker?.disconnect();`,
+    );
+    const threads = times(2, () => once(new Worker(file, { execArgv: [] }), "exit"));
+    await Promise.all([...threads, promisify(execFile)(process.execPath, [file, "fork"])]);
+    assert.equal(await db.counter("strong", "workers"), 4n);
+  });
+
+  it("runs in Chromium, from another origin", async (t) => {
+    const page = `<script type="module">
+      const run = async ({ Client }) => {
+        const db = ${connect()};
+        await db.putMany("strong", [["..", "caf\\u00e9"], ["binary", new Uint8Array([255, 0])]]);
+        await db.withLock("strong", "page", () => db.update("strong", "..", (values) => values + "!"));
+        const [text, binary] = await db.getMany("strong", ["..", "binary"]);
+        const error = await db.put("strong", "..", "v", { ifAbsent: true }).catch((error) => error);
+        return [text.values, ...binary.values[0], error.code].join(" ");
+      };
+      fetch("/", { method: "POST", body: await import("/index.js").then(run).catch(String) });
+    </script>`;
+    const result = event<string>();
+    const { url } = await serve(t, async (request, response) => {
+      if (request.method === "POST") result.fire(await text(request));
+      const isScript = request.url!.endsWith(".js");
+      response.setHeader("content-type", isScript ? "text/javascript" : "text/html");
+      response.end(isScript ? await readFile(new URL(`../dist${request.url}`, import.meta.url)) : page);
+    });
+    const flags = ["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"];
+    const profile = `--user-data-dir=${join(cluster.dir, "chromium")}`;
+    const browser = spawn("chromium", [...flags, profile, url], { stdio: "ignore", detached: true });
+    const ended = once(browser, "exit");
+    t.after(async () => {
+      process.kill(-browser.pid!, "SIGKILL");
+      await ended;
+    });
+    assert.equal(await Promise.race([result.fired, ended]), "café! 255 0 conflict");
+  });
+});
