@@ -531,7 +531,7 @@ fn route_of(query: &QueryRequest) -> Route<'_> {
 }
 
 /// Returns the queue of a request. Long polls have their own, so that they cannot starve the others.
-pub(crate) const fn queue_of<'a>(pool: &'a Pool, request: &Request) -> &'a Queue {
+pub(crate) fn queue_of<'a>(pool: &'a Pool, request: &Request) -> &'a Queue {
     if is_long_poll(request) {
         &pool.long_polls
     } else {

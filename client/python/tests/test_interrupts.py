@@ -29,7 +29,7 @@ def no_socket_is_left() -> Iterator[None]:
 
 
 class Interrupter:
-    """Raises `KeyboardInterrupt` at the first line of the library that it has not yet struck in this stage."""
+    """Raises `KeyboardInterrupt` at the first line of the library that it has not struck in this stage."""
 
     def __init__(self) -> None:
         self.struck: set[object] = set()
@@ -78,7 +78,7 @@ def test_cancellation_at_any_wait(
 
     async def cancel_or_suspend(step: Step) -> object:
         nonlocal waits_left
-        if holder and asyncio.current_task() is holder:
+        if asyncio.current_task() is holder and holder:
             waits_left -= 1
             if waits_left == 0 or (is_repeated and waits_left < 0):
                 holder.cancel()

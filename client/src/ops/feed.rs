@@ -9,7 +9,7 @@ use quorate_wire::{ErrorCode, FeedPart, FeedReply, FeedRequest, FoundItem, Reque
 use super::{
     Target,
     keys::PAGE_MAX,
-    wait::{PAUSE, one_wait},
+    wait::{PAUSE, SHORT_WAIT, one_wait},
 };
 use crate::{
     call::{Effect, unexpected},
@@ -210,7 +210,7 @@ impl Feed {
     }
 
     pub(crate) async fn reply(&mut self) -> Result<FeedReply> {
-        let (wait_ms, timeout) = one_wait(&self.target, self.wait);
+        let (wait_ms, timeout) = one_wait(&self.target, self.wait.min(SHORT_WAIT));
         let request = Request::Feed(FeedRequest {
             wait_ms,
             ..self.request.clone()

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_wire::{Request, Response, WaitRequest, Watched, feed::WAIT_MS_MAX};
 use tokio::time::{Instant, sleep};
 
-use super::Target;
+use super::{Target, millis};
 use crate::{
     call::Effect,
     error::{Error, Result, Retry},
@@ -15,10 +15,14 @@ use crate::{
 /// The pause after a read that too few replicas have answered.
 pub(crate) const PAUSE: Duration = Duration::from_millis(250);
 
-/// Returns how long one request waits, in milliseconds, and its timeout.
+/// The longest wait of a request for a page of a feed, and of the first request of a waiter.
+pub(super) const SHORT_WAIT: Duration = Duration::from_millis(WAIT_MS_MAX as u64);
+/// The longest wait of a waiter's later requests.
+const LONG_WAIT: Duration = Duration::from_mins(1);
+
+/// Returns the wait of one request in milliseconds, and its timeout.
 pub(super) fn one_wait(target: &Target, wait: Duration) -> (u32, Option<Duration>) {
-    let wait_ms = u32::try_from(wait.as_micros().div_ceil(1_000))
-        .map_or(WAIT_MS_MAX, |ms| ms.min(WAIT_MS_MAX));
+    let wait_ms = u32::try_from(millis(wait)).unwrap_or(u32::MAX);
     let timeout = target.client.timeout(target.timeout) + Duration::from_millis(wait_ms.into());
     (wait_ms, Some(timeout))
 }
@@ -32,7 +36,10 @@ pub(super) async fn until_changed(
     let began = Instant::now();
     let mut backoff = Backoff::new(target.client.pool.seed());
     loop {
-        let (wait_ms, timeout) = one_wait(target, wait.saturating_sub(began.elapsed()));
+        // Each request costs a read, but one that is cancelled stays on its node to the end. So they grow.
+        let longest = (began.elapsed() * 4).clamp(SHORT_WAIT, LONG_WAIT);
+        let (wait_ms, timeout) =
+            one_wait(target, wait.saturating_sub(began.elapsed()).min(longest));
         let request = Request::Wait(Box::new(WaitRequest {
             watched: watched.clone(),
             wait_ms,

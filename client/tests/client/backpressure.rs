@@ -47,6 +47,12 @@ async fn a_full_queue_sends_nothing_more_but_releases_a_lock() {
         .unwrap();
     let mut waiter = Box::pin(client.get("b", "k").unless(&None).wait(LONG).send());
     assert!((&mut waiter).now_or_never().is_none());
+    client
+        .put("b", "k", "v")
+        .timeout(Duration::from_secs(4))
+        .send()
+        .await
+        .unwrap();
     let lock = client
         .lock("b", "lock")
         .lease(LONG)
