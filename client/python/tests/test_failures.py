@@ -224,7 +224,7 @@ def test_tls_trusts_only_the_given_authority(dev: Dev, key: str, tmp_path: Path)
     nodes = [node.replace("http:", "https:") for node in dev.nodes]
     dev.run("tls", "ca", "--out", tmp_path / "other")
     for other in (tmp_path / "other" / "ca.pem", None):
-        with pytest.raises(Untrusted, match="authority"):
+        with pytest.raises(Untrusted, match="CA"):
             Client(nodes, token=dev.token, ca=other).put("default", key, "untrusted")
     Client(nodes, token=dev.token, ca=dev.ca).put("default", key, "trusted")
     strict = ssl.create_default_context(cafile=dev.ca)

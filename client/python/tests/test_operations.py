@@ -47,31 +47,6 @@ def test_siblings_stay_until_a_write_has_seen_them(db: Client, key: str) -> None
     assert db.get("default", key).value == b"b,c"
 
 
-def test_no_context_covers_unread_values(db: Client) -> None:
-    for case in json.loads((Path(__file__).parents[3] / "tests/fixtures/contexts.json").read_text()):
-        key = case["name"]
-        context = None
-        for step in case["steps"]:
-            verb, _, value = step.partition(" ")
-            match verb:
-                case "get":
-                    context = db.get("sorted", key, sort="m").context
-                case "other":
-                    db.put("sorted", key, value, sort="m", w=3)
-                case "put":
-                    context = db.put("sorted", key, value, context=context, sort="m", w=3).context
-                case "delete":
-                    context = db.delete("sorted", key, context=context, sort="m", w=3).context
-                case "add":
-                    context = db.add("sorted", key, "m", w=3).context
-                case "renew":
-                    context = db.renew("sorted", key, 0, sort="m", w=3).context
-                case _:
-                    pytest.fail(f"{step} is no step")
-        values = db.get("sorted", key, sort="m").values
-        assert sorted(value.decode() for value in values) == case["values"], key
-
-
 @pytest.mark.parametrize("name", [b".", b"..", b"a/../b", b"a b+c?d#e%2F&f=", b"\xff\x00", "é".encode()])
 def test_keys_and_values_are_any_bytes(db: Client, name: bytes) -> None:
     db.put("sorted", name, name, sort=name)

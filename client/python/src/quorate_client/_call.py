@@ -53,9 +53,12 @@ class Request:
     node: Node | None = None
     """The node of the last attempt."""
 
+    def needs_id(self) -> bool:
+        return self.has_op_id and not self.op_id
+
     def begin(self, cluster: Cluster) -> None:
         """Gives a write its id, just before it is first sent."""
-        if not self.has_op_id or self.op_id:
+        if not self.needs_id():
             return
         self.dated_at = time.monotonic()
         self.op_id = cluster.ids.begin(is_dated=cluster.has_time or cluster.ids.is_fresh())
@@ -119,7 +122,7 @@ def call(
     if request.waits_until is not None:
         timer.reset(timer.timeout + max(request.waits_until - time.monotonic(), 0))
     try:
-        return (yield from Attempts(cluster, timer, request.lane, needs_time=request.has_op_id).run(attempt))
+        return (yield from Attempts(cluster, timer, request.lane, needs_time=request.needs_id).run(attempt))
     except QuorateError as last:
         error = request.verdict(last)
     raise error

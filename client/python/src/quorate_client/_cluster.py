@@ -63,7 +63,7 @@ class RetryBudget:
         return True
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)  # No error report may show the token.
 class Config:
     addresses: list[Address]
     token: str

@@ -212,12 +212,15 @@ class _Batch(Generic[T]):
                 return [error]
         try:
             while self._pending:
-                attempts = Attempts(self._cluster, timer, "plain", needs_time=first.request.has_op_id)
+                attempts = Attempts(self._cluster, timer, "plain", needs_time=self._needs_ids)
                 yield from attempts.run(self._attempt)
         except QuorateError as error:
             for at, operation in self._pending.items():
                 self._results[at] = operation.request.verdict(self._failures.get(at, error))
         return [self._results[at] for at in sorted(self._results)]
+
+    def _needs_ids(self) -> bool:
+        return any(operation.request.needs_id() for operation in self._pending.values())
 
     def _attempt(self, node: Node, deadline: Deadline) -> Steps[None]:
         self._failures = {}

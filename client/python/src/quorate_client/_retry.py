@@ -37,7 +37,7 @@ def is_retried(error: QuorateError) -> bool:
 
 
 class Attempts:
-    def __init__(self, cluster: Cluster, timer: Timer, lane: Lane, *, needs_time: bool) -> None:
+    def __init__(self, cluster: Cluster, timer: Timer, lane: Lane, *, needs_time: Callable[[], bool]) -> None:
         self._cluster = cluster
         self._timer = timer
         self._lane = lane
@@ -147,7 +147,7 @@ class Attempts:
         return InvalidArgument(str(answers[-1])) if answers[-1].code == "wrong_site" else answers[-1]
 
     def _needs_discovery(self) -> bool:
-        if self._needs_time and not self._cluster.ids.is_fresh():
+        if self._needs_time() and not self._cluster.ids.is_fresh():
             return True
         age_max = _REFRESH_AFTER_FAILURE if self._failures else _REFRESH
         return self._lane != "lock" and time.monotonic() - self._cluster.discovered_at > age_max
@@ -163,7 +163,7 @@ class Attempts:
             return True
         began = time.monotonic()
         yield from self._ask_nodes(node, self._share())
-        if self._needs_time and time.monotonic() - began > 1 and not self._cluster.ids.is_fresh():
+        if self._needs_time() and time.monotonic() - began > 1 and not self._cluster.ids.is_fresh():
             # The answer may have lain unread in a blocked event loop. Then its time is that much behind.
             yield from self._ask_nodes(node, self._share())
         self._cluster.discovered_at = time.monotonic()
