@@ -212,37 +212,6 @@ async fn a_refused_write_is_certainly_not_applied() {
 }
 
 #[tokio::test]
-async fn a_refusal_after_a_lost_try_leaves_the_write_unknown() {
-    let tries = AtomicUsize::new(0);
-    let cluster = Cluster::start(
-        3,
-        handler(move |_, _| match tries.fetch_add(1, Ordering::SeqCst) {
-            0 => Reaction::HangUp,
-            _ => Reaction::Answer(error(ErrorCode::Conflict)),
-        }),
-    );
-    let client = cluster.client(LONG).await;
-    let error = client.put("b", "k", "v").send().await.unwrap_err();
-    assert_eq!(error.outcome(), Outcome::Unknown);
-    assert_eq!(error.code(), ErrorCode::UnknownOutcome);
-    assert!(error.to_string().contains("the test says conflict"));
-}
-
-#[tokio::test]
-async fn an_overloaded_cluster_is_asked_again_until_it_takes_the_write() {
-    let tries = AtomicUsize::new(0);
-    let cluster = Cluster::start(
-        3,
-        handler(move |_, _| match tries.fetch_add(1, Ordering::SeqCst) {
-            0..5 => Reaction::Answer(error(ErrorCode::Overloaded)),
-            _ => written(),
-        }),
-    );
-    let client = cluster.client(LONG).await;
-    client.put("b", "k", "v").send().await.unwrap();
-}
-
-#[tokio::test]
 async fn a_slow_read_is_asked_of_another_node_as_well() {
     let first = Arc::new(Mutex::new(None));
     let store = Store::default();

@@ -219,7 +219,7 @@ export class Lock {
   #lose(cause: unknown = new Error("the lease is over")): void {
     if (this.#error) return;
     const message = "the lock may be lost: it was not renewed or released in time, or its key has changed";
-    this.#error = new LockLostError("lock_lost", message, { cause });
+    this.#error = new LockLostError("conflict", message, { cause });
     this.#stop();
     this.#lost.abort(this.#error);
   }

@@ -135,8 +135,9 @@ export function summary(failures: Map<string, Failure>): QuorateError {
   const each = [...failures].map(([url, failure]) => `\n  ${url}: ${failure.error.message}`).join("");
   if (!cause) {
     const message = `no node answered; check the addresses, and that the nodes run:${each}`;
-    return new UnavailableError("unreachable", message, { cause: all[0] });
+    return new UnavailableError("unavailable", message, { cause: all[0] });
   }
   const Kind = cause.constructor as typeof QuorateError;
-  return new Kind(cause.code, `no node could serve the request:${each}`, { cause });
+  const code = cause.code === "wrong_site" ? "invalid_argument" : cause.code;
+  return new Kind(code, `no node could serve the request:${each}`, { cause });
 }

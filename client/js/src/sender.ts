@@ -139,7 +139,7 @@ export class Sender {
       this.nodes.failed(node, run.lane, run.last);
       run.tried.add(node);
       const fewMax = Math.max(FEW, this.nodes.usable().filter(({ isGiven }) => isGiven).length);
-      giveUp(run, ({ few, doubt }) => few >= fewMax && !doubt);
+      giveUp(run, ({ few }) => few >= fewMax);
     }
     giveUp(run, () => true);
   }

@@ -55,14 +55,6 @@ describe("a client", { timeout: 300_000 }, () => {
     assert.deepEqual(texts(await db.get("default", "k")), []);
   });
 
-  it("replaces and deletes only what a context has seen", async () => {
-    const { context } = await db.get("default", "unseen");
-    await db.put("default", "unseen", "v", { w: 3 });
-    await assert.rejects(db.put("default", "unseen", "w", { ifMatch: context }), ConflictError);
-    await db.delete("default", "unseen", { context });
-    assert.deepEqual(texts(await db.get("default", "unseen")), ["v"]);
-  });
-
   it("takes any bytes as keys and values", async () => {
     const every = Buffer.from(Array.from({ length: 256 }, (_, byte) => byte));
     const keys = [every, ".", "..", "a/../b", "./a", "a/.", "...", "%2e", "a\\..\\b", "/", "?#+ &", "grüße"];

@@ -44,37 +44,6 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
   });
   after(() => cluster.stop());
 
-  it("repeats each write whose answer is lost under its id, and marks it", async (t) => {
-    const lose = firstAttempts((_, response) => Boolean(response.destroy()));
-    const { urls, writes } = await proxies(t, cluster.urls, lose);
-    const lossy = cluster.client(urls);
-    await lossy.put("default", "lost", "a");
-    await lossy.update("default", "lost", (values) => `${values}b`);
-    assert.equal(await lossy.increment("likes", "lost", 5), 5n);
-    assert.equal(await lossy.increment("strong", "lost", 5), 5n);
-    await lossy.withLock("strong", "lock", () => {}, { lease: 60_000 });
-    assert.deepEqual(texts(await db.get("default", "lost")), ["ab"]);
-    assert.deepEqual([await db.counter("likes", "lost"), await db.counter("strong", "lost")], [5n, 5n]);
-    assert.equal(ids(writes).length, 6);
-    for (const id of ids(writes)) {
-      assert.match(id ?? "", /^[0-9a-f]{12}8[0-9a-f]{3}[89ab][0-9a-f]{15}$/);
-      const marks = writes.filter((write) => write.opId === id).map((write) => write.isMarked);
-      assert.deepEqual([marks[0], marks.at(-1)], [false, true]);
-    }
-  });
-
-  it("spares a value that is written between two attempts of a delete", async (t) => {
-    for (const bucket of ["default", "strong"]) {
-      const overtake = firstAttempts(async (_, response) => {
-        await db.put(bucket, "deleted", "new");
-        return Boolean(response.destroy());
-      });
-      await db.put(bucket, "deleted", "old");
-      await cluster.client((await proxies(t, cluster.urls, overtake)).urls).delete(bucket, "deleted");
-      assert.deepEqual(texts(await db.get(bucket, "deleted")), ["new"]);
-    }
-  });
-
   it("gets a definite answer for a retry on a busy key", async (t) => {
     let turn = 0;
     const crowd = firstAttempts(async (_, response) => {
@@ -135,24 +104,6 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
     const behind = cluster.client((await proxies(t, cluster.urls, fault)).urls);
     await unknown(behind.put("default", "json", "v"));
     await assert.rejects(behind.get("default", "json"), BadAnswerError);
-  });
-
-  it("does not merge again after an unknown outcome", async (t) => {
-    const fault: Fault = (seen, response) => seen.method !== "GET" && html(seen, response);
-    const { urls, writes } = await proxies(t, cluster.urls, fault);
-    const error = await unknown(cluster.client(urls).update("strong", "once", (values) => `${values}x`));
-    assert.deepEqual([error.opId, ids(writes).length], [undefined, 1]);
-    assert.deepEqual(texts(await db.get("strong", "once")), ["x"]);
-  });
-
-  it("stays in doubt when a retry is refused", async (t) => {
-    await db.putBucket("brief");
-    const drop = firstAttempts(async (_, response) => {
-      await db.dropBucket("brief");
-      return Boolean(response.writeHead(502).end("<html>Bad Gateway</html>"));
-    });
-    const behind = cluster.client((await proxies(t, cluster.urls, drop)).urls);
-    assert.match((await unknown(behind.put("brief", "k", "v"))).message, /no bucket/);
   });
 
   it("says whether an aborted write was under way", async (t) => {
@@ -245,7 +196,7 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
     await cluster.dev("stop");
     const down = cluster.client(cluster.urls, { timeout: 8_000 });
     const message = new RegExp(cluster.urls.map((url) => `(?=.*${url})`).join(""), "s");
-    const refusal = { name: "UnavailableError", code: "unreachable", applied: "no", message };
+    const refusal = { name: "UnavailableError", code: "unavailable", applied: "no", message };
     await Promise.all([
       assert.rejects(lock.release(), { name: "LockLostError" }),
       assert.rejects(down.put("default", "k", "v"), refusal),

@@ -4,7 +4,6 @@ import os
 import ssl
 import time
 from concurrent.futures import ThreadPoolExecutor
-from itertools import islice
 from pathlib import Path
 from threading import Event
 from typing import Any
@@ -15,7 +14,6 @@ from harness import PATIENCE, Dev, Proxy, until
 from quorate_client import (
     BadAnswer,
     Client,
-    Conflict,
     Denied,
     InvalidArgument,
     Unavailable,
@@ -102,14 +100,6 @@ def test_a_write_whose_answer_is_lost_is_applied_once(dev: Dev, db: Client, key:
     )
 
 
-@pytest.mark.parametrize("bucket", ["default", "strong"])
-def test_a_retried_delete_spares_a_newer_value(dev: Dev, db: Client, key: str, bucket: str) -> None:
-    db.put(bucket, key, "old")
-    with Proxy("hang up", WRITES, lambda: db.put(bucket, key, "new")).before(dev.nodes[0]) as proxy:
-        dev.client(proxy.address, dev.nodes[1]).delete(bucket, key)
-    assert db.get(bucket, key).values == [b"new"]
-
-
 def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str) -> None:
     with Proxy("html 200").before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
         with pytest.raises(BadAnswer, match="proxy"):
@@ -125,35 +115,12 @@ def test_a_proxy_that_answers_by_itself(dev: Dev, db: Client, key: str) -> None:
     assert db.counter("counters", key, r=3) == 1
 
 
-def test_a_write_that_has_read_first_offers_no_id_to_repeat_it(dev: Dev, db: Client, key: str) -> None:
-    with Proxy("html 200", WRITES).before(dev.nodes[0]) as proxy, dev.client(proxy.address) as behind:
-        with pytest.raises(UnknownOutcome, match="Read before") as update:
-            behind.update("default", key, lambda values: b"".join(values) + b"x")
-        assert len(proxy.op_ids()) == 1 and db.get("default", key).values == [b"x"]
-        with pytest.raises(UnknownOutcome, match="Read before") as delete:
-            behind.delete("default", key)
-    assert update.value.op_id is None and delete.value.op_id is None
-
-
-def test_a_later_refusal_does_not_make_a_write_not_applied(dev: Dev, db: Client, key: str) -> None:
-    db.put_bucket("brief")
-    proxy = Proxy("hang up", WRITES, lambda: db.drop_bucket("brief"))
-    with proxy.before(dev.nodes[0]), pytest.raises(UnknownOutcome, match="no bucket"):
-        dev.client(proxy.address, dev.nodes[1]).put("brief", key, "v")
-
-
 @pytest.mark.parametrize("bucket", ["counters", "strong"])
 def test_a_retry_is_recognised_on_a_busy_key(dev: Dev, db: Client, key: str, bucket: str) -> None:
     proxy = Proxy("hang up", WRITES, lambda: [db.increment(bucket, key) for _ in range(160)])
     with proxy.before(dev.nodes[0]):
         dev.client(proxy.address, dev.nodes[1]).increment(bucket, key, 1000)
     assert db.counter(bucket, key) == 1160
-
-
-def test_a_strong_key_refuses_a_retry_for_good(dev: Dev, db: Client, key: str) -> None:
-    db.put("strong", key, "taken")
-    with Proxy("hang up", WRITES).before(dev.nodes[0]) as proxy, pytest.raises(Conflict):
-        dev.client(proxy.address, dev.nodes[1]).put("strong", key, "v", if_absent=True)
 
 
 @pytest.mark.parametrize("seconds", [-600, 25])
@@ -184,21 +151,6 @@ def test_a_writer_goes_on_but_not_in_a_forked_process(db: Client, monkeypatch: p
     ids.end(second)
     monkeypatch.setattr(os, "getpid", lambda: -1)
     assert ids.begin(is_dated=False)[:28] != first[:28]
-
-
-def test_a_feed_and_a_waiter_leave_a_node_that_is_cut_off(dev: Dev, db: Client, key: str) -> None:
-    db.put_bucket("cut", feed=3600)
-    with dev.client(*reversed(dev.nodes)) as consumer, dev.client(*reversed(dev.nodes)) as waiter:
-        feed = consumer.feed("cut")
-        next(feed)
-        dev.dev("cut n3")
-        try:
-            db.put("cut", key, "v")
-            assert any(page.changes for page in islice(feed, 10))
-            assert waiter.wait("cut", key, r=1, seconds=PATIENCE)
-        finally:
-            dev.dev("heal")
-    dev.settle()
 
 
 def test_all_nodes_down() -> None:

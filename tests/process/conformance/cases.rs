@@ -101,6 +101,6 @@ fn fits(wanted: &Value, found: &Value) -> bool {
     let Some((low, high)) = wanted.as_str().and_then(|text| text.split_once("..")) else {
         return wanted == found;
     };
-    let range = low.parse::<u64>().unwrap() + 1..high.parse().unwrap_or(u64::MAX);
+    let range = low.parse::<u64>().map_or(0, |low| low + 1)..high.parse().unwrap_or(u64::MAX);
     found.as_u64().is_some_and(|number| range.contains(&number))
 }

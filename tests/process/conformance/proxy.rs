@@ -122,7 +122,6 @@ impl Proxy {
             ("lose", _) => return Fate::Lose,
             ("page", status) => return Fate::Page(status.parse().unwrap()),
             (_, "") => {}
-            (_, "definite") => error["definite"] = json!(true),
             (_, limit) => error["limit"] = json!(limit),
         }
         Fate::Refuse(error)
@@ -271,10 +270,13 @@ struct Message {
 
 impl Message {
     fn answer(status: u16, content_type: &str, body: String) -> Self {
-        let head = vec![
+        let mut head = vec![
             format!("HTTP/1.1 {status} Scripted"),
             format!("content-type: {content_type}"),
         ];
+        if body.contains("overloaded") {
+            head.push("retry-after: 1".to_owned());
+        }
         Self {
             head,
             body: body.into_bytes(),
