@@ -44,7 +44,7 @@ export class Pool {
   #free: number;
   #movedAt = -Infinity;
   /** The time that the slowest of the recent answers took. */
-  #latency = 0;
+  latency = 0;
 
   constructor(size: number) {
     this.#free = size;
@@ -54,10 +54,12 @@ export class Pool {
   async enter(ticket: Ticket, signals: Signals): Promise<number> {
     const { began, timeout, isFixed, places } = ticket;
     const deadline = () => (isFixed ? began : Math.max(began, this.#movedAt)) + timeout;
-    if (this.#free >= places && this.#queue.next === this.#queue) this.#free -= places;
+    const isFree = this.#free >= places && this.#queue.next === this.#queue;
+    if (isFree) this.#free -= places;
     else if (!(await this.#wait(ticket, deadline, signals))) throw expired();
-    // A write that the deadline interrupts would turn "not applied" into "unknown".
-    const needed = Math.min(timeout / 10 + 3 * this.#latency, timeout / 2);
+    // A write that the deadline interrupts would turn "not applied" into "unknown". The bound lets fresh
+    // calls through, so that the latency is measured again.
+    const needed = Math.min(timeout / 10 + 3 * this.latency, timeout * (isFree ? 0.5 : 0.8));
     if (deadline() - now() >= needed) return deadline();
     this.leave(places);
     throw expired();
@@ -74,7 +76,7 @@ export class Pool {
   /** Records a final answer. Only these move the queue, so a dead cluster fails all calls in one timeout. */
   answered(latency: number): void {
     this.#movedAt = now();
-    this.#latency = Math.max(latency, this.#latency * 0.98);
+    this.latency = Math.max(latency, this.latency * 0.98);
   }
 
   #wait({ places, isFollowUp }: Ticket, deadline: () => number, signals: Signals) {

@@ -191,9 +191,10 @@ export class Sender {
     const first = pending[0] as Operation;
     // One call finds out whether a node has recovered, while the others keep away.
     if (node.avoidUntil !== undefined) this.nodes.avoid(node);
-    // A silent node must leave time for others.
-    const limit = () =>
-      Math.max(Math.min(run.deadline - now(), run.timeout / Math.min(this.nodes.count(), FEW)), 1);
+    // A silent node must leave time for others. But in a slow cluster, a second attempt only adds load.
+    const usual = run.lane === "plain" ? Math.min(3 * this.#pools.plain.latency, run.timeout * 0.6) : 0;
+    const share = () => Math.max(run.timeout / Math.min(this.nodes.count(), FEW), usual);
+    const limit = () => Math.max(Math.min(run.deadline - now(), share()), 1);
     const needsTime = pending.some((operation) => operation.needsId);
     const unsent = await this.nodes.prepare(node, { needsTime, limit: limit(), signals });
     if (unsent) return pending.map(() => unsent);

@@ -58,6 +58,21 @@ describe("a client in its host", { timeout: 300_000 }, () => {
     assert.deepEqual([connections, getEventListeners(signal, "abort").length], [32, 0]);
   });
 
+  it("splits many keys into requests that nginx would take", async () => {
+    const behind = cluster.client(cluster.urls, {
+      fetch: async (url, init) =>
+        (init.body as Buffer)?.length > 1 << 20 ? new Response("", { status: 413 }) : fetch(url, init),
+    });
+    const sizes = [...times(8, () => 120_000), 1_000_000];
+    const entries = new Map(sizes.map((size, at) => [`large${at}`, Buffer.alloc(size, 255)]));
+    await behind.putMany("strong", entries);
+    const results = await behind.getMany("strong", entries.keys());
+    assert.deepEqual(
+      results.map((got) => (got instanceof Error ? got : got.values[0]?.length)),
+      sizes,
+    );
+  });
+
   it("bounds its retries on a failing node, and honours Retry-After", async (t) => {
     let attempts = 0;
     let code = "unavailable";
