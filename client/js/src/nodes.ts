@@ -127,7 +127,7 @@ export class Nodes {
     this.throwIfSitesDiffer();
     if (reply === undefined) return broken(silence(limit), { mayBeSent: false });
     if ("error" in reply) return { ...reply, doubt: false };
-    if (reply.status >= 500 || reply.status === 421) return { ...refusal(reply), doubt: false };
+    if (reply.status >= 500 || [408, 421].includes(reply.status)) return { ...refusal(reply), doubt: false };
     // A proxy may pass only the paths of data. The call itself will show what else is wrong.
     this.#listedAt = performance.now();
     return undefined;

@@ -110,4 +110,12 @@ fn a_node_lists_all_nodes_and_serves_only_its_own_site_and_listed_origins() {
         assert_eq!(answer.status, status);
         assert_eq!(answer.header("access-control-allow-origin"), allowed);
     }
+
+    // Only this status makes a browser repeat a request that it sends on a connection that has just closed.
+    let idle = BufReader::new(web.connect());
+    dev.node("stop", 1);
+    assert_eq!(
+        idle.lines().next().unwrap().unwrap(),
+        "HTTP/1.1 408 Request Timeout"
+    );
 }

@@ -185,7 +185,7 @@ class Attempts:
         """Returns False if there is no list, as behind a proxy that passes only some paths."""
         try:
             reply = yield from self._cluster.exchange(node, Message("GET", "/v1/nodes", {}), deadline)
-            if reply.status in (421, 502, 503, 504):
+            if reply.status in (408, 421, 502, 503, 504):
                 raise refusal_of(node.address, reply)
         except UnknownOutcome as error:
             # The next call in the queue must know of the failure. This call's own request was not sent.

@@ -6,14 +6,14 @@
 
 use std::{io, time::Duration};
 
+use axum::http::StatusCode;
 use quorate_wire::Limit;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, sink},
     time::timeout,
 };
 
-use super::{headers::SITE, refusal::HttpError};
-use crate::host::Host;
+use super::{headers::SITE, refusal::HttpError, web::Web};
 
 /// How long a closing connection waits for a request that may be on its way.
 pub(super) const CROSSING_TIME: Duration = Duration::from_millis(100);
@@ -25,18 +25,18 @@ const LINGER: Duration = Duration::from_secs(2);
 pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     refusal: Option<Limit>,
-    host: &Host,
+    web: &Web,
 ) {
     let closing = async {
         if let Some(limit) = refusal {
             stream
-                .write_all(refusal_text(limit, &host.site).as_bytes())
+                .write_all(refusal_text(limit, web).as_bytes())
                 .await?;
             stream.shutdown().await?;
         }
         timeout(CROSSING_TIME, stream.read_u8()).await??;
         if let Some(limit) = refusal {
-            host.metrics.refused(limit);
+            web.host.metrics.refused(limit);
         }
         copy(stream, &mut sink()).await
     };
@@ -44,10 +44,18 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     let _: Result<io::Result<u64>, _> = timeout(LINGER, closing).await;
 }
 
-fn refusal_text(limit: Limit, site: &str) -> String {
+fn refusal_text(limit: Limit, web: &Web) -> String {
+    // A browser may read this long after, on a connection that it has opened in advance. After 408 it sends
+    // its request again. Any other status would close an `EventSource` for good.
+    let status = if web.settings.origins.is_empty() {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        StatusCode::REQUEST_TIMEOUT
+    };
+    let site = &web.host.site;
     let body = HttpError::overloaded(limit).json().to_string();
     format!(
-        "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\nretry-after: 1\r\n{SITE}: {site}\r\n\
+        "HTTP/1.1 {status}\r\nconnection: close\r\nretry-after: 1\r\n{SITE}: {site}\r\n\
          content-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
         body.len()
     )

@@ -179,7 +179,7 @@ impl HttpServer {
     ) {
         let mut stream = Impatient::new(stream, WRITE_TIMEOUT, registration.clone());
         let refusal = self.answer(&mut stream, transport, registration).await;
-        close(&mut stream, refusal, &self.web.host).await;
+        close(&mut stream, refusal, &self.web).await;
     }
 
     /// Answers the requests of a connection. Returns a reason if it ends while the client may send another.
