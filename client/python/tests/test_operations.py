@@ -7,11 +7,22 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from harness import PATIENCE, Dev, until
-from quorate_client import AsyncClient, Client, Conflict, FeedPage, InvalidArgument, LockLost, NotFound
+from quorate_client import (
+    AsyncClient,
+    Client,
+    Conflict,
+    FeedPage,
+    Got,
+    InvalidArgument,
+    LockLost,
+    NotFound,
+    Written,
+)
 
 
 def test_the_readme_runs(dev: Dev, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -242,3 +253,18 @@ def test_both_clients_have_the_same_methods() -> None:
 def test_a_key_that_was_never_written_can_be_deleted(db: Client, bucket: str, key: str) -> None:
     db.delete(bucket, key)
     assert db.get(bucket, key).values == []
+
+
+def test_no_batch_is_too_long_for_nginx(db: Client, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = db._cluster.exchange
+
+    def checked(node: Any, message: Any, deadline: Any) -> Any:
+        assert len(message.body) <= 1 << 20
+        return exchange(node, message, deadline)
+
+    monkeypatch.setattr(db._cluster, "exchange", checked)
+    values = {f"{key}{size}": b"\xff" * size for size in (300_000, 300_001, 300_002, 1_000_000, 0)}
+    assert [type(result) for result in db.put_many("default", values)] == [Written] * 5
+    assert [isinstance(got, Got) and got.value for got in db.get_many("default", list(values))] == [
+        *values.values()
+    ]

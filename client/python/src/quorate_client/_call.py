@@ -63,7 +63,7 @@ class Request:
         self.dated_at = time.monotonic()
         self.op_id = cluster.ids.begin(is_dated=cluster.has_time or cluster.ids.is_fresh())
         if self.expires_ms is not None:
-            # A ttl runs from the id's date. A value that has expired meanwhile must not get 0, "never".
+            # The id's date is the cluster's time. A value that has expired meanwhile gets no ttl of 0.
             now_ms = date_of(self.op_id) or time.time_ns() // 10**6
             self.query["ttl"] = f"{max(self.expires_ms - now_ms, 1)}ms"
 
