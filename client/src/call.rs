@@ -329,6 +329,13 @@ impl Call<'_> {
                 Err(ended) => return ended,
             },
         };
+        if is_long_poll(self.request)
+            && Box::pin(timeout_at(self.deadline, lane.admit_poll()))
+                .await
+                .is_err()
+        {
+            return Try::NotSent(format!("{} does not read its requests", link.label()));
+        }
         self.tries += 1;
         tracing::trace!(node = link.label(), "asked");
         let started = Instant::now();

@@ -57,8 +57,8 @@ impl ClientBuilder {
     /// The default, five seconds, outlasts the two seconds in which nodes notice a failure. With a shorter
     /// timeout, more writes end as *unknown* when a node dies. A timeout above 30 days is cut to 30 days.
     ///
-    /// A timeout that is set, here or for one operation, includes the time in [the queue](Self::max_in_flight).
-    /// The default begins after the queue, in which an operation stays until no answer has come for five seconds.
+    /// A timeout that is set, here or for one operation, includes the time in the queue. The default
+    /// begins after the queue, in which an operation stays until no answer has come for five seconds.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = Timeout::Explicit(timeout.min(TIMEOUT_MAX));
         self
@@ -79,7 +79,7 @@ impl ClientBuilder {
     }
 
     /// Runs the connections on this runtime instead of a thread of their own, which saves two thread switches
-    /// for each request. While that runtime is blocked, no lock is renewed. When it ends, the client is closed.
+    /// for each request. While that runtime is blocked, no lock is renewed. Its end closes the client.
     pub fn runtime(mut self, runtime: Handle) -> Self {
         self.runtime = Some(runtime);
         self

@@ -18,7 +18,7 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::{
-    sync::{Notify, oneshot},
+    sync::{Notify, Semaphore, oneshot},
     task::yield_now,
     time::Instant,
 };
@@ -36,6 +36,9 @@ const WAITING_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of unanswered requests on one connection. It exceeds what a node accepts from
 /// all its clients together.
 const REQUESTS_MAX: usize = 16_384;
+/// Long polls start in groups of this size, and at most two groups are unread by the node. Otherwise a plain
+/// request could wait behind thousands of them.
+const POLL_GROUP: u16 = 64;
 
 /// The maximum number of chunks that one read takes from the QUIC stream.
 const READ_CHUNKS: usize = 32;
@@ -87,6 +90,10 @@ pub(crate) struct Lane {
     node: String,
     shared: Mutex<Shared>,
     outgoing: Notify,
+    /// A permit for each long poll that may start.
+    polls_allowed: Semaphore,
+    /// A permit for each long poll that the node may not have read yet.
+    polls_unread: Semaphore,
 }
 
 impl Lane {
@@ -116,7 +123,10 @@ impl Lane {
                 },
             }),
             outgoing: Notify::new(),
+            polls_allowed: Semaphore::new(usize::from(2 * POLL_GROUP)),
+            polls_unread: Semaphore::new(0),
         });
+        tracker.spawn(lane.clone().pace_polls());
         tracker.spawn(lane.clone().write(send));
         tracker.spawn(lane.clone().read(receive, reader, told_ring));
         lane
@@ -176,6 +186,26 @@ impl Lane {
         })
     }
 
+    /// Waits until a long poll may be sent, or the connection is closed. Cancel-safe.
+    pub(crate) async fn admit_poll(&self) {
+        if let Ok(permit) = self.polls_allowed.acquire().await {
+            permit.forget();
+            self.polls_unread.add_permits(1);
+        }
+    }
+
+    /// Admits another group of long polls whenever the node has read one. They have no early answer, but the
+    /// node reads in order, so the answer to a later request shows that.
+    async fn pace_polls(self: Arc<Self>) {
+        while let Ok(group) = self.polls_unread.acquire_many(POLL_GROUP.into()).await {
+            group.forget();
+            if let Ok(mut probe) = self.send(&Request::Ring) {
+                probe.answer().await;
+            }
+            self.polls_allowed.add_permits(POLL_GROUP.into());
+        }
+    }
+
     /// Cancels a request whose answer is no longer needed: frees its slot and tells the node.
     fn cancel(&self, id: u64) {
         let mut shared = self.lock();
@@ -200,6 +230,8 @@ impl Lane {
         };
         self.connection.close(code.into(), b"");
         self.outgoing.notify_one();
+        self.polls_allowed.close();
+        self.polls_unread.close();
         // Dropping the answer channels tells every waiting caller that the connection is lost.
         drop(waiting);
     }

@@ -42,7 +42,8 @@ impl IoRuntime {
         }
     }
 
-    /// Runs `work` here, so that its sockets and tasks belong to this runtime. Dropping the future cancels it.
+    /// Runs `work` here, so that its sockets and tasks belong to this runtime.
+    /// Dropping the future cancels it.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,

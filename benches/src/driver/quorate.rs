@@ -29,7 +29,7 @@ impl Quorate {
     /// Connects, and creates the bucket if it does not exist.
     pub(crate) async fn connect(profile: &Path, run: &RunOptions) -> Result<Self, ErrorBody> {
         let connect = async {
-            // As with the other drivers, one thread does all the work, and only the workload limits concurrency.
+            // As with the other drivers, one thread does all work. Only the workload limits concurrency.
             let builder = Client::builder(&Profile::load(profile)?)
                 .runtime(tokio::runtime::Handle::current())
                 .max_in_flight(usize::MAX);

@@ -51,7 +51,7 @@ export function remove(target: Target, options: T.DeleteOptions): Call {
   return { ...call, headers: { "x-quorate-context": options.context ?? "" } };
 }
 
-/** The client reads before such a delete, not the node: a retry that read again could delete a newer value. */
+/** The client reads before the delete, not the node: a retry that read again could delete a newer value. */
 export function needsRead({ context, ifMatch, ifVersion }: T.DeleteOptions): boolean {
   return (context ?? ifMatch ?? ifVersion) === undefined;
 }

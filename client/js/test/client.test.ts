@@ -6,7 +6,7 @@ import { readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { after, before, describe, it } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { type Client, ConflictError, type FeedPage, InvalidError, LockLostError } from "quorate-client";
+import { type Client, type FeedPage, InvalidError, LockLostError } from "quorate-client";
 import { Cluster, texts } from "./cluster.js";
 
 describe("a client", { timeout: 300_000 }, () => {

@@ -109,7 +109,11 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
   it("says whether an aborted write was under way", async (t) => {
     const controller = new AbortController();
     const { signal } = controller;
-    const { urls, writes } = await proxies(t, cluster.urls, ({ opId }) => opId !== undefined && (controller.abort(), true));
+    const { urls, writes } = await proxies(
+      t,
+      cluster.urls,
+      ({ opId }) => opId !== undefined && (controller.abort(), true),
+    );
     const { opId } = await unknown(cluster.client(urls).put("default", "aborted", "v", { signal }));
     await assert.rejects(cluster.client(urls).put("default", "aborted", "v", { signal }), signal.reason);
     assert.deepEqual(ids(writes), [opId]);

@@ -9,7 +9,7 @@ use quorate_wire::{ErrorCode, FeedPart, FeedReply, FeedRequest, FoundItem, Reque
 use super::{
     Target,
     keys::PAGE_MAX,
-    wait::{PAUSE, SHORT_WAIT, one_wait},
+    wait::{PAUSE, one_wait},
 };
 use crate::{
     call::{Effect, unexpected},
@@ -210,7 +210,8 @@ impl Feed {
     }
 
     pub(crate) async fn reply(&mut self) -> Result<FeedReply> {
-        let (wait_ms, timeout) = one_wait(&self.target, self.wait.min(SHORT_WAIT));
+        let longest = Duration::from_millis(quorate_wire::feed::WAIT_MS_MAX.into());
+        let (wait_ms, timeout) = one_wait(&self.target, self.wait.min(longest));
         let request = Request::Feed(FeedRequest {
             wait_ms,
             ..self.request.clone()

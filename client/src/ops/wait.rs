@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_wire::{Request, Response, WaitRequest, Watched, feed::WAIT_MS_MAX};
+use quorate_wire::{Request, Response, WaitRequest, Watched};
 use tokio::time::{Instant, sleep};
 
 use super::{Target, millis};
@@ -15,9 +15,7 @@ use crate::{
 /// The pause after a read that too few replicas have answered.
 pub(crate) const PAUSE: Duration = Duration::from_millis(250);
 
-/// The longest wait of a request for a page of a feed, and of the first request of a waiter.
-pub(super) const SHORT_WAIT: Duration = Duration::from_millis(WAIT_MS_MAX as u64);
-/// The longest wait of a waiter's later requests.
+/// The longest wait of one request. Each new request costs a read.
 const LONG_WAIT: Duration = Duration::from_mins(1);
 
 /// Returns the wait of one request in milliseconds, and its timeout.
@@ -36,10 +34,8 @@ pub(super) async fn until_changed(
     let began = Instant::now();
     let mut backoff = Backoff::new(target.client.pool.seed());
     loop {
-        // Each request costs a read, but one that is cancelled stays on its node to the end. So they grow.
-        let longest = (began.elapsed() * 4).clamp(SHORT_WAIT, LONG_WAIT);
         let (wait_ms, timeout) =
-            one_wait(target, wait.saturating_sub(began.elapsed()).min(longest));
+            one_wait(target, wait.saturating_sub(began.elapsed()).min(LONG_WAIT));
         let request = Request::Wait(Box::new(WaitRequest {
             watched: watched.clone(),
             wait_ms,

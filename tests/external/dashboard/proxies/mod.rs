@@ -251,7 +251,8 @@ fn an_event_source_of_another_origin_resumes_after_a_kill_a_drain_and_an_overloa
     let mut crowd = Vec::new();
     wait_until("the page reads a refusal", || {
         crowd.extend((0..50).map(waiter));
-        let script = "ask(`${node}/kv/default/never?wait=1ms`).then((it) => it.headers.has('Retry-After'), String)";
+        let script = "ask(`${node}/kv/default/never?wait=1ms`)
+            .then((it) => it.headers.has('Retry-After'), String)";
         setup.browser.eval(script) == true
     });
     setup.browser.eval("feeds.push(follow(node, ''))");

@@ -1,7 +1,7 @@
 //! The process between `quorate lock` and its command, which stops the command before the lease ends.
 //!
 //! The holder of the lock cannot do that when it is killed or suspended. So it tells the watchdog each new
-//! deadline through a pipe. If the deadline passes or the pipe closes, the watchdog stops all its descendants.
+//! deadline through a pipe. If the deadline passes or the pipe closes, the watchdog stops its descendants.
 //! It blocks all signals, and has a process group of its own. If it is killed, the holder kills them.
 
 use std::{
