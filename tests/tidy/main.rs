@@ -77,6 +77,7 @@ const LAYERS: &[&[&str]] = &[
     &["quorum"],
     &["cluster"],
     &["request/read_repair"],
+    &["runtime/majorities"],
     &["runtime/context"],
     &["runtime"],
     &["gc", "hints", "request"],

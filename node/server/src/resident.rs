@@ -76,7 +76,7 @@ pub(super) fn watch(
             } else {
                 blocked = None;
             }
-            connections.set_short_of_memory(bytes > critical.midpoint(budget));
+            connections.set_short_of_memory(bytes > budget - budget / 32);
             let pause = Duration::from_millis((large.saturating_sub(bytes) / GROWTH) as u64);
             thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
         }

@@ -8,11 +8,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Partition, Token};
+use quorate_ring::{NodeId, Token};
 use quorate_wire::{
     ErrorBody, ErrorCode, FeedReply, FeedRequest, FoundItem, Limit, Response,
     feed::{DIGESTS_MAX, WAIT_MS_MAX},
@@ -29,7 +30,7 @@ use crate::{
         feed::{FeedMessage, LogAnswer, LogRequest},
     },
     query::get,
-    quorum::{Quorum, Threshold},
+    quorum::Quorum,
     replica::OpKey,
     request::{KEYS_PAGE_MAX, validate::invalid},
     runtime::{
@@ -79,7 +80,7 @@ pub(crate) struct FeedOp {
     /// The digests of the states that the consumer has, or gets with this page.
     handed: BTreeSet<u64>,
     /// The distinct majorities of the partitions that the consumer follows.
-    quorums: BTreeSet<Quorum>,
+    quorums: Arc<BTreeSet<Quorum>>,
     round: u8,
     round_began: Instant,
     step: PageStep,
@@ -109,7 +110,7 @@ pub(super) fn wake_up(cx: &mut Cx<'_>, key: OpKey, deadline: Instant) -> Result<
     if cx.wakeups.acquire(key, now, cx.limits.awake_max) {
         return Ok(());
     }
-    Err(now + deadline.since(now) / 3 * 2)
+    Err(now + deadline.since(now) / 2)
 }
 
 /// Reports an operation that has got no permit in time, and returns its error.
@@ -160,7 +161,7 @@ impl FeedOp {
             bucket,
             cursor,
             is_first,
-            quorums: BTreeSet::new(),
+            quorums: Arc::default(),
             round: 0,
             round_began: cx.now.mono,
             step: PageStep::Resting(deadline),
@@ -187,11 +188,7 @@ impl FeedOp {
         let (ring, interest) = (&cx.cluster.ring, self.cursor.interest);
         let [first, last] =
             [interest.first, interest.last].map(|token| ring.partitions().of(Token::new(token)).0);
-        let majority = |at| {
-            cx.cluster
-                .partition_quorum(&self.bucket.info, Partition(at), Threshold::Majority)
-        };
-        self.quorums = (first..=last).map(majority).collect();
+        self.quorums = cx.majorities.of(cx.cluster, &self.bucket, first, last);
         self.begin_round(cx);
         Ok(())
     }

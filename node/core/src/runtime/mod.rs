@@ -6,6 +6,7 @@ pub(crate) mod context;
 pub mod event;
 pub mod governor;
 pub mod limits;
+pub(crate) mod majorities;
 pub(crate) mod notice;
 pub(crate) mod operation;
 pub(crate) mod outbox;

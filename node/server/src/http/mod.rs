@@ -133,13 +133,14 @@ fn router(web: Arc<Web>) -> Router {
 async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let target = KeyPath::of(request.uri(), "/kv/")?;
+    // Writes are boxed, so that thousands of waiting reads do not each hold the memory for one.
     match *request.method() {
         Method::GET | Method::HEAD if target.key.is_none() => {
             data::keys(&web, &principal, target.bucket, request.uri()).await
         }
         Method::GET | Method::HEAD => data::get(&web, &principal, target, request).await,
-        Method::PUT | Method::POST => write::put(&web, &principal, target, request).await,
-        Method::DELETE => write::delete(&web, &principal, target, request).await,
+        Method::PUT | Method::POST => Box::pin(write::put(&web, &principal, target, request)).await,
+        Method::DELETE => Box::pin(write::delete(&web, &principal, target, request)).await,
         _ => Err(not_allowed("GET, HEAD, PUT, POST, DELETE")),
     }
 }

@@ -388,10 +388,12 @@ impl Operation<'_> {
         self.without(&["key"])
     }
 
-    /// Removes the parameters that this operation refuses.
+    /// Removes the query parameters that this operation refuses.
     fn without(self, names: &[&str]) -> Self {
         if let Some(all) = self.json["parameters"].as_array_mut() {
-            all.retain(|parameter| names.iter().all(|name| parameter["name"] != *name));
+            all.retain(|parameter| {
+                parameter["in"] != "query" || names.iter().all(|name| parameter["name"] != *name)
+            });
         }
         self
     }

@@ -8,8 +8,9 @@ use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 use axum::Router;
 use http_body_util::BodyExt as _;
 use hyper::{
-    Request,
+    Request, Uri,
     body::Incoming,
+    header::HeaderValue,
     server::conn::http1,
     service::{Service as _, service_fn},
 };
@@ -97,6 +98,19 @@ pub(super) async fn serve(
 pub(super) enum Transport {
     Plain,
     Tls,
+}
+
+/// Copies a request's head out of the connection's read buffer. Otherwise the connection would need a second
+/// buffer of 8 KiB, for as long as the request waits.
+fn detach(request: &mut Request<Incoming>) {
+    if let Ok(copy) = Uri::try_from(request.uri().to_string()) {
+        *request.uri_mut() = copy;
+    }
+    for value in request.headers_mut().values_mut() {
+        if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            *value = copy;
+        }
+    }
 }
 
 impl HttpServer {
@@ -191,6 +205,7 @@ impl HttpServer {
     ) -> Option<Limit> {
         let service = service_fn(|mut request: Request<Incoming>| {
             let busy = registration.busy();
+            detach(&mut request);
             request.extensions_mut().insert(registration.clone());
             request.extensions_mut().insert(transport);
             Box::pin(async move {
