@@ -208,10 +208,18 @@ impl Client {
         mut request: Request,
         timeout: Option<Duration>,
     ) -> (OpId, Result<Response, ErrorBody>) {
-        let begun = Instant::now();
-        let timeout = self.timeout(timeout);
+        let mut begun = Instant::now();
+        let limit = self.limit(timeout);
+        let mut timeout = limit.duration();
         if !self.pool.clock.is_fresh(begun) {
             Box::pin(self.learn_time(begun, timeout / 2)).await;
+            if begun.elapsed() > timeout / 4 * 3 {
+                // The caller's runtime was blocked. With so little time, the write would end as unknown.
+                match limit {
+                    Timeout::Default(_) => begun = Instant::now(),
+                    Timeout::Explicit(_) => timeout = Duration::ZERO,
+                }
+            }
         }
         let mut is_first = true;
         loop {

@@ -2,7 +2,12 @@
 
 use std::time::Duration;
 
-use crate::{client::Client, error::Result, queue::Permit, session::Session};
+use crate::{
+    client::Client,
+    error::Result,
+    queue::{Permit, Timeout},
+    session::Session,
+};
 
 /// The client, bucket and session of an operation, and its timeout.
 #[derive(Clone, Debug)]
@@ -32,7 +37,9 @@ impl Target {
         let limit = self.client.limit(self.timeout);
         let permit = self.client.pool.operations.admit(bytes, limit).await?;
         self.client.skips_queue = true;
-        self.timeout = Some(permit.time_left);
+        if let Timeout::Explicit(_) = limit {
+            self.timeout = Some(permit.time_left);
+        }
         Ok(Some(permit))
     }
 }

@@ -382,7 +382,7 @@ impl<Kind> Write<Kind> {
         Ok((reply, op_id))
     }
 
-    /// Reads the key before the write. The time that the read takes is deducted from the write's timeout.
+    /// Reads the key before the write. The time that the read takes is deducted from an explicit timeout.
     async fn read(&mut self) -> Result<GetReply> {
         let target = &mut self.target;
         let began = Instant::now();

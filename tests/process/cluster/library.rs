@@ -2,6 +2,7 @@
 
 use std::{future::poll_fn, pin::pin, task::Poll, time::Duration};
 
+use quorate_client::Client;
 use quorate_harness::{Dev, wait_until, words};
 use tokio::task::JoinSet;
 
@@ -11,7 +12,9 @@ const HOUR: Duration = Duration::from_hours(1);
 async fn ten_thousand_puts_at_once_wake_as_many_waiters() {
     let dev = Dev::of(1);
     dev.ok(&words("bucket create burst --n 1 --r 1 --w 1"));
-    let bucket = dev.client().await.bucket("burst");
+    // With the default timeout, the test would depend on the speed of the machine.
+    let builder = Client::builder(&dev.profile()).timeout(Duration::from_mins(5));
+    let bucket = builder.connect().await.unwrap().bucket("burst");
     let keys = || (0..10_000_u32).map(|key| key.to_string());
     let waiters: Vec<_> = keys()
         .map(|key| tokio::spawn(bucket.get(key).unless(&None).wait(HOUR).send()))
