@@ -68,9 +68,10 @@ def test_ctrl_c_at_any_line(dev: Dev, key: str) -> None:
     assert number == len(interrupter.struck) > 500
 
 
+@pytest.mark.parametrize("is_late", [False, True])
 @pytest.mark.parametrize("is_repeated", [False, True])
 def test_cancellation_at_any_wait(
-    dev: Dev, key: str, is_repeated: bool, monkeypatch: pytest.MonkeyPatch
+    dev: Dev, key: str, is_repeated: bool, is_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     suspend = _drivers._suspend
     waits_left = 0
@@ -81,7 +82,10 @@ def test_cancellation_at_any_wait(
         if asyncio.current_task() is holder and holder:
             waits_left -= 1
             if waits_left == 0 or (is_repeated and waits_left < 0):
+                if is_late:
+                    await suspend(step)  # The node has applied the request, but its answer is unread.
                 holder.cancel()
+                await asyncio.sleep(0)
         return await suspend(step)
 
     async def hold(db: AsyncClient, name: str) -> None:
