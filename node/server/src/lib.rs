@@ -261,12 +261,16 @@ struct HttpTasks {
 }
 
 impl HttpTasks {
-    /// Makes every connection answer what it has accepted, and waits until all have closed.
-    async fn stop(&self) {
+    /// Makes every connection answer what it has accepted, and waits until all have closed. After
+    /// `at_once`, it waits only for a moment.
+    async fn stop(&self, at_once: &CancellationToken) {
         self.stop.cancel();
         self.tasks.close();
         // Only a client that does not read its answer takes longer.
-        let _ = timeout(STOP_TIMEOUT / 2, self.tasks.wait()).await;
+        let closed = timeout(STOP_TIMEOUT / 2, self.tasks.wait());
+        if at_once.run_until_cancelled(closed).await.is_none() {
+            let _ = timeout(GOODBYE_TIMEOUT, self.tasks.wait()).await;
+        }
     }
 }
 
@@ -312,7 +316,7 @@ async fn live(
         "serving"
     );
     let reason = until_stopped(&host, stop).await;
-    stop.now.run_until_cancelled(http_tasks.stop()).await;
+    http_tasks.stop(&stop.now).await;
     endpoint.close(code(close::SHUTDOWN), b"the node stops");
     let _ = timeout(GOODBYE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();

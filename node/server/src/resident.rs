@@ -30,7 +30,7 @@ const HUGE_PAGES_ROOM: usize = 256 << 20;
 ///
 /// When the process is large, the allocator returns freed memory to the system at once, which costs page
 /// faults. If it still grows, the `pools` admit only one large request or read at a time. At last, the
-/// number of HTTP `connections` stops growing.
+/// numbers of idle HTTP `connections` and of their waiters stop growing.
 pub(super) fn watch(
     budget: usize,
     pools: [Arc<BytePool>; 3],

@@ -32,8 +32,8 @@ use crate::token::token_id;
 
 /// An HTTP connection that was used within this time is not evicted: its client would only come back.
 const IDLE_MIN: Duration = Duration::from_secs(1);
-/// So many HTTP connections are admitted even while the process is short of memory.
-const HTTP_CONNECTIONS_MIN: usize = 1_024;
+/// So many idle HTTP connections, and as many waiters, are admitted even while memory is short.
+const ALWAYS_ADMITTED: usize = 1_024;
 
 /// Who has authenticated on a connection.
 #[derive(Debug)]
@@ -170,7 +170,13 @@ impl Connections {
             .count()
     }
 
-    /// While this is set, the number of HTTP connections does not grow.
+    /// True if there is no memory for more idle HTTP connections, or more waiters, than these `present` ones.
+    /// The two are judged apart, so that waiters cannot keep out the write that would wake them.
+    pub(crate) fn lacks_memory(&self, present: usize) -> bool {
+        present >= ALWAYS_ADMITTED && self.is_short_of_memory.load(Relaxed)
+    }
+
+    /// Records whether the process has nearly reached its `memory`.
     pub(crate) fn set_short_of_memory(&self, is_short: bool) {
         self.is_short_of_memory.store(is_short, Relaxed);
     }
@@ -219,10 +225,10 @@ impl Connections {
     fn is_full(&self, port: Port) -> bool {
         let served = self.served(port);
         let lacks_files = self.served(Port::Http) + self.served(Port::Redis) >= self.limits.sockets;
-        let lacks_memory = served >= HTTP_CONNECTIONS_MIN && self.is_short_of_memory.load(Relaxed);
+        let idle = self.table(port).evictable.len();
         served >= self.limits.of(port)
             || match port {
-                Port::Http => lacks_files || lacks_memory,
+                Port::Http => lacks_files || self.lacks_memory(idle),
                 Port::Redis => lacks_files,
                 Port::Quic => false,
             }
@@ -394,9 +400,13 @@ mod tests {
     }
 
     #[test]
-    fn http_connections_stop_growing_while_memory_is_short() {
+    fn only_idle_connections_stop_growing_while_memory_is_short() {
         let all = Connections::with_files(1 << 20);
         all.set_short_of_memory(true);
-        assert_eq!(fill(&all, Port::Http).len(), HTTP_CONNECTIONS_MIN);
+        assert_eq!(fill(&all, Port::Http).len(), all.limits.of(Port::Http));
+        let _idle: Vec<_> = (0..2 * ALWAYS_ADMITTED)
+            .map(|_| all.admit_local(Port::Http))
+            .collect();
+        assert_eq!(all.served(Port::Http), ALWAYS_ADMITTED);
     }
 }

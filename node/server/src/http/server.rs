@@ -10,7 +10,7 @@ use http_body_util::BodyExt as _;
 use hyper::{
     Request, Uri,
     body::Incoming,
-    header::HeaderValue,
+    header::{HeaderMap, HeaderValue},
     server::conn::http1,
     service::{Service as _, service_fn},
 };
@@ -106,11 +106,13 @@ fn detach(request: &mut Request<Incoming>) {
     if let Ok(copy) = Uri::try_from(request.uri().to_string()) {
         *request.uri_mut() = copy;
     }
-    for value in request.headers_mut().values_mut() {
-        if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
-            *value = copy;
-        }
+    // The old map has the capacity of the last answer's.
+    let mut headers = HeaderMap::with_capacity(request.headers().len());
+    for (name, value) in request.headers() {
+        let copy = HeaderValue::from_bytes(value.as_bytes());
+        headers.append(name, copy.unwrap_or_else(|_| value.clone()));
     }
+    *request.headers_mut() = headers;
 }
 
 impl HttpServer {

@@ -89,6 +89,12 @@ impl Web {
 
     /// Takes a place for a request that waits.
     pub(super) fn waiting(&self) -> Result<OwnedSemaphorePermit, HttpError> {
+        let connections = &self.host.connections;
+        if connections
+            .lacks_memory(connections.limits.http_waiters() - self.waiting.available_permits())
+        {
+            return Err(self.refuse(Limit::Waiters).into());
+        }
         let permit = self.waiting.clone().try_acquire_owned();
         permit.map_err(|_| self.refuse(Limit::Waiters).into())
     }
