@@ -602,7 +602,9 @@ fn an_expired_value_does_not_come_back_after_its_removal() {
 #[test]
 fn a_long_wait_outlives_its_listeners_and_notices_a_lost_ring() {
     for (is_lost, within_ms) in [(false, 500), (true, 5_500)] {
-        let mut story = patient(17, 0);
+        let mut options = Options::calm(17);
+        options.workload.timeout = Duration::from_mins(1);
+        let mut story = Story::with(options);
         let (owners, node) = cast(&story);
         let mut request = waiting(&story, "default", None);
         if let Request::Wait(wait) = &mut request {

@@ -86,7 +86,7 @@ impl MemoryBudget {
         self.share(256 * KIB, 8_192)
     }
 
-    /// At this limit, connections may outgrow the reserve. So [`resident`](crate::resident) stops them earlier
+    /// At this limit, connections may outgrow the reserve. So `resident.rs` stops them earlier
     /// if the rest of the budget is in use.
     pub(crate) fn http_connections(self) -> usize {
         self.share(48 * KIB, 65_536)

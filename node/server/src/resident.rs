@@ -17,6 +17,8 @@ use super::{access::Connections, pool::BytePool, process::resident};
 /// The fastest growth of the process that the pauses between two checks allow for, in bytes a millisecond.
 const GROWTH: usize = 2 << 20;
 const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// The pause while the pools are blocked already. Thousands of idle connections can make that last.
+const PAUSE_BLOCKED: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long the allocator returns freed memory at once, after the process was last found large.
 const THRIFT: Duration = Duration::from_secs(5);
@@ -78,7 +80,12 @@ pub(super) fn watch(
             }
             connections.set_short_of_memory(bytes > budget - budget / 32);
             let pause = Duration::from_millis((large.saturating_sub(bytes) / GROWTH) as u64);
-            thread::sleep(pause.clamp(PAUSE_MIN, PAUSE_MAX));
+            let least = if blocked.is_some() {
+                PAUSE_BLOCKED
+            } else {
+                PAUSE_MIN
+            };
+            thread::sleep(pause.clamp(least, PAUSE_MAX));
         }
     };
     let thread = thread::Builder::new().name("memory".to_owned());

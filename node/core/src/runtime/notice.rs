@@ -39,7 +39,7 @@ pub(crate) enum Notice {
     Answered(usize, Box<Response>),
     /// A node's answer to a page of a feed or to a waiter, with the round of its request.
     Feed(NodeId, u8, FeedMessage),
-    /// The operation's own timeout, or the permit for which it has queued, after which it wants to start reads.
+    /// The operation's own timeout, or its permit to be awake, after which it wants to start reads.
     Due,
 }
 
