@@ -31,7 +31,14 @@ resources:
 
 # Serve Redis clients on port 6379.
 redis: false
-# Host names for HTTP besides those of the Services and the pods, such as that of an Ingress.
+# Take tokens without TLS, for a service mesh or an Ingress that ends TLS.
+plaintext: false
+networkPolicy:
+  enabled: true
+  # Who may reach the nodes, as in the `from` of a NetworkPolicy. By default, the pods of this namespace.
+  clients:
+    - podSelector: {}
+# Host names for plain HTTP besides those of the Services and the pods, such as that of an Ingress.
 allowedHosts: []
 # Web pages that may use the nodes from a browser (CORS), such as https://shop.example.
 httpOrigins: []

@@ -2,6 +2,7 @@
 
 mod connections;
 mod limits;
+pub(crate) mod transport;
 
 pub(crate) use self::{
     connections::{Busy, Connections, Credential, Registration, User},

@@ -72,6 +72,9 @@ pub struct NodeConfig {
     /// The certificate shown to HTTPS clients, instead of the node's own. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http_tls: Option<CertificateFiles>,
+    /// Whether the HTTP and Redis ports take tokens without TLS from other hosts, such as a proxy.
+    #[serde(default)]
+    pub plaintext: bool,
     /// Host names that requests without TLS may use for this node, in addition to IP addresses and
     /// `localhost`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

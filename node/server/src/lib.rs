@@ -404,6 +404,7 @@ fn assemble(
                     tls,
                     buckets,
                     seed,
+                    plaintext: config.plaintext.into(),
                     multi: config.redis_multi,
                     pipeline: config.redis_pipeline,
                     address,
@@ -455,6 +456,7 @@ fn assemble(
         http_settings: http::HttpSettings {
             names: config.http_allowed_hosts.clone(),
             origins: config.http_origins.clone(),
+            plaintext: config.plaintext.into(),
             address: address::OwnAddress::new(http_bound, &member.address),
         },
         links: made,

@@ -2,9 +2,9 @@
 
 use std::{
     env,
-    fs::{self, File, Permissions},
+    fs::{DirBuilder, File, Permissions},
     io::{self, Write as _},
-    os::unix::fs::PermissionsExt as _,
+    os::unix::fs::{DirBuilderExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
 };
 
@@ -34,6 +34,10 @@ pub(crate) fn state_dir() -> Option<PathBuf> {
     let state = state.map(PathBuf::from);
     let state = state.or_else(|| Some(env::home_dir()?.join(".local/state")))?;
     let dir = state.join("quorate");
-    fs::create_dir_all(&dir).ok()?;
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&dir)
+        .ok()?;
     Some(dir)
 }

@@ -28,6 +28,18 @@ use std::{
 pub const FORMAT: u32 = 2;
 
 const FORMAT_PREFIX: &str = "quorate store ";
+/// How the names in a data directory begin.
+const OWN_FILES: [&str; 9] = [
+    ".gitignore",
+    ".tmp",
+    "FORMAT",
+    "drafts",
+    "engine",
+    "lock",
+    "lost+found",
+    "mark",
+    "net.keys",
+];
 
 /// Why a data directory cannot be used. Nothing in it was changed.
 #[derive(Debug, thiserror::Error)]
@@ -101,6 +113,10 @@ impl Directory {
         // Check the format before creating the lock file, so that a refused directory stays unchanged.
         has_format(path)?;
         fs::create_dir_all(path).map_err(io)?;
+        if let Err(error) = make_private(path) {
+            let dir = path.display();
+            tracing::warn!(%dir, %error, "other users may read the data directory; give it mode 700");
+        }
         let lock_path = path.join("lock");
         let lock = OpenOptions::new()
             .write(true)
@@ -217,6 +233,26 @@ fn has_format(dir: &Path) -> Result<bool, OpenError> {
     }
 }
 
+/// Takes all rights to a data directory from its group and from others. Fails if the directory also has other
+/// files, as `/var/lib` would, because their users need it too.
+fn make_private(path: &Path) -> io::Result<()> {
+    let mode = fs::metadata(path)?.permissions().mode();
+    let private = mode & !0o077;
+    if mode == private {
+        return Ok(());
+    }
+    for entry in fs::read_dir(path)? {
+        let name = entry?.file_name();
+        let name = name.to_string_lossy();
+        if !OWN_FILES.iter().any(|own| name.starts_with(own)) {
+            return Err(io::Error::other(format!(
+                "it has other files, such as {name:?}"
+            )));
+        }
+    }
+    fs::set_permissions(path, Permissions::from_mode(private))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -279,6 +315,23 @@ mod tests {
         fs::create_dir(dir.path().join("engine")).unwrap();
         let error = Directory::open(dir.path()).unwrap_err();
         assert!(matches!(error, OpenError::Foreign { .. }), "{error}");
+    }
+
+    #[test]
+    fn a_directory_becomes_private_unless_it_has_other_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("data");
+        let mode_when_open = || {
+            let _open = Directory::open(&path).unwrap();
+            fs::metadata(&path).unwrap().permissions().mode() & 0o777
+        };
+        let share = || fs::set_permissions(&path, Permissions::from_mode(0o755)).unwrap();
+        assert_eq!(mode_when_open(), 0o700);
+        share();
+        assert_eq!(mode_when_open(), 0o700);
+        share();
+        fs::create_dir(path.join("postgresql")).unwrap();
+        assert_eq!(mode_when_open(), 0o755);
     }
 
     #[test]

@@ -4,9 +4,12 @@ import json
 import os
 import re
 import shutil
+import socket
 import ssl
 import subprocess
+import sys
 import tempfile
+import textwrap
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -19,7 +22,7 @@ CHART = Path(__file__).resolve().parents[3] / "node/packaging/helm"
 QUORATE = os.environ["QUORATE"]
 ZONES = "zones={a,b,c}"
 # Few partitions and no grace period make the test short.
-SMALL = ["partitions=16", 'settings=drain_grace = "0s"\nmemory = "512MiB"']
+SMALL = ["partitions=16", "redis=true", 'settings=drain_grace = "0s"\nmemory = "512MiB"']
 
 
 def output(*command):
@@ -33,6 +36,10 @@ def flags(values):
 def render(*values):
     text = output("helm", "template", "orders", CHART, "--namespace", "db", *flags(values))
     return list(filter(None, yaml.safe_load_all(text)))
+
+
+def policies(manifests):
+    return [each["spec"] for each in manifests if each["kind"] == "NetworkPolicy"]
 
 
 def check_manifests():
@@ -49,10 +56,20 @@ def check_manifests():
         sets = [each["spec"] for each in manifests if each["kind"] == "StatefulSet"]
         (budget,) = [each["spec"] for each in manifests if each["kind"] == "PodDisruptionBudget"]
         assert [spec["replicas"] for spec in sets] == sizes
+        (policy,) = policies(manifests)
+        nodes, clients = policy["ingress"]
+        assert nodes["from"] == [{"podSelector": policy["podSelector"]}]
+        assert clients["from"] == [{"podSelector": {}}]
         for spec in sets:
             labels = spec["template"]["metadata"]["labels"]
+            assert matches(policy["podSelector"]["matchLabels"], labels)
+            ports = spec["template"]["spec"]["containers"][0]["ports"]
+            ports = [{"port": at["containerPort"], "protocol": at.get("protocol", "TCP")} for at in ports]
+            assert (nodes["ports"], clients["ports"]) == (ports[:1], ports)
             assert matches(budget["selector"]["matchLabels"], labels)
             assert [other for other in sets if matches(other["selector"]["matchLabels"], labels)] == [spec]
+    assert policies(render("networkPolicy.clients=null"))[0]["ingress"] == [nodes]
+    assert policies(render("networkPolicy.enabled=false")) == []
     zones = ["zones={a,a}", "zones={a,b,c,d}"]
     for wrong in ["replicas=2", "replicaCount=5", "partitions=100", "storage.size=20GB", *zones]:
         refused = subprocess.run(["helm", "template", CHART, "--set", wrong], capture_output=True)
@@ -98,14 +115,15 @@ def put(key, w):
     wait_until(f"{key} is written", lambda: quorate(f"put default {key} tea --w {w}"))
 
 
-def check_http():
+def check_tokens(cluster, *, plaintext):
+    """Uses a token from another host, with and without TLS."""
     token = quorate("tls token --ca cluster/ca --role read")["token"]
     authority = ssl.create_default_context(cafile="cluster/ca/ca.pem")
     handlers = [urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=authority)]
 
-    def status(origin, **headers):
+    def status(origin, path="/v1/buckets", **headers):
         headers["Authorization"] = f"Bearer {token}"
-        request = urllib.request.Request(f"{origin}:8400/v1/buckets", headers=headers)
+        request = urllib.request.Request(f"{origin}:8400{path}", headers=headers)
         try:
             return urllib.request.build_opener(*handlers).open(request).status
         except urllib.error.HTTPError as error:
@@ -113,9 +131,40 @@ def check_http():
 
     pod = "orders-b-0.orders-nodes.db.svc.cluster.local"
     service = "orders.db.svc"
-    for origin in ["http://orders", f"https://{service}", f"https://{pod}"]:
+    for origin in [f"https://{service}", f"https://{pod}"]:
         assert status(origin) == 200, origin
     assert status("http://orders", Host="evil.example") == 403
+    for path in ["/v1/buckets", "/"]:
+        assert status("http://orders", path) == (200 if plaintext else 403), path
+    assert status("http://orders", "/metrics") == 200
+
+    def redis(line, wrap=lambda link, server_hostname: link):
+        with wrap(socket.create_connection((service, 6379)), server_hostname=service) as link:
+            link.sendall(f"{line}\r\n".encode())
+            return link.makefile().readline()
+
+    for line, welcome in [(f"AUTH {token}", "+OK"), (f"HELLO 3 AUTH default {token}", "%")]:
+        assert redis(line, authority.wrap_socket).startswith(welcome)
+        assert redis(line).startswith(welcome if plaintext else "-DENIED")
+
+    # A caller on loopback is served, but not sent to nodes that would refuse it.
+    ask = textwrap.dedent(f"""
+        import http.client
+        link = http.client.HTTPConnection("127.0.0.1:8400")
+        link.request("GET", "/v1/nodes", headers={{"Authorization": "Bearer {token}"}})
+        print(link.getresponse().read().decode())""")
+    inside = f"--net=/run/netns/{cluster.pods['orders-b-0'].address}"
+    assert bool(json.loads(output("nsenter", inside, sys.executable, "-c", ask))["nodes"]) == plaintext
+
+
+def check_files(cluster):
+    """Looks at the files of each running node as the node sees them."""
+    for name, pod in cluster.pods.items():
+        root = Path(f"/proc/{pod.process.pid}/root")
+        texts = [file.read_text() for file in (root / "etc/quorate").rglob("*") if file.is_file()]
+        own = Path(f"cluster/{name}/tls/node.key").read_text()
+        assert [text for text in texts if "PRIVATE KEY" in text] == [own], name
+        assert (root / "var/lib/quorate/data").stat().st_mode & 0o777 == 0o700
 
 
 def check_pods(cluster):
@@ -129,7 +178,7 @@ def check_pods(cluster):
     zones = {name: pod.spec["nodeSelector"][label] for name, pod in cluster.pods.items()}
     assert {node["name"]: node["zone"] for node in quorate("status")["nodes"]} == zones
     assert sorted(zones.values()) == ["a", "b", "c"]
-    check_http()
+    check_tokens(cluster, plaintext=False)
 
     print("a pod vanishes, and comes back under another address", flush=True)
     cluster.delete("orders-b-0", gracefully=False)
@@ -140,8 +189,11 @@ def check_pods(cluster):
     print("all pods come back under other addresses", flush=True)
     for name in list(cluster.pods):
         cluster.delete(name, gracefully=True)
+    cluster.apply(render(ZONES, *SMALL, "plaintext=true"))
     cluster.reconcile()
     check_all_serve(cluster, "first")
+    check_tokens(cluster, plaintext=True)
+    check_files(cluster)
 
     print("a pod is added", flush=True)
     follow(1, cluster)

@@ -57,10 +57,13 @@ class Pod:
         url = f"http://{self.address}:{self.port(get['port'])}{get['path']}"
         return urllib.request.urlopen(url, timeout=self.container[kind]["timeoutSeconds"]).status == 200
 
-    def arguments(self):
+    def expand(self, text):
         (variable,) = self.container["env"]
         assert variable["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}
-        return [word.replace(f"$({variable['name']})", self.name) for word in self.container["args"]]
+        return text.replace(f"$({variable['name']})", self.name)
+
+    def arguments(self):
+        return [self.expand(word) for word in self.container["args"]]
 
 
 class Cluster:
@@ -148,7 +151,10 @@ class Cluster:
             script += [f"mkdir .{system}", f"mount --rbind {system} .{system}"]
         for mount in pod.container["volumeMounts"]:
             at, options = f".{mount['mountPath']}", "bind,ro" if mount.get("readOnly") else "bind"
-            script += [f"mkdir -p {at}", f"mount -o {options} {self.volume(pod, mount['name'])} {at}"]
+            inner = mount.get("subPath") or pod.expand(mount.get("subPathExpr", ""))
+            source = self.volume(pod, mount["name"]) / inner
+            script.append(f"install -D /dev/null {at}" if source.is_file() else f"mkdir -p {at}")
+            script.append(f"mount -o {options} {source} {at}")
         assert pod.container["securityContext"]["readOnlyRootFilesystem"]
         script.append(f"mount -o remount,bind,ro {root}")
         user = "--userspec={runAsUser}:{runAsGroup} --groups={fsGroup}".format(**pod.spec["securityContext"])

@@ -20,6 +20,9 @@ data:
     {{- if $.Values.redis }}
     redis = "{{ $.Values.listenAddress }}:6379"
     {{- end }}
+    {{- if $.Values.plaintext }}
+    plaintext = true
+    {{- end }}
     {{- with $.Values.httpOrigins }}
     http_origins = {{ toJson . }}
     {{- end }}
@@ -31,8 +34,8 @@ data:
     {{- $.Values.settings | nindent 4 }}
     [tls]
     ca = "../tls/ca.pem"
-    cert = "../tls/{{ .name }}.pem"
-    key = "../tls/{{ .name }}.key"
+    cert = "../tls/node.pem"
+    key = "../tls/node.key"
     cluster_key = "../tls/cluster.key"
     {{- if lt $k (len $founders) }}
 

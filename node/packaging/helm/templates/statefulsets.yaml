@@ -31,7 +31,8 @@ spec:
         quorate/set: {{ $name | quote }}
       annotations:
         # Changed settings replace the pods. A changed number of nodes does not.
-        checksum/settings: {{ pick .Values "settings" "allowedHosts" "httpOrigins" "listenAddress" | toJson | sha256sum | quote }}
+        {{- $settings := pick .Values "settings" "allowedHosts" "httpOrigins" "listenAddress" "plaintext" }}
+        checksum/settings: {{ $settings | toJson | sha256sum | quote }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
@@ -107,7 +108,15 @@ spec:
             capabilities: { drop: [ALL] }
           volumeMounts:
             - { name: config, mountPath: /etc/quorate/config, readOnly: true }
-            - { name: tls, mountPath: /etc/quorate/tls, readOnly: true }
+            # Single files, so that a node sees no key of another node.
+            - { name: tls, mountPath: /etc/quorate/tls/ca.pem, subPath: ca.pem, readOnly: true }
+            - { name: tls, mountPath: /etc/quorate/tls/cluster.key, subPath: cluster.key, readOnly: true }
+            {{- range list "pem" "key" }}
+            - name: tls
+              mountPath: /etc/quorate/tls/node.{{ . }}
+              subPathExpr: $(POD_NAME).{{ . }}
+              readOnly: true
+            {{- end }}
             - { name: data, mountPath: /var/lib/quorate }
       volumes:
         - name: config

@@ -3,7 +3,7 @@
 //! The ring can be changed only on the command line, where the operator sees the plan first.
 
 use axum::{
-    Json,
+    Extension, Json,
     extract::{Request, State},
     http::{HeaderMap, header},
 };
@@ -20,6 +20,7 @@ use super::{
     target::{KeyPath, query},
     web::{Web, WebState},
 };
+use crate::access::transport::{Plaintext, Transport};
 use crate::{
     address::is_loopback,
     view::{
@@ -78,13 +79,20 @@ struct NodeAddress {
 }
 
 /// `/v1/nodes`: where the members of the ring serve HTTP. Asks no other node.
-pub(super) async fn nodes(State(web): WebState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn nodes(
+    State(web): WebState,
+    Extension(transport): Extension<Transport>,
+    headers: HeaderMap,
+) -> JsonResult {
     web.principal(&headers)?;
     let host = headers
         .get(header::HOST)
         .and_then(|host| host.to_str().ok());
     // A loopback address would lead any other caller to its own machine.
     let is_local_caller = host.is_some_and(is_loopback);
+    // A caller without TLS would show its token to the network, and then be refused.
+    let may_leave_host =
+        transport == Transport::Tls || web.settings.plaintext == Plaintext::FromAnywhere;
     let members = web.host.http_addresses().into_iter();
     let nodes = members.filter_map(|(member, offered)| {
         let http = if member.name == web.host.name {
@@ -92,7 +100,12 @@ pub(super) async fn nodes(State(web): WebState, headers: HeaderMap) -> JsonResul
         } else {
             offered?
         };
-        (is_local_caller || !is_loopback(&http)).then_some(NodeAddress {
+        let is_usable = if is_loopback(&http) {
+            is_local_caller
+        } else {
+            may_leave_host
+        };
+        is_usable.then_some(NodeAddress {
             name: member.name,
             site: member.site,
             http,

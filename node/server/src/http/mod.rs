@@ -52,10 +52,10 @@ use tokio::{net::TcpListener, sync::watch};
 pub(super) use self::web::{HttpSettings, Web};
 use self::{
     refusal::{HttpError, Uncounted},
-    server::Transport,
     target::KeyPath,
     web::WebState,
 };
+use crate::access::transport::{NEEDS_TLS, Transport};
 use crate::{access::Registration, files::PublicTls};
 
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -213,6 +213,10 @@ async fn guard(
     if registration.is_excess {
         web.host.metrics.refused(Limit::HttpConnections);
         return HttpError::overloaded(Limit::HttpConnections).into_response();
+    }
+    // The dashboard's files too: the page would send its token in the same way.
+    if transport == Transport::Exposed {
+        return HttpError::new(StatusCode::FORBIDDEN, "denied", NEEDS_TLS).into_response();
     }
     if transport == Transport::Plain && !access::is_for_us(&request, &web.settings.names) {
         let message = "this host name is not allowed: use the node's address, or add the name to \

@@ -34,6 +34,7 @@ use super::{
     stall::Impatient,
     web::Web,
 };
+use crate::access::transport::Transport;
 use crate::{
     access::{Port, Registration},
     files::PublicTls,
@@ -93,13 +94,6 @@ pub(super) async fn serve(
     let _ = timeout(BACKLOG_TIMEOUT, backlog).await;
 }
 
-/// How a request has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Transport {
-    Plain,
-    Tls,
-}
-
 /// Copies a request's head out of the connection's read buffer. Otherwise the connection would need a second
 /// buffer of 8 KiB, for as long as the request waits.
 fn detach(request: &mut Request<Incoming>) {
@@ -123,7 +117,8 @@ impl HttpServer {
             let greeted = Box::pin(self.greet(stream, &registration)).await;
             match greeted {
                 Ok(Either::Left(plain)) => {
-                    Box::pin(self.converse(plain, Transport::Plain, &registration)).await;
+                    let transport = self.web.settings.plaintext.transport(&plain);
+                    Box::pin(self.converse(plain, transport, &registration)).await;
                 }
                 Ok(Either::Right(tls)) => {
                     Box::pin(self.converse(tls, Transport::Tls, &registration)).await;

@@ -17,6 +17,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::refusal::HttpError;
+use crate::access::transport::Plaintext;
 use crate::{
     address::OwnAddress,
     buffers::overloaded,
@@ -38,6 +39,7 @@ pub(crate) struct HttpSettings {
     pub(crate) names: Vec<String>,
     /// The origins whose pages may use this node.
     pub(crate) origins: Vec<String>,
+    pub(crate) plaintext: Plaintext,
     pub(crate) address: OwnAddress,
 }
 

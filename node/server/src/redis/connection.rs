@@ -31,6 +31,7 @@ use super::{
     session::{COMMAND_BYTES, RedisSession},
     transaction::QueuedBytes,
 };
+use crate::access::transport::Transport;
 use crate::{
     access::Registration,
     buffers::{MEMORY_WAIT, reserve_in_time},
@@ -49,13 +50,23 @@ const LINGER_BYTES: u64 = 4 << 20;
 const ANSWER_BYTES: usize = 1 << 20;
 
 /// Serves a client until it leaves, or the node stops.
-pub(super) async fn converse<S>(front: &Arc<Front>, stream: S, registration: &Arc<Registration>)
-where
+pub(super) async fn converse<S>(
+    front: &Arc<Front>,
+    stream: S,
+    transport: Transport,
+    registration: &Arc<Registration>,
+) where
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reader, writer) = split(stream);
     let ((outbox, outgoing), stalls) = (Outbox::new(), Stalls::default());
-    let session = RedisSession::new(front.clone(), registration.clone(), outbox, stalls.clone());
+    let session = RedisSession::new(
+        front.clone(),
+        registration.clone(),
+        transport,
+        outbox,
+        stalls.clone(),
+    );
     let writer = ReplyWriter {
         stream: writer,
         answers: front.host.buffers.answers.clone(),

@@ -21,6 +21,7 @@ use super::{
     channels::Channels, cursors::ScanCursors, keys::KeyQueues, scripts::Scripts,
     standing::Standing, stats::Stats, waiting::Lines,
 };
+use crate::access::transport::Plaintext;
 use crate::{
     access::Port,
     address::OwnAddress,
@@ -46,6 +47,7 @@ pub(crate) struct RedisSettings {
     /// The name of the bucket behind each Redis database.
     pub(crate) buckets: Vec<String>,
     pub(crate) seed: u64,
+    pub(crate) plaintext: Plaintext,
     pub(crate) multi: RedisMulti,
     pub(crate) pipeline: RedisPipeline,
     pub(crate) address: OwnAddress,
@@ -71,6 +73,7 @@ pub(crate) struct Front {
     pub(super) steps: Semaphore,
     /// The memory for the pages of keys that listings are fetching.
     pub(super) pages: Arc<BytePool>,
+    pub(super) plaintext: Plaintext,
     pub(super) multi: RedisMulti,
     pub(super) pipeline: RedisPipeline,
     sessions: AtomicU64,
@@ -84,6 +87,7 @@ impl Front {
             tls,
             buckets,
             seed,
+            plaintext,
             multi,
             pipeline,
             address,
@@ -103,6 +107,7 @@ impl Front {
             ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
             steps: Semaphore::new(SHARED_STEPS_MAX),
             pages: host.buffers.answers.part(PAGE_PARTS),
+            plaintext,
             multi,
             pipeline,
             keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),

@@ -70,6 +70,7 @@ use tokio::{
 
 use self::connection::converse;
 pub(super) use self::front::{Front, RedisSettings};
+use crate::access::transport::Transport;
 use crate::{
     access::{Port, Registration},
     listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE},
@@ -121,12 +122,15 @@ async fn greet(front: &Arc<Front>, stream: TcpStream, registration: &Arc<Registr
                 shaken = timeout(HANDSHAKE_TIMEOUT, handshake) => shaken,
             };
             match shaken {
-                Ok(Ok(stream)) => converse(front, stream, registration).await,
+                Ok(Ok(stream)) => converse(front, stream, Transport::Tls, registration).await,
                 Ok(Err(error)) => tracing::debug!(%error, "redis connection refused"),
                 Err(_) => {}
             }
         }
-        Ok(1) => converse(front, stream, registration).await,
+        Ok(1) => {
+            let transport = front.plaintext.transport(&stream);
+            converse(front, stream, transport, registration).await;
+        }
         Ok(_) | Err(_) => {}
     }
 }

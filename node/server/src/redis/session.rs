@@ -26,6 +26,7 @@ use super::{
     scripts::{Scripts, SlowTime},
     transaction::{QueuedBytes, Transaction, Watch, several_keys},
 };
+use crate::access::transport::{NEEDS_TLS, Transport};
 use crate::{
     access::{Registration, User},
     buffers::TINY_BYTES,
@@ -47,6 +48,7 @@ const COMMAND_TIME: Duration = Duration::from_mins(1);
 /// The state of one Redis connection.
 pub(super) struct RedisSession {
     pub(super) front: Arc<Front>,
+    transport: Transport,
     pub(super) outbox: Outbox,
     pub(super) stalls: Stalls,
     /// Cancelled when the connection has to close, or its client has left during a stall.
@@ -79,6 +81,7 @@ impl RedisSession {
     pub(super) fn new(
         front: Arc<Front>,
         registration: Arc<Registration>,
+        transport: Transport,
         outbox: Outbox,
         stalls: Stalls,
     ) -> Self {
@@ -87,6 +90,7 @@ impl RedisSession {
             subscriber: Subscriber::new(front.channels.clone()),
             left: front.standing.closing().child_token(),
             front,
+            transport,
             outbox,
             stalls,
             registration,
@@ -487,6 +491,9 @@ impl RedisSession {
 
     /// Authenticates the client with a bearer token: `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.
     fn authenticate(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        if self.transport == Transport::Exposed {
+            return Err(error(&format!("DENIED {NEEDS_TLS}")));
+        }
         let ([token] | [_, token]) = rest else {
             return Err(Reply::error("syntax error"));
         };

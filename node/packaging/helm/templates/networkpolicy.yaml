@@ -1,0 +1,28 @@
+{{- if .Values.networkPolicy.enabled }}
+# Limits who reaches the nodes. Kubernetes always lets the kubelet's probes through.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ .Release.Name | quote }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {{- include "quorate.selector" . | nindent 14 }}
+      ports:
+        - { port: 7400, protocol: UDP }
+    {{- /* An empty `from` would admit everybody. */}}
+    {{- with .Values.networkPolicy.clients }}
+    - from: {{ toJson . }}
+      ports:
+        - { port: 7400, protocol: UDP }
+        - { port: 8400, protocol: TCP }
+        {{- if $.Values.redis }}
+        - { port: 6379, protocol: TCP }
+        {{- end }}
+    {{- end }}
+{{- end }}

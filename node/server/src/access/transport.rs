@@ -1,0 +1,74 @@
+//! Decides whether a connection to the HTTP or Redis port may carry a bearer token.
+
+use std::net::IpAddr;
+
+use tokio::net::TcpStream;
+
+/// Why a request on an [exposed](Transport::Exposed) connection is refused, and what to do.
+pub(crate) const NEEDS_TLS: &str = "this node takes tokens without TLS only from loopback; nothing was \
+    applied. Use TLS on the same port (https:// or rediss://). If a proxy or a service mesh protects the \
+    traffic, set plaintext = true in node.toml";
+
+/// How the bytes of a connection travel.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Transport {
+    Tls,
+    /// Without TLS, over loopback or a network that the operator trusts.
+    Plain,
+    /// Without TLS, where others may listen. Only what needs no token is served.
+    Exposed,
+}
+
+/// From where a node takes tokens without TLS: the setting `plaintext`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Plaintext {
+    FromLoopback,
+    FromAnywhere,
+}
+
+impl From<bool> for Plaintext {
+    fn from(setting: bool) -> Self {
+        if setting {
+            Self::FromAnywhere
+        } else {
+            Self::FromLoopback
+        }
+    }
+}
+
+impl Plaintext {
+    /// Judges a connection that does not use TLS.
+    pub(crate) fn transport(self, stream: &TcpStream) -> Transport {
+        if stream.peer_addr().is_ok_and(|peer| self.allows(peer.ip())) {
+            Transport::Plain
+        } else {
+            Transport::Exposed
+        }
+    }
+
+    fn allows(self, peer: IpAddr) -> bool {
+        // A listener on `[::]` sees IPv4 peers as mapped addresses.
+        self == Self::FromAnywhere || peer.to_canonical().is_loopback()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_loopback_needs_no_tls_by_default() {
+        for (peer, is_local) in [
+            ("127.0.0.2", true),
+            ("::1", true),
+            ("::ffff:127.0.0.1", true),
+            ("10.0.0.1", false),
+            ("::ffff:10.0.0.1", false),
+            ("fe80::1", false),
+        ] {
+            let peer = peer.parse().unwrap();
+            assert_eq!(Plaintext::FromLoopback.allows(peer), is_local, "{peer}");
+            assert!(Plaintext::FromAnywhere.allows(peer));
+        }
+    }
+}
