@@ -27,6 +27,8 @@ use std::{env, ffi::OsString};
 use clap::FromArgMatches as _;
 use quorate_server::telemetry;
 
+#[doc(hidden)]
+pub use self::bulk::files_of_backup;
 use self::{
     bulk::BulkCommand,
     dispatch::ClusterConnections,

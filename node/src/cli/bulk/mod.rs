@@ -9,6 +9,8 @@ pub(super) mod record;
 mod retry;
 mod tally;
 
+pub use self::backup::files_of_backup;
+
 use std::time::Duration;
 
 use quorate_client::Client;

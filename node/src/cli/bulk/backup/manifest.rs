@@ -124,6 +124,17 @@ impl ResumePoint {
     }
 }
 
+/// Returns the files that a manifest names, or `None` if it is refused. It is public for the fuzz target.
+pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
+    let manifest: Manifest = serde_json::from_slice(manifest).ok()?;
+    let pairs = manifest.buckets.iter().flat_map(|part| &part.files);
+    Some(
+        pairs
+            .flat_map(|pair| [pair.records_file(), pair.keys_file()])
+            .collect(),
+    )
+}
+
 /// Returns the key in base64, and after a colon the sort key, if there is one.
 pub(super) fn encode_name(name: &Name) -> String {
     let both = format!("{}:{}", encode(&name.key), encode(&name.sort));

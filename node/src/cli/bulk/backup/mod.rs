@@ -11,6 +11,8 @@ mod restore;
 mod totals;
 mod write;
 
+pub use self::manifest::files_of_backup;
+
 use std::{
     cell::RefCell,
     fmt::Display,

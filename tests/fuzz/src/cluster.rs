@@ -1,0 +1,215 @@
+//! Three nodes of the core in memory, with a bucket of each kind. Each input gets a new cluster.
+//!
+//! The simulator does not fit here: its oracles know every request, and would reject the effects of others.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, LazyLock},
+};
+
+use quorate_core::{
+    cluster::buckets::Catalogue,
+    identity,
+    message::{Message, Principal, Role},
+    node::{META_CONFIG_KEY, Node, Options, StoredRing},
+    runtime::{
+        api::{Moment, Output, RequestId},
+        limits::Limits,
+    },
+    versions::ContextKey,
+};
+use quorate_gossip::{Config, Instant};
+use quorate_ring::{BadRing, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring};
+use quorate_store::{Durability, MemoryEngine, Worker};
+use quorate_wire::{BucketOptions, IndexInfo, Mode, Request, Response};
+
+use crate::requests::{self, BUCKETS, NOW_MS};
+
+const NAMES: [&str; 3] = ["n1", "n2", "n3"];
+/// Nodes that send more messages than this without a pause are in an endless exchange.
+const MESSAGES_MAX: usize = 20_000;
+
+/// The configuration with which each cluster is founded.
+pub(crate) static FOUNDING: LazyLock<ClusterConfig> = LazyLock::new(|| {
+    let members = NAMES.map(|name| Member::new(name, "127.0.0.1:7400", "default", 1).unwrap());
+    let ring = Ring::founding(members.into(), Partitions::new(8).unwrap(), 1, 3).unwrap();
+    let author = NodeId::of_name(NAMES[0]);
+    let mut catalogue = Catalogue::founding(3);
+    catalogue.incarnate(0);
+    for (name, mode) in BUCKETS {
+        let options = BucketOptions {
+            mode: Some(mode),
+            sorted: Some(mode == Mode::Siblings),
+            feed_ms: Some(3_600_000),
+            ..BucketOptions::default()
+        };
+        catalogue.create(author, name, &options, &ring).unwrap();
+    }
+    let index = IndexInfo {
+        name: "i".to_owned(),
+        pointer: "/a".to_owned(),
+        ..IndexInfo::default()
+    };
+    catalogue.create_index(author, "a", &index).unwrap();
+    ClusterConfig {
+        buckets: catalogue.to_bytes().into(),
+        ..ClusterConfig::founding(ring)
+    }
+});
+
+/// A message on its way. Nodes are numbered from 0.
+pub(crate) struct InFlight {
+    pub(crate) from: usize,
+    pub(crate) to: usize,
+    pub(crate) message: Message,
+}
+
+pub(crate) struct MemoryCluster {
+    nodes: [(Node, Worker<MemoryEngine>); 3],
+    pub(crate) network: VecDeque<InFlight>,
+    elapsed_ms: u64,
+    request: RequestId,
+    response: Option<Response>,
+}
+
+impl MemoryCluster {
+    /// Returns a cluster that is ready, and has a few keys.
+    pub(crate) fn new() -> Self {
+        let mut cluster = Self {
+            nodes: NAMES.map(|name| {
+                (
+                    start(name),
+                    Worker::new(MemoryEngine::new(), Durability::Sync),
+                )
+            }),
+            network: VecDeque::new(),
+            elapsed_ms: 0,
+            request: RequestId(0),
+            response: None,
+        };
+        let is_ready = |node: &Node| node.view().is_ready() && node.view().is_tree_ready();
+        while !cluster.nodes.iter().all(|(node, _)| is_ready(node)) {
+            cluster.pass(200);
+        }
+        for request in requests::first_writes() {
+            let response = cluster.ask(request);
+            assert!(matches!(response, Response::Written(_)), "{response:?}");
+        }
+        cluster
+    }
+
+    pub(crate) fn ask(&mut self, request: Request) -> Response {
+        self.begin(request);
+        self.finish()
+    }
+
+    /// Gives an administrator's request to the first node.
+    pub(crate) fn begin(&mut self, request: Request) {
+        self.request.0 += 1;
+        let principal = Principal {
+            name: "fuzz".to_owned(),
+            role: Role::Admin,
+        };
+        self.nodes[0]
+            .0
+            .handle_request(moment(self.elapsed_ms), self.request, &principal, request);
+        self.drain(0);
+    }
+
+    /// Waits for the answer, longer than any timeout that a request can have.
+    pub(crate) fn finish(&mut self) -> Response {
+        self.settle();
+        for doubling in 6..36 {
+            if let Some(response) = self.response.take() {
+                return response;
+            }
+            self.pass(1 << doubling);
+        }
+        panic!("a request is never answered");
+    }
+
+    /// Moves the clocks ahead, and lets the nodes do what is due.
+    pub(crate) fn pass(&mut self, ms: u64) {
+        self.elapsed_ms += ms;
+        for node in 0..NAMES.len() {
+            self.nodes[node].0.handle_timeout(moment(self.elapsed_ms));
+            self.drain(node);
+        }
+        self.settle();
+    }
+
+    /// Delivers the oldest message, if there is one.
+    pub(crate) fn deliver(&mut self) {
+        if let Some(InFlight { from, to, message }) = self.network.pop_front() {
+            let from = NodeId::of_name(NAMES[from]);
+            self.nodes[to]
+                .0
+                .handle_message(moment(self.elapsed_ms), from, message);
+            self.drain(to);
+        }
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..MESSAGES_MAX {
+            if self.network.is_empty() {
+                return;
+            }
+            self.deliver();
+        }
+        panic!("the nodes never fall silent: {:?}", self.network[0].message);
+    }
+
+    fn drain(&mut self, from: usize) {
+        let (node, store) = &mut self.nodes[from];
+        while let Some(output) = node.poll_output() {
+            match output {
+                Output::Send { to, message, .. } => {
+                    let to = NAMES.iter().position(|name| NodeId::of_name(name) == to);
+                    self.network
+                        .extend(to.map(|to| InFlight { from, to, message }));
+                }
+                Output::Reply { id, response } => {
+                    assert!(
+                        id == self.request && self.response.is_none(),
+                        "a request is answered twice"
+                    );
+                    self.response = Some(response);
+                }
+                Output::Store(command) => {
+                    for completion in store.execute([command]) {
+                        node.handle_completion(moment(self.elapsed_ms), completion);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+}
+
+fn start(name: &str) -> Node {
+    let me = NodeId::of_name(name);
+    let (identity, _) =
+        identity::start(None, 1, me, false, NodeUuid::new(me.get().into())).unwrap();
+    let read = |key| Ok::<_, BadRing>((key == META_CONFIG_KEY).then(|| FOUNDING.to_bytes().into()));
+    let options = Options {
+        me,
+        ring: Arc::new(Ring::clone(&FOUNDING.ring)),
+        stored_ring: StoredRing::read(read).unwrap(),
+        cluster: 1,
+        cluster_name: "fuzzed".to_owned(),
+        context_key: ContextKey::new([1; 32]),
+        identity,
+        durable_writes: true,
+        limits: Limits::default(),
+        gossip: Config::sim(),
+        seed: me.get(),
+    };
+    Node::new(options, moment(0)).unwrap()
+}
+
+fn moment(elapsed_ms: u64) -> Moment {
+    Moment {
+        mono: Instant::from_nanos(elapsed_ms * 1_000_000),
+        wall_ms: NOW_MS + elapsed_ms,
+    }
+}

@@ -1,0 +1,117 @@
+//! Forged cursors of feeds, listings and queries.
+
+use bytes::Bytes;
+use quorate_core::{
+    cluster::buckets::Catalogue,
+    request::listing_cursor,
+    storage::{RecordKey, index},
+};
+use quorate_wire::{ErrorCode, FeedRequest, KeysRequest, QueryRequest, Range, Request, Response};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::{
+    cluster::{FOUNDING, MemoryCluster},
+    requests,
+};
+
+const FEED: u8 = 0;
+const LISTING: u8 = 1;
+const QUERY: u8 = 2;
+const CHECKSUM_BYTES: usize = 8;
+
+/// Asks for the two pages after a cursor. The input is a byte for its kind, and the cursor without checksum.
+pub(crate) fn run(input: &[u8]) -> Option<()> {
+    let (&kind, body) = input.split_first()?;
+    let cursor = with_checksum(kind, body)?;
+    let mut cluster = MemoryCluster::new();
+    let response = cluster.ask(request(kind, cursor));
+    if matches!(&response, Response::Error(error) if error.code == ErrorCode::InvalidArgument) {
+        return None;
+    }
+    if let Some(cursor) = next_cursor(response) {
+        cluster.ask(request(kind, cursor));
+    }
+    Some(())
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let mut cluster = MemoryCluster::new();
+    let mut seeds = Vec::new();
+    for (kind, pages) in [(FEED, 4), (LISTING, 1), (QUERY, 1)] {
+        let mut cursor = Bytes::new();
+        for _ in 0..pages {
+            let response = cluster.ask(request(kind, cursor));
+            cursor = next_cursor(response.clone())
+                .unwrap_or_else(|| panic!("no cursor in {response:?}"));
+            seeds.push([&[kind], &cursor[..cursor.len() - CHECKSUM_BYTES]].concat());
+        }
+    }
+    seeds
+}
+
+fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
+    let bucket = Catalogue::from_bytes(&FOUNDING.buckets)
+        .unwrap()
+        .find("a")
+        .unwrap();
+    let seed = match kind {
+        FEED => xxh3_64(b"a"),
+        LISTING => {
+            let (token, key) = body.split_first_chunk()?;
+            let position =
+                RecordKey::new(u64::from_be_bytes(*token), bucket.id, key.to_vec().into());
+            return Some(listing_cursor(FOUNDING.ring.seed(), &position));
+        }
+        QUERY => {
+            let id = bucket.info.indexes[0].id;
+            let parts = [
+                id.to_be_bytes().to_vec(),
+                index::term_prefix(id, b"a"),
+                index::term_prefix(id, b"z"),
+            ];
+            parts
+                .iter()
+                .fold(0, |seed, part| xxh3_64_with_seed(part, seed))
+        }
+        _ => return None,
+    };
+    Some(
+        [body, &xxh3_64_with_seed(body, seed).to_le_bytes()]
+            .concat()
+            .into(),
+    )
+}
+
+fn request(kind: u8, cursor: Bytes) -> Request {
+    match kind {
+        FEED => Request::Feed(FeedRequest {
+            cursor,
+            ..requests::feed()
+        }),
+        LISTING => Request::Keys(KeysRequest {
+            cursor,
+            ..requests::keys()
+        }),
+        _ => {
+            let range = Range {
+                from: Some("a".into()),
+                to: Some("z".into()),
+                ..Range::default()
+            };
+            Request::Query(QueryRequest {
+                cursor,
+                range,
+                ..requests::query()
+            })
+        }
+    }
+}
+
+fn next_cursor(response: Response) -> Option<Bytes> {
+    match response {
+        Response::Changes(page) => Some(page.cursor),
+        Response::Keys(page) => page.cursor,
+        Response::Found(page) => page.cursor,
+        _ => None,
+    }
+}

@@ -1,0 +1,209 @@
+//! Frames of clients and peers: how they are cut from a stream and decoded, and what nodes do with them.
+
+use std::collections::BTreeSet;
+
+use bytes::{Bytes, BytesMut};
+use data_encoding::HEXLOWER;
+use quorate_core::message::{
+    Message, hint::HintMessage, strong::StrongMessage, sync::TreeMessage, wire,
+};
+use quorate_wire::{
+    Frame, FrameError, FrameReader, Hello, Request, Response, decode_body,
+    frame::{self, HEADER_BYTES, kind},
+};
+use serde::de::IgnoredAny;
+
+use crate::{
+    cluster::{InFlight, MemoryCluster},
+    record, requests,
+};
+
+/// A frame of each kind of message.
+const GOLDEN: &str = include_str!("../../../node/core/src/message/tests/golden.txt");
+
+/// A stream has the same frames however it arrives. What is decoded survives another encoding.
+pub(crate) fn stream(input: &[u8]) -> Option<()> {
+    let whole = cut(input, usize::MAX);
+    assert_eq!(whole, cut(input, 7));
+    for Frame { kind, body, .. } in whole.0 {
+        match kind {
+            kind::HELLO => drop(decode_body::<Hello>(&body).ok()?),
+            kind::PEER_MESSAGE => drop(decode_message(&body)?),
+            kind::GOT.. => drop(encode_response(&Response::decode(kind, &body).ok()?)),
+            _ => drop(decode_request(kind, &body)?),
+        }
+    }
+    whole.1.is_none().then_some(())
+}
+
+pub(crate) fn stream_seeds() -> Vec<Vec<u8>> {
+    let mut hello = BytesMut::new();
+    frame::append(&mut hello, kind::HELLO, 0, &Hello::new(1, "fuzz", 0)).unwrap();
+    let mut seeds = vec![hello.to_vec()];
+    let mut cluster = MemoryCluster::new();
+    for request in requests::samples() {
+        seeds.push(encode_request(&request));
+        seeds.push(encode_response(&cluster.ask(request)));
+    }
+    seeds.extend(golden());
+    seeds
+}
+
+/// A node answers each request once. The input is a sequence of requests: a byte for the kind, and the body.
+pub(crate) fn client(mut input: &[u8]) -> Option<()> {
+    let mut requests = Vec::new();
+    while let Some((&kind, rest)) = input.split_first() {
+        input = rest;
+        rmp_serde::from_read::<_, IgnoredAny>(&mut input).ok()?;
+        requests.push(decode_request(
+            kind.into(),
+            &rest[..rest.len() - input.len()],
+        )?);
+    }
+    let mut cluster = MemoryCluster::new();
+    for request in requests {
+        encode_response(&cluster.ask(request));
+    }
+    cluster.pass(1_000);
+    Some(())
+}
+
+/// Each seed ends with a write, which meets what the first request has done.
+pub(crate) fn client_seeds() -> Vec<Vec<u8>> {
+    let pack = |request: &Request| {
+        let mut bytes = vec![u8::try_from(request.kind()).unwrap()];
+        bytes.extend(&encode_request(request)[HEADER_BYTES..]);
+        bytes
+    };
+    let samples = requests::samples();
+    samples
+        .iter()
+        .map(|request| [pack(request), pack(&samples[1])].concat())
+        .collect()
+}
+
+/// Nodes survive a forged message while they work on a request. The input is the number of a sample request,
+/// the number of messages that arrive first, and the body. It travels ahead of the next true message.
+pub(crate) fn peer(input: &[u8]) -> Option<()> {
+    let (&[sample, earlier], body) = input.split_first_chunk()?;
+    let mut message = decode_message(body)?;
+    repair_checksums(&mut message);
+    let request = requests::samples().into_iter().nth(sample.into())?;
+    let mut cluster = MemoryCluster::new();
+    cluster.begin(request);
+    for _ in 0..earlier {
+        cluster.deliver();
+    }
+    let (from, to) = cluster
+        .network
+        .front()
+        .map_or((1, 0), |next| (next.from, next.to));
+    cluster.network.push_front(InFlight { from, to, message });
+    encode_response(&cluster.finish());
+    cluster.pass(1_000);
+    Some(())
+}
+
+/// The true messages of a request have the ids that its nodes wait for.
+pub(crate) fn peer_seeds() -> Vec<Vec<u8>> {
+    let seed = |head: [u8; 2], frame: &[u8]| [&head, &frame[HEADER_BYTES..]].concat();
+    let mut seeds: Vec<_> = golden().map(|frame| seed([0, 0], &frame)).collect();
+    let mut sizes = BTreeSet::new();
+    for (sample, request) in (0..).zip(requests::samples()) {
+        let mut cluster = MemoryCluster::new();
+        cluster.begin(request);
+        for earlier in 0..32 {
+            let Some(next) = cluster.network.front() else {
+                break;
+            };
+            let frame = wire::encode(&next.message).unwrap();
+            // Most messages repeat another one. The size and the start of the name tell them apart.
+            if sizes.insert((frame.len(), frame.slice(HEADER_BYTES..HEADER_BYTES + 4))) {
+                seeds.push(seed([sample, earlier], &frame));
+            }
+            cluster.deliver();
+        }
+    }
+    seeds
+}
+
+fn repair_checksums(message: &mut Message) {
+    match message {
+        Message::Replicate { key, record, .. }
+        | Message::Strong {
+            body: StrongMessage::Accept { key, record, .. },
+            ..
+        }
+        | Message::Hint {
+            body: HintMessage::Store { key, record, .. } | HintMessage::Deliver { key, record, .. },
+            ..
+        } => {
+            *record = record::with_checksums(key, record);
+        }
+        Message::Tree {
+            body: TreeMessage::Push { records, .. },
+            ..
+        } => {
+            for (key, record, _) in records {
+                *record = record::with_checksums(key, record);
+            }
+        }
+        _ => {}
+    }
+}
+
+fn golden() -> impl Iterator<Item = Vec<u8>> {
+    GOLDEN
+        .lines()
+        .map(|line| HEXLOWER.decode(line.as_bytes()).unwrap())
+}
+
+/// Reads a stream in chunks of this size. Returns its frames, and any error that ends it.
+fn cut(input: &[u8], chunk_bytes: usize) -> (Vec<Frame>, Option<FrameError>) {
+    let mut reader = FrameReader::for_requests();
+    let mut frames = Vec::new();
+    for chunk in input.chunks(chunk_bytes) {
+        reader.feed(Bytes::copy_from_slice(chunk));
+        while let Some(frame) = reader.next_frame().transpose() {
+            match frame {
+                Ok(frame) => frames.push(frame),
+                Err(error) => return (frames, Some(error)),
+            }
+        }
+    }
+    (frames, None)
+}
+
+fn decode_message(body: &[u8]) -> Option<Message> {
+    let message = decode_body(body).ok()?;
+    assert_eq!(
+        wire::decode(&wire::encode(&message).unwrap()).unwrap(),
+        message
+    );
+    Some(message)
+}
+
+fn decode_request(kind: u16, body: &[u8]) -> Option<Request> {
+    let request = Request::decode(kind, body).ok()?;
+    assert_eq!(
+        Request::decode(kind, &encode_request(&request)[HEADER_BYTES..]).unwrap(),
+        request
+    );
+    Some(request)
+}
+
+fn encode_request(request: &Request) -> Vec<u8> {
+    let mut out = BytesMut::new();
+    request.append_to(&mut out, 1).unwrap();
+    out.into()
+}
+
+fn encode_response(response: &Response) -> Vec<u8> {
+    let mut out = BytesMut::new();
+    response.append_to(&mut out, 1).unwrap();
+    assert_eq!(
+        &Response::decode(response.kind(), &out[HEADER_BYTES..]).unwrap(),
+        response
+    );
+    out.into()
+}

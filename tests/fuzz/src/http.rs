@@ -1,0 +1,125 @@
+//! HTTP requests to a whole node, which runs in this process. All inputs share it, because it starts slowly.
+
+use std::{
+    io::{self, ErrorKind, Read as _, Write as _},
+    net::TcpStream,
+    time::Duration,
+};
+
+use quorate_core::message::{Principal, Role};
+use quorate_harness::{
+    PATIENCE,
+    embedded::{EmbeddedCluster, EmbeddedNode},
+    wait_until,
+};
+
+/// A request may ask to wait for minutes. A search has no time for that.
+const TIMEOUT: Duration = if cfg!(test) {
+    PATIENCE
+} else {
+    Duration::from_secs(2)
+};
+const BUCKETS: [(&str, &str); 5] = [
+    ("a", r#"{"sorted":true,"feed_ms":3600000}"#),
+    ("a/indexes/i", r#"{"pointer":"/a"}"#),
+    ("b", r#"{"mode":"lww"}"#),
+    ("c", r#"{"mode":"counter"}"#),
+    ("d", r#"{"mode":"strong"}"#),
+];
+
+thread_local! {
+    static NODE: HttpNode = HttpNode::start();
+}
+
+/// No request is answered with 500. The input is the method and the path, lines of headers, an empty line,
+/// and the body.
+pub(crate) fn run(input: &[u8]) -> Option<()> {
+    let answer = NODE.with(|node| {
+        // An input must not drop the buckets that later ones need.
+        let is_harmless = input.starts_with(b"GET ") || input.starts_with(b"PUT /v1/buckets/e");
+        node.send(
+            input,
+            if is_harmless {
+                &node.admin
+            } else {
+                &node.writer
+            },
+            TIMEOUT,
+        )
+    });
+    match answer {
+        Ok(status) => {
+            assert_ne!(status, 500);
+            (status < 400).then_some(())
+        }
+        Err(error) if error.kind() == ErrorKind::WouldBlock => None,
+        Err(error) => panic!("no answer to {}: {error}", input.escape_ascii()),
+    }
+}
+
+struct HttpNode {
+    _running: EmbeddedNode,
+    cluster: EmbeddedCluster,
+    admin: String,
+    writer: String,
+}
+
+impl HttpNode {
+    fn start() -> Self {
+        let cluster = EmbeddedCluster::new(1);
+        let key = quorate_server::token::TokenKey::load(&cluster.node_dir(0).join("cluster.key"))
+            .unwrap();
+        let token = |role| {
+            key.seal(
+                &Principal {
+                    name: "fuzz".to_owned(),
+                    role,
+                },
+                None,
+            )
+        };
+        let node = Self {
+            _running: cluster.start(0),
+            admin: token(Role::Admin),
+            writer: token(Role::Write),
+            cluster,
+        };
+        for (path, body) in BUCKETS {
+            let request = format!("PUT /v1/buckets/{path}\n\n{body}");
+            wait_until("the node creates a bucket", || {
+                let status = node.send(request.as_bytes(), &node.admin, PATIENCE);
+                assert!(!matches!(status, Ok(400..=403)), "{request}: {status:?}");
+                matches!(status, Ok(200 | 201))
+            });
+        }
+        node
+    }
+
+    /// Returns the status of the answer.
+    fn send(&self, input: &[u8], token: &str, timeout: Duration) -> io::Result<u16> {
+        let (head, body) = match input.windows(2).position(|pair| pair == b"\n\n") {
+            Some(end) => (&input[..end], &input[end + 2..]),
+            None => (input, &[][..]),
+        };
+        let address = self.cluster.http(0);
+        let mut lines = head.split(|byte| *byte == b'\n');
+        let mut request = lines.next().unwrap_or_default().to_vec();
+        write!(
+            request,
+            " HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n"
+        )?;
+        write!(request, "Content-Length: {}\r\n", body.len())?;
+        // The input's headers come before the token, so that they can present another one.
+        for line in lines {
+            request.extend([line, b"\r\n"].concat());
+        }
+        write!(request, "Authorization: Bearer {token}\r\n\r\n")?;
+        request.extend(body);
+        let mut stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(timeout))?;
+        stream.write_all(&request)?;
+        let mut start = [0; "HTTP/1.1 200".len()];
+        stream.read_exact(&mut start)?;
+        Ok(str::from_utf8(&start[9..]).unwrap().parse().unwrap())
+    }
+}

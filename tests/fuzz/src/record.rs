@@ -1,0 +1,110 @@
+//! What a node reads from its disk: records, and the configuration of the cluster.
+
+use std::fs;
+
+use bytes::{Buf as _, Bytes};
+use data_encoding::HEXLOWER;
+use quorate_core::{
+    cluster::buckets::Catalogue,
+    message::Message,
+    storage::{BucketId, RecordKey, format, pieces},
+};
+use quorate_harness::workspace;
+use quorate_ring::ClusterConfig;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{
+    cluster::{FOUNDING, MemoryCluster},
+    requests::{self, NOW_MS},
+};
+
+const KEY: RecordKey = RecordKey::new(1, BucketId(1), Bytes::from_static(b"k"));
+const HEADER_BYTES: usize = 7;
+const FLAG_PIECES: u8 = 0x80;
+
+/// What is decoded survives another encoding. A record can also be merged and expired, and stored after that.
+pub(crate) fn run(input: &[u8]) -> Option<()> {
+    if let Ok(config) = ClusterConfig::from_bytes(input) {
+        assert_eq!(
+            ClusterConfig::from_bytes(&config.to_bytes()).unwrap(),
+            config
+        );
+        let catalogue = Catalogue::from_bytes(&config.buckets).ok()?.to_bytes();
+        assert_eq!(
+            Catalogue::from_bytes(&catalogue).unwrap().to_bytes(),
+            catalogue
+        );
+        return Some(());
+    }
+    let bytes = with_checksums(&KEY, input);
+    // The store follows the list of pieces before anything is checked.
+    pieces::keys(b"k", &bytes).for_each(drop);
+    let (mut record, base) = format::decode_with_base(&KEY, &bytes).ok()?;
+    if base.is_empty() {
+        assert_eq!(format::encode(&KEY, &record), bytes);
+        let same = record.container.clone();
+        let _ = (
+            same.context_at(NOW_MS),
+            same.without_values(),
+            same.compacted(),
+        );
+        record.container.sync(&same).unwrap();
+        record.container.expire(u64::MAX);
+        format::decode(&KEY, &format::encode(&KEY, &record)).unwrap();
+    }
+    Some(())
+}
+
+pub(crate) fn seeds() -> Vec<Vec<u8>> {
+    let mut seeds = vec![FOUNDING.to_bytes()];
+    for name in ["record", "latest", "strong", "delta", "pieces"] {
+        let text =
+            fs::read(workspace().join(format!("tests/fixtures/formats/{name}.hex"))).unwrap();
+        seeds.push(HEXLOWER.decode(text.trim_ascii()).unwrap());
+    }
+    let mut cluster = MemoryCluster::new();
+    for request in requests::samples() {
+        cluster.begin(request);
+        while let Some(next) = cluster.network.front() {
+            if let Message::Replicate { record, .. } = &next.message {
+                seeds.push(record.to_vec());
+            }
+            cluster.deliver();
+        }
+        cluster.finish();
+    }
+    seeds
+}
+
+/// Returns the record with the checksums that fit its content and this key, as far as it has room for them.
+pub(crate) fn with_checksums(key: &RecordKey, record: &[u8]) -> Bytes {
+    let mut bytes = record.to_vec();
+    let head = hash_pieces(record, &mut bytes).unwrap_or(record.len());
+    if let Some(body) = bytes.get(HEADER_BYTES..head) {
+        let numbers = [key.bucket.0, key.key.len() as u64].map(u64::to_le_bytes);
+        let crc = crc32c::crc32c(&[numbers.as_flattened(), &key.key, &bytes[..3], body].concat());
+        bytes[3..HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
+    }
+    bytes.into()
+}
+
+/// Writes the hashes of a record's pieces into its copy. Returns the offset of the first piece.
+fn hash_pieces(record: &[u8], copy: &mut [u8]) -> Option<usize> {
+    let mut list = record
+        .get(HEADER_BYTES..)
+        .filter(|_| record[2] & FLAG_PIECES != 0)?;
+    let head = list.try_get_u32_le().ok()? as usize;
+    let mut pieces = record.get(head..)?;
+    for _ in 0..list.try_get_u8().ok()? {
+        // An input is so short that a length has at most two bytes.
+        let mut length = usize::from(list.try_get_u8().ok()?);
+        if length >= 0x80 {
+            length = length - 0x80 + (usize::from(list.try_get_u8().ok()?) << 7);
+        }
+        let hash = xxh3_64(pieces.split_off(..length)?);
+        let at = record.len() - list.len();
+        list = list.get(8..)?;
+        copy[at..at + 8].copy_from_slice(&hash.to_le_bytes());
+    }
+    Some(head)
+}

@@ -1,0 +1,138 @@
+//! What comes from the world of Redis: commands, Lua source and snapshots.
+
+use std::{fs, io::BufReader, sync::Arc};
+
+use bytes::{Bytes, BytesMut};
+use quorate_harness::workspace;
+use quorate_redis::{
+    Env,
+    command::{COMMANDS, KeyCommand, Scope, find},
+    rdb::{SnapshotEntry, SnapshotReader, Target},
+    resp::{Encoder, Parser, Reply, Words},
+    script::{Call, Script},
+    value::{KeyState, Value},
+};
+
+use crate::requests::NOW_MS;
+
+/// Larger values and replies only cost time.
+const BYTES_MAX: usize = 10_000;
+
+/// Commands are parsed alike however they arrive, and every value that results can be stored and read again.
+pub(crate) fn resp(input: &[u8]) -> Option<()> {
+    let whole = parse(input, usize::MAX);
+    assert_eq!(whole, parse(input, 7));
+    let mut state = KeyState::default();
+    for words in whole.0 {
+        let Ok(command) = find(&words) else { continue };
+        let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
+            continue;
+        };
+        encode(KeyCommand::new(command, apply, words[2..].to_vec()).run(&mut state, &mut env()));
+        check_storable(&state)?;
+    }
+    whole.1.is_none().then_some(())
+}
+
+/// Returns each command on a key of each type.
+pub(crate) fn resp_seeds() -> Vec<Vec<u8>> {
+    let mut seeds = vec![b"*3\r\n$3\r\nset\r\n$1\r\nk\r\n$1\r\n1\r\n".to_vec()];
+    for command in COMMANDS {
+        let arguments = " 1".repeat(command.arity.unsigned_abs() as usize - 1);
+        for first in ["set", "sadd", "rpush", "hset k", "zadd k"] {
+            seeds.push(format!("{first} 1 1\n{}{arguments}\n", command.name).into_bytes());
+        }
+    }
+    seeds
+}
+
+/// A script ends, leaves a value that can be stored, and changes nothing if it may only read.
+pub(crate) fn lua(input: &[u8]) -> Option<()> {
+    let call = Call {
+        script: Arc::new(Script::compile(Bytes::copy_from_slice(input)).ok()?),
+        keys: vec!["k".into()],
+        args: vec!["1".into(), "text".into()],
+        read_only: input.ends_with(b";"),
+    };
+    let mut state = KeyState::default();
+    encode(call.run(&mut state, &mut env()));
+    assert!(call.writes() || state == KeyState::default());
+    check_storable(&state)
+}
+
+/// A snapshot becomes values that can be read again, in both kinds of buckets. Its checksum comes last, so it
+/// hides no code.
+pub(crate) fn rdb(input: &[u8]) -> Option<()> {
+    let [plain, sorted] = [false, true].map(|is_sorted| {
+        let target = Target {
+            database: 0,
+            is_sorted,
+            value_bytes_max: BYTES_MAX,
+            now_ms: NOW_MS,
+        };
+        convert(input, target)
+    });
+    assert_eq!(plain, sorted);
+    plain
+}
+
+pub(crate) fn rdb_seeds() -> Vec<Vec<u8>> {
+    let files = fs::read_dir(workspace().join("node/redis/snapshots")).unwrap();
+    files
+        .map(|file| file.unwrap().path())
+        .filter(|path| path.extension().is_some_and(|extension| extension == "rdb"))
+        .map(|path| fs::read(path).unwrap())
+        .collect()
+}
+
+fn convert(snapshot: &[u8], target: Target) -> Option<()> {
+    let mut reader = SnapshotReader::new(BufReader::with_capacity(61, snapshot)).ok()?;
+    while let Some(entry) = reader.next_entry().ok()? {
+        if let SnapshotEntry::Key(key) = entry {
+            let converted = target.convert(&mut reader, &key, |record| {
+                assert!(record.value.len() <= target.value_bytes_max);
+                assert!(Value::decode(&record.value).is_some());
+            });
+            converted.ok()?;
+        }
+    }
+    Some(())
+}
+
+/// Parses a stream in chunks of this size. Returns the commands, and any error that ends the connection.
+fn parse(input: &[u8], chunk_bytes: usize) -> (Vec<Words>, Option<String>) {
+    let mut parser = Parser::default();
+    parser.trusted = input.len().is_multiple_of(2);
+    let mut commands = Vec::new();
+    for chunk in input.chunks(chunk_bytes) {
+        parser.buffer().extend_from_slice(chunk);
+        while let Some(command) = parser.command().transpose() {
+            match command {
+                Ok(words) => commands.push(words),
+                Err(error) => return (commands, Some(error)),
+            }
+        }
+    }
+    (commands, None)
+}
+
+fn env() -> Env {
+    let mut env = Env::new(1);
+    env.time_ms = Some(NOW_MS);
+    env
+}
+
+fn encode(reply: Reply) {
+    for version in [2, 3] {
+        Encoder::new(reply.clone(), version).fill(&mut BytesMut::new(), BYTES_MAX);
+    }
+}
+
+/// Returns `None` if the value is too large to go on.
+fn check_storable(state: &KeyState) -> Option<()> {
+    if let Some(value) = &state.value {
+        let stored = Some(value.encode()).filter(|stored| stored.len() <= BYTES_MAX)?;
+        assert_eq!(Value::decode(&stored).as_ref(), Some(value));
+    }
+    Some(())
+}

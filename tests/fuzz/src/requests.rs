@@ -1,0 +1,252 @@
+//! Well-formed requests, from which the seeds of several targets are made.
+
+use bytes::Bytes;
+use quorate_wire::{
+    BucketChange, BucketOptions, BucketRequest, ExplainRequest, FeedPart, FeedRequest, GetRequest,
+    IndexInfo, KeysRequest, MaintenanceRequest, Mode, QueryRequest, Range, Request, RingRequest,
+    Source, StagedChange, Update, WaitRequest, Watched, WriteRequest,
+};
+
+/// When every input arrives, in Unix milliseconds.
+pub(crate) const NOW_MS: u64 = 1_700_000_000_000;
+/// The names differ in one byte, so that a mutation turns one into another. `a` is sorted and has an index.
+pub(crate) const BUCKETS: [(&str, Mode); 4] = [
+    ("a", Mode::Siblings),
+    ("b", Mode::Lww),
+    ("c", Mode::Counter),
+    ("d", Mode::Strong),
+];
+const KEY: Bytes = Bytes::from_static(b"k");
+const TIMEOUT_MS: u32 = 1_000;
+
+/// Returns the writes that fill a new cluster.
+pub(crate) fn first_writes() -> [Request; 5] {
+    let item = |sort: &'static str| WriteRequest {
+        sort: sort.into(),
+        value: Some(r#"{"a":"x"}"#.into()),
+        ..write("a", Update::Set)
+    };
+    let writes = [
+        item("s"),
+        item("t"),
+        write("b", Update::Set),
+        write("c", Update::Increment),
+        write("d", Update::Set),
+    ];
+    writes.map(|write| {
+        Request::Put(WriteRequest {
+            op_id: vec![2; 16].into(),
+            ..write
+        })
+    })
+}
+
+/// Returns requests of all kinds. Inputs of the target `peer` name them by position, so add at the end.
+pub(crate) fn samples() -> Vec<Request> {
+    let mut all = Vec::new();
+    for (bucket, update) in [
+        ("a", Update::Set),
+        ("b", Update::Set),
+        ("c", Update::Increment),
+        ("d", Update::Increment),
+    ] {
+        let write = write(bucket, update);
+        let (bucket, sort) = (write.bucket.clone(), write.sort.clone());
+        let get = GetRequest {
+            bucket,
+            key: KEY,
+            sort,
+            timeout_ms: TIMEOUT_MS,
+            ..GetRequest::default()
+        };
+        let delete = WriteRequest {
+            value: None,
+            update: Update::Set,
+            ..write.clone()
+        };
+        all.extend([
+            Request::Get(get.clone()),
+            Request::Put(write.clone()),
+            Request::Put(WriteRequest {
+                retry: true,
+                issued_ms: NOW_MS,
+                expires_at_ms: Some(NOW_MS + 9_000),
+                ..write
+            }),
+            Request::Put(WriteRequest {
+                update: Update::Renew,
+                ttl_ms: Some(9_000),
+                ..delete.clone()
+            }),
+            Request::Delete(delete),
+            wait(Watched::Key { get, unless: None }),
+        ]);
+    }
+    let range = Range {
+        from: Some("a".into()),
+        to: Some("z".into()),
+        ..Range::default()
+    };
+    let items = QueryRequest {
+        source: Source::Items(KEY),
+        range,
+        reverse: true,
+        ..query()
+    };
+    all.extend([
+        Request::Put(WriteRequest {
+            if_version: Some(1),
+            ..write("d", Update::Append)
+        }),
+        Request::Put(WriteRequest {
+            value: Some(Bytes::new()),
+            ..write("a", Update::Add)
+        }),
+        Request::Keys(keys()),
+        Request::Query(query()),
+        Request::Query(items.clone()),
+        wait(Watched::Items {
+            query: items,
+            unless: 1,
+        }),
+        Request::Feed(feed()),
+        Request::Feed(FeedRequest {
+            part: Some(FeedPart { number: 1, of: 2 }),
+            from_now: true,
+            wait_ms: 100,
+            ..feed()
+        }),
+        Request::Explain(ExplainRequest {
+            bucket: "b".to_owned(),
+            key: KEY,
+            sort: Bytes::new(),
+            timeout_ms: TIMEOUT_MS,
+        }),
+    ]);
+    all.extend(administration());
+    all
+}
+
+fn administration() -> Vec<Request> {
+    let node = || "n2".to_owned();
+    let options = BucketOptions {
+        feed_ms: Some(7_200_000),
+        ..BucketOptions::default()
+    };
+    let index = IndexInfo {
+        name: "j".to_owned(),
+        pointer: "/a".to_owned(),
+        ..IndexInfo::default()
+    };
+    let buckets = [
+        ("e", BucketChange::Create(options.clone())),
+        ("a", BucketChange::Set(options)),
+        (
+            "d",
+            BucketChange::Set(BucketOptions {
+                version_floor: Some(9),
+                ..BucketOptions::default()
+            }),
+        ),
+        ("b", BucketChange::CreateIndex(index)),
+        ("d", BucketChange::Drop),
+    ];
+    let maintenance = [
+        MaintenanceRequest::Repair {
+            bucket: None,
+            start: true,
+        },
+        MaintenanceRequest::Scrub { start: true },
+        MaintenanceRequest::Compact { start: true },
+        MaintenanceRequest::Verify { after: None },
+        MaintenanceRequest::Verify {
+            after: Some(vec![0; 17].into()),
+        },
+        MaintenanceRequest::Hints,
+        MaintenanceRequest::Quarantine {
+            node: node(),
+            after: Some(KEY),
+        },
+        MaintenanceRequest::Discard {
+            node: node(),
+            ids: vec![KEY],
+        },
+        MaintenanceRequest::Drain {
+            node: node(),
+            on: true,
+        },
+    ];
+    let ring = [
+        RingRequest::Stage(StagedChange::Weight {
+            node: node(),
+            weight: 2,
+        }),
+        RingRequest::Stage(StagedChange::Resize { partitions: 16 }),
+        RingRequest::Stage(StagedChange::Leave { node: node() }),
+        RingRequest::Plan,
+        RingRequest::Transfers,
+    ];
+    let mut all = vec![Request::Ring, Request::Status];
+    all.extend(buckets.map(|(name, change)| {
+        BucketRequest::Change {
+            name: name.to_owned(),
+            change,
+        }
+        .within(TIMEOUT_MS)
+    }));
+    all.extend(maintenance.map(|action| action.within(TIMEOUT_MS)));
+    all.extend(ring.map(|action| action.within(TIMEOUT_MS)));
+    all
+}
+
+pub(crate) fn keys() -> KeysRequest {
+    KeysRequest {
+        bucket: "a".to_owned(),
+        limit: 1,
+        timeout_ms: TIMEOUT_MS,
+        ..KeysRequest::default()
+    }
+}
+
+pub(crate) fn feed() -> FeedRequest {
+    FeedRequest {
+        bucket: "a".to_owned(),
+        limit: 1,
+        timeout_ms: TIMEOUT_MS,
+        ..FeedRequest::default()
+    }
+}
+
+pub(crate) fn query() -> QueryRequest {
+    QueryRequest {
+        bucket: "a".to_owned(),
+        source: Source::Index("i".to_owned()),
+        range: Range::default(),
+        reverse: false,
+        cursor: Bytes::new(),
+        limit: 1,
+        r: Some(2),
+        timeout_ms: TIMEOUT_MS,
+    }
+}
+
+fn wait(watched: Watched) -> Request {
+    Request::Wait(Box::new(WaitRequest {
+        watched,
+        wait_ms: 100,
+        timeout_ms: TIMEOUT_MS,
+    }))
+}
+
+fn write(bucket: &str, update: Update) -> WriteRequest {
+    WriteRequest {
+        bucket: bucket.to_owned(),
+        key: KEY,
+        sort: Bytes::from(if bucket == "a" { "s" } else { "" }),
+        value: Some("1".into()),
+        op_id: vec![1; 16].into(),
+        update,
+        timeout_ms: TIMEOUT_MS,
+        ..WriteRequest::default()
+    }
+}
