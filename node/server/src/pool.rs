@@ -1,14 +1,21 @@
-//! Counts the bytes that buffers hold, and makes tasks wait while there are too many.
+//! Counts the bytes that buffers hold, or permits, and makes tasks wait while there are too many.
 //!
 //! A pool that is not full grants any size. So the largest value always passes, and a pool exceeds its
 //! size by at most one lease, unless a caller charges it without waiting.
+//!
+//! # Fair shares
+//!
+//! A user alone may fill a pool. But against the others, each user counts with at most half of it. So a
+//! second user gets the other half at once, and the first gets nothing more until both fit. Meanwhile the
+//! pool holds up to one and a half times its size. That spares us from taking back what is in use.
 
 use std::sync::{
-    Arc,
-    atomic::{AtomicUsize, Ordering},
+    Arc, Weak,
+    atomic::{AtomicIsize, AtomicUsize, Ordering},
 };
 
 use bytes::Bytes;
+use rustc_hash::FxHashMap;
 use tokio::sync::{Mutex, Notify};
 
 /// A connection may hold this many bytes even if the node's pool is full. So clients with large values
@@ -24,11 +31,62 @@ const FLOOR_BYTES: usize = 512 << 10;
 pub(super) struct BytePool {
     max: usize,
     used: AtomicUsize,
-    /// The pool of which this one is a part. It counts the same bytes.
-    whole: Option<Arc<Self>>,
+    /// The bytes that users hold beyond half of this pool. Racing updates may make it negative for a moment.
+    borrowed: AtomicIsize,
+    parent: Parent,
+    /// The shares that are in use, by the name of their user.
+    shares: std::sync::Mutex<FxHashMap<Box<str>, Weak<Self>>>,
     /// Held by the first waiting task. The lock is fair, so tasks get their bytes in order.
     turn: Mutex<()>,
     freed: Notify,
+}
+
+/// The pool that counts the same bytes as another.
+#[derive(Debug)]
+enum Parent {
+    None,
+    ShareOf(Arc<BytePool>),
+    PartOf(Arc<BytePool>),
+}
+
+/// A semaphore with fair shares.
+#[derive(Debug)]
+pub(super) struct Permits(Arc<BytePool>);
+
+/// One of the [`Permits`]. Dropping it returns it.
+#[derive(Debug)]
+pub(super) struct Permit {
+    _lease: ByteLease,
+}
+
+impl Permits {
+    pub(super) fn new(count: usize) -> Self {
+        Self(BytePool::new(count))
+    }
+
+    /// Returns as many permits as never exceed `limit`, even while a user holds more than its half.
+    pub(super) fn never_above(limit: usize) -> Self {
+        Self::new(limit / 3 * 2)
+    }
+
+    /// Waits behind the earlier tasks of the same user. Cancel-safe.
+    pub(super) async fn acquire(&self, user: &str) -> Permit {
+        Permit {
+            _lease: self.0.of(user).reserve(1).await,
+        }
+    }
+
+    /// Returns a permit if the user's share has one, even if tasks wait for it.
+    pub(super) fn try_acquire(&self, user: &str) -> Option<Permit> {
+        let share = self.0.of(user);
+        (!share.is_full()).then(|| Permit {
+            _lease: share.charge(1),
+        })
+    }
+
+    pub(super) fn held_by(&self, user: &str) -> usize {
+        self.0.of(user).used()
+    }
 }
 
 /// Bytes of a pool. Dropping the lease returns them.
@@ -40,19 +98,40 @@ pub(super) struct ByteLease {
 
 impl BytePool {
     pub(super) fn new(max: usize) -> Arc<Self> {
-        Self::within(max, None)
+        Self::within(max, Parent::None)
     }
 
     /// Returns a pool for one connection or purpose, which may use one of this many `parts` of this pool.
     pub(super) fn part(self: &Arc<Self>, parts: usize) -> Arc<Self> {
-        Self::within(self.max / parts, Some(self.clone()))
+        Self::within(self.max / parts, Parent::PartOf(self.clone()))
     }
 
-    fn within(max: usize, whole: Option<Arc<Self>>) -> Arc<Self> {
+    /// Returns a user's share of this pool. Of a part, each user has one of its own, within its share.
+    pub(super) fn of(self: &Arc<Self>, user: &str) -> Arc<Self> {
+        let mut shares = self.shares.lock().expect("a panic ends the process");
+        if let Some(share) = shares.get(user).and_then(Weak::upgrade) {
+            return share;
+        }
+        let parent = match &self.parent {
+            Parent::None => Parent::ShareOf(self.clone()),
+            Parent::PartOf(whole) => Parent::PartOf(whole.of(user)),
+            Parent::ShareOf(whole) => return whole.of(user),
+        };
+        if shares.len() == shares.capacity() {
+            shares.retain(|_, share| share.strong_count() > 0);
+        }
+        let share = Self::within(self.max, parent);
+        shares.insert(user.into(), Arc::downgrade(&share));
+        share
+    }
+
+    fn within(max: usize, parent: Parent) -> Arc<Self> {
         Arc::new(Self {
             max,
             used: AtomicUsize::new(0),
-            whole,
+            borrowed: AtomicIsize::new(0),
+            parent,
+            shares: std::sync::Mutex::default(),
             turn: Mutex::new(()),
             freed: Notify::new(),
         })
@@ -66,15 +145,46 @@ impl BytePool {
         self.used.load(Ordering::Relaxed)
     }
 
-    pub(super) fn is_full(&self) -> bool {
-        let is_whole_full = || self.whole.as_ref().is_some_and(|whole| whole.is_full());
-        self.max <= self.used() || (FLOOR_BYTES < self.used() && is_whole_full())
+    /// The bytes that count against `max`: all but those that other users have borrowed.
+    fn load(&self) -> usize {
+        let (pool, own) = match &self.parent {
+            Parent::ShareOf(whole) => (&**whole, self.beyond_half(self.used())),
+            Parent::None | Parent::PartOf(_) => (self, 0),
+        };
+        let by_others = pool.borrowed.load(Ordering::Relaxed) - own;
+        pool.used().saturating_sub(by_others.max(0).cast_unsigned())
     }
 
-    /// True if bytes that were charged without waiting have filled the node's pool twice over.
+    const fn beyond_half(&self, used: usize) -> isize {
+        used.saturating_sub(self.max / 2).cast_signed()
+    }
+
+    /// The pool or share of which this is a part.
+    fn whole(&self) -> Option<&Self> {
+        match &self.parent {
+            Parent::PartOf(whole) => Some(whole),
+            Parent::None | Parent::ShareOf(_) => None,
+        }
+    }
+
+    /// The pool of which this is a share, or else itself.
+    fn shared(&self) -> &Self {
+        match &self.parent {
+            Parent::ShareOf(whole) => whole,
+            Parent::None | Parent::PartOf(_) => self,
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.max <= self.load()
+            || (FLOOR_BYTES < self.used() && self.whole().is_some_and(Self::is_full))
+    }
+
+    /// True if bytes that were charged without waiting have filled the node's pool twice over, or three
+    /// times with those that other users have borrowed.
     pub(super) fn is_exhausted(&self) -> bool {
-        let pool = self.whole.as_deref().unwrap_or(self);
-        2 * pool.max <= pool.used()
+        let pool = self.whole().unwrap_or(self);
+        2 * pool.max <= pool.load() || 3 * pool.max <= pool.shared().used()
     }
 
     /// True if a task waits for bytes.
@@ -85,7 +195,7 @@ impl BytePool {
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
     pub(super) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
         let _own = self.await_turn().await;
-        let _whole = match &self.whole {
+        let _whole = match self.whole() {
             Some(whole) if SMALL_BYTES < self.used() + bytes => Some(whole.await_turn().await),
             Some(_) | None => None,
         };
@@ -94,10 +204,14 @@ impl BytePool {
 
     async fn await_turn(&self) -> impl Send + Sized {
         let turn = self.turn.lock().await;
-        while self.max <= self.used() {
-            self.freed.notified().await;
+        loop {
+            // Made before the check, so that it misses no release.
+            let freed = self.shared().freed.notified();
+            if self.load() < self.max {
+                return turn;
+            }
+            freed.await;
         }
-        turn
     }
 
     /// Takes `bytes` without waiting, for memory that is in use already.
@@ -109,7 +223,34 @@ impl BytePool {
     }
 
     fn with_whole(&self) -> impl Iterator<Item = &Self> {
-        [self].into_iter().chain(self.whole.as_deref())
+        [self].into_iter().chain(self.whole())
+    }
+
+    /// Adds `change` to the bytes of this pool and its parents.
+    fn count(&self, change: isize) {
+        if change == 0 {
+            return;
+        }
+        // The addition wraps, so a negative change subtracts.
+        let before = self
+            .used
+            .fetch_add(change.cast_unsigned(), Ordering::SeqCst);
+        match &self.parent {
+            Parent::None => {}
+            Parent::PartOf(whole) => whole.count(change),
+            Parent::ShareOf(whole) => {
+                let borrowed =
+                    self.beyond_half(before.wrapping_add_signed(change)) - self.beyond_half(before);
+                if borrowed != 0 {
+                    whole.borrowed.fetch_add(borrowed, Ordering::SeqCst);
+                }
+                whole.count(change);
+            }
+        }
+        if change < 0 && self.max <= before {
+            // At most one task of each user waits here.
+            self.freed.notify_waiters();
+        }
     }
 }
 
@@ -121,15 +262,34 @@ impl ByteLease {
     /// Takes further bytes without waiting.
     pub(super) fn grow(&mut self, bytes: usize) {
         self.bytes += bytes;
-        for pool in self.pool.with_whole() {
-            pool.used.fetch_add(bytes, Ordering::Relaxed);
+        self.pool.count(bytes.cast_signed());
+    }
+
+    /// Makes the lease cover the bytes that have `arrived` of a request of `length` bytes. Cancel-safe.
+    ///
+    /// Requests that each waited for their next bytes would block each other. So once half of the pool is in
+    /// use, this waits for all the rest.
+    pub(super) async fn cover(&mut self, arrived: usize, length: usize) {
+        if !self.try_cover(arrived) {
+            let mut rest = self.pool.reserve(length.max(arrived) - self.bytes).await;
+            self.bytes += std::mem::take(&mut rest.bytes);
         }
+    }
+
+    /// Like [`cover`](Self::cover), but returns false where that would reserve the rest.
+    pub(super) fn try_cover(&mut self, arrived: usize) -> bool {
+        let more = arrived.saturating_sub(self.bytes);
+        let has_room = more == 0 || self.pool.load() + more < self.pool.max / 2;
+        if has_room {
+            self.grow(more);
+        }
+        has_room
     }
 
     /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
     pub(super) fn try_grow(&mut self, bytes: usize) -> bool {
         let is_small = self.bytes + bytes <= SMALL_BYTES && !self.pool.is_exhausted();
-        let has_room = |pool: &BytePool| pool.used() < pool.max + self.bytes;
+        let has_room = |pool: &BytePool| pool.load() < pool.max + self.bytes;
         let may_grow = is_small || self.pool.with_whole().all(has_room);
         if may_grow {
             self.grow(bytes);
@@ -145,11 +305,7 @@ impl ByteLease {
 
 impl Drop for ByteLease {
     fn drop(&mut self) {
-        for pool in self.pool.with_whole() {
-            if pool.max <= pool.used.fetch_sub(self.bytes, Ordering::Relaxed) {
-                pool.freed.notify_one();
-            }
-        }
+        self.pool.count(-self.bytes.cast_signed());
     }
 }
 
@@ -194,6 +350,35 @@ mod tests {
         drop(lease);
         assert!(granted(second).is_some());
         assert_eq!(pool.used(), 0);
+    }
+
+    #[test]
+    fn a_user_alone_fills_a_pool_and_another_still_gets_half() {
+        let permits = Permits::never_above(12);
+        let take_all = |user| Vec::from_iter(std::iter::from_fn(|| permits.try_acquire(user)));
+        let mut first = take_all("first");
+        let second = take_all("second");
+        assert_eq!(
+            (first.len(), second.len(), take_all("third").len()),
+            (8, 4, 0)
+        );
+        let share = permits.0.of("first");
+        let mut waiting = pin!(share.reserve(1));
+        first.truncate(4);
+        assert!(granted(waiting.as_mut()).is_none());
+        drop(second);
+        assert!(granted(waiting).is_some());
+    }
+
+    #[test]
+    fn a_request_holds_what_has_arrived_until_half_of_the_pool_is_in_use() {
+        use futures_util::FutureExt as _;
+        let pool = BytePool::new(100);
+        let mut lease = pool.of("user").charge(0);
+        for (arrived, held) in [(10, 10), (40, 40), (60, 90), (90, 90)] {
+            lease.cover(arrived, 90).now_or_never().unwrap();
+            assert_eq!(pool.used(), held);
+        }
     }
 
     #[test]
