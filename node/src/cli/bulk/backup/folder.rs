@@ -1,32 +1,49 @@
 //! The storage of a backup: a directory, or a prefix in an object store. Each file is written as a
 //! whole, atomically and durably.
+//!
+//! Others may be able to write there. So only regular files are opened, never through a link, and no existing
+//! file is written to. The files of an encrypted backup have `.age` after the names that callers use.
 
 #[cfg(feature = "object-store")]
 mod objects;
 
 use std::{
-    fs::{self, DirBuilder, File, TryLockError},
-    io,
-    os::unix::fs::DirBuilderExt as _,
+    fs::{self, DirBuilder, File, OpenOptions, TryLockError},
+    io::{self, Read as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
+use age::DecryptError;
+use nix::libc::{ELOOP, O_NOFOLLOW, O_NONBLOCK};
 use quorate_wire::ErrorCode;
 
+use super::encryption::BackupKeys;
 use crate::cli::{
     failure::Failure,
     files::{DRAFT_PREFIX, replace_file},
+    terminal::quoting::show_key,
 };
 
 #[cfg(feature = "object-store")]
 use self::objects::Objects;
 
+/// The file names of a manifest. A directory with either file holds a backup.
+pub(super) const FINISHED: &str = "backup.json";
+pub(super) const UNFINISHED: &str = "unfinished.json";
+const MANIFESTS: [&str; 2] = [FINISHED, UNFINISHED];
+const ENCRYPTED: &str = ".age";
+
 /// The directory or object store prefix that holds one backup.
 #[derive(Debug)]
 pub(super) struct Folder {
-    /// The path or URL, as the user typed it.
+    /// The path or URL, as the user typed it; quoted if it is not printable.
     name: String,
     files: Files,
+    pub(super) keys: Arc<BackupKeys>,
+    /// The end of every stored file's name: [`ENCRYPTED`], or nothing.
+    suffix: &'static str,
 }
 
 #[derive(Debug)]
@@ -45,14 +62,48 @@ pub(super) struct BackupLock(
 );
 
 impl Folder {
-    pub(super) fn open(target: &Path) -> Result<Self, Failure> {
-        let name = target.display().to_string();
+    /// Opens a backup for reading. The name of its manifest tells whether it is encrypted.
+    pub(super) fn open(target: &Path, keys: &Arc<BackupKeys>) -> Result<Self, Failure> {
+        let mut folder = Self::new(target, keys, ENCRYPTED)?;
+        if !folder.has_manifest()? {
+            folder.suffix = "";
+        }
+        Ok(folder)
+    }
+
+    /// Opens a backup for writing, and locks it. Only `keys` decides whether it is encrypted.
+    pub(super) fn create(target: &Path, keys: &Arc<BackupKeys>) -> Result<(Self, BackupLock), Failure> {
+        let (suffix, other, kind) = if keys.encrypts() {
+            (ENCRYPTED, "", "is not encrypted; choose a new directory")
+        } else {
+            ("", ENCRYPTED, "is encrypted; continue it with its recipients and --identity, or choose a new directory")
+        };
+        let folder = Self::new(target, keys, other)?;
+        let lock = folder.lock()?;
+        if folder.has_manifest()? {
+            return Err(Failure::usage(format!("{} has a backup that {kind}", folder.name)));
+        }
+        Ok((Self { suffix, ..folder }, lock))
+    }
+
+    fn new(target: &Path, keys: &Arc<BackupKeys>, suffix: &'static str) -> Result<Self, Failure> {
+        let name = show_key(target.as_os_str().as_encoded_bytes());
         let files = if name.contains("://") {
             objects(&name)?
         } else {
             Files::Directory(target.to_owned())
         };
-        Ok(Self { name, files })
+        Ok(Self { name, files, keys: keys.clone(), suffix })
+    }
+
+    fn has_manifest(&self) -> Result<bool, Failure> {
+        Ok(self.size(FINISHED)?.is_some() || self.size(UNFINISHED)?.is_some())
+    }
+
+    /// Returns the name under which a file is stored.
+    fn stored(&self, file: &str) -> String {
+        assert!(!file.contains('/'), "a manifest with such a name is refused");
+        format!("{file}{}", self.suffix)
     }
 
     pub(super) fn name(&self) -> &str {
@@ -61,7 +112,11 @@ impl Folder {
 
     /// Returns the full path or URL of a file, for messages.
     pub(super) fn at(&self, file: &str) -> String {
-        format!("{}/{file}", self.name.trim_end_matches('/'))
+        self.path_of(&self.stored(file))
+    }
+
+    fn path_of(&self, stored: &str) -> String {
+        format!("{}/{stored}", self.name.trim_end_matches('/'))
     }
 
     #[cfg_attr(
@@ -77,17 +132,17 @@ impl Folder {
     }
 
     /// Creates the directory if necessary, and locks it. Refuses a directory that has files, unless
-    /// one of them is named in `ours`.
-    pub(super) fn lock(&self, ours: &[&str]) -> Result<BackupLock, Failure> {
+    /// one of them is a manifest.
+    fn lock(&self) -> Result<BackupLock, Failure> {
         let Some(path) = self.directory() else {
             return Ok(BackupLock(None));
         };
         match DirBuilder::new().mode(0o700).create(path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.check(path, ours)?,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => self.check(path)?,
             Err(error) => return Err(self.trouble("", &error)),
             Ok(()) => {}
         }
-        let lock = File::create(path.join("lock")).map_err(|e| self.trouble("lock", &e))?;
+        let lock = open_regular(File::options().write(true).create(true).mode(0o600), &path.join("lock")).map_err(|e| self.trouble("lock", &e))?;
         match lock.try_lock() {
             Ok(()) => {
                 // Remove leftover temporary files only now: the lock proves that no other backup is
@@ -104,19 +159,19 @@ impl Folder {
     }
 
     /// Checks that a directory is empty or holds a backup.
-    fn check(&self, path: &Path, ours: &[&str]) -> Result<(), Failure> {
+    fn check(&self, path: &Path) -> Result<(), Failure> {
         let files = fs::read_dir(path).map_err(|error| self.trouble("", &error))?;
         let names = files.map(|file| Ok(file?.file_name().to_string_lossy().into_owned()));
         let names: io::Result<Vec<String>> = names.collect();
         let names = names.map_err(|error| self.trouble("", &error))?;
-        let is_ours = |name: &String| ours.contains(&name.as_str());
+        let is_ours = |name: &String| MANIFESTS.contains(&name.trim_end_matches(ENCRYPTED));
         // A new file system has `lost+found`, and a killed backup may have left a temporary file.
         let other = |name: &&String| {
             !["lock", "lost+found"].contains(&name.as_str()) && !name.starts_with(DRAFT_PREFIX)
         };
         match names.iter().find(other) {
             Some(other) if !names.iter().any(is_ours) => Err(Failure::usage(format!(
-                "{} has other files, such as {other}; choose a new directory",
+                "{} has other files, such as {other:?}; choose a new directory",
                 self.name
             ))),
             _ => Ok(()),
@@ -125,8 +180,9 @@ impl Folder {
 
     /// Returns the size of a file, or `None` if it does not exist.
     pub(super) fn size(&self, file: &str) -> Result<Option<u64>, Failure> {
+let file = &self.stored(file);
         match &self.files {
-            Files::Directory(path) => match fs::metadata(path.join(file)) {
+            Files::Directory(path) => match fs::symlink_metadata(path.join(file)) {
                 Ok(file) => Ok(Some(file.len())),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
                 Err(error) => Err(self.trouble(file, &error)),
@@ -146,32 +202,53 @@ impl Folder {
         }
     }
 
-    /// Returns the content of a file, or `None` if it does not exist.
-    pub(super) fn read(&self, file: &str) -> Result<Option<Vec<u8>>, Failure> {
-        match &self.files {
-            Files::Directory(path) => match fs::read(path.join(file)) {
-                Ok(bytes) => Ok(Some(bytes)),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-                Err(error) => Err(self.trouble(file, &error)),
-            },
+    /// Returns the content of a file, or `None` if it does not exist. Reads at most `bytes_max` stored bytes,
+    /// so the end of a longer file is missing.
+    pub(super) fn read(&self, file: &str, bytes_max: u64) -> Result<Option<Vec<u8>>, Failure> {
+        let file = &self.stored(file);
+        let read = match &self.files {
+            Files::Directory(path) => read_regular(&path.join(file), bytes_max),
             #[cfg(feature = "object-store")]
-            Files::Objects(objects) => objects.read(file).map_err(|e| self.trouble(file, &e)),
+            Files::Objects(objects) => objects.read(file, bytes_max),
+        };
+        match read.map_err(|error| self.trouble(file, &error))? {
+            Some(bytes) if self.suffix == ENCRYPTED => self.decrypt(file, &bytes).map(Some),
+            plain => Ok(plain),
         }
     }
 
-    /// Writes a file atomically and durably.
-    pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<(), Failure> {
+    fn decrypt(&self, stored: &str, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
+        let at = self.path_of(stored);
+        if !self.keys.decrypts() {
+            return Err(Failure::usage(format!("{at} is encrypted; give a private key with --identity FILE")));
+        }
+        self.keys.decrypt(bytes).map_err(|error| {
+            if matches!(error, DecryptError::NoMatchingKeys) {
+                Failure::usage(format!("{at} is encrypted to other keys than those of --identity"))
+            } else {
+                Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"))
+            }
+        })
+    }
+
+    /// Writes a file atomically and durably. Returns the number of bytes stored.
+    pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<u64, Failure> {
+        let file = &self.stored(file);
+        let encrypted = (self.suffix == ENCRYPTED).then(|| self.keys.encrypt(bytes)).transpose()?;
+        let bytes = encrypted.as_deref().unwrap_or(bytes);
         let written = match &self.files {
             // Only the owner may read the file, because a backup contains all the data.
             Files::Directory(path) => replace_file(&path.join(file), bytes, 0o600),
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.write(file, bytes),
         };
-        written.map_err(|error| self.trouble(file, &error))
+        written.map_err(|error| self.trouble(file, &error))?;
+Ok(bytes.len() as u64)
     }
 
     pub(super) fn remove(&self, file: &str) -> Result<(), Failure> {
-        let removed = match &self.files {
+let file = &self.stored(file);
+let removed = match &self.files {
             Files::Directory(path) => fs::remove_file(path.join(file)),
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.remove(file),
@@ -195,14 +272,21 @@ impl Folder {
         Ok(if beside { last.to_owned() } else { there })
     }
 
-    /// Opens the earlier backup that [`refer_to`](Self::refer_to) has named.
+    /// Opens the earlier backup that [`refer_to`](Self::refer_to) has named, if it is beside this one.
+    /// A manifest may lead nowhere else.
     pub(super) fn earlier(&self, name: &str) -> Result<Self, Failure> {
-        if name.contains('/') {
-            return Self::open(Path::new(name));
-        }
         let here = self.whole()?;
         let (parent, _) = here.rsplit_once('/').unwrap_or_default();
-        Self::open(Path::new(&format!("{parent}/{name}")))
+        let path = PathBuf::from(format!("{parent}/{name}"));
+        let leads_away = match self.directory() {
+            Some(_) => path.is_symlink(),
+            // In `s3://NAME`, the name would be another bucket. And a URL has more ways to write `..` and `/`.
+            None => parent.ends_with('/') || name.contains(['%', '\\', '?', '#']) || name.trim() != name,
+        };
+        if leads_away || name.contains('/') || matches!(name, "" | "." | "..") {
+            return Err(Failure::usage(format!("{name:?} is not beside it")));
+        }
+        Self::open(&path, &self.keys)
     }
 
     fn whole(&self) -> Result<String, Failure> {
@@ -214,8 +298,28 @@ impl Folder {
     }
 
     fn trouble(&self, file: &str, error: &io::Error) -> Failure {
-        Failure::new(ErrorCode::Internal, format!("{}: {error}", self.at(file)))
+        Failure::new(ErrorCode::Internal, format!("{}: {error}", self.path_of(file)))
     }
+}
+
+/// Opens a file, unless it is a link, a device or a pipe.
+fn open_regular(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
+    // Without O_NONBLOCK, opening a pipe waits for its other end.
+    match options.custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path) {
+        Ok(file) if file.metadata()?.is_file() => Ok(file),
+        Err(error) if error.raw_os_error() != Some(ELOOP) => Err(error),
+        Ok(_) | Err(_) => Err(io::Error::other("it is a link or a special file, which no backup has")),
+    }
+}
+
+fn read_regular(path: &Path, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
+    let file = match open_regular(File::options().read(true), path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    let mut bytes = Vec::new();
+    file.take(bytes_max).read_to_end(&mut bytes)?;
+    Ok(Some(bytes))
 }
 
 /// Removes the half-written files that a killed backup has left.
@@ -255,8 +359,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let draft = dir.path().join(format!("{DRAFT_PREFIX}abc"));
         fs::write(&draft, "half").unwrap();
-        let folder = Folder::open(dir.path()).unwrap();
-        let _lock = folder.lock(&[]).unwrap();
+        let (folder, _lock) = Folder::create(dir.path(), &Arc::default()).unwrap();
         assert!(!draft.exists());
         folder.write("file", b"whole").unwrap();
         let about = fs::metadata(dir.path().join("file")).unwrap();

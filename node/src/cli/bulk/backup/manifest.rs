@@ -4,6 +4,11 @@
 //! records, one per line, and `carts.1.keys.gz` has their keys, so that damaged records can be named.
 //! While a backup is written, its manifest is called `unfinished.json`, and says where an interrupted
 //! backup continues.
+//!
+//! A manifest is untrusted input. [`Manifest::parse`] checks all that becomes a file name, is printed, or is
+//! added up.
+
+use std::collections::BTreeSet;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -11,15 +16,17 @@ use quorate_ring::Token;
 use quorate_wire::{BucketInfo, ErrorCode, Name};
 use serde::{Deserialize, Serialize};
 
-use super::folder::Folder;
-use crate::cli::failure::Failure;
+use super::folder::{FINISHED, Folder, UNFINISHED};
+use crate::cli::{failure::Failure, terminal::quoting::show_key};
 
 /// The version number of the backup format. Increase it for a change that older releases would misread.
 const FORMAT: u32 = 1;
-const FINISHED: &str = "backup.json";
-const UNFINISHED: &str = "unfinished.json";
-/// The file names of a manifest. A directory with either file holds a backup.
-pub(super) const MANIFESTS: [&str; 2] = [FINISHED, UNFINISHED];
+/// The most that is read of a manifest. It has about 300 bytes for each 16 MiB of records.
+const BYTES_MAX: u64 = 64 << 20;
+/// The most that is written, which leaves room for encryption.
+const TEXT_BYTES_MAX: usize = 63 << 20;
+/// The limit of all counts in a manifest together, so that no sum overflows.
+const COUNTS_MAX: u64 = 1 << 52;
 
 /// The table of contents of a backup.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -39,6 +46,9 @@ pub(super) struct Manifest {
     /// The earlier backup that this one builds on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) since: Option<Since>,
+    /// The public keys to which the files are encrypted. An interrupted backup continues only with the same.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) recipients: Vec<String>,
     /// The names of all buckets to copy. An interrupted backup continues with the same buckets.
     pub(super) chosen: Vec<String>,
     pub(super) buckets: Vec<BucketBackup>,
@@ -49,7 +59,7 @@ pub(super) struct Manifest {
 pub(super) struct Since {
     /// The base's directory or URL. Only its last component if both backups have the same parent.
     pub(super) target: String,
-    id: String,
+    pub(super) id: String,
 }
 
 /// The settings, counts and files of one bucket.
@@ -89,7 +99,7 @@ pub(super) struct FilePair {
     /// The common name of the record file and its index file, without the extension.
     pub(super) name: String,
     pub(super) records: u64,
-    /// The size of the record file in bytes.
+    /// The size of the record file in bytes, as it is stored. The hashes are of the files before encryption.
     pub(super) bytes: u64,
     /// The BLAKE3 hash of the record file.
     pub(super) blake3: String,
@@ -188,7 +198,7 @@ impl Manifest {
 
     /// Whether the directory has a finished backup.
     pub(super) fn exists(folder: &Folder) -> Result<bool, Failure> {
-        Ok(folder.read(FINISHED)?.is_some())
+        Ok(folder.size(FINISHED)?.is_some())
     }
 
     /// Reads the manifest of an interrupted backup, if there is one.
@@ -204,13 +214,13 @@ impl Manifest {
             /// The manifest's checksum. Absent if an operator has repaired the file by hand.
             checksum: Option<String>,
         }
-        let Some(bytes) = folder.read(name)? else {
+        let Some(bytes) = folder.read(name, BYTES_MAX)? else {
             return Ok(None);
         };
         let at = folder.at(name);
         let damaged =
-            |error| Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"));
-        let Any { format, checksum } = serde_json::from_slice(&bytes).map_err(damaged)?;
+            |error: String| Failure::new(ErrorCode::Internal, format!("{at} is damaged: {}", show_key(error.as_bytes())));
+        let Any { format, checksum } = serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
         if format > FORMAT {
             return Err(Failure::usage(format!(
                 "{at} has format {format}, written by a newer release; this one reads {FORMAT}"
@@ -227,12 +237,36 @@ impl Manifest {
             );
             return Err(Failure::new(ErrorCode::Internal, message));
         }
-        serde_json::from_slice(&bytes).map_err(damaged).map(Some)
+        Self::parse(&bytes).map_err(damaged).map(Some)
+    }
+
+    /// Parses the text of a manifest, and refuses what no backup writes.
+    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let manifest: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
+        let names = manifest.buckets.iter().map(|part| &part.settings.name);
+        let files = manifest.buckets.iter().flat_map(|part| &part.files);
+        check_names(manifest.chosen.iter())?;
+        check_names(names)?;
+        check_names(files.clone().map(|pair| &pair.name))?;
+        let mut shown = [&manifest.cluster, &manifest.began].into_iter().chain(&manifest.ended).chain(&manifest.recipients);
+        shown.try_for_each(|text| check_printable(text))?;
+        for BucketBackup { settings, .. } in &manifest.buckets {
+            check_names(settings.indexes.iter().map(|index| &index.name))?;
+            if let Some(rule) = settings.named_placement() {
+                check_printable(&format!("{} {}", rule.name, rule.counts))?;
+            }
+        }
+        let counts = manifest.buckets.iter().flat_map(|part| [part.keys, part.read, part.siblings, part.bytes]);
+        let counts = counts.chain(files.flat_map(|pair| [pair.records, pair.bytes]));
+        if counts.fold(0, u64::saturating_add) > COUNTS_MAX {
+            return Err("its counts are too large".to_owned());
+        }
+        Ok(manifest)
     }
 
     /// Writes the manifest as `unfinished.json`.
     pub(super) fn store(&self, folder: &Folder) -> Result<(), Failure> {
-        folder.write(UNFINISHED, &self.to_json()?)
+        folder.write(UNFINISHED, &self.to_json()?).map(drop)
     }
 
     /// Writes the manifest as `backup.json`, which marks the backup as finished.
@@ -260,6 +294,9 @@ impl Manifest {
     fn to_json(&self) -> Result<Vec<u8>, Failure> {
         let json = serde_json::to_string_pretty(self);
         let json = json.map_err(|error| Failure::usage(error.to_string()))?;
+        if json.len() > TEXT_BYTES_MAX {
+            return Err(Failure::usage("the backup has too many files; make several, each with --bucket"));
+        }
         let rest = json.trim_start_matches("{\n");
         let checksum = blake3::hash(rest.as_bytes());
         Ok(format!("{{\n  \"checksum\": \"{checksum}\",\n{rest}").into_bytes())
@@ -277,6 +314,28 @@ impl Manifest {
     }
 }
 
+/// Checks that names differ, and can be part of a file's name.
+fn check_names<'a>(names: impl Iterator<Item = &'a String>) -> Result<(), String> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    let mut seen = BTreeSet::new();
+    for name in names {
+        if name.is_empty() || !name.bytes().all(is_plain) {
+            return Err(format!("{name:?} is not a valid name"));
+        }
+        if !seen.insert(name) {
+            return Err(format!("it lists {name} twice"));
+        }
+    }
+    Ok(())
+}
+
+fn check_printable(text: &str) -> Result<(), String> {
+    if text.contains(char::is_control) {
+        return Err(format!("{text:?} has control characters"));
+    }
+    Ok(())
+}
+
 impl Since {
     /// Creates the reference from the backup in `folder` to the finished backup in `earlier`.
     pub(super) fn new(folder: &Folder, earlier: &Folder) -> Result<Self, Failure> {
@@ -286,15 +345,16 @@ impl Since {
         })
     }
 
-    /// Opens the base backup, and checks by its id that no other backup has replaced it.
+    /// Opens the base backup beside `folder`, and checks by its id that no other backup has replaced it.
     pub(super) fn open(&self, folder: &Folder) -> Result<(Folder, Manifest), Failure> {
-        let earlier = folder.earlier(&self.target)?;
-        let manifest = Manifest::open(&earlier).map_err(|failure| {
+        let missing = |failure: Failure| {
             Failure::usage(format!(
-                "the backup in {} builds on an earlier one: {failure}",
+                "the backup in {} builds on an earlier one: {failure}. If that is elsewhere, name it with --base",
                 folder.name()
             ))
-        })?;
+        };
+        let earlier = folder.earlier(&self.target).map_err(missing)?;
+        let manifest = Manifest::open(&earlier).map_err(missing)?;
         if manifest.id == self.id {
             return Ok((earlier, manifest));
         }

@@ -4,6 +4,7 @@
 //! was acknowledged before it began, but it is no snapshot of one moment.
 
 mod changes;
+mod encryption;
 mod folder;
 mod manifest;
 mod read;
@@ -33,9 +34,10 @@ use quorate_wire::{ErrorCode, Mode};
 use tokio::{sync::mpsc, task::spawn_blocking};
 
 use self::{
+    encryption::{BackupKeys, RecipientArgs},
     folder::Folder,
-    manifest::{BucketBackup, MANIFESTS, Manifest, ResumePoint, Since},
-    read::{BackupChain, BackupDamage, StoredRecord},
+    manifest::{BucketBackup, Manifest, ResumePoint, Since},
+    read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
     totals::BackupTotals,
     write::BucketWriter,
 };
@@ -49,7 +51,7 @@ use crate::cli::{
     help::examples::examples,
     terminal::{
         output::{Out, note},
-        quoting::program,
+        quoting::{program, show_key},
         table::{
             Column::{Left, Right},
             table,
@@ -76,6 +78,10 @@ pub(crate) struct BackupArgs {
     /// Copy only what has changed since this earlier backup. Keep that backup: a restore needs both.
     #[arg(long, value_name = "TARGET")]
     since: Option<PathBuf>,
+    #[command(flatten)]
+    recipients: RecipientArgs,
+    #[command(flatten)]
+    chain: ChainArgs,
     #[command(subcommand)]
     look: Option<BackupCommand>,
 }
@@ -88,12 +94,16 @@ enum BackupCommand {
     Verify {
         /// The directory of the backup.
         target: PathBuf,
+#[command(flatten)]
+chain: ChainArgs,
     },
     /// Show what a backup contains.
     #[command(after_help = examples(&["backup show monday"]))]
     Show {
         /// The directory of the backup.
         target: PathBuf,
+#[command(flatten)]
+chain: ChainArgs,
     },
 }
 
@@ -106,8 +116,8 @@ impl BackupArgs {
     /// Runs `backup verify` or `backup show`, which need no cluster.
     pub(crate) fn look(&self, out: &mut Out) -> Result<u8, Failure> {
         match &self.look {
-            Some(BackupCommand::Verify { target }) => verify(target.clone(), out),
-            Some(BackupCommand::Show { target }) => show(target.clone(), out).map(|()| 0),
+            Some(BackupCommand::Verify { target, chain }) => verify(&chain.open(target)?, out),
+            Some(BackupCommand::Show { target, chain }) => show(&chain.folder(target)?, out).map(|()| 0),
             None => Ok(0),
         }
     }
@@ -123,8 +133,11 @@ impl BackupArgs {
             return self.look(out);
         };
         let began = Instant::now();
-        let folder = Folder::open(target)?;
-        let _lock = folder.lock(&MANIFESTS)?;
+        let keys = Arc::new(BackupKeys::load(&self.recipients, &self.chain.identity)?);
+        if keys.decrypts() && !keys.encrypts() {
+            return Err(Failure::usage("--identity only decrypts; add --recipient, so that this backup is encrypted too"));
+        }
+        let (folder, _lock) = Folder::create(target, &keys)?;
         let manifest = match Manifest::unfinished(&folder)? {
             _ if Manifest::exists(&folder)? => {
                 let message = format!("{} has a finished backup; choose a new one", folder.name());
@@ -133,9 +146,8 @@ impl BackupArgs {
             Some(manifest) => self.check_resumable(client, &folder, manifest)?,
             None => self.begin(client, &folder).await?,
         };
-        let earlier = manifest.since.as_ref();
-        let earlier = earlier.map(|since| BackupChain::open(since.open(&folder)?.0));
-        let earlier = earlier.transpose()?;
+        let bases = [self.since.as_slice(), self.chain.base.as_slice()].concat();
+        let earlier = BackupChain::below(&folder, &manifest, &bases)?;
         if let Some(earlier) = &earlier {
             for (folder, manifest) in &earlier.layers {
                 read::check(folder, manifest, "make a backup without --since")?;
@@ -144,18 +156,21 @@ impl BackupArgs {
         read::check(&folder, &manifest, "begin again in a new directory")?;
         manifest.store(&folder)?;
         warn_of_hints(client).await?;
-        let again = format!("`{} backup {}` continues it", program(), target.display());
-        let hint = again.clone();
+        let again = if keys.encrypts() && !keys.decrypts() {
+"the same command with --identity FILE continues it"
+} else {
+"the same command continues it"
+};
         let interrupted = tokio::spawn(async move {
             if tokio::signal::ctrl_c().await.is_ok() {
-                note(&format!("\ninterrupted; {hint}"));
+                note(&format!("\ninterrupted; {again}"));
                 exit(130);
             }
         });
         let copied = copy(client, manifest, folder, earlier, retry_for).await;
         interrupted.abort();
         let manifest = copied.map_err(|mut failure| {
-            failure.advice = Some(again);
+            failure.advice = Some(again.to_owned());
             failure
         })?;
         if let Some(name) = self
@@ -184,8 +199,9 @@ impl BackupArgs {
         let id = client.op_id().to_string();
         let mut manifest = Manifest::new(id, cluster(client), seed, now());
         manifest.chosen = chosen;
+manifest.recipients = folder.keys.recipients();
         if let Some(since) = &self.since {
-            let earlier = Folder::open(since)?;
+            let earlier = Folder::open(since, &folder.keys)?;
             if Manifest::open(&earlier)?.cluster != manifest.cluster {
                 let message = format!("{} is a backup of another cluster", earlier.name());
                 return Err(Failure::usage(message));
@@ -196,18 +212,24 @@ impl BackupArgs {
     }
 
     /// Checks that an interrupted backup matches the cluster and the options. Options that are left
-    /// out match anything.
+    /// out match anything, except for the recipients.
     fn check_resumable(
         &self,
         client: &Client,
         folder: &Folder,
         manifest: Manifest,
     ) -> Result<Manifest, Failure> {
+        if manifest.recipients != folder.keys.recipients() {
+            return Err(Failure::usage(format!(
+                "the interrupted backup in {} has other recipients; give the same, or choose a new directory",
+                folder.name()
+            )));
+        }
         let mut buckets = self.bucket.clone();
         buckets.sort_unstable();
         buckets.dedup();
         let since = self.since.as_ref();
-        let since = since.map(|since| Since::new(folder, &Folder::open(since)?));
+        let since = since.map(|since| Since::new(folder, &Folder::open(since, &folder.keys)?));
         let other = if manifest.cluster != cluster(client) {
             "is of another cluster".to_owned()
         } else if !buckets.is_empty() && buckets != manifest.chosen {
@@ -303,11 +325,10 @@ impl BucketCopy {
         place: &AtomicU64,
     ) -> Result<Manifest, Failure> {
         loop {
-            let failure = match self.clone().run(client, manifest, tally, place).await {
-                Err(failure) if failure.code == ErrorCode::UnknownBucket => failure,
-                ended => return ended,
-            };
-            manifest = Manifest::unfinished(&self.folder)?.ok_or(failure)?;
+            match self.clone().run(client, &mut manifest, tally, place).await {
+                Err(failure) if failure.code == ErrorCode::UnknownBucket => {}
+                ended => return ended.map(|()| manifest),
+            }
             let name = &self.name;
             manifest.remove(&self.folder, name)?;
             if !client
@@ -329,13 +350,8 @@ impl BucketCopy {
         }
     }
 
-    async fn run(
-        self,
-        client: &Client,
-        mut manifest: Manifest,
-        tally: &BulkTally,
-        place: &AtomicU64,
-    ) -> Result<Manifest, Failure> {
+    /// Copies the bucket. `manifest` then lists the files that were written, also if a read has failed.
+    async fn run(self, client: &Client, manifest: &mut Manifest, tally: &BulkTally, place: &AtomicU64) -> Result<(), Failure> {
         let (name, begins, retry_for) = (self.name.clone(), self.place, self.retry_for);
         let mut changed = None;
         let bucket = match manifest.part(&name) {
@@ -361,8 +377,9 @@ impl BucketCopy {
         let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
         let (seed, earlier) = (manifest.seed, self.earlier.clone());
         let (sender, pages) = mpsc::channel(PAGES);
+let before = manifest.clone();
         // Compress and write in another thread, so that the reads do not wait.
-        let writing = spawn_blocking(move || self.write(manifest, pages));
+        let writing = spawn_blocking(move || self.write(before, pages));
         // The feed names a key once. So the read must see what a majority has.
         let r = (bucket.feed_ms > 0 && bucket.mode != Mode::Strong)
             .then(|| bucket.r.max(bucket.n / 2 + 1));
@@ -393,6 +410,7 @@ impl BucketCopy {
         // Wait for the writing thread even if reading failed, because the caller may then delete the
         // files that this thread is writing.
         let (read, written) = (reading.await, writing.await);
+*manifest = written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
         if read
             .as_ref()
             .is_err_and(|failure| failure.code == ErrorCode::InvalidArgument)
@@ -400,8 +418,7 @@ impl BucketCopy {
             // A bucket that was created again refuses the cursor.
             still_exists(client, &settings).await?;
         }
-        read?;
-        written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
+read
     }
 
     fn write(
@@ -464,8 +481,9 @@ fn report(
             began.elapsed().as_secs_f64()
         )];
         lines.extend(sum.lines());
+let identity = if manifest.recipients.is_empty() { "" } else { " --identity FILE" };
         lines.push(format!(
-            "`{} backup verify {target}` reads it all",
+            "`{} backup verify {target}{identity}` reads it all",
             program()
         ));
         lines
@@ -473,9 +491,8 @@ fn report(
     Ok(exit)
 }
 
-fn verify(target: PathBuf, out: &mut Out) -> Result<u8, Failure> {
+fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
     let began = Instant::now();
-    let chain = BackupChain::open(Folder::open(&target)?)?;
     let mut sum = BackupTotals::default();
     for part in &chain.newest().buckets {
         let (bucket, damage) = (&part.settings.name, RefCell::new(BackupDamage::default()));
@@ -483,7 +500,7 @@ fn verify(target: PathBuf, out: &mut Out) -> Result<u8, Failure> {
             match found {
                 StoredRecord::Intact(record) if record.siblings.is_empty() => {}
                 StoredRecord::Intact(record) => sum.count(&record),
-                StoredRecord::Damaged => sum.damaged.push((bucket.clone(), key)),
+                StoredRecord::Damaged => sum.count_damaged(bucket, key),
             }
         }
         sum.take(damage.into_inner());
@@ -504,13 +521,12 @@ fn verify(target: PathBuf, out: &mut Out) -> Result<u8, Failure> {
     Ok(exit)
 }
 
-fn show(target: PathBuf, out: &mut Out) -> Result<(), Failure> {
-    let folder = Folder::open(&target)?;
-    let manifest = Manifest::open(&folder)?;
+fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
+    let manifest = Manifest::open(folder)?;
     let json = serde_json::to_value(&manifest).unwrap_or_default();
     out.answer(json, || {
         let since = manifest.since.as_ref();
-        let since = since.map(|since| format!(", builds on {}", since.target));
+        let since = since.map(|since| format!(", builds on {}", show_key(since.target.as_bytes())));
         let mut lines = vec![format!(
             "{} to {}, cluster {}{}",
             manifest.began,
@@ -518,7 +534,8 @@ fn show(target: PathBuf, out: &mut Out) -> Result<(), Failure> {
             manifest.cluster,
             since.unwrap_or_default()
         )];
-        let columns = [
+lines.extend(manifest.recipients.iter().map(|key| format!("encrypted to {key}")));
+let columns = [
             Left("BUCKET"),
             Left("MODE"),
             Right("KEYS"),

@@ -1,28 +1,73 @@
 //! Reads the records of a bucket from a backup and the earlier backups that it builds on.
+//!
+//! A compressed file is read whole, and decompressed one line at a time. Files and lines have limits, because
+//! a few bytes of gzip can stand for gigabytes.
 
 use std::{
     cell::RefCell,
-    collections::HashMap,
-    io::Read,
+    collections::{BTreeSet, HashMap},
+    io::{BufRead as _, BufReader, Cursor, Read},
     iter::{self, Peekable},
+    path::{Path, PathBuf},
+    sync::Arc,
 };
 
+use bytes::Bytes;
 use flate2::bufread::{GzDecoder, MultiGzDecoder};
-use quorate_wire::{ErrorCode, Name};
+use quorate_wire::{ErrorCode, Name, frame::VALUE_BYTES_MAX, name::{KEY_BYTES_MAX, SORT_BYTES_MAX}};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
+    encryption::{BackupKeys, RecipientArgs},
     folder::Folder,
     manifest::{FilePair, KeyPosition, Manifest},
 };
 use crate::cli::{
-    bulk::record::{self, BulkRecord, Outline},
+    bulk::record::{self, BulkRecord, Outline, RECORD_LINE_BYTES_MAX},
     failure::Failure,
 };
 
 /// The special hash value that marks a key as deleted in a backup's index file.
 pub(super) const DELETED: u64 = 0;
+/// The most that is read of a record file, and of an index file. Releases up to 0.2.0 wrote files of any size.
+const RECORD_FILE_BYTES_MAX: u64 = 2 << 30;
+const INDEX_FILE_BYTES_MAX: u64 = 256 << 20;
+/// More than the lines of a block without its last one, and more than the block's line in the index.
+const BLOCK_BYTES_MAX: usize = 1 << 20;
+/// More than one sibling in a line. JSON may escape one byte as six.
+const SIBLING_BYTES_MAX: usize = 7 * VALUE_BYTES_MAX;
+/// How a sibling begins. No string of JSON contains this.
+const SIBLING_START: &[u8] = b"{\"value";
+
+/// The options of every command that reads a backup.
+#[derive(Debug, clap::Args)]
+pub(super) struct ChainArgs {
+    /// Decrypt backups with the private keys in this file of `age-keygen`; may be given several times.
+    #[arg(short = 'i', long, value_name = "FILE")]
+    pub(super) identity: Vec<PathBuf>,
+    /// An earlier backup that is needed, and is not beside the one that builds on it; may be given several
+    /// times.
+    #[arg(long, value_name = "TARGET")]
+    pub(super) base: Vec<PathBuf>,
+}
+
+impl ChainArgs {
+    pub(super) fn folder(&self, target: &Path) -> Result<Folder, Failure> {
+        let keys = BackupKeys::load(&RecipientArgs::default(), &self.identity)?;
+        Folder::open(target, &Arc::new(keys))
+    }
+
+    /// Opens a finished backup, and all that it builds on.
+    pub(super) fn open(&self, target: &Path) -> Result<BackupChain, Failure> {
+        let folder = self.folder(target)?;
+        let manifest = Manifest::open(&folder)?;
+        let below = BackupChain::below(&folder, &manifest, &self.base)?;
+        let mut layers = vec![(folder, manifest)];
+        layers.extend(below.into_iter().flat_map(|chain| chain.layers));
+        Ok(BackupChain { layers })
+    }
+}
 
 /// What a backup's index file stores about one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -74,16 +119,29 @@ pub(super) struct BackupDamage {
 }
 
 impl BackupChain {
-    pub(super) fn open(folder: Folder) -> Result<Self, Failure> {
-        let manifest = Manifest::open(&folder)?;
-        let mut layers = vec![(folder, manifest)];
-        while let Some((folder, manifest)) = layers.last()
-            && let Some(since) = &manifest.since
-        {
-            let earlier = since.open(folder)?;
+    /// Opens the backups that `manifest` builds on, if any. Each is one of `bases`, which the user has named,
+    /// or else is beside its successor.
+    pub(super) fn below(folder: &Folder, manifest: &Manifest, bases: &[PathBuf]) -> Result<Option<Self>, Failure> {
+        let mut named = HashMap::new();
+        for base in bases {
+            let base = Folder::open(base, &folder.keys)?;
+            let manifest = Manifest::open(&base)?;
+            named.insert(manifest.id.clone(), (base, manifest));
+        }
+        let mut seen = BTreeSet::from([manifest.id.clone()]);
+        let mut layers: Vec<(Folder, Manifest)> = Vec::new();
+        loop {
+            let (folder, manifest) = layers.last().map_or((folder, manifest), |last| (&last.0, &last.1));
+            let Some(since) = &manifest.since else {
+                return Ok((!layers.is_empty()).then_some(Self { layers }));
+            };
+            if !seen.insert(since.id.clone()) {
+                let message = format!("the backup in {} is damaged: it builds on itself", folder.name());
+                return Err(Failure::new(ErrorCode::Internal, message));
+            }
+            let earlier = named.remove(&since.id).map_or_else(|| since.open(folder), Ok)?;
             layers.push(earlier);
         }
-        Ok(Self { layers })
     }
 
     /// The newest backup.
@@ -100,7 +158,7 @@ impl BackupChain {
             let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
             let blocks = files
                 .iter()
-                .flat_map(move |pair| blocks(folder, pair).unwrap_or_default());
+                .filter_map(move |pair| index_file(folder, pair)).flat_map(blocks);
             let keys = blocks.flat_map(|(_, keys)| keys);
             keys.map(move |(key, known)| (manifest.place(bucket, key), known))
         });
@@ -129,7 +187,7 @@ impl BackupChain {
             let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
             let records = files
                 .iter()
-                .flat_map(move |pair| read(folder, pair, &mut damage.borrow_mut()));
+                .flat_map(move |pair| read(folder, pair, damage));
             records.map(move |(key, found)| (manifest.place(bucket, key), found))
         });
         newest(layers.collect())
@@ -144,12 +202,11 @@ pub(super) fn check(folder: &Folder, manifest: &Manifest, advice: &str) -> Resul
         let is_whole = if manifest.ended.is_some() {
             folder.size(&records)? == Some(pair.bytes)
         } else {
-            let data = folder.read(&records)?;
-            data.is_some_and(|data| blake3::hash(&data).to_string() == pair.blake3)
+            has_hash(&record_file(folder, pair)?, &pair.blake3)
         };
         let damaged = if !is_whole {
             records
-        } else if blocks(folder, pair).is_none() {
+        } else if intact_index(folder, pair).is_none() {
             pair.keys_file()
         } else {
             continue;
@@ -177,88 +234,141 @@ fn newest<T>(
     })
 }
 
-/// The compressed blocks of a file of records: the offset of each, and the index entries of its
-/// keys.
-type Blocks = Vec<(usize, Vec<(Name, KeySummary)>)>;
+/// A compressed block of a file of records: its offset, and the index entries of its keys.
+type IndexedBlock = (usize, Vec<(Name, KeySummary)>);
 
-fn blocks(folder: &Folder, pair: &FilePair) -> Option<Blocks> {
-    let bytes = folder.read(&pair.keys_file()).ok()??;
-    if blake3::hash(&bytes).to_string() != pair.keys_blake3 {
-        return None;
+fn has_hash(bytes: &[u8], hash: &str) -> bool {
+    blake3::hash(bytes).to_string() == hash
+}
+
+/// Returns a compressed record file; nothing if it is missing.
+fn record_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
+    // One byte more shows that a file has grown.
+    let bytes_max = pair.bytes.min(RECORD_FILE_BYTES_MAX) + 1;
+    Ok(folder.read(&pair.records_file(), bytes_max)?.unwrap_or_default().into())
+}
+
+/// Returns a compressed index file, if its hash is right.
+fn index_file(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
+    let bytes = folder.read(&pair.keys_file(), INDEX_FILE_BYTES_MAX).ok()??;
+    has_hash(&bytes, &pair.keys_blake3).then(|| bytes.into())
+}
+
+/// Returns a compressed index file, if it also lists as many keys as the manifest says, and no block twice.
+fn intact_index(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
+    let index = index_file(folder, pair)?;
+    let (mut left, mut last) = (pair.records, None);
+    for (at, keys) in blocks(index.clone()) {
+        left = left.checked_sub(keys.len() as u64)?;
+        if last.replace(at) >= Some(at) {
+            return None;
+        }
     }
-    let mut text = Vec::new();
-    let mut decoder = MultiGzDecoder::new(&bytes[..]);
-    decoder.read_to_end(&mut text).ok()?;
-    let lines = text
-        .split(|byte| *byte == b'\n')
-        .filter(|line| !line.is_empty());
-    let block = |line| {
-        let block: IndexBlock = serde_json::from_slice(line).ok()?;
+    (left == 0).then_some(index)
+}
+
+/// Parses an index file, up to its first bad line.
+fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
+    lines(MultiGzDecoder::new(Cursor::new(index)), BLOCK_BYTES_MAX).map_while(|line| {
+        let block: IndexBlock = serde_json::from_slice(&line).ok()?;
         let keys = block.keys.into_iter().map(|known| {
-            let key = record::name(
-                [known.key, known.key_base64],
-                [known.sort, known.sort_base64],
-            )
-            .ok()?;
+            let key = record::name([known.key, known.key_base64], [known.sort, known.sort_base64]);
             let KeySummaryLine { hash, outline, .. } = known;
-            Some((key, KeySummary { hash, outline }))
+            Some((key.ok().filter(fits)?, KeySummary { hash, outline }))
         });
-        Some((block.at, keys.collect::<Option<_>>()?))
-    };
-    lines.map(block).collect()
+        Some((block.at, keys.collect::<Option<Vec<_>>>()?))
+    })
 }
 
 /// Reads a file of records. If the file is damaged, reads each block separately, and checks its
-/// records against the index.
-fn read(folder: &Folder, pair: &FilePair, damage: &mut BackupDamage) -> Vec<(Name, StoredRecord)> {
-    let data = folder.read(&pair.records_file()).ok().flatten();
-    let whole = data
-        .as_ref()
-        .is_some_and(|data| blake3::hash(data).to_string() == pair.blake3);
-    let blocks = blocks(folder, pair);
-    if !whole {
-        damage.files.push(folder.at(&pair.records_file()));
+/// records against the index. `damage` is complete when the iterator has ended.
+fn read<'a>(
+    folder: &Folder,
+    pair: &FilePair,
+    damage: &'a RefCell<BackupDamage>,
+) -> Box<dyn Iterator<Item = (Name, StoredRecord)> + 'a> {
+    let data = record_file(folder, pair).unwrap_or_default();
+    let is_whole = has_hash(&data, &pair.blake3);
+    if !is_whole {
+        damage.borrow_mut().files.push(folder.at(&pair.records_file()));
     }
-    if blocks.is_none() {
-        damage.files.push(folder.at(&pair.keys_file()));
+    match intact_index(folder, pair) {
+        Some(index) if !is_whole => return Box::new(blocks(index).flat_map(move |block| salvage(&data, block))),
+        Some(_) => {}
+        None => damage.borrow_mut().files.push(folder.at(&pair.keys_file())),
     }
-    let data = data.unwrap_or_default();
-    let Some(blocks) = blocks.filter(|_| !whole) else {
-        let found = lines(MultiGzDecoder::new(&data[..]));
-        damage.unnamed += pair.records.saturating_sub(found.len() as u64);
-        return found
-            .into_iter()
-            .map(|record| (record.key.clone(), StoredRecord::Intact(record)))
-            .collect();
-    };
-    let mut found = Vec::new();
-    for (at, keys) in blocks {
-        let block = lines(GzDecoder::new(data.get(at..).unwrap_or_default()));
-        let block = block.into_iter().map(|record| (record.key.clone(), record));
-        let mut block: HashMap<Name, BulkRecord> = block.collect();
-        for (key, KeySummary { hash, .. }) in keys {
-            // Check the hash: the gzip decoder may return garbage before it notices the damage.
-            let record = block.remove(&key).filter(|record| match hash {
-                DELETED => record.siblings.is_empty(),
-                hash => xxh3_64(&record.to_line()) == hash,
-            });
-            found.push((
-                key,
-                record.map_or(StoredRecord::Damaged, StoredRecord::Intact),
-            ));
-        }
-    }
-    found
+    // Each record counts as lost until it has been read.
+    damage.borrow_mut().unnamed += pair.records;
+    let lines = lines(MultiGzDecoder::new(Cursor::new(data)), RECORD_LINE_BYTES_MAX);
+    Box::new((0..pair.records).zip(lines).filter_map(move |(_, line)| {
+        let record = BulkRecord::parse(&line).ok().filter(|record| fits(&record.key))?;
+        damage.borrow_mut().unnamed -= 1;
+        Some((record.key.clone(), StoredRecord::Intact(record)))
+    }))
 }
 
-/// Parses records from lines, and skips the lines that are damaged.
-fn lines(mut text: impl Read) -> Vec<BulkRecord> {
-    let mut bytes = Vec::new();
-    let _ = text.read_to_end(&mut bytes);
-    let lines = bytes
-        .split(|byte| *byte == b'\n')
-        .filter(|line| !line.is_empty());
-    lines
-        .filter_map(|line| BulkRecord::parse(line).ok())
-        .collect()
+/// Reads one block of a damaged file.
+fn salvage(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
+    let (mut block, mut bytes) = (HashMap::new(), 0);
+    for line in lines(GzDecoder::new(data.get(at..).unwrap_or_default()), RECORD_LINE_BYTES_MAX) {
+        if let Ok(record) = BulkRecord::parse(&line) {
+            block.insert(record.key.clone(), record);
+        }
+        bytes += line.len();
+        if bytes > BLOCK_BYTES_MAX {
+            break;
+        }
+    }
+    let found = keys.into_iter().map(|(key, KeySummary { hash, .. })| {
+        // Check the hash: the gzip decoder may return garbage before it notices the damage.
+        let record = block.remove(&key).filter(|record| match hash {
+            DELETED => record.siblings.is_empty(),
+            hash => xxh3_64(&record.to_line()) == hash,
+        });
+        (key, record.map_or(StoredRecord::Damaged, StoredRecord::Intact))
+    });
+    found.collect()
+}
+
+fn fits(name: &Name) -> bool {
+    name.key.len() <= KEY_BYTES_MAX && name.sort.len() <= SORT_BYTES_MAX
+}
+
+/// Returns lines with their newline. Ends at an error, and at a line that goes on beyond `bytes_max`.
+fn lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item = Vec<u8>> {
+    let mut text = BufReader::new(text);
+    let step = bytes_max.min(SIBLING_BYTES_MAX);
+    iter::from_fn(move || {
+        let mut line = Vec::new();
+        loop {
+            let start = line.len();
+            text.by_ref().take(step as u64).read_until(b'\n', &mut line).ok()?;
+            if line.ends_with(b"\n") {
+                return Some(line);
+            }
+            // Only further siblings make a record this long.
+            let mut windows = line[start..].windows(SIBLING_START.len());
+            if line.len() >= bytes_max || !windows.any(|bytes| bytes == SIBLING_START) {
+                return None;
+            }
+            line.try_reserve(step).ok()?;
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn an_endless_line_is_given_up_and_one_with_many_siblings_is_read() {
+        let endless = b"first\n".chain(io::repeat(b'x'));
+        assert_eq!(lines(endless, usize::MAX).count(), 1);
+        let sibling = [SIBLING_START, &vec![b'x'; 6 * VALUE_BYTES_MAX]].concat();
+        let long = [&sibling.repeat(3)[..], b"\n"].concat();
+        assert_eq!(lines(&long[..], RECORD_LINE_BYTES_MAX).count(), 1);
+        assert_eq!(lines(&long[..], sibling.len()).count(), 0);
+    }
 }

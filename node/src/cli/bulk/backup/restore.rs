@@ -20,9 +20,8 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::{
-    folder::Folder,
     manifest::BucketBackup,
-    read::{BackupChain, BackupDamage, StoredRecord},
+    read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
     totals::BackupTotals,
 };
 use crate::cli::{
@@ -69,6 +68,8 @@ pub(crate) struct RestoreArgs {
     /// Change nothing, and tell what would be done.
     #[arg(long)]
     dry_run: bool,
+    #[command(flatten)]
+    chain: ChainArgs,
 }
 
 /// Counts how many keys of a bucket ended with each result of the restore.
@@ -102,7 +103,7 @@ impl RestoreArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let began = Instant::now();
-        let chain = BackupChain::open(Folder::open(&self.target)?)?;
+        let chain = self.chain.open(&self.target)?;
         let goals = self.goals(client, &chain).await?;
         // Only some restores need their start time. `--replace` keeps values written after it. Writes to
         // last-write-wins buckets are backdated before it. Version numbers in strong buckets derive from it.
@@ -357,7 +358,7 @@ impl RestoreArgs {
                 StoredRecord::Intact(record) if record.siblings.is_empty() => continue,
                 StoredRecord::Intact(record) => record,
                 StoredRecord::Damaged => {
-                    sum.damaged.push((settings.name.clone(), key));
+                    sum.count_damaged(&settings.name, key);
                     continue;
                 }
             };

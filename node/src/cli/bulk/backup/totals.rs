@@ -14,6 +14,9 @@ use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_name};
 
 /// The maximum number of damaged keys that the text output lists.
 const KEYS_SHOWN: usize = 20;
+/// Damaged keys are named up to this number, and up to this size of their names. Further ones are counted.
+const NAMES_MAX: usize = 100_000;
+const NAME_BYTES_MAX: usize = 16 << 20;
 
 /// The totals of a backup, a verification or a restore.
 #[derive(Debug, Default)]
@@ -22,7 +25,9 @@ pub(super) struct BackupTotals {
     pub(super) siblings: u64,
     pub(super) bytes: u64,
     /// Keys that cannot be read, each with its bucket.
-    pub(super) damaged: Vec<(String, Name)>,
+    damaged: Vec<(String, Name)>,
+    name_bytes: usize,
+    unlisted: u64,
     unnamed: u64,
     files: Vec<String>,
 }
@@ -34,6 +39,15 @@ impl BackupTotals {
         self.bytes += record.bytes();
     }
 
+    pub(super) fn count_damaged(&mut self, bucket: &str, key: Name) {
+        if self.damaged.len() < NAMES_MAX && self.name_bytes < NAME_BYTES_MAX {
+            self.name_bytes += bucket.len() + key.bytes();
+            self.damaged.push((bucket.to_owned(), key));
+        } else {
+            self.unlisted += 1;
+        }
+    }
+
     pub(super) fn take(&mut self, damage: BackupDamage) {
         self.unnamed += damage.unnamed;
         self.files.extend(damage.files);
@@ -41,9 +55,9 @@ impl BackupTotals {
 
     /// Adds the keys that could not be read when the backup was made.
     pub(super) fn unreadable(&mut self, part: &BucketBackup) {
-        let keys = part.unreadable.iter();
-        let keys = keys.map(|key| (part.settings.name.clone(), decode_name(key)));
-        self.damaged.extend(keys);
+for key in &part.unreadable {
+self.count_damaged(&part.settings.name, decode_name(key));
+}
     }
 
     /// Returns the exit code: 1 if anything is missing or damaged.
@@ -56,7 +70,7 @@ impl BackupTotals {
         let damaged = damaged.map(|(bucket, key)| view::json(BucketKeyView::new(bucket, key)));
         json!({
             "keys": self.keys, "siblings": self.siblings, "bytes": self.bytes,
-            "damaged": damaged.collect::<Vec<_>>(), "damaged_unnamed": self.unnamed,
+            "damaged": damaged.collect::<Vec<_>>(), "damaged_unnamed": self.unnamed + self.unlisted,
             "damaged_files": self.files,
             "seconds": (began.elapsed().as_secs_f64() * 1e3).round() / 1e3,
         })
@@ -75,8 +89,11 @@ impl BackupTotals {
         if self.damaged.len() > KEYS_SHOWN {
             let more = self.damaged.len() - KEYS_SHOWN;
             lines.push(format!(
-                "{more} more keys are damaged; --output json has all"
+                "{more} more keys are damaged; --output json names them"
             ));
+        }
+        if self.unlisted != 0 {
+            lines.push(format!("{} further keys are damaged, too many to name", self.unlisted));
         }
         if self.unnamed != 0 {
             lines.push(format!(

@@ -129,8 +129,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
             }
             let part = self.part();
             part.keys += 1;
-            part.siblings += outline.siblings;
-            part.bytes += outline.bytes;
+            part.siblings = part.siblings.saturating_add(outline.siblings);
+            part.bytes = part.bytes.saturating_add(outline.bytes);
             self.last = key;
         }
         match page.cursor {
@@ -174,6 +174,10 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         if self.lines.len() >= BLOCK_BYTES {
             self.end_block()?;
         }
+        // One page may bring any number of deletions, and readers limit the size of a file.
+        if self.bytes >= 4 * FILE_BYTES {
+            self.write_files()?;
+        }
         Ok(())
     }
 
@@ -199,7 +203,14 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         Ok(())
     }
 
+    /// Closes the open file, and records that the backup can be resumed at `cursor`.
     fn end_file(&mut self, cursor: Option<&[u8]>) -> Result<(), Failure> {
+        self.write_files()?;
+        self.part().next = cursor.map(|cursor| ResumePoint::new(cursor, &self.last));
+        self.manifest.store(self.folder)
+    }
+
+    fn write_files(&mut self) -> Result<(), Failure> {
         self.end_block()?;
         let (data, index) = (
             std::mem::take(&mut self.data),
@@ -208,23 +219,21 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
         let keys = compress(Vec::new(), &index)?;
         let records = std::mem::take(&mut self.records);
         self.bytes = 0;
-        let next = cursor.map(|cursor| ResumePoint::new(cursor, &self.last));
         let (folder, tag) = (self.folder, self.tag.clone());
         let part = self.part();
         if records != 0 {
-            let pair = FilePair {
+            let mut pair = FilePair {
                 name: format!("{}.{}{tag}", part.settings.name, part.files.len() + 1),
                 records,
-                bytes: data.len() as u64,
+                bytes: 0,
                 blake3: blake3::hash(&data).to_string(),
                 keys_blake3: blake3::hash(&keys).to_string(),
             };
-            folder.write(&pair.records_file(), &data)?;
+            pair.bytes = folder.write(&pair.records_file(), &data)?;
             folder.write(&pair.keys_file(), &keys)?;
             part.files.push(pair);
         }
-        part.next = next;
-        self.manifest.store(self.folder)
+Ok(())
     }
 }
 

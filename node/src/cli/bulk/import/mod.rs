@@ -30,7 +30,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_wire::{BucketInfo, ErrorCode, Mode, frame::ANSWER_BYTES_MAX};
+use quorate_wire::{BucketInfo, ErrorCode, Mode};
 use serde_json::{Value, json};
 use tokio::{
     sync::{Semaphore, mpsc},
@@ -45,7 +45,7 @@ use self::{
 };
 use super::{
     progress::{ProgressTask, stuck_on_full_disks},
-    record::{RestoreStart, still_exists},
+    record::{RECORD_LINE_BYTES_MAX, RestoreStart, still_exists},
     tally::BulkTally,
 };
 use crate::cli::{failure::Failure, terminal::output::Out};
@@ -56,9 +56,6 @@ const QUEUE: usize = 4;
 const LINES_KIB: usize = 64 << 10;
 /// The maximum length of a line in bytes. A line with the largest key and value is shorter.
 const LINE_BYTES_MAX: usize = 8 << 20;
-/// The maximum length of a line of an export. It holds all siblings, and JSON may escape one byte
-/// as six.
-const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
 /// The advice that tells the user how to finish an import that has stopped.
 const RESUME: &str = "import the same lines again. Until then, some keys may lack siblings";
 

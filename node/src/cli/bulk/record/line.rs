@@ -10,11 +10,18 @@
 //! stands for a deleted key; incremental backups have such lines.
 //! A sibling with a media type has `content_type`.
 
+use std::fmt;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use quorate_server::view::data::{NameView, ValueView};
-use quorate_wire::{ContentType, Name, Version};
-use serde::{Deserialize, Serialize};
+use quorate_wire::{ContentType, Name, Version, frame::ANSWER_BYTES_MAX};
+use serde::{Deserialize, Deserializer, Serialize, de};
+
+/// The maximum length of a record's line. It holds all siblings, and JSON may escape one byte as six.
+pub(crate) const RECORD_LINE_BYTES_MAX: usize = 6 * ANSWER_BYTES_MAX;
+/// Far more siblings than a key can have. An empty one takes much more memory than text.
+const LINE_SIBLINGS_MAX: usize = 100_000;
 
 /// A key with all its live values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,7 +68,33 @@ struct RecordLine {
     key_base64: Option<String>,
     sort: Option<String>,
     sort_base64: Option<String>,
+    #[serde(deserialize_with = "bounded_siblings")]
     siblings: Vec<SiblingLine>,
+}
+
+fn bounded_siblings<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<SiblingLine>, D::Error> {
+    struct BoundedSiblings;
+
+    impl<'de> de::Visitor<'de> for BoundedSiblings {
+        type Value = Vec<SiblingLine>;
+
+        fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            write!(f, "a list of at most {LINE_SIBLINGS_MAX} siblings")
+        }
+
+        fn visit_seq<A: de::SeqAccess<'de>>(self, mut list: A) -> Result<Self::Value, A::Error> {
+            let mut siblings = Vec::new();
+            while let Some(sibling) = list.next_element()? {
+                siblings.push(sibling);
+                if siblings.len() > LINE_SIBLINGS_MAX {
+                    return Err(de::Error::invalid_length(siblings.len(), &self));
+                }
+            }
+            Ok(siblings)
+        }
+    }
+
+    from.deserialize_seq(BoundedSiblings)
 }
 
 #[derive(Deserialize)]

@@ -9,6 +9,6 @@ pub(crate) use self::{
         ConflictPolicy, RecordResult, RecordWriter, RestoreStart, amount, check_limits,
         counter::CounterExpiry,
     },
-    line::{BulkRecord, BulkSibling, name},
+    line::{BulkRecord, BulkSibling, RECORD_LINE_BYTES_MAX, name},
     pages::{Outline, Pages, ValuePage, still_exists},
 };

@@ -56,12 +56,17 @@ impl Objects {
         })
     }
 
-    pub(super) fn read(&self, file: &str) -> io::Result<Option<Vec<u8>>> {
+    pub(super) fn read(&self, file: &str, bytes_max: u64) -> io::Result<Option<Vec<u8>>> {
         let path = self.prefix.clone().join(file);
         let read = self.wait(async {
             let found = self.store.get(&path).await?;
             let (e_tag, version) = (found.meta.e_tag.clone(), found.meta.version.clone());
-            Ok((UpdateVersion { e_tag, version }, found.bytes().await?))
+            let bytes = if found.meta.size > bytes_max {
+self.store.get_range(&path, 0..bytes_max).await?
+} else {
+found.bytes().await?
+};
+Ok((UpdateVersion { e_tag, version }, bytes))
         });
         match read {
             Ok((version, bytes)) => {
@@ -85,7 +90,10 @@ impl Objects {
         let path = self.prefix.clone().join(file);
         match self.wait(async { self.store.head(&path).await }) {
             Ok(about) => Ok(Some(about.size)),
-            Err(Error::NotFound { .. }) => Ok(None),
+            Err(Error::NotFound { .. }) => {
+self.see(file, PutMode::Create);
+Ok(None)
+}
             Err(error) => Err(error.into()),
         }
     }
