@@ -2,6 +2,7 @@
 
 mod advice;
 mod backup;
+mod backup_security;
 mod cut;
 mod data;
 mod disks;

@@ -42,28 +42,37 @@ impl BackupKeys {
     pub(super) fn load(to: &RecipientArgs, identities: &[PathBuf]) -> Result<Self, Failure> {
         let mut keys = Self::default();
         for key in &to.recipient {
-            keys.add_recipient(key).map_err(|error| Failure::usage(format!("--recipient: {error}")))?;
+            keys.add_recipient(key)
+                .map_err(|error| Failure::usage(format!("--recipient: {error}")))?;
         }
-        let bad = |path: &Path, error: io::Error| Failure::usage(format!("{}: {error}", path.display()));
+        let bad =
+            |path: &Path, error: io::Error| Failure::usage(format!("{}: {error}", path.display()));
         for path in &to.recipients_file {
-            keys.add_recipients(path).map_err(|error| bad(path, error))?;
+            keys.add_recipients(path)
+                .map_err(|error| bad(path, error))?;
         }
         for path in identities {
-            keys.add_identities(path).map_err(|error| bad(path, error))?;
+            keys.add_identities(path)
+                .map_err(|error| bad(path, error))?;
         }
         if keys.recipients.len() > RECIPIENTS_MAX {
-            return Err(Failure::usage(format!("a backup has at most {RECIPIENTS_MAX} recipients")));
+            return Err(Failure::usage(format!(
+                "a backup has at most {RECIPIENTS_MAX} recipients"
+            )));
         }
         if keys.encrypts() {
             // `age` does not mix post-quantum recipients with others.
-            keys.encrypt(&[]).map_err(|error| Failure::usage(error.to_string()))?;
+            keys.encrypt(&[])
+                .map_err(|error| Failure::usage(error.to_string()))?;
         }
         Ok(keys)
     }
 
     #[expect(deprecated, reason = "`age-keygen` makes X25519 keys by default")]
     fn add_recipient(&mut self, key: &str) -> io::Result<()> {
-        let recipient: Box<dyn Recipient + Send + Sync> = if let Ok(key) = key.parse::<age::x25519::Recipient>() {
+        let recipient: Box<dyn Recipient + Send + Sync> = if let Ok(key) =
+            key.parse::<age::x25519::Recipient>()
+        {
             Box::new(key)
         } else if let Ok(key) = key.parse::<age::pq::Recipient>() {
             Box::new(key)
@@ -79,7 +88,9 @@ impl BackupKeys {
     fn add_recipients(&mut self, path: &Path) -> io::Result<()> {
         let text = fs::read_to_string(path)?;
         let lines = text.lines().map(str::trim);
-        let mut keys = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).peekable();
+        let mut keys = lines
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+            .peekable();
         if keys.peek().is_none() {
             return Err(io::Error::other("the file has no public key"));
         }
@@ -110,7 +121,10 @@ impl BackupKeys {
     }
 
     pub(super) fn encrypt(&self, bytes: &[u8]) -> io::Result<Vec<u8>> {
-        let recipients = self.recipients.values().map(|key| key.as_ref() as &dyn Recipient);
+        let recipients = self
+            .recipients
+            .values()
+            .map(|key| key.as_ref() as &dyn Recipient);
         let encryptor = Encryptor::with_recipients(recipients).map_err(io::Error::other)?;
         let mut writer = encryptor.wrap_output(Vec::new())?;
         writer.write_all(bytes)?;
@@ -119,11 +133,18 @@ impl BackupKeys {
 
     /// Returns the content up to the first damaged chunk. Callers notice a missing end by their checksums.
     pub(super) fn decrypt(&self, bytes: &[u8]) -> Result<Vec<u8>, DecryptError> {
-        let header = bytes[..bytes.len().min(HEADER_BYTES_MAX)].split_inclusive(|byte| *byte == b'\n');
-        if !header.take(HEADER_LINES_MAX).any(|line| line.starts_with(b"--- ") && line.ends_with(b"\n")) {
+        let header =
+            bytes[..bytes.len().min(HEADER_BYTES_MAX)].split_inclusive(|byte| *byte == b'\n');
+        if !header
+            .take(HEADER_LINES_MAX)
+            .any(|line| line.starts_with(b"--- ") && line.ends_with(b"\n"))
+        {
             return Err(DecryptError::InvalidHeader);
         }
-        let identities = self.identities.iter().map(|key| key.as_ref() as &dyn Identity);
+        let identities = self
+            .identities
+            .iter()
+            .map(|key| key.as_ref() as &dyn Identity);
         let mut reader = Decryptor::new_buffered(bytes)?.decrypt(identities)?;
         let mut content = Vec::new();
         let _ = reader.read_to_end(&mut content);
@@ -146,7 +167,8 @@ mod tests {
         let mut keys = BackupKeys::default();
         for _ in 0..RECIPIENTS_MAX {
             let identity = age::pq::Identity::generate();
-            keys.add_recipient(&identity.to_public().to_string()).unwrap();
+            keys.add_recipient(&identity.to_public().to_string())
+                .unwrap();
             keys.identities = vec![Box::new(identity)];
         }
         let content = vec![7; 100 << 10];

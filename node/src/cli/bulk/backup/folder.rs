@@ -72,16 +72,26 @@ impl Folder {
     }
 
     /// Opens a backup for writing, and locks it. Only `keys` decides whether it is encrypted.
-    pub(super) fn create(target: &Path, keys: &Arc<BackupKeys>) -> Result<(Self, BackupLock), Failure> {
+    pub(super) fn create(
+        target: &Path,
+        keys: &Arc<BackupKeys>,
+    ) -> Result<(Self, BackupLock), Failure> {
         let (suffix, other, kind) = if keys.encrypts() {
             (ENCRYPTED, "", "is not encrypted; choose a new directory")
         } else {
-            ("", ENCRYPTED, "is encrypted; continue it with its recipients and --identity, or choose a new directory")
+            (
+                "",
+                ENCRYPTED,
+                "is encrypted; continue it with its recipients and --identity, or choose a new directory",
+            )
         };
         let folder = Self::new(target, keys, other)?;
         let lock = folder.lock()?;
         if folder.has_manifest()? {
-            return Err(Failure::usage(format!("{} has a backup that {kind}", folder.name)));
+            return Err(Failure::usage(format!(
+                "{} has a backup that {kind}",
+                folder.name
+            )));
         }
         Ok((Self { suffix, ..folder }, lock))
     }
@@ -93,7 +103,12 @@ impl Folder {
         } else {
             Files::Directory(target.to_owned())
         };
-        Ok(Self { name, files, keys: keys.clone(), suffix })
+        Ok(Self {
+            name,
+            files,
+            keys: keys.clone(),
+            suffix,
+        })
     }
 
     fn has_manifest(&self) -> Result<bool, Failure> {
@@ -102,7 +117,10 @@ impl Folder {
 
     /// Returns the name under which a file is stored.
     fn stored(&self, file: &str) -> String {
-        assert!(!file.contains('/'), "a manifest with such a name is refused");
+        assert!(
+            !file.contains('/'),
+            "a manifest with such a name is refused"
+        );
         format!("{file}{}", self.suffix)
     }
 
@@ -142,7 +160,11 @@ impl Folder {
             Err(error) => return Err(self.trouble("", &error)),
             Ok(()) => {}
         }
-        let lock = open_regular(File::options().write(true).create(true).mode(0o600), &path.join("lock")).map_err(|e| self.trouble("lock", &e))?;
+        let lock = open_regular(
+            File::options().write(true).create(true).mode(0o600),
+            &path.join("lock"),
+        )
+        .map_err(|e| self.trouble("lock", &e))?;
         match lock.try_lock() {
             Ok(()) => {
                 // Remove leftover temporary files only now: the lock proves that no other backup is
@@ -180,7 +202,7 @@ impl Folder {
 
     /// Returns the size of a file, or `None` if it does not exist.
     pub(super) fn size(&self, file: &str) -> Result<Option<u64>, Failure> {
-let file = &self.stored(file);
+        let file = &self.stored(file);
         match &self.files {
             Files::Directory(path) => match fs::symlink_metadata(path.join(file)) {
                 Ok(file) => Ok(Some(file.len())),
@@ -220,11 +242,15 @@ let file = &self.stored(file);
     fn decrypt(&self, stored: &str, bytes: &[u8]) -> Result<Vec<u8>, Failure> {
         let at = self.path_of(stored);
         if !self.keys.decrypts() {
-            return Err(Failure::usage(format!("{at} is encrypted; give a private key with --identity FILE")));
+            return Err(Failure::usage(format!(
+                "{at} is encrypted; give a private key with --identity FILE"
+            )));
         }
         self.keys.decrypt(bytes).map_err(|error| {
             if matches!(error, DecryptError::NoMatchingKeys) {
-                Failure::usage(format!("{at} is encrypted to other keys than those of --identity"))
+                Failure::usage(format!(
+                    "{at} is encrypted to other keys than those of --identity"
+                ))
             } else {
                 Failure::new(ErrorCode::Internal, format!("{at} is damaged: {error}"))
             }
@@ -234,7 +260,9 @@ let file = &self.stored(file);
     /// Writes a file atomically and durably. Returns the number of bytes stored.
     pub(super) fn write(&self, file: &str, bytes: &[u8]) -> Result<u64, Failure> {
         let file = &self.stored(file);
-        let encrypted = (self.suffix == ENCRYPTED).then(|| self.keys.encrypt(bytes)).transpose()?;
+        let encrypted = (self.suffix == ENCRYPTED)
+            .then(|| self.keys.encrypt(bytes))
+            .transpose()?;
         let bytes = encrypted.as_deref().unwrap_or(bytes);
         let written = match &self.files {
             // Only the owner may read the file, because a backup contains all the data.
@@ -243,12 +271,12 @@ let file = &self.stored(file);
             Files::Objects(objects) => objects.write(file, bytes),
         };
         written.map_err(|error| self.trouble(file, &error))?;
-Ok(bytes.len() as u64)
+        Ok(bytes.len() as u64)
     }
 
     pub(super) fn remove(&self, file: &str) -> Result<(), Failure> {
-let file = &self.stored(file);
-let removed = match &self.files {
+        let file = &self.stored(file);
+        let removed = match &self.files {
             Files::Directory(path) => fs::remove_file(path.join(file)),
             #[cfg(feature = "object-store")]
             Files::Objects(objects) => objects.remove(file),
@@ -281,7 +309,9 @@ let removed = match &self.files {
         let leads_away = match self.directory() {
             Some(_) => path.is_symlink(),
             // In `s3://NAME`, the name would be another bucket. And a URL has more ways to write `..` and `/`.
-            None => parent.ends_with('/') || name.contains(['%', '\\', '?', '#']) || name.trim() != name,
+            None => {
+                parent.ends_with('/') || name.contains(['%', '\\', '?', '#']) || name.trim() != name
+            }
         };
         if leads_away || name.contains('/') || matches!(name, "" | "." | "..") {
             return Err(Failure::usage(format!("{name:?} is not beside it")));
@@ -298,7 +328,10 @@ let removed = match &self.files {
     }
 
     fn trouble(&self, file: &str, error: &io::Error) -> Failure {
-        Failure::new(ErrorCode::Internal, format!("{}: {error}", self.path_of(file)))
+        Failure::new(
+            ErrorCode::Internal,
+            format!("{}: {error}", self.path_of(file)),
+        )
     }
 }
 
@@ -308,7 +341,9 @@ fn open_regular(options: &mut OpenOptions, path: &Path) -> io::Result<File> {
     match options.custom_flags(O_NOFOLLOW | O_NONBLOCK).open(path) {
         Ok(file) if file.metadata()?.is_file() => Ok(file),
         Err(error) if error.raw_os_error() != Some(ELOOP) => Err(error),
-        Ok(_) | Err(_) => Err(io::Error::other("it is a link or a special file, which no backup has")),
+        Ok(_) | Err(_) => Err(io::Error::other(
+            "it is a link or a special file, which no backup has",
+        )),
     }
 }
 

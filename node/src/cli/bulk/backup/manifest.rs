@@ -136,7 +136,7 @@ impl ResumePoint {
 
 /// Returns the files that a manifest names, or `None` if it is refused. It is public for the fuzz target.
 pub fn files_of_backup(manifest: &[u8]) -> Option<Vec<String>> {
-    let manifest: Manifest = serde_json::from_slice(manifest).ok()?;
+    let manifest = Manifest::parse(manifest).ok()?;
     let pairs = manifest.buckets.iter().flat_map(|part| &part.files);
     Some(
         pairs
@@ -218,9 +218,14 @@ impl Manifest {
             return Ok(None);
         };
         let at = folder.at(name);
-        let damaged =
-            |error: String| Failure::new(ErrorCode::Internal, format!("{at} is damaged: {}", show_key(error.as_bytes())));
-        let Any { format, checksum } = serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
+        let damaged = |error: String| {
+            Failure::new(
+                ErrorCode::Internal,
+                format!("{at} is damaged: {}", show_key(error.as_bytes())),
+            )
+        };
+        let Any { format, checksum } =
+            serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
         if format > FORMAT {
             return Err(Failure::usage(format!(
                 "{at} has format {format}, written by a newer release; this one reads {FORMAT}"
@@ -241,14 +246,17 @@ impl Manifest {
     }
 
     /// Parses the text of a manifest, and refuses what no backup writes.
-    pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
+    fn parse(bytes: &[u8]) -> Result<Self, String> {
         let manifest: Self = serde_json::from_slice(bytes).map_err(|error| error.to_string())?;
         let names = manifest.buckets.iter().map(|part| &part.settings.name);
         let files = manifest.buckets.iter().flat_map(|part| &part.files);
         check_names(manifest.chosen.iter())?;
         check_names(names)?;
         check_names(files.clone().map(|pair| &pair.name))?;
-        let mut shown = [&manifest.cluster, &manifest.began].into_iter().chain(&manifest.ended).chain(&manifest.recipients);
+        let mut shown = [&manifest.cluster, &manifest.began]
+            .into_iter()
+            .chain(&manifest.ended)
+            .chain(&manifest.recipients);
         shown.try_for_each(|text| check_printable(text))?;
         for BucketBackup { settings, .. } in &manifest.buckets {
             check_names(settings.indexes.iter().map(|index| &index.name))?;
@@ -256,7 +264,10 @@ impl Manifest {
                 check_printable(&format!("{} {}", rule.name, rule.counts))?;
             }
         }
-        let counts = manifest.buckets.iter().flat_map(|part| [part.keys, part.read, part.siblings, part.bytes]);
+        let counts = manifest
+            .buckets
+            .iter()
+            .flat_map(|part| [part.keys, part.read, part.siblings, part.bytes]);
         let counts = counts.chain(files.flat_map(|pair| [pair.records, pair.bytes]));
         if counts.fold(0, u64::saturating_add) > COUNTS_MAX {
             return Err("its counts are too large".to_owned());
@@ -295,7 +306,9 @@ impl Manifest {
         let json = serde_json::to_string_pretty(self);
         let json = json.map_err(|error| Failure::usage(error.to_string()))?;
         if json.len() > TEXT_BYTES_MAX {
-            return Err(Failure::usage("the backup has too many files; make several, each with --bucket"));
+            return Err(Failure::usage(
+                "the backup has too many files; make several, each with --bucket",
+            ));
         }
         let rest = json.trim_start_matches("{\n");
         let checksum = blake3::hash(rest.as_bytes());

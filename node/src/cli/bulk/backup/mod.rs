@@ -94,16 +94,16 @@ enum BackupCommand {
     Verify {
         /// The directory of the backup.
         target: PathBuf,
-#[command(flatten)]
-chain: ChainArgs,
+        #[command(flatten)]
+        chain: ChainArgs,
     },
     /// Show what a backup contains.
     #[command(after_help = examples(&["backup show monday"]))]
     Show {
         /// The directory of the backup.
         target: PathBuf,
-#[command(flatten)]
-chain: ChainArgs,
+        #[command(flatten)]
+        chain: ChainArgs,
     },
 }
 
@@ -117,7 +117,9 @@ impl BackupArgs {
     pub(crate) fn look(&self, out: &mut Out) -> Result<u8, Failure> {
         match &self.look {
             Some(BackupCommand::Verify { target, chain }) => verify(&chain.open(target)?, out),
-            Some(BackupCommand::Show { target, chain }) => show(&chain.folder(target)?, out).map(|()| 0),
+            Some(BackupCommand::Show { target, chain }) => {
+                show(&chain.folder(target)?, out).map(|()| 0)
+            }
             None => Ok(0),
         }
     }
@@ -135,7 +137,9 @@ impl BackupArgs {
         let began = Instant::now();
         let keys = Arc::new(BackupKeys::load(&self.recipients, &self.chain.identity)?);
         if keys.decrypts() && !keys.encrypts() {
-            return Err(Failure::usage("--identity only decrypts; add --recipient, so that this backup is encrypted too"));
+            return Err(Failure::usage(
+                "--identity only decrypts; add --recipient, so that this backup is encrypted too",
+            ));
         }
         let (folder, _lock) = Folder::create(target, &keys)?;
         let manifest = match Manifest::unfinished(&folder)? {
@@ -157,10 +161,10 @@ impl BackupArgs {
         manifest.store(&folder)?;
         warn_of_hints(client).await?;
         let again = if keys.encrypts() && !keys.decrypts() {
-"the same command with --identity FILE continues it"
-} else {
-"the same command continues it"
-};
+            "the same command with --identity FILE continues it"
+        } else {
+            "the same command continues it"
+        };
         let interrupted = tokio::spawn(async move {
             if tokio::signal::ctrl_c().await.is_ok() {
                 note(&format!("\ninterrupted; {again}"));
@@ -199,7 +203,7 @@ impl BackupArgs {
         let id = client.op_id().to_string();
         let mut manifest = Manifest::new(id, cluster(client), seed, now());
         manifest.chosen = chosen;
-manifest.recipients = folder.keys.recipients();
+        manifest.recipients = folder.keys.recipients();
         if let Some(since) = &self.since {
             let earlier = Folder::open(since, &folder.keys)?;
             if Manifest::open(&earlier)?.cluster != manifest.cluster {
@@ -351,7 +355,13 @@ impl BucketCopy {
     }
 
     /// Copies the bucket. `manifest` then lists the files that were written, also if a read has failed.
-    async fn run(self, client: &Client, manifest: &mut Manifest, tally: &BulkTally, place: &AtomicU64) -> Result<(), Failure> {
+    async fn run(
+        self,
+        client: &Client,
+        manifest: &mut Manifest,
+        tally: &BulkTally,
+        place: &AtomicU64,
+    ) -> Result<(), Failure> {
         let (name, begins, retry_for) = (self.name.clone(), self.place, self.retry_for);
         let mut changed = None;
         let bucket = match manifest.part(&name) {
@@ -377,7 +387,7 @@ impl BucketCopy {
         let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
         let (seed, earlier) = (manifest.seed, self.earlier.clone());
         let (sender, pages) = mpsc::channel(PAGES);
-let before = manifest.clone();
+        let before = manifest.clone();
         // Compress and write in another thread, so that the reads do not wait.
         let writing = spawn_blocking(move || self.write(before, pages));
         // The feed names a key once. So the read must see what a majority has.
@@ -410,7 +420,8 @@ let before = manifest.clone();
         // Wait for the writing thread even if reading failed, because the caller may then delete the
         // files that this thread is writing.
         let (read, written) = (reading.await, writing.await);
-*manifest = written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
+        *manifest =
+            written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
         if read
             .as_ref()
             .is_err_and(|failure| failure.code == ErrorCode::InvalidArgument)
@@ -418,7 +429,7 @@ let before = manifest.clone();
             // A bucket that was created again refuses the cursor.
             still_exists(client, &settings).await?;
         }
-read
+        read
     }
 
     fn write(
@@ -481,7 +492,11 @@ fn report(
             began.elapsed().as_secs_f64()
         )];
         lines.extend(sum.lines());
-let identity = if manifest.recipients.is_empty() { "" } else { " --identity FILE" };
+        let identity = if manifest.recipients.is_empty() {
+            ""
+        } else {
+            " --identity FILE"
+        };
         lines.push(format!(
             "`{} backup verify {target}{identity}` reads it all",
             program()
@@ -534,8 +549,13 @@ fn show(folder: &Folder, out: &mut Out) -> Result<(), Failure> {
             manifest.cluster,
             since.unwrap_or_default()
         )];
-lines.extend(manifest.recipients.iter().map(|key| format!("encrypted to {key}")));
-let columns = [
+        lines.extend(
+            manifest
+                .recipients
+                .iter()
+                .map(|key| format!("encrypted to {key}")),
+        );
+        let columns = [
             Left("BUCKET"),
             Left("MODE"),
             Right("KEYS"),

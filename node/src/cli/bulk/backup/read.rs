@@ -14,7 +14,11 @@ use std::{
 
 use bytes::Bytes;
 use flate2::bufread::{GzDecoder, MultiGzDecoder};
-use quorate_wire::{ErrorCode, Name, frame::VALUE_BYTES_MAX, name::{KEY_BYTES_MAX, SORT_BYTES_MAX}};
+use quorate_wire::{
+    ErrorCode, Name,
+    frame::VALUE_BYTES_MAX,
+    name::{KEY_BYTES_MAX, SORT_BYTES_MAX},
+};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -121,7 +125,11 @@ pub(super) struct BackupDamage {
 impl BackupChain {
     /// Opens the backups that `manifest` builds on, if any. Each is one of `bases`, which the user has named,
     /// or else is beside its successor.
-    pub(super) fn below(folder: &Folder, manifest: &Manifest, bases: &[PathBuf]) -> Result<Option<Self>, Failure> {
+    pub(super) fn below(
+        folder: &Folder,
+        manifest: &Manifest,
+        bases: &[PathBuf],
+    ) -> Result<Option<Self>, Failure> {
         let mut named = HashMap::new();
         for base in bases {
             let base = Folder::open(base, &folder.keys)?;
@@ -131,15 +139,22 @@ impl BackupChain {
         let mut seen = BTreeSet::from([manifest.id.clone()]);
         let mut layers: Vec<(Folder, Manifest)> = Vec::new();
         loop {
-            let (folder, manifest) = layers.last().map_or((folder, manifest), |last| (&last.0, &last.1));
+            let (folder, manifest) = layers
+                .last()
+                .map_or((folder, manifest), |last| (&last.0, &last.1));
             let Some(since) = &manifest.since else {
                 return Ok((!layers.is_empty()).then_some(Self { layers }));
             };
             if !seen.insert(since.id.clone()) {
-                let message = format!("the backup in {} is damaged: it builds on itself", folder.name());
+                let message = format!(
+                    "the backup in {} is damaged: it builds on itself",
+                    folder.name()
+                );
                 return Err(Failure::new(ErrorCode::Internal, message));
             }
-            let earlier = named.remove(&since.id).map_or_else(|| since.open(folder), Ok)?;
+            let earlier = named
+                .remove(&since.id)
+                .map_or_else(|| since.open(folder), Ok)?;
             layers.push(earlier);
         }
     }
@@ -158,7 +173,8 @@ impl BackupChain {
             let files = manifest.part(bucket).map_or(&[][..], |part| &part.files);
             let blocks = files
                 .iter()
-                .filter_map(move |pair| index_file(folder, pair)).flat_map(blocks);
+                .filter_map(move |pair| index_file(folder, pair))
+                .flat_map(blocks);
             let keys = blocks.flat_map(|(_, keys)| keys);
             keys.map(move |(key, known)| (manifest.place(bucket, key), known))
         });
@@ -245,12 +261,17 @@ fn has_hash(bytes: &[u8], hash: &str) -> bool {
 fn record_file(folder: &Folder, pair: &FilePair) -> Result<Bytes, Failure> {
     // One byte more shows that a file has grown.
     let bytes_max = pair.bytes.min(RECORD_FILE_BYTES_MAX) + 1;
-    Ok(folder.read(&pair.records_file(), bytes_max)?.unwrap_or_default().into())
+    Ok(folder
+        .read(&pair.records_file(), bytes_max)?
+        .unwrap_or_default()
+        .into())
 }
 
 /// Returns a compressed index file, if its hash is right.
 fn index_file(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
-    let bytes = folder.read(&pair.keys_file(), INDEX_FILE_BYTES_MAX).ok()??;
+    let bytes = folder
+        .read(&pair.keys_file(), INDEX_FILE_BYTES_MAX)
+        .ok()??;
     has_hash(&bytes, &pair.keys_blake3).then(|| bytes.into())
 }
 
@@ -272,7 +293,10 @@ fn blocks(index: Bytes) -> impl Iterator<Item = IndexedBlock> {
     lines(MultiGzDecoder::new(Cursor::new(index)), BLOCK_BYTES_MAX).map_while(|line| {
         let block: IndexBlock = serde_json::from_slice(&line).ok()?;
         let keys = block.keys.into_iter().map(|known| {
-            let key = record::name([known.key, known.key_base64], [known.sort, known.sort_base64]);
+            let key = record::name(
+                [known.key, known.key_base64],
+                [known.sort, known.sort_base64],
+            );
             let KeySummaryLine { hash, outline, .. } = known;
             Some((key.ok().filter(fits)?, KeySummary { hash, outline }))
         });
@@ -290,18 +314,28 @@ fn read<'a>(
     let data = record_file(folder, pair).unwrap_or_default();
     let is_whole = has_hash(&data, &pair.blake3);
     if !is_whole {
-        damage.borrow_mut().files.push(folder.at(&pair.records_file()));
+        damage
+            .borrow_mut()
+            .files
+            .push(folder.at(&pair.records_file()));
     }
     match intact_index(folder, pair) {
-        Some(index) if !is_whole => return Box::new(blocks(index).flat_map(move |block| salvage(&data, block))),
+        Some(index) if !is_whole => {
+            return Box::new(blocks(index).flat_map(move |block| salvage(&data, block)));
+        }
         Some(_) => {}
         None => damage.borrow_mut().files.push(folder.at(&pair.keys_file())),
     }
     // Each record counts as lost until it has been read.
     damage.borrow_mut().unnamed += pair.records;
-    let lines = lines(MultiGzDecoder::new(Cursor::new(data)), RECORD_LINE_BYTES_MAX);
+    let lines = lines(
+        MultiGzDecoder::new(Cursor::new(data)),
+        RECORD_LINE_BYTES_MAX,
+    );
     Box::new((0..pair.records).zip(lines).filter_map(move |(_, line)| {
-        let record = BulkRecord::parse(&line).ok().filter(|record| fits(&record.key))?;
+        let record = BulkRecord::parse(&line)
+            .ok()
+            .filter(|record| fits(&record.key))?;
         damage.borrow_mut().unnamed -= 1;
         Some((record.key.clone(), StoredRecord::Intact(record)))
     }))
@@ -310,7 +344,10 @@ fn read<'a>(
 /// Reads one block of a damaged file.
 fn salvage(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
     let (mut block, mut bytes) = (HashMap::new(), 0);
-    for line in lines(GzDecoder::new(data.get(at..).unwrap_or_default()), RECORD_LINE_BYTES_MAX) {
+    for line in lines(
+        GzDecoder::new(data.get(at..).unwrap_or_default()),
+        RECORD_LINE_BYTES_MAX,
+    ) {
         if let Ok(record) = BulkRecord::parse(&line) {
             block.insert(record.key.clone(), record);
         }
@@ -325,7 +362,10 @@ fn salvage(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
             DELETED => record.siblings.is_empty(),
             hash => xxh3_64(&record.to_line()) == hash,
         });
-        (key, record.map_or(StoredRecord::Damaged, StoredRecord::Intact))
+        (
+            key,
+            record.map_or(StoredRecord::Damaged, StoredRecord::Intact),
+        )
     });
     found.collect()
 }
@@ -342,7 +382,10 @@ fn lines(text: impl Read, bytes_max: usize) -> impl Iterator<Item = Vec<u8>> {
         let mut line = Vec::new();
         loop {
             let start = line.len();
-            text.by_ref().take(step as u64).read_until(b'\n', &mut line).ok()?;
+            text.by_ref()
+                .take(step as u64)
+                .read_until(b'\n', &mut line)
+                .ok()?;
             if line.ends_with(b"\n") {
                 return Some(line);
             }

@@ -55,9 +55,9 @@ impl BackupTotals {
 
     /// Adds the keys that could not be read when the backup was made.
     pub(super) fn unreadable(&mut self, part: &BucketBackup) {
-for key in &part.unreadable {
-self.count_damaged(&part.settings.name, decode_name(key));
-}
+        for key in &part.unreadable {
+            self.count_damaged(&part.settings.name, decode_name(key));
+        }
     }
 
     /// Returns the exit code: 1 if anything is missing or damaged.
@@ -93,7 +93,10 @@ self.count_damaged(&part.settings.name, decode_name(key));
             ));
         }
         if self.unlisted != 0 {
-            lines.push(format!("{} further keys are damaged, too many to name", self.unlisted));
+            lines.push(format!(
+                "{} further keys are damaged, too many to name",
+                self.unlisted
+            ));
         }
         if self.unnamed != 0 {
             lines.push(format!(

@@ -233,7 +233,7 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
             folder.write(&pair.keys_file(), &keys)?;
             part.files.push(pair);
         }
-Ok(())
+        Ok(())
     }
 }
 

@@ -62,11 +62,11 @@ impl Objects {
             let found = self.store.get(&path).await?;
             let (e_tag, version) = (found.meta.e_tag.clone(), found.meta.version.clone());
             let bytes = if found.meta.size > bytes_max {
-self.store.get_range(&path, 0..bytes_max).await?
-} else {
-found.bytes().await?
-};
-Ok((UpdateVersion { e_tag, version }, bytes))
+                self.store.get_range(&path, 0..bytes_max).await?
+            } else {
+                found.bytes().await?
+            };
+            Ok((UpdateVersion { e_tag, version }, bytes))
         });
         match read {
             Ok((version, bytes)) => {
@@ -91,9 +91,9 @@ Ok((UpdateVersion { e_tag, version }, bytes))
         match self.wait(async { self.store.head(&path).await }) {
             Ok(about) => Ok(Some(about.size)),
             Err(Error::NotFound { .. }) => {
-self.see(file, PutMode::Create);
-Ok(None)
-}
+                self.see(file, PutMode::Create);
+                Ok(None)
+            }
             Err(error) => Err(error.into()),
         }
     }

@@ -1,0 +1,201 @@
+//! Backups that somebody has tampered with, and encrypted ones.
+
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use quorate_harness::{Dev, wait_until, words};
+use serde_json::{Value, json};
+
+/// Key pairs from `age-keygen`, which protect nothing.
+const ANNA: &str = "age1r08naf55tf3xa7lzln2q59hd6w9cytmaxd3aa8m4qa7g5eyh6ewsn94smv";
+const ANNA_KEY: &str = "AGE-SECRET-KEY-1E5MZADYZDFRK4WF7QDT7DAEM4VZ6TUXNNQYK63G82RXYJSTG8LPS05ZS28";
+const BO: &str = "age1wl4c98eneedpa7wdllxfuazqlg07p9yxa8j54pt5482xw4f305eqrs7zmc";
+const BO_KEY: &str = "AGE-SECRET-KEY-1PSQW4AQF68VR5YFAX0Q44SNTZW4KZMDUJ0JQC8TPZML7LRFXGN6S2HW6ZH";
+
+/// Runs a command that must fail, say `why`, and print no escape character.
+#[track_caller]
+fn refused(dev: &Dev, line: &str, why: &str) {
+    let output = dev.plain(&words(line)).output().unwrap();
+    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(
+        matches!(output.status.code(), Some(1 | 2)),
+        "{line}: {said}"
+    );
+    assert!(
+        said.contains(why) && !said.contains('\x1b'),
+        "{line}: {said}"
+    );
+}
+
+fn files(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(dir).unwrap().map(|file| file.unwrap().path())
+}
+
+/// Makes `forged` a copy of the backup `good`, with a changed manifest.
+fn forge(dev: &Dev, change: impl FnOnce(&mut Value)) -> PathBuf {
+    let forged = dev.dir.path().join("forged");
+    let _ = fs::remove_dir_all(&forged);
+    fs::create_dir(&forged).unwrap();
+    for file in files(&dev.dir.path().join("good")) {
+        fs::copy(&file, forged.join(file.file_name().unwrap())).unwrap();
+    }
+    let mut manifest = dev.ok(&words("backup show good")).json;
+    manifest["id"] = json!("forged");
+    change(&mut manifest);
+    fs::write(forged.join("backup.json"), manifest.to_string()).unwrap();
+    forged
+}
+
+#[test]
+fn a_forged_backup_reaches_nothing_outside_its_directory() {
+    let dev = Dev::of(1);
+    dev.ok(&words("put default k v"));
+    dev.ok(&words("backup good"));
+    let good = dev.dir.path().join("good");
+    for private in [&good, &dev.path("node1/data")] {
+        assert_eq!(
+            fs::metadata(private).unwrap().permissions().mode() & 0o777,
+            0o700
+        );
+    }
+
+    for (field, value) in [
+        ("/buckets/0/files/0/name", json!("../good/default.1")),
+        ("/buckets/0/files/0/name", json!(good.join("default.1"))),
+        ("/buckets/0/files/0/records", json!(u64::MAX)),
+        ("/buckets/0/settings/name", json!("../good/default")),
+        ("/buckets/0/settings/mode", json!("\x1b[2J")),
+        ("/chosen/0", json!("\x1b[2J")),
+        ("/began", json!("\x1b[2J")),
+    ] {
+        let forged = forge(&dev, |manifest| {
+            *manifest.pointer_mut(field).unwrap() = value
+        });
+        refused(&dev, "backup show forged", "backup.json is damaged");
+        fs::rename(forged.join("backup.json"), forged.join("unfinished.json")).unwrap();
+        refused(&dev, "backup forged", "unfinished.json is damaged");
+    }
+
+    let since = |target: &str, id: &Value| {
+        forge(&dev, |manifest| {
+            manifest["since"] = json!({ "target": target, "id": id })
+        })
+    };
+    since("forged", &json!("forged"));
+    refused(&dev, "backup verify forged", "builds on itself");
+    let id = &dev.ok(&words("backup show good")).json["id"];
+    symlink("good", dev.dir.path().join("link")).unwrap();
+    for target in [
+        good.to_str().unwrap(),
+        "./good",
+        "link",
+        "s3://good",
+        "\x1b[2J",
+    ] {
+        since(target, id);
+        refused(&dev, "backup verify forged", "--base");
+        dev.ok(&words("backup verify forged --base good"));
+    }
+
+    for (name, line) in [
+        ("backup.json", "backup show forged"),
+        ("default.1.jsonl.gz", "restore forged --merge"),
+        ("default.1.keys.gz", "backup verify forged"),
+        ("lock", "backup forged"),
+    ] {
+        let file = forge(&dev, |_| {}).join(name);
+        fs::remove_file(&file).unwrap();
+        symlink(good.join(name), &file).unwrap();
+        refused(&dev, line, name);
+        fs::remove_file(&file).unwrap();
+        assert!(
+            Command::new("mkfifo")
+                .arg(&file)
+                .status()
+                .unwrap()
+                .success()
+        );
+        refused(&dev, line, name);
+    }
+    let hard = dev.dir.path().join("hard");
+    fs::create_dir(&hard).unwrap();
+    fs::hard_link(good.join("backup.json"), hard.join("lock")).unwrap();
+    dev.ok(&words("backup hard"));
+    dev.ok(&words("backup verify good"));
+}
+
+#[test]
+fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key() {
+    let dev = Dev::start();
+    let path = |name: &str| dev.dir.path().join(name);
+    fs::write(path("anna"), format!("# a comment\n{ANNA_KEY}\n")).unwrap();
+    fs::write(path("bo"), BO_KEY).unwrap();
+    fs::write(path("both"), format!("# a comment\n{ANNA}\n\n{BO}\n")).unwrap();
+    fs::write(path("nobody"), "# a comment\n").unwrap();
+    dev.ok(&words("bucket create slow --r 3"));
+    dev.ok(&words("put slow k v --w 3"));
+    dev.ok(&words("put default old first --w 3"));
+    refused(&dev, "backup monday -R nobody", "no public key");
+    refused(&dev, "backup monday -R anna", "expected a public key");
+
+    // The backup waits for the stopped node when it comes to the second bucket.
+    dev.node("stop", 3);
+    let mut backup = dev
+        .command(&words("backup monday -R both"))
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    wait_until("the backup has begun", || {
+        path("monday/default.1.keys.gz.age").exists()
+    });
+    backup.kill().unwrap();
+    backup.wait().unwrap();
+    dev.node("start", 3);
+    refused(&dev, "backup monday", "is encrypted");
+    refused(&dev, "backup monday -R both", "--identity");
+    refused(
+        &dev,
+        &format!("backup monday -r {BO} -i bo"),
+        "other recipients",
+    );
+    dev.ok(&words("backup monday -R both -i bo"));
+
+    dev.ok(&words("put default new second"));
+    refused(&dev, "backup tuesday --since monday -i bo", "--recipient");
+    dev.ok(&words(&format!(
+        "backup tuesday --since monday -i bo -r {ANNA}"
+    )));
+    for file in files(&path("monday")).chain(files(&path("tuesday"))) {
+        let bytes = fs::read(&file).unwrap();
+        assert!(
+            bytes.is_empty() || bytes.starts_with(b"age-encryption"),
+            "{file:?}"
+        );
+    }
+    refused(&dev, "backup show tuesday", "--identity");
+    refused(&dev, "restore tuesday -i bo", "other keys");
+    let shown = dev.ok(&words("backup show tuesday -i anna")).json;
+    assert_eq!(shown["buckets"][0]["files"][0]["records"], 1);
+    dev.ok(&words("restore tuesday -i anna --bucket default --as copy"));
+    assert_eq!(dev.ok(&words("get copy old")).values(), ["first"]);
+    assert_eq!(dev.ok(&words("get copy new")).values(), ["second"]);
+
+    let file = path("monday/default.1.jsonl.gz.age");
+    let mut bytes = fs::read(&file).unwrap();
+    bytes.pop();
+    fs::write(file, bytes).unwrap();
+    refused(
+        &dev,
+        "backup verify tuesday -i anna",
+        "damaged: default old",
+    );
+
+    // A planted manifest does not switch the encryption off.
+    dev.ok(&words("backup plain"));
+    fs::rename(path("plain/backup.json"), path("plain/unfinished.json")).unwrap();
+    refused(&dev, "backup plain -R both", "is not encrypted");
+}
