@@ -18,7 +18,7 @@ use crate::{
 };
 
 const MAGIC: &[u8; 4] = b"QDCR";
-const FORMAT: u16 = 2;
+const FORMAT: u16 = 3;
 /// Maximum length of a configuration's `note` in bytes.
 pub const NOTE_BYTES_MAX: usize = 1_000;
 /// Maximum length of a configuration's encoded bucket catalogue in bytes.
@@ -111,6 +111,9 @@ pub struct ClusterConfig {
     pub joining_or_leaving: Vec<Voter>,
     /// Members that the operator has declared permanently dead. A ring change does not wait for them.
     pub dead: Vec<NodeId>,
+    /// The nodes that were ever declared dead and have not entered the ring again, oldest first. Members
+    /// shut them out. Only the last [`MEMBERS_MAX`] are kept.
+    pub removed: Vec<NodeId>,
     /// What each site has lost so far. The consumers of feeds need that, because it may happen while they
     /// are away.
     pub history: BTreeMap<String, SiteHistory>,
@@ -134,6 +137,7 @@ impl ClusterConfig {
             ring,
             old: None,
             dead: Vec::new(),
+            removed: Vec::new(),
             history: BTreeMap::new(),
             note: "founded".to_owned(),
             buckets: Vec::new(),
@@ -272,8 +276,14 @@ impl ClusterConfig {
     }
 
     /// Returns `next`, with the directories counted as retired that vote now and not there, and with
-    /// the sites noted that a placement leaves.
+    /// the removed nodes and the sites that a placement leaves noted.
     fn succeeded_by(&self, mut next: Self) -> Self {
+        let newly_dead = next.dead.iter().filter(|node| !self.removed.contains(node));
+        next.removed.extend(newly_dead);
+        next.removed
+            .retain(|node| next.ring.member(*node).is_none());
+        let excess = next.removed.len().saturating_sub(MEMBERS_MAX);
+        next.removed.drain(..excess);
         let is_retired = |voter: &&Voter| match (voter.uuid, next.directory(voter.node)) {
             (NodeUuid::NONE, _) => false,
             (_, None | Some(NodeUuid::NONE)) => true,
@@ -438,10 +448,8 @@ impl ClusterConfig {
             out.extend(bytes);
         }
         put_voters(&mut out, &self.voters);
-        out.extend(count(self.dead.len()).to_le_bytes());
-        for node in &self.dead {
-            out.extend(node.get().to_le_bytes());
-        }
+        put_nodes(&mut out, &self.dead);
+        put_nodes(&mut out, &self.removed);
         put_voters(&mut out, &self.joining_or_leaving);
         out.extend(count(self.history.len()).to_le_bytes());
         for (site, history) in &self.history {
@@ -482,10 +490,8 @@ impl ClusterConfig {
         let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| BadRing::Damaged)?;
         let buckets = take_block(&mut rest)?;
         let voters = take_voters(&mut rest, MEMBERS_MAX)?;
-        let mut dead = Vec::new();
-        for _ in 0..take_count(&mut rest, MEMBERS_MAX)? {
-            dead.push(NodeId::new(u64::from_le_bytes(take(&mut rest)?)));
-        }
+        let dead = take_nodes(&mut rest)?;
+        let removed = take_nodes(&mut rest)?;
         let joining_or_leaving = take_voters(&mut rest, 2 * MEMBERS_MAX)?;
         let mut history = BTreeMap::new();
         for _ in 0..take_count(&mut rest, usize::MAX)? {
@@ -509,6 +515,7 @@ impl ClusterConfig {
             voters,
             joining_or_leaving,
             dead,
+            removed,
             history,
             note: text.to_owned(),
             buckets: buckets.to_vec(),
@@ -529,6 +536,21 @@ fn voters(ring: &Ring, dead: &[NodeId], uuid: impl Fn(NodeId) -> NodeUuid) -> Ve
 
 fn count(length: usize) -> u32 {
     u32::try_from(length).expect("rings and lists are bounded")
+}
+
+fn put_nodes(out: &mut Vec<u8>, nodes: &[NodeId]) {
+    out.extend(count(nodes.len()).to_le_bytes());
+    for node in nodes {
+        out.extend(node.get().to_le_bytes());
+    }
+}
+
+fn take_nodes(rest: &mut &[u8]) -> Result<Vec<NodeId>, BadRing> {
+    let mut nodes = Vec::new();
+    for _ in 0..take_count(rest, MEMBERS_MAX)? {
+        nodes.push(NodeId::new(u64::from_le_bytes(take(rest)?)));
+    }
+    Ok(nodes)
 }
 
 fn put_voters(out: &mut Vec<u8>, voters: &[Voter]) {

@@ -138,6 +138,16 @@ impl Staged {
         self.entries.values().filter_map(|e| e.change.as_ref())
     }
 
+    /// The nodes that are to enter the ring.
+    pub fn joining(&self) -> impl Iterator<Item = NodeId> {
+        self.changes().filter_map(|change| {
+            let (Change::Join(member) | Change::Replace(_, member)) = change else {
+                return None;
+            };
+            Some(member.id)
+        })
+    }
+
     /// Stages a change, replacing an earlier change of the same node. Returns false if too many
     /// changes are staged.
     pub fn stage(&mut self, by: NodeId, change: Change) -> bool {

@@ -110,6 +110,13 @@ impl Identity {
         Ok(u64::try_from(seconds).unwrap_or(0))
     }
 
+    /// The name of the CA that has signed the certificate.
+    pub(super) fn issuer(certificate: &CertificateDer<'_>) -> Result<String, IdentityError> {
+        let (_, parsed) =
+            X509Certificate::from_der(certificate).map_err(|_| IdentityError::Unreadable)?;
+        Ok(parsed.issuer().to_string())
+    }
+
     /// Parses a URI of the form `quorate://<cluster id>/<role>/<name>`.
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed(uri.chars().take(120).collect());

@@ -149,6 +149,7 @@ pub struct Credentials {
     key: PrivateKeyDer<'static>,
     identity: Identity,
     expiry: Expiry,
+    trusted_issuers: Vec<String>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -179,16 +180,21 @@ impl Credentials {
             own: Identity::expiry(own)?,
             authority: 0,
         };
+        let mut trusted_issuers = Vec::new();
         for authority in authorities {
+            // A CA signs its own certificate.
+            trusted_issuers.push(Identity::issuer(&authority)?);
             expiry.authority = expiry.authority.max(Identity::expiry(&authority)?);
             roots.add(authority)?;
         }
+        trusted_issuers.sort_unstable();
         Ok(Self {
             roots: Arc::new(roots),
             chain,
             key,
             identity,
             expiry,
+            trusted_issuers,
             provider: Arc::new(ring::default_provider()),
         })
     }
@@ -203,6 +209,18 @@ impl Credentials {
     #[must_use]
     pub const fn expiry(&self) -> Expiry {
         self.expiry
+    }
+
+    /// The name of the CA at the end of this process's chain of certificates.
+    #[must_use]
+    pub fn issuer(&self) -> Option<String> {
+        Identity::issuer(self.chain.last()?).ok()
+    }
+
+    /// The names of the CAs that this process trusts, sorted.
+    #[must_use]
+    pub fn trusted_issuers(&self) -> &[String] {
+        &self.trusted_issuers
     }
 
     /// The configuration for dialling nodes. With `expected_name`, only that node is accepted.

@@ -350,6 +350,15 @@ pub struct NodeStatus {
     /// The earliest expiry among the node's certificates, in Unix seconds; zero if unknown.
     #[serde(skip_serializing_if = "is_no_count")]
     pub certificate_expires: u64,
+    /// The name of the CA that has signed the certificate which the node has loaded; empty if unknown.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub issuer: String,
+    /// The names of the CAs that the node trusts, sorted. There are two during a rotation.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub trusted_issuers: Vec<String>,
+    /// True if the node has asked to join, and no admin has staged it. Such a node reports nothing.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub applicant: bool,
     /// The indexes that the node has not built yet.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub building: Vec<IndexBuild>,

@@ -75,7 +75,7 @@ enum AcceptError {
     Connection(#[from] quinn::ConnectionError),
     #[error(transparent)]
     Tls(#[from] TlsError),
-    #[error("node {0:?} has not joined this cluster")]
+    #[error("node {0:?} is no member, and no admin has staged its join")]
     NotAMember(String),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
@@ -213,10 +213,15 @@ impl QuicAcceptor {
         let peers = self.host.connections.members();
         set_window(connection, self.host.buffers.budget.peer_window(peers));
         self.spawn_peer_lane(connection, id, control);
+        let mut parted = std::pin::pin!(self.host.parted(id));
         loop {
             // All three branches are cancel-safe.
             tokio::select! {
                 biased;
+                () = &mut parted => {
+                    connection.close(code(close::ROLE), b"not a member of the cluster");
+                    break;
+                }
                 datagram = connection.read_datagram() => match datagram {
                     Ok(datagram) => self.datagram(id, datagram),
                     Err(_) => break,

@@ -9,6 +9,7 @@
 
 mod gauges;
 mod load;
+mod membership;
 mod op_ids;
 mod relay;
 pub(crate) mod service;
@@ -28,7 +29,6 @@ use std::{
 
 use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
-    cluster::pending::Welcome,
     message::{Class, Message, Principal},
     node::Node,
     runtime::{
@@ -39,7 +39,7 @@ use quorate_core::{
 };
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
-use quorate_wire::{ErrorBody, Frame, Hello, Request, Response};
+use quorate_wire::{Frame, Hello, Request, Response};
 use rustc_hash::FxHashMap;
 use tokio::{
     sync::{Notify, mpsc, oneshot},
@@ -594,43 +594,6 @@ impl Host {
         self.dialler.credentials().expiry()
     }
 
-    /// Returns the outgoing connection to a peer.
-    pub(super) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
-        self.inner().links.get(&node).cloned()
-    }
-
-    /// Handles the request of a node that wants to join.
-    pub(super) fn welcome(&self, member: &Member) -> Result<Welcome, ErrorBody> {
-        self.input(|inner, now| inner.node.welcome(now, member))
-    }
-
-    /// Passes the node a list of members and their addresses, received from another member.
-    pub(super) fn receive_members(&self, members: &[u8]) {
-        self.input(|inner, now| inner.node.handle_members(now, members));
-    }
-
-    /// Whether this node has a connection to any other node.
-    pub(super) fn reaches_anybody(&self) -> bool {
-        let inner = self.inner();
-        inner.links.values().any(|link| link.round_trip().is_some())
-    }
-
-    /// Whether any other node has a connection to this one.
-    pub(super) fn is_reached(&self) -> bool {
-        self.connections.members() != 0
-    }
-
-    /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
-    pub(super) fn waits_for_place(&self) -> bool {
-        let inner = self.inner();
-        let member = inner
-            .node
-            .view()
-            .config()
-            .member(NodeId::of_name(&self.name));
-        member.is_none() && !inner.node.view().has_left()
-    }
-
     /// Runs the timer task: wakes the node's state machine whenever its next timeout is due.
     pub(super) async fn run_timer(&self, stop: CancellationToken) {
         let sleep = sleep_until(tokio::time::Instant::now());
@@ -729,7 +692,8 @@ impl Host {
                 tracing::info!(free_mib, "the disk has space again");
             }
         }
-        let expiry = self.expiry();
+        let credentials = self.credentials();
+        let expiry = credentials.expiry();
         self.input(|inner, _| {
             let failures = inner.links.values().filter_map(|link| link.failure());
             inner.node.handle_gaps(inner.store.reader().gaps());
@@ -740,6 +704,8 @@ impl Host {
                 disk_low: low,
                 unreachable: failures.collect(),
                 certificate_expires: expiry.own.min(expiry.authority),
+                issuer: credentials.issuer().unwrap_or_default(),
+                trusted_issuers: credentials.trusted_issuers().to_vec(),
             });
             inner.disk = disk;
         });

@@ -8,14 +8,14 @@ use std::{sync::Arc, time::Duration};
 use bytes::BytesMut;
 use quinn::SendStream;
 use quorate_client::{
-    tls::{Alpn, Credentials},
+    tls::{Alpn, Credentials, peer_identity},
     transport::{ConnectFailure, close, connect, dialler},
 };
 use quorate_core::{
     cluster::pending::{MemberRecord, Welcome},
     message::wire::kind,
 };
-use quorate_ring::Member;
+use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
 use tokio::{
     runtime::Builder,
@@ -122,7 +122,7 @@ impl Joiner {
                 let mut problems = Vec::new();
                 for address in &self.through {
                     match self.ask(address).await {
-                        Ok(welcome) => return Ok(welcome),
+                        Ok((_, welcome)) => return Ok(welcome),
                         Err(error) => {
                             // Log failures only in the first pass over the members. The returned error
                             // contains the last answers.
@@ -146,14 +146,15 @@ impl Joiner {
         })
     }
 
-    async fn ask(&self, address: &str) -> Result<Welcome, AskError> {
+    /// Returns who has answered at `address`, and its answer.
+    async fn ask(&self, address: &str) -> Result<(NodeId, Welcome), AskError> {
         let asked = Box::pin(self.converse(address));
         timeout(HANDSHAKE_TIMEOUT, asked)
             .await
             .unwrap_or(Err(AskError::Silent))
     }
 
-    async fn converse(&self, address: &str) -> Result<Welcome, AskError> {
+    async fn converse(&self, address: &str) -> Result<(NodeId, Welcome), AskError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
             && cut.separates(address)
@@ -163,6 +164,7 @@ impl Joiner {
         let endpoint = dialler()?;
         let dial = self.credentials.client_config(Alpn::Peer, None)?;
         let connection = connect(&endpoint, &dial, address).await?;
+        let (identity, _) = peer_identity(&connection)?;
         let (mut send, recv) = connection.open_bi().await?;
         let mut frames = Frames::new(recv);
         let cluster = self.credentials.identity().cluster;
@@ -174,7 +176,7 @@ impl Joiner {
         connection.close(code(close::SHUTDOWN), b"answered");
         endpoint.wait_idle().await;
         match answer.kind {
-            kind::WELCOME => Ok(decode_body(&answer.body)?),
+            kind::WELCOME => Ok((NodeId::of_name(&identity.name), decode_body(&answer.body)?)),
             frame::kind::ERROR => Err(AskError::Refused(decode_body(&answer.body)?)),
             _ => Err(AskError::Handshake(HandshakeError::NoHello)),
         }
@@ -200,7 +202,7 @@ impl Joiner {
             // The certificates may have been reloaded since the start.
             self.credentials = host.credentials();
             match self.ask(address).await {
-                Ok(welcome) => host.receive_members(&welcome.members),
+                Ok((from, welcome)) => host.receive_welcome(from, &welcome),
                 Err(error) => {
                     tracing::info!(%address, %error, "this node cannot be announced to the member");
                 }

@@ -3,7 +3,7 @@
 //!
 //! A *pending member* has joined the cluster and is not in the ring. The member that admits a node
 //! announces it to all others. If a message is lost, a later progress report repeats it. A pending
-//! member also asks again to join until it has a place in the ring.
+//! member also asks again to join until it has a place in the ring. `admission` decides what it may do.
 //!
 //! A node that starts at another address announces it to each peer until that peer has reached it.
 //! A node outside the ring is forgotten when no node has heard from it for long, or when it is down
@@ -73,6 +73,7 @@ impl Cluster {
                 version: 0,
                 heard,
                 left: false,
+                applicant: false,
             },
         );
     }
@@ -87,7 +88,7 @@ impl Cluster {
         }
     }
 
-    /// Admits a node of this cluster, and returns what it needs to start.
+    /// Notes a node's request to join, and returns what it needs to start. That gives it no rights.
     pub(crate) fn welcome(
         &mut self,
         out: &mut Outbox,
@@ -106,10 +107,16 @@ impl Cluster {
     }
 
     fn admit_pending(&mut self, out: &mut Outbox, member: &Member) -> Result<(), ErrorBody> {
-        let known = self.pending_members.get(&member.id);
-        if known.is_some_and(|known| known.member == *member && !known.left) {
+        if let Some(known) = self.pending_members.get_mut(&member.id)
+            && known.member == *member
+            && !known.left
+        {
+            known.heard = LastHeard::now(self.now.mono);
             return Ok(());
         }
+        let known = self.pending_members.get(&member.id);
+        let applicant =
+            known.is_none_or(|known| known.applicant) || self.config.removed.contains(&member.id);
         if known.is_none() && self.pending_members.len() >= MEMBERS_MAX {
             let message = format!("{MEMBERS_MAX} nodes wait for a place in the ring already");
             return Err(ErrorBody::overloaded(Limit::Members, message));
@@ -121,6 +128,7 @@ impl Cluster {
             version: version.saturating_add(1),
             heard: LastHeard::now(self.now.mono),
             left: false,
+            applicant,
         };
         if self.meet(out, pending) {
             self.spread_members(out);
@@ -184,6 +192,7 @@ impl Cluster {
                 version: known.version.max(version).saturating_add(1),
                 heard: LastHeard::now(self.now.mono),
                 left: known.left,
+                applicant: known.applicant,
                 member: own,
             };
             self.pending_members.insert(pending.member.id, pending);
@@ -271,6 +280,7 @@ impl Cluster {
         if let Some(pending) = self.pending_members.remove(&node) {
             let name = pending.member.name;
             out.event(Event::MemberForgotten { name });
+            self.update_barred(out);
         }
     }
 
@@ -356,6 +366,7 @@ impl Cluster {
                 version,
                 heard,
                 left: record.left,
+                applicant: record.applicant,
             },
         )
     }
@@ -382,6 +393,7 @@ impl Cluster {
             out.push(meet);
         }
         self.pending_members.insert(id, pending);
+        self.update_barred(out);
         true
     }
 
@@ -401,6 +413,7 @@ impl Cluster {
                         version,
                         heard,
                         left: true,
+                        applicant: false,
                     },
                 );
             }
@@ -513,6 +526,7 @@ impl Cluster {
                 version: pending.version,
                 away_s: pending.heard.away(now).as_secs(),
                 left: pending.left,
+                applicant: pending.applicant,
                 ..MemberRecord::from(&pending.member)
             };
             all.insert(*id, record);

@@ -35,6 +35,7 @@ use crate::{
 };
 
 pub(crate) mod addresses;
+mod admission;
 pub mod buckets;
 mod floors;
 pub(crate) mod heartbeats;
@@ -47,6 +48,8 @@ pub mod pending;
 
 /// A smaller site does not vouch for its own processes and clocks: one node would outvote no other.
 const SITE_MEMBERS_MIN: usize = 3;
+/// The address that clients get for a removed member while its data still moves. Nobody can dial it.
+const NO_ADDRESS: &str = "0.0.0.0:0";
 
 /// The facts that all parts of a node read. Only `node.rs` changes them.
 #[derive(Debug)]
@@ -71,6 +74,10 @@ pub(crate) struct Cluster {
     pub(crate) catalogue: Catalogue,
     /// Nodes that have joined the cluster and are not in the ring.
     pub(crate) pending_members: BTreeMap<NodeId, PendingMember>,
+    /// The nodes whose join an admin has staged.
+    staged_joins: BTreeSet<NodeId>,
+    /// The nodes that may only ask to join; see `admission`.
+    barred: BTreeSet<NodeId>,
     /// Addresses of members that have moved, and nodes that were forgotten.
     pub(crate) addresses: AddressBook,
     pub(crate) gossip: Gossip,
@@ -119,6 +126,8 @@ impl Cluster {
             other,
             catalogue,
             pending_members: BTreeMap::new(),
+            staged_joins: BTreeSet::new(),
+            barred: BTreeSet::new(),
             addresses: AddressBook::default(),
             draining: BTreeSet::new(),
             ready: false,
@@ -308,13 +317,14 @@ impl Cluster {
 
     /// Sends the heartbeats that are due.
     pub(crate) fn beat(&mut self, out: &mut Outbox) {
-        let peers = self.everybody_else();
+        let mut peers = self.everybody_else();
+        peers.retain(|node| !self.is_barred(*node));
         self.heartbeats.timeout(out, self.now.mono, &peers);
     }
 
-    /// True unless gossip thinks the node is down. It may be up and still out of this node's reach.
+    /// True unless the node is barred, or gossip thinks it is down. It may be up and still out of reach.
     pub(crate) fn is_up(&self, node: NodeId) -> bool {
-        node == self.me || self.gossip.state(node) != Some(State::Down)
+        node == self.me || (self.gossip.state(node) != Some(State::Down) && !self.is_barred(node))
     }
 
     pub(crate) fn name(&self, node: NodeId) -> String {
@@ -344,7 +354,12 @@ impl Cluster {
     /// Returns the ring that serves reads, with the current addresses of its members. Clients route
     /// their requests by this ring.
     pub(crate) fn routing_ring(&self) -> Ring {
-        self.ring.relocated(|node| self.addresses.address(node))
+        self.ring.relocated(|node| {
+            if self.is_barred(node) {
+                return Some(NO_ADDRESS);
+            }
+            self.addresses.address(node)
+        })
     }
 
     pub(crate) fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {

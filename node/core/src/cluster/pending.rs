@@ -24,6 +24,8 @@ pub(crate) struct PendingMember {
     pub(crate) heard: LastHeard,
     /// True if the member has left the ring, and has not asked to return since.
     pub(crate) left: bool,
+    /// True if the cluster knows the node only from its own request to join.
+    pub(crate) applicant: bool,
 }
 
 impl PendingMember {
@@ -42,6 +44,7 @@ impl PendingMember {
             (
                 *version,
                 *left,
+                pending.applicant,
                 address.clone(),
                 site.clone(),
                 zone.clone(),
@@ -80,6 +83,9 @@ pub struct MemberRecord {
     /// True if the member has left the ring and does not ask to return.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left: bool,
+    /// True if the cluster knows the node only from its own request to join.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub applicant: bool,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -116,6 +122,7 @@ impl From<&Member> for MemberRecord {
             version: 0,
             away_s: 0,
             gone: false,
+            applicant: false,
             left: false,
         }
     }
@@ -166,6 +173,7 @@ mod tests {
         let member = Member::new("n4", address, "z1", 1).unwrap();
         let heard = LastHeard::now(Instant::START);
         PendingMember {
+            applicant: false,
             member,
             version,
             heard,

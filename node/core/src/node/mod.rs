@@ -102,6 +102,9 @@ impl Node {
                 .directory
                 .resume_quarantine(&mut node.shared.cx(), why);
         }
+        node.shared
+            .cluster
+            .note_staged(&mut node.shared.out, node.parts.rebalance.staged());
         node.shared.cluster.meet_members(&mut node.shared.out);
         node.parts
             .directory
@@ -147,10 +150,13 @@ impl Node {
         self.pump();
     }
 
-    /// Handles a message from another node. Messages from unknown nodes are ignored.
+    /// Handles a message from another node. Messages from unknown and barred nodes are ignored.
     pub fn handle_message(&mut self, now: Moment, from: NodeId, message: Message) {
         self.shared.cluster.now = now;
-        if !self.shared.cluster.knows(from) || self.parts.failed {
+        if !self.shared.cluster.knows(from)
+            || self.shared.cluster.is_barred(from)
+            || self.parts.failed
+        {
             return;
         }
         self.shared.cluster.addresses.reached(from);
@@ -233,7 +239,7 @@ impl Node {
             self.shared.cluster.beat(&mut self.shared.out);
         }
         self.parts.operations.timeout(&mut self.shared.cx());
-        if self.shared.cluster.gossip.poll_timeout() <= now {
+        if self.gossip_wakes().is_some_and(|at| at <= now) {
             self.shared.cluster.gossip.handle_timeout(now);
         }
         if !self.shared.replica.is_quarantining() {
@@ -283,6 +289,12 @@ impl Node {
         self.pump();
     }
 
+    /// A barred node probes nobody. It would take all members for down, and spread that once it is let in.
+    fn gossip_wakes(&self) -> Option<Instant> {
+        let cluster = &self.shared.cluster;
+        (!cluster.is_barred(cluster.me)).then(|| cluster.gossip.poll_timeout())
+    }
+
     fn ring_wakes(&self) -> Instant {
         let directory = self
             .parts
@@ -300,7 +312,6 @@ impl Node {
         let own = [
             self.parts.next_upkeep,
             self.shared.cluster.heartbeats.wakes(),
-            self.shared.cluster.gossip.poll_timeout(),
             self.ring_wakes(),
         ];
         let background = [
@@ -314,18 +325,20 @@ impl Node {
             .chain(self.parts.indexes.wakes())
             .chain(self.parts.feeds.logs.wakes());
         let background = background.filter(|_| works);
-        let all = own.into_iter().chain(background);
+        let all = own.into_iter().chain(self.gossip_wakes()).chain(background);
         all.chain(self.parts.operations.wakes()).min()
     }
 
     /// Removes and returns the oldest queued output.
     pub fn poll_output(&mut self) -> Option<Output> {
-        let output = self.shared.out.poll_output()?;
-        // After a failure of the store, only events leave the node.
-        if self.parts.failed && !matches!(output, Output::Event(_)) {
-            return self.poll_output();
+        loop {
+            let output = self.shared.out.poll_output()?;
+            // After a failure of the store, only events leave the node.
+            let is_muted = self.parts.failed && !matches!(output, Output::Event(_));
+            if !is_muted && !self.shared.cluster.withholds(&output) {
+                return Some(output);
+            }
         }
-        Some(output)
     }
 
     /// Passes queued work between the parts of the node until every queue is empty.
@@ -450,15 +463,24 @@ impl Node {
         self.pump();
     }
 
-    /// Merges a list of known nodes, received from another member, into this node's own list.
-    pub fn handle_members(&mut self, now: Moment, members: &[u8]) {
+    /// Handles the answer to a repeated request to join. `from` must have answered at an address that the
+    /// operator has configured. So a member catches up even if all members that it knew have been replaced.
+    pub fn handle_welcome(&mut self, now: Moment, from: NodeId, welcome: &Welcome) {
         let Shared { cluster, out, .. } = &mut self.shared;
         cluster.now = now;
-        cluster.take_members(out, members);
+        if cluster.config.removed.contains(&from) {
+            return;
+        }
+        cluster.take_members(out, &welcome.members);
+        RingChange::learn_bytes(
+            &mut self.shared.cx(),
+            &mut self.parts.directory,
+            &welcome.config,
+        );
         self.pump();
     }
 
-    /// Admits a joining node to the cluster, and returns what that node needs to start.
+    /// Notes a node's request to join, and returns what that node needs to start.
     ///
     /// # Errors
     ///
@@ -466,7 +488,7 @@ impl Node {
     /// another address; `overloaded` if too many nodes wait for a place.
     pub fn welcome(&mut self, now: Moment, member: &Member) -> Result<Welcome, ErrorBody> {
         self.shared.cluster.now = now;
-        if !self.view().is_ready() {
+        if !self.view().is_ready() || self.view().is_barred(self.shared.cluster.me) {
             let message = "this node is not ready itself; ask another one, or again";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }

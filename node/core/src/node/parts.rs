@@ -88,6 +88,7 @@ impl Parts {
         request: Request,
     ) -> Result<(), ErrorBody> {
         check_role(principal, &request)?;
+        shared.cluster.check_admitted()?;
         if let Request::RingChange(change) = &request
             && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
             && shared.cluster.is_pending(node)
@@ -133,6 +134,10 @@ impl Parts {
     /// records that are being set aside as outdated (quarantined). Refuses or postpones it if it
     /// was sent under another cluster configuration.
     pub(crate) fn receive(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
+        // A relayed or postponed message may be of a node that has been barred since.
+        if shared.cluster.is_barred(from) && from != shared.cluster.me {
+            return;
+        }
         if let Message::Relay(mut relay) = message {
             for node in std::mem::take(&mut relay.onward) {
                 shared
@@ -354,6 +359,9 @@ impl Parts {
             Then::Staged(waiter) => {
                 self.rebalance
                     .staged_stored(cx, &mut self.operations, waiter);
+                shared
+                    .cluster
+                    .note_staged(&mut shared.out, self.rebalance.staged());
             }
             Then::Identity(identity) => {
                 if identity.uuid != self.directory.uuid() {
@@ -466,6 +474,9 @@ impl Parts {
         }
         // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared.cluster.keep_those_who_left(&mut shared.out, &before);
+        shared
+            .cluster
+            .note_staged(&mut shared.out, self.rebalance.staged());
         // End this node's own proposal first: the next bucket change is proposed only while no
         // other proposal is open.
         self.rebalance.decided(&mut shared.cx(), config);

@@ -168,6 +168,12 @@ impl<'a> View<'a> {
         members
     }
 
+    /// True if `node` may only ask to join: it is new or was removed, and no admin has staged its join.
+    #[must_use]
+    pub fn is_barred(self, node: NodeId) -> bool {
+        self.shared.cluster.is_barred(node)
+    }
+
     /// True if this node has left the ring, and does not wait for a new place.
     #[must_use]
     pub fn has_left(self) -> bool {
@@ -527,6 +533,8 @@ impl<'a> View<'a> {
             disk_low: self.shared.cluster.surroundings.low_space(),
             unreachable: self.shared.cluster.surroundings.unreachable.clone(),
             certificate_expires: self.shared.cluster.surroundings.certificate_expires,
+            issuer: self.shared.cluster.surroundings.issuer.clone(),
+            trusted_issuers: self.shared.cluster.surroundings.trusted_issuers.clone(),
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             draining: self.shared.cluster.drained.is_some(),
             uptime_seconds: self

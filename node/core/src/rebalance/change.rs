@@ -115,6 +115,11 @@ impl RingChange {
         true
     }
 
+    /// The ring changes that admins have staged.
+    pub(crate) const fn staged(&self) -> &Staged {
+        &self.staged
+    }
+
     /// True if this node holds no records of other owners.
     pub(crate) const fn is_clean(&self) -> bool {
         self.rebalance.is_clean()

@@ -219,7 +219,7 @@ impl RingChange {
         ask_again(cx, operations, from, id);
     }
 
-    fn learn_bytes(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
+    pub(crate) fn learn_bytes(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
         if let Ok(config) = ClusterConfig::from_bytes(bytes) {
             Self::learn(cx, directory, Arc::new(config));
         }

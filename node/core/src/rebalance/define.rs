@@ -213,6 +213,7 @@ fn unconfirmed(cx: &Cx<'_>, stored: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let members = cx.cluster.ring.members().iter().map(|member| member.id);
     let all = members.chain(cx.cluster.pending_members.keys().copied());
     all.filter(|node| *node != cx.cluster.me && !stored.contains(node))
+        .filter(|node| !cx.cluster.is_barred(*node))
         .collect()
 }
 

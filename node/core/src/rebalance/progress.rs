@@ -275,6 +275,8 @@ impl RingChange {
     pub(crate) fn unclean_pending(&self, cx: &Cx<'_>) -> Option<NodeId> {
         let config = &cx.cluster.config;
         let outside = cx.cluster.pending_members.keys().copied();
+        // A barred node cannot report, and must not be able to stop tombstone GC by asking to join.
+        let outside = outside.filter(|node| !cx.cluster.is_barred(*node));
         let mut outside = outside.chain(config.concerned());
         let unclean =
             |node: &NodeId| !takes_part(config, *node) && !self.empty_outside.contains(node);

@@ -200,7 +200,7 @@ pub(crate) fn begin(
             Ok(())
         }
         Request::Status => {
-            let members = status::members(cx.cluster);
+            let members = status::admitted_members(cx.cluster);
             let asked = members.iter().map(|member| member.id).collect();
             let key = cx.out.op_key();
             let wait = cx.now.mono + cx.limits.status_wait;

@@ -73,6 +73,10 @@ pub struct Surroundings {
     pub unreachable: Vec<(String, String)>,
     /// When the first of this node's certificates expires, in Unix seconds; zero if unknown.
     pub certificate_expires: u64,
+    /// The name of the CA that has signed this node's certificate.
+    pub issuer: String,
+    /// The names of the CAs that this node trusts, sorted.
+    pub trusted_issuers: Vec<String>,
     /// How far the store is with the compaction that an operator has requested.
     pub compaction: Compaction,
 }

@@ -123,7 +123,7 @@ fn a_forgotten_node_returns_only_by_itself() {
 fn a_node_that_is_up_is_not_forgotten() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
-    cluster.welcome(out, &member(9)).unwrap();
+    cluster.add_peer(out, member(9));
     hear(cluster, 9);
     let refused = cluster.forget(out, "n9").unwrap_err();
     assert_eq!(refused.code, ErrorCode::Conflict);
@@ -134,7 +134,7 @@ fn a_node_that_is_up_is_not_forgotten() {
 fn a_pending_member_that_nobody_hears_from_is_forgotten_in_the_end() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
-    cluster.welcome(out, &member(8)).unwrap();
+    cluster.add_peer(out, member(8));
     cluster.welcome(out, &member(9)).unwrap();
     hear(cluster, 8);
     cluster.now.mono = cluster.now.mono + cluster.limits.forget_after;

@@ -49,7 +49,15 @@ impl Question for AllStatus {
         for member in members {
             let mut row = found.remove(&member.id).unwrap_or_default();
             row.draining |= cx.cluster.draining.contains(&member.id);
-            let state = cx.cluster.gossip.state(member.id).unwrap_or(State::Up);
+            let is_barred = cx.cluster.is_barred(member.id);
+            row.applicant = is_barred && cx.cluster.is_pending(&member.name);
+            let state = if !is_barred {
+                cx.cluster.gossip.state(member.id).unwrap_or(State::Up)
+            } else if cx.cluster.is_applying(member.id) {
+                State::Up
+            } else {
+                State::Down
+            };
             row.rebuilding |= cx.cluster.config.suspends(member.id);
             row.name.clone_from(&member.name);
             row.address.clone_from(&member.address);
@@ -110,6 +118,13 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
     all.into_values()
         .map(|member| cluster.located(member))
         .collect()
+}
+
+/// The members that can be asked: all but the barred ones.
+pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<Member> {
+    let mut members = members(cluster);
+    members.retain(|member| !cluster.is_barred(member.id));
+    members
 }
 
 /// True if the node has left the ring in an orderly way.

@@ -26,7 +26,7 @@ pub(crate) struct AllHints {
 impl AllHints {
     /// Asks all members, and the nodes that left the ring but may still hold hints.
     pub(crate) fn survey(cx: &mut Cx<'_>, key: OpKey, origin: Origin) -> Survey<Self> {
-        let members = status::members(cx.cluster);
+        let members = status::admitted_members(cx.cluster);
         let nodes = members.iter().map(|member| member.id).collect();
         let message = Message::Hint {
             id: RpcId(key.0),

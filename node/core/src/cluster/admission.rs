@@ -1,0 +1,90 @@
+//! Decides which nodes are *barred*: no message of theirs is handled, and none is sent to them.
+//!
+//! A certificate proves only a name. So a node that has merely asked to join (an *applicant*) is barred, and
+//! so is a name that the configuration lists as removed. Both are let in while an admin has staged their
+//! join. A node that has left the ring in order is not barred, because it may still hold records and hints.
+//!
+//! Not decided here: which certificates are revoked. Only the server sees certificates.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_ring::{NodeId, Staged};
+use quorate_wire::{ErrorBody, Limit};
+
+use crate::{
+    cluster::Cluster,
+    runtime::{api::Output, outbox::Outbox},
+};
+
+/// An applicant counts as down after this long without a request to join. It asks every ten seconds, but
+/// some of the members that it asks may be down.
+const APPLICANT_SILENCE_MAX: Duration = Duration::from_mins(1);
+
+impl Cluster {
+    /// True if `node` may do nothing but ask to join. That can be this node itself.
+    pub(crate) fn is_barred(&self, node: NodeId) -> bool {
+        self.barred.contains(&node)
+    }
+
+    /// True if a node outside the ring has lately asked to join. Gossip does not watch applicants.
+    pub(crate) fn is_applying(&self, node: NodeId) -> bool {
+        let pending = self.pending_members.get(&node);
+        pending.is_some_and(|pending| pending.heard.away(self.now.mono) < APPLICANT_SILENCE_MAX)
+    }
+
+    /// Refuses a request if this node is barred. The error makes the libraries use another node.
+    pub(crate) fn check_admitted(&self) -> Result<(), ErrorBody> {
+        if !self.is_barred(self.me) {
+            return Ok(());
+        }
+        let name = self.name(self.me);
+        let message = format!(
+            "{name} is not admitted to the cluster; nothing was applied. Ask another node, or run quorate \
+             ring stage join {name}"
+        );
+        Err(ErrorBody::overloaded(Limit::Draining, message))
+    }
+
+    /// Lets in the nodes whose join is staged, and bars those whose join was withdrawn.
+    pub(crate) fn note_staged(&mut self, out: &mut Outbox, staged: &Staged) {
+        self.staged_joins = staged.joining().collect();
+        self.update_barred(out);
+    }
+
+    /// Works out anew who is barred, and ends or begins the contact with each node for which that changes.
+    pub(super) fn update_barred(&mut self, out: &mut Outbox) {
+        let mut barred: BTreeSet<NodeId> = self.config.removed.iter().copied().collect();
+        for (&node, pending) in &self.pending_members {
+            if !pending.applicant || self.config.member(node).is_some() {
+                continue;
+            }
+            barred.insert(node);
+            if self.staged_joins.contains(&node) {
+                self.gossip.add(self.now.mono, node);
+            } else {
+                self.gossip.remove(node);
+            }
+        }
+        barred.retain(|node| !self.staged_joins.contains(node));
+        for &node in barred.difference(&self.barred) {
+            out.push(Output::Part(node));
+        }
+        for &node in self.barred.difference(&barred) {
+            let pending = || Some(self.pending_members.get(&node)?.member.clone());
+            let in_ring = self.config.member(node).map(|member| self.located(member));
+            if let Some(member) = in_ring.or_else(pending).filter(|_| node != self.me) {
+                out.push(Output::Meet(member));
+            }
+        }
+        self.barred = barred;
+    }
+
+    /// True if `output` would reach a barred node.
+    pub(crate) fn withholds(&self, output: &Output) -> bool {
+        match output {
+            Output::Send { to, .. } => self.is_barred(*to),
+            Output::Meet(member) => self.is_barred(member.id),
+            Output::Part(_) | Output::Reply { .. } | Output::Store(_) | Output::Event(_) => false,
+        }
+    }
+}

@@ -1,0 +1,66 @@
+//! The host's part in joining: requests to join, their answers, and which nodes are peers.
+//!
+//! The node asks for a link only to nodes that are not barred. So a link is also the right to connect.
+
+use std::sync::Arc;
+
+use quorate_core::cluster::pending::Welcome;
+use quorate_ring::{Member, NodeId};
+use quorate_wire::ErrorBody;
+
+use super::Host;
+use crate::link::Link;
+
+impl Host {
+    /// Returns the outgoing connection to a peer.
+    pub(crate) fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+        self.inner().links.get(&node).cloned()
+    }
+
+    /// Handles the request of a node that wants to join.
+    pub(crate) fn welcome(&self, member: &Member) -> Result<Welcome, ErrorBody> {
+        self.input(|inner, now| inner.node.welcome(now, member))
+    }
+
+    /// Passes the node the answer of `from` to a repeated request to join.
+    pub(crate) fn receive_welcome(&self, from: NodeId, welcome: &Welcome) {
+        self.input(|inner, now| inner.node.handle_welcome(now, from, welcome));
+    }
+
+    /// Whether this node has a connection to any other node.
+    pub(crate) fn reaches_anybody(&self) -> bool {
+        let inner = self.inner();
+        inner.links.values().any(|link| link.round_trip().is_some())
+    }
+
+    /// Whether any other node has a connection to this one.
+    pub(crate) fn is_reached(&self) -> bool {
+        self.connections.members() != 0
+    }
+
+    /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
+    pub(crate) fn waits_for_place(&self) -> bool {
+        let inner = self.inner();
+        let member = inner
+            .node
+            .view()
+            .config()
+            .member(NodeId::of_name(&self.name));
+        member.is_none() && !inner.node.view().has_left()
+    }
+
+    /// True while this node may only ask to join.
+    pub(crate) fn is_barred(&self) -> bool {
+        self.inner()
+            .node
+            .view()
+            .is_barred(NodeId::of_name(&self.name))
+    }
+
+    /// Waits until `node` is no peer any more. A new address does not end the wait.
+    pub(crate) async fn parted(&self, node: NodeId) {
+        while let Some(link) = self.link(node) {
+            link.is_replaced().await;
+        }
+    }
+}
