@@ -399,6 +399,8 @@ pub struct KeyCommand {
     pub(crate) bytes: usize,
     /// True if the command's reply must be wrapped in a one-element array.
     is_listed: bool,
+    /// True if a count can make the reply far larger than the value.
+    pub(crate) repeats: bool,
 }
 
 type Function = dyn Fn(&mut KeyState, &mut Env) -> Reply + Send + Sync;
@@ -474,6 +476,7 @@ impl KeyCommand {
             known,
             bytes,
             is_listed: false,
+            repeats: matches!(command.name, "hrandfield" | "srandmember" | "zrandmember"),
         }
     }
 
@@ -490,6 +493,7 @@ impl KeyCommand {
             known: Shortcut::Nothing,
             bytes,
             is_listed: false,
+            repeats: false,
         }
     }
 

@@ -20,7 +20,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 use rust_decimal::Decimal;
 
-use crate::{glob, resp::Reply, value::KeyState};
+use crate::{glob::Glob, resp::Reply, value::KeyState};
 
 /// The arguments of a command after its key.
 pub(crate) type Rest<'a> = &'a [Bytes];
@@ -32,6 +32,11 @@ pub(crate) type Apply = fn(&mut KeyState, Rest<'_>, &mut Env) -> Replied;
 pub trait Deadline: Debug + Send + Sync {
     /// True from the moment when the time is over. A script asks at every step, so this must be cheap.
     fn has_passed(&self) -> bool;
+
+    /// True if work that misses this deadline fails, and gets no longer run.
+    fn is_final(&self) -> bool {
+        false
+    }
 }
 
 /// The time and the random numbers that commands may use.
@@ -43,7 +48,7 @@ pub struct Env {
     pub ttl_ms: Option<u64>,
     /// The size of the largest value that the bucket takes, in bytes.
     pub value_bytes_max: usize,
-    /// A script or transaction that has not ended by then is undone, and runs again later.
+    /// A script or transaction that has not ended by then is undone.
     pub deadline: Option<Arc<dyn Deadline>>,
     rng: Pcg64Mcg,
 }
@@ -215,7 +220,7 @@ pub struct ScanOptions {
     /// Zero for the first page.
     pub cursor: u64,
     /// The glob pattern that the names must match.
-    pub pattern: Option<Bytes>,
+    pub pattern: Option<Glob>,
     /// The wanted size of the page; zero if the client has named none.
     pub count: i64,
     /// True if the reply has no values.
@@ -236,10 +241,11 @@ impl ScanOptions {
             cursor: cursor.ok_or_else(|| Reply::error("invalid cursor"))?,
             ..Self::default()
         };
+        let mut pattern = None;
         let mut options = rest[1..].iter();
         while let Some(option) = options.next() {
             if is(option, "match") {
-                parsed.pattern = Some(options.next().ok_or_else(syntax)?.clone());
+                pattern = Some(options.next().ok_or_else(syntax)?);
             } else if is(option, "count") {
                 parsed.count = integer(options.next().ok_or_else(syntax)?)?;
                 if parsed.count < 1 {
@@ -251,6 +257,7 @@ impl ScanOptions {
                 return Err(syntax());
             }
         }
+        parsed.pattern = pattern.map(|pattern| Glob::new(pattern)).transpose()?;
         Ok(parsed)
     }
 }
@@ -267,7 +274,7 @@ pub(crate) fn scanned(
         if options
             .pattern
             .as_ref()
-            .is_none_or(|pattern| glob::matches(pattern, &name))
+            .is_none_or(|pattern| pattern.matches(&name))
         {
             found.push(Reply::Bulk(name));
             found.extend(value.filter(|_| !options.names_only));

@@ -1,74 +1,150 @@
 //! Patterns as in `KEYS` and `SCAN`: `*`, `?`, `[a-z]`, `[^a]` and `\` before a character.
+//!
+//! A pattern becomes an automaton with one bit for each state (the Shift-And algorithm). It never backtracks,
+//! so the time of a match is linear in the text.
 
-/// True if the text matches the pattern.
-#[must_use]
-pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut at, mut seen) = (0, 0);
-    // For backtracking: the position of the last `*` in the pattern, and where its match ends in the text.
-    let mut star: Option<(usize, usize)> = None;
-    while seen < text.len() {
-        let step = match pattern.get(at) {
-            Some(b'*') => {
-                star = Some((at, seen));
-                at += 1;
-                continue;
-            }
-            Some(_) => one(&pattern[at..], text[seen]),
-            None => None,
-        };
-        if let Some(length) = step {
-            at += length;
-            seen += 1;
-        } else if let Some((place, covered)) = star {
-            star = Some((place, covered + 1));
-            (at, seen) = (place + 1, covered + 1);
-        } else {
+use std::ops::RangeInclusive;
+
+use crate::resp::Reply;
+
+/// The maximum length of a pattern, in bytes.
+pub const PATTERN_BYTES_MAX: usize = 1 << 10;
+/// The states of one block.
+const STATES: usize = u64::BITS as usize;
+
+/// A compiled pattern. It takes 2 KiB for every 64 elements. An element matches one byte of the text.
+#[derive(Clone, Debug)]
+pub struct Glob {
+    blocks: Vec<StateBlock>,
+    elements: usize,
+}
+
+/// In state N, the first N elements have matched.
+#[derive(Clone, Debug)]
+struct StateBlock {
+    /// For each byte: the states whose next element lists it.
+    listed: [u64; 256],
+    /// The states whose next element matches the bytes that it does not list.
+    negated: u64,
+    /// The states at a `*`, which last.
+    starred: u64,
+}
+
+impl StateBlock {
+    const EMPTY: Self = Self {
+        listed: [0; 256],
+        negated: 0,
+        starred: 0,
+    };
+
+    fn list(&mut self, state: u64, bytes: RangeInclusive<u8>) {
+        for byte in bytes {
+            self.listed[usize::from(byte)] |= state;
+        }
+    }
+
+    /// Reads what follows a `[`, and returns the rest of the pattern.
+    fn class<'a>(&mut self, state: u64, mut pattern: &'a [u8]) -> &'a [u8] {
+        if let [b'^', rest @ ..] = pattern {
+            self.negated |= state;
+            pattern = rest;
+        }
+        loop {
+            let (first, last, rest) = match pattern {
+                [] => return pattern,
+                [b']', rest @ ..] => return rest,
+                [first, b'-', last, rest @ ..] if *first != b'\\' => (first, last, rest),
+                [b'\\', single, rest @ ..] | [single, rest @ ..] => (single, single, rest),
+            };
+            self.list(state, *first.min(last)..=*first.max(last));
+            pattern = rest;
+        }
+    }
+}
+
+impl Glob {
+    /// Compiles a pattern.
+    ///
+    /// # Errors
+    ///
+    /// If it is longer than [`PATTERN_BYTES_MAX`].
+    pub fn new(mut pattern: &[u8]) -> Result<Self, Reply> {
+        if pattern.len() > PATTERN_BYTES_MAX {
+            return Err(Reply::error(&format!(
+                "a pattern has at most {PATTERN_BYTES_MAX} bytes"
+            )));
+        }
+        let mut blocks = vec![StateBlock::EMPTY; pattern.len() / STATES + 1];
+        let mut elements = 0;
+        loop {
+            let block = &mut blocks[elements / STATES];
+            let state = 1 << (elements % STATES);
+            pattern = match pattern {
+                [] => break,
+                [b'*', rest @ ..] => {
+                    block.starred |= state;
+                    pattern = rest;
+                    continue;
+                }
+                [b'?', rest @ ..] => {
+                    block.negated |= state;
+                    rest
+                }
+                [b'[', rest @ ..] => block.class(state, rest),
+                [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
+                    block.list(state, *byte..=*byte);
+                    rest
+                }
+            };
+            elements += 1;
+        }
+        blocks.truncate(elements / STATES + 1);
+        Ok(Self { blocks, elements })
+    }
+
+    /// True if the text matches.
+    #[must_use]
+    pub fn matches(&self, text: &[u8]) -> bool {
+        if text.len() < self.elements {
             return false;
         }
-    }
-    pattern[at..].iter().all(|byte| *byte == b'*')
-}
-
-/// If the pattern's first element (such as `?` or `[a-z]`) matches the character, returns its length
-/// in bytes.
-fn one(pattern: &[u8], character: u8) -> Option<usize> {
-    match *pattern {
-        [b'?', ..] => Some(1),
-        [b'\\', escaped, ..] => (escaped == character).then_some(2),
-        [b'[', ..] => class(pattern, character),
-        [first, ..] => (first == character).then_some(1),
-        [] => None,
-    }
-}
-
-fn class(pattern: &[u8], character: u8) -> Option<usize> {
-    let negated = pattern.get(1) == Some(&b'^');
-    let mut at = 1 + usize::from(negated);
-    let mut found = false;
-    while let Some(byte) = pattern.get(at) {
-        match (*byte, pattern.get(at + 1), pattern.get(at + 2)) {
-            (b']', ..) => break,
-            (b'\\', Some(escaped), _) => {
-                found |= *escaped == character;
-                at += 2;
+        let mut active = [0_u64; PATTERN_BYTES_MAX / STATES + 1];
+        active[0] = 1;
+        for byte in text {
+            let mut carry = 0;
+            let mut any = 0;
+            for (states, block) in active.iter_mut().zip(&self.blocks) {
+                let advancing = *states & (block.listed[usize::from(*byte)] ^ block.negated);
+                *states = (*states & block.starred) | (advancing << 1) | carry;
+                carry = advancing >> (STATES - 1);
+                any |= *states;
             }
-            (first, Some(b'-'), Some(last)) => {
-                let range = first.min(*last)..=first.max(*last);
-                found |= range.contains(&character);
-                at += 3;
-            }
-            (single, ..) => {
-                found |= single == character;
-                at += 1;
+            if any == 0 {
+                return false;
             }
         }
+        (active[self.elements / STATES] >> (self.elements % STATES)) & 1 == 1
     }
-    (found != negated).then_some((at + 1).min(pattern.len()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::matches;
+    use super::*;
+
+    fn matches(pattern: &[u8], text: &[u8]) -> bool {
+        Glob::new(pattern).unwrap().matches(text)
+    }
+
+    #[test]
+    fn patterns_of_every_length_match_up_to_the_limit() {
+        for length in 2..=PATTERN_BYTES_MAX {
+            let text = vec![b'a'; length];
+            let starred = [b"*", &text[2..], b"b"].concat();
+            assert!(matches(&text, &text) && !matches(&text[1..], &text));
+            assert!(matches(&starred, &[&text[..], b"b"].concat()) && !matches(&starred, &text));
+        }
+        assert!(Glob::new(&[b'a'; PATTERN_BYTES_MAX + 1]).is_err());
+    }
 
     #[test]
     fn patterns_match_as_in_redis() {

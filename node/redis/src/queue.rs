@@ -161,6 +161,20 @@ impl<W> KeyQueue<W> {
         Some((&mut jobs.first_mut()?.waiter, lack))
     }
 
+    /// Returns the recipient of the oldest submission.
+    #[must_use]
+    pub fn first(&self) -> Option<&W> {
+        let begun = match &self.phase {
+            QueuePhase::Idle => None,
+            QueuePhase::Reading(jobs)
+            | QueuePhase::Writing(jobs, ..)
+            | QueuePhase::Adding(jobs, _) => jobs.first(),
+        };
+        begun
+            .or_else(|| self.waiting.front())
+            .map(|job| &job.waiter)
+    }
+
     /// Queues a command or transaction. If no request to the node is in progress, the caller must
     /// then call [`advance`](Self::advance).
     pub fn push(&mut self, job: Submission<W>) {
@@ -531,7 +545,8 @@ pub fn attempt(
 ) -> Result<Replies, Lack> {
     let before = steps.iter().any(|step| step.writes).then(|| entry.clone());
     let (mut replies, mut bytes) = (Vec::with_capacity(steps.len()), 0);
-    let is_too_large = |bytes| steps.len() > 1 && bytes > REPLIES_BYTES_MAX;
+    let is_unbounded = steps.len() > 1 || steps.iter().any(|step| step.repeats);
+    let is_too_large = |bytes| is_unbounded && bytes > REPLIES_BYTES_MAX;
     for step in steps {
         if env.is_late() || is_too_large(bytes) {
             break;
@@ -545,7 +560,7 @@ pub fn attempt(
     } else if is_too_large(bytes) {
         let most = REPLIES_BYTES_MAX >> 20;
         Ok(Err(Reply::error(&format!(
-            "the replies of the transaction take over {most} MiB; nothing was applied"
+            "the replies take over {most} MiB; nothing was applied"
         ))))
     } else if hold(bytes) {
         return Ok(Ok(Some(replies)));

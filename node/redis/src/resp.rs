@@ -36,6 +36,15 @@ pub fn held_by(words: &[Bytes]) -> usize {
         .sum()
 }
 
+/// Returns copies of words that are kept for long. A parsed word keeps its whole buffer alive.
+#[must_use]
+pub fn detached(words: &[Bytes]) -> Words {
+    words
+        .iter()
+        .map(|word| Bytes::copy_from_slice(word))
+        .collect()
+}
+
 /// Parses the commands of one connection.
 #[derive(Debug, Default)]
 pub struct Parser {

@@ -4,9 +4,11 @@
 //! the script ends well. So a call is one atomic step, and may be repeated when its write loses a race.
 //!
 //! The language is Luau, a descendant of Lua 5.1 that is made for code which nobody trusts. `machine` builds
-//! the sandbox, `meter` counts what a script uses, and `access` carries out its commands.
+//! the sandbox, `meter` counts what a script uses, and `access` carries out its commands. `checkpoints`
+//! lets the meter stop any code.
 
 mod access;
+mod checkpoints;
 mod convert;
 mod json;
 mod machine;

@@ -66,6 +66,9 @@ pub struct NodeConfig {
     /// Whether the writes of one Redis connection to different keys may overtake each other.
     #[serde(default)]
     pub redis_pipeline: RedisPipeline,
+    /// Whether Redis clients may load and run Lua scripts.
+    #[serde(default = "redis::scripts")]
+    pub redis_scripts: bool,
     /// The certificate shown to Redis clients, instead of the node's own. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub redis_tls: Option<CertificateFiles>,

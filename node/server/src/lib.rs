@@ -407,6 +407,7 @@ fn assemble(
                     plaintext: config.plaintext.into(),
                     multi: config.redis_multi,
                     pipeline: config.redis_pipeline,
+                    scripts: config.redis_scripts,
                     address,
                 },
             ))

@@ -12,6 +12,9 @@ local find, format, sub = string.find, string.format, string.sub
 
 -- The most values that a function returns, as in Lua 5.1.
 local RESULTS_MAX = 8000
+-- The most bytes of a subject times those of a pattern with a set, such as `[a-z]*`. One attempt to match can
+-- make so many comparisons, and cannot be interrupted.
+local COMPARISONS_MAX = 2 ^ 28
 
 -- Adds these members of a library to a table, and makes it read-only.
 local function library(from, names, members)
@@ -47,6 +50,16 @@ local function number(value, default)
   return tonumber(value) or default
 end
 
+-- For a function that takes any number of numbers. Each may be a long string, which it has to parse.
+local function parsing(f)
+  return function(...)
+    if select("#", ...) > 4 then
+      for _, value in next, { ... } do charge(size(value) / 16) end
+    end
+    return f(...)
+  end
+end
+
 -- Lua 5.1 prints 14 digits. Addresses stay secret.
 local function text(value)
   local kind = type(value)
@@ -63,6 +76,7 @@ end
 local function weigh_pattern(subject, pattern)
   local bytes = size(pattern)
   if bytes > 64 then weigh(bytes / 64) end
+  if size(subject) * bytes > COMPARISONS_MAX and find(pattern, "[", 1, true) then spend(math.huge) end
   if size(subject) > 256 and bytes > 0 and find(pattern, "%%[b1-9]") then weigh(size(subject) / 256) end
 end
 
@@ -114,10 +128,11 @@ local function counted(...)
   return ...
 end
 
-local strings = library(string, "char len lower rep reverse upper", {
+local strings = library(string, "len lower rep reverse upper", {
   byte = function(...) return counted(string.byte(...)) end,
+  char = parsing(string.char),
   find = search,
-  format = function(form, ...)
+  format = parsing(function(form, ...)
     charge(4 * select("#", ...))
     if type(form) ~= "string" or not find(form, "%*", 1, true) then return format(form, ...) end
     -- Luau's `%*` would print addresses.
@@ -126,7 +141,7 @@ local strings = library(string, "char len lower rep reverse upper", {
       if type(values[at]) ~= "number" then values[at] = text(values[at]) end
     end
     return format(form, unpack(values, 1, values.n))
-  end,
+  end),
   gfind = scanning(string.gmatch),
   gmatch = scanning(string.gmatch),
   gsub = scanning(string.gsub),
@@ -185,7 +200,7 @@ local function signed(bits)
 end
 
 local function bitwise(f)
-  return function(...) return signed(f(...)) end
+  return parsing(function(...) return signed(f(...)) end)
 end
 
 local function shifting(f)
@@ -266,7 +281,11 @@ local globals = setmetatable({
     null = native.null,
   }),
   math = library(math, [[abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10
-    max min modf pi pow rad random randomseed sin sinh sqrt tan tanh]], { mod = math.fmod }),
+    modf pi pow rad random randomseed sin sinh sqrt tan tanh]], {
+    max = parsing(math.max),
+    min = parsing(math.min),
+    mod = math.fmod,
+  }),
   redis = redis,
   server = redis,
   string = strings,

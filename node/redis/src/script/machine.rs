@@ -15,6 +15,7 @@ use mlua::{
 
 use super::{
     access::Access,
+    checkpoints,
     convert::{self, Converter},
     json,
     meter::{Allowance, MEMORY, Meter, STEP_BYTES},
@@ -45,7 +46,9 @@ pub(super) fn compile(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
         let probe: Vec<u8> = source.iter().map(masked).collect();
         compile_unoptimized(&probe).map_err(|why| why.replace('\x01', "@"))?;
     }
-    compile_unoptimized(source)
+    checkpoints::insert(&compile_unoptimized(source)?).ok_or_else(|| {
+        "user_script: a branch or loop is too long; move a part into a function".to_owned()
+    })
 }
 
 fn compile_unoptimized(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
@@ -215,6 +218,10 @@ impl Machine {
     fn strings(&self, words: &[Bytes]) -> Result<Value> {
         let table = self.lua.create_table_with_capacity(words.len(), 0)?;
         for (word, place) in words.iter().zip(1..) {
+            // Strings whose hashes collide take quadratic time.
+            if let Some(run) = &mut *self.running.borrow_mut() {
+                run.meter.spend(1)?;
+            }
             table.raw_seti(place, self.lua.create_string(word)?)?;
         }
         Ok(Value::Table(table))

@@ -1,7 +1,7 @@
 //! The limits of a script, and the count of what it has used.
 //!
-//! Luau reports each call, return and turn of a loop, and each attempt of a pattern to match. That is a step.
-//! Work that grows with the size of its data is converted to steps.
+//! Luau reports each call, return and turn of a loop, and each attempt of a pattern to match. That is a step,
+//! and so is a checkpoint. Work that grows with the size of its data is converted to steps.
 
 use mlua::{Error, Lua, Result};
 
@@ -11,9 +11,9 @@ pub const MEMORY: usize = 32 << 20;
 const STEPS_MAX: usize = 5_000_000;
 /// Allocating, copying or searching this many bytes counts as a step.
 pub(super) const STEP_BYTES: usize = 128;
-/// No step is reported within a stretch of code without calls and loops. So each step counts once more for
-/// every so many bytes of bytecode.
-const STRETCH_BYTES: usize = 2_048;
+/// No step is reported within a stretch of code without calls, loops and operators. So each step counts once
+/// more for every so many bytes of bytecode.
+const STRETCH_BYTES: usize = 4_096;
 /// The size of the heap below which garbage is not collected.
 const HEAP_SMALL: usize = 2 << 20;
 /// The maximum bytes of a script's reply, of a JSON text, and of all its commands with their replies.

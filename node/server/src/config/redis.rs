@@ -23,3 +23,8 @@ pub enum RedisPipeline {
     /// They run at the same time. Only the commands on one key keep their order.
     Parallel,
 }
+
+/// Scripts are on by default, because the libraries for locks and rate limits need them.
+pub(super) const fn scripts() -> bool {
+    true
+}

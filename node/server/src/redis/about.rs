@@ -1,7 +1,7 @@
 //! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `INFO`.
 
 use bytes::Bytes;
-use quorate_redis::{glob, no_time, resp::Reply};
+use quorate_redis::{glob::Glob, no_time, resp::Reply};
 
 use super::{
     command_info,
@@ -10,10 +10,15 @@ use super::{
     topology,
 };
 
+/// The maximum length of a connection's name, in bytes.
+const NAME_BYTES_MAX: usize = 1 << 10;
+/// The most patterns of one `CONFIG GET`.
+const PATTERNS_MAX: usize = 64;
+
 /// The id, name, RESP version and selected database of a connection.
 pub(super) struct Who {
     pub(super) id: u64,
-    pub(super) name: Bytes,
+    name: Bytes,
     /// The RESP protocol version of this connection: 2 or 3.
     pub(super) version: u8,
     pub(super) database: u32,
@@ -27,6 +32,21 @@ impl Who {
             version: 2,
             database: 0,
         }
+    }
+
+    pub(super) fn set_name(&mut self, name: &[u8]) -> Result<(), Reply> {
+        if name.len() > NAME_BYTES_MAX {
+            return Err(Reply::error(&format!(
+                "a client's name has at most {NAME_BYTES_MAX} bytes"
+            )));
+        }
+        if !name.iter().all(u8::is_ascii_graphic) {
+            let message = "Client names cannot contain spaces, newlines or special characters.";
+            return Err(Reply::error(message));
+        }
+        // A slice would keep the memory of its whole command.
+        self.name = Bytes::copy_from_slice(name);
+        Ok(())
     }
 }
 
@@ -114,6 +134,11 @@ pub(super) fn greeting(who: &Who) -> Reply {
     ])
 }
 
+/// Returns as much of a word as an error may repeat.
+fn excerpt(word: &[u8]) -> String {
+    String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned()
+}
+
 fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
     let id = i64::try_from(who.id).unwrap_or(i64::MAX);
     let described = |who: &Who| {
@@ -128,14 +153,7 @@ fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
         (b"id", []) => Ok(Reply::Integer(id)),
         (b"getname", []) if who.name.is_empty() => Ok(Reply::Nil),
         (b"getname", []) => Ok(Reply::Bulk(who.name.clone())),
-        (b"setname", [name]) if name.iter().any(|byte| !(b'!'..=b'~').contains(byte)) => {
-            let message = "Client names cannot contain spaces, newlines or special characters.";
-            Err(Reply::error(message))
-        }
-        (b"setname", [name]) => {
-            who.name = name.clone();
-            Ok(Reply::OK)
-        }
+        (b"setname", [name]) => who.set_name(name).map(|()| Reply::OK),
         // These give the client library's name, version and capabilities. Accept and ignore them.
         (b"setinfo", [_, _]) | (b"capa", [_, ..]) => Ok(Reply::OK),
         // No client is evicted for its memory, and no key records its last use.
@@ -145,7 +163,7 @@ fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
         },
         (b"info", []) => Ok(Reply::text(described(who))),
         _ => {
-            let name = String::from_utf8_lossy(&rest[0]);
+            let name = excerpt(&rest[0]);
             Err(Reply::error(&format!("CLIENT {name} is not supported")))
         }
     }
@@ -153,17 +171,21 @@ fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
 
 fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
     match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
+        (b"get", patterns) if patterns.len() > PATTERNS_MAX => Err(Reply::error(&format!(
+            "CONFIG GET takes at most {PATTERNS_MAX} patterns"
+        ))),
         (b"get", patterns @ [_, ..]) => {
-            let wanted = |name: &str| {
-                let mut patterns = patterns.iter();
-                patterns.any(|p| glob::matches(&p.to_ascii_lowercase(), name.as_bytes()))
-            };
+            let globs = patterns
+                .iter()
+                .map(|pattern| Glob::new(&pattern.to_ascii_lowercase()));
+            let globs = globs.collect::<Result<Vec<_>, _>>()?;
+            let wanted = |name: &str| globs.iter().any(|glob| glob.matches(name.as_bytes()));
             let found = SETTINGS.iter().filter(|(name, _)| wanted(name));
             let pairs = found.map(|(name, value)| (Reply::text(*name), Reply::text(*value)));
             Ok(Reply::Map(pairs.collect()))
         }
         (b"set", [name, value]) => {
-            let name = String::from_utf8_lossy(name).to_lowercase();
+            let name = excerpt(name).to_lowercase();
             let is_so = |set: &(&str, &str)| set.0 == name && set.1.as_bytes() == value;
             if SETTINGS.iter().any(is_so) || ENCODINGS.iter().any(|part| name.contains(part)) {
                 return Ok(Reply::OK);

@@ -13,10 +13,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_redis::{glob, resp::Reply};
+use quorate_redis::{glob::Glob, resp::Reply};
 use quorate_wire::Limit;
 use tokio::{
-    sync::{Semaphore, mpsc},
+    sync::mpsc,
     task::{spawn_blocking, yield_now},
 };
 use tokio_util::sync::CancellationToken;
@@ -25,7 +25,7 @@ use super::notes::{Note, Published};
 use crate::{
     budget::MemoryBudget,
     host::Host,
-    pool::{ByteLease, BytePool},
+    pool::{ByteLease, BytePool, Permits},
 };
 
 const CHANNEL_BYTES_MAX: usize = 1 << 10;
@@ -35,13 +35,17 @@ const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 const SUBSCRIPTION_BYTES: usize = 512;
 /// Each byte of a pattern counts as this many, because every message is compared with every pattern.
 const PATTERN_WEIGHT: usize = 256;
-/// One connection may use one of this many parts of the node's memory for subscriptions.
+/// A shorter pattern counts as this long, which covers its compiled form.
+const PATTERN_BYTES_MIN: usize = 10;
+/// One user may use one of this many parts of the node's memory for subscriptions.
 const SUBSCRIPTION_PARTS: usize = 2;
 /// The memory of an unread message, in addition to its channel and payload.
 const MESSAGE_BYTES: usize = 256;
 /// The most steps of matching (bytes of patterns times bytes of the channel) on a thread that serves
 /// requests.
 const LIGHT_STEPS_MAX: usize = 64 << 10;
+/// The fewest threads of which a second user gets one.
+const MATCHING_THREADS: usize = 2;
 /// After this many bytes of messages, a publisher lets the connections of the subscribers run.
 const BURST_BYTES: u64 = 64 << 10;
 
@@ -68,10 +72,12 @@ impl Topic {
     }
 
     /// Returns the bytes for which a subscription counts.
-    const fn weight(self, name: &[u8]) -> usize {
+    fn weight(self, name: &[u8]) -> usize {
         match self {
             Self::Channel | Self::Shard => SUBSCRIPTION_BYTES + name.len(),
-            Self::Pattern => SUBSCRIPTION_BYTES + PATTERN_WEIGHT * name.len(),
+            Self::Pattern => {
+                SUBSCRIPTION_BYTES + PATTERN_WEIGHT * name.len().max(PATTERN_BYTES_MIN)
+            }
         }
     }
 }
@@ -150,9 +156,9 @@ pub(super) struct Mailbox {
 #[derive(Default)]
 struct ChannelTable {
     /// For each topic and name: the subscribers, in the order of their ids.
-    names: [BTreeMap<Bytes, Vec<Mailbox>>; 3],
-    /// The sum of the weights of all subscriptions.
-    weight: usize,
+    names: [BTreeMap<Bytes, Vec<(Mailbox, ByteLease)>>; 3],
+    /// The compiled form of each subscribed pattern.
+    globs: BTreeMap<Bytes, Arc<Glob>>,
     /// The sum of the lengths of the distinct patterns.
     pattern_bytes: usize,
     /// All backlogs, also those of connections that are closing and still hold messages.
@@ -162,15 +168,21 @@ struct ChannelTable {
     position: u64,
 }
 
+impl ChannelTable {
+    /// True if a thread that serves requests may match this channel with all patterns.
+    fn is_light(&self, channel: &[u8]) -> bool {
+        self.pattern_bytes * channel.len().max(1) <= LIGHT_STEPS_MAX
+    }
+}
+
 /// The subscriptions of all Redis connections of this node.
 pub(super) struct Channels {
     table: Mutex<ChannelTable>,
-    weight_max: usize,
+    /// The memory for subscriptions.
+    subscribed: Arc<BytePool>,
     unread: Arc<BytePool>,
-    /// The one thread that matches messages with costly patterns.
-    matching: Arc<Semaphore>,
-    /// The one thread that lists channels.
-    listing: Arc<Semaphore>,
+    /// The threads that match channels with patterns, if that is costly.
+    matching: Permits,
     refused: Box<dyn Fn(Limit) + Send + Sync>,
 }
 
@@ -182,10 +194,9 @@ impl Channels {
     ) -> Self {
         Self {
             table: Mutex::default(),
-            weight_max: budget.subscription_bytes(),
+            subscribed: BytePool::new(budget.subscription_bytes()),
             unread: BytePool::new(budget.backlog_bytes()),
-            matching: Arc::new(Semaphore::new(1)),
-            listing: Arc::new(Semaphore::new(1)),
+            matching: Permits::new(MATCHING_THREADS),
             refused: Box::new(refused),
         }
     }
@@ -201,7 +212,7 @@ impl Channels {
 
     /// True if this node has no subscriptions.
     pub(super) fn is_unused(&self) -> bool {
-        self.table().weight == 0
+        self.subscribed.used() == 0
     }
 
     /// Returns a new mailbox and its letters. `overflowed` is cancelled if too many stay unread.
@@ -236,6 +247,7 @@ impl Channels {
     /// of its subscriptions, which this call updates.
     pub(super) fn subscribe(
         &self,
+        user: &str,
         mailbox: &Mailbox,
         held: &mut usize,
         topic: Topic,
@@ -243,26 +255,39 @@ impl Channels {
     ) -> Result<(), Reply> {
         let weight: usize = names.iter().map(|name| topic.weight(name)).sum();
         let table = &mut *self.table();
-        let is_greedy = *held + weight > self.weight_max / SUBSCRIPTION_PARTS;
-        if is_greedy || table.weight + weight > self.weight_max {
+        let of_user = self.subscribed.of(user);
+        let is_greedy = of_user.used() + weight > self.subscribed.max() / SUBSCRIPTION_PARTS;
+        if is_greedy || self.subscribed.used() + weight > self.subscribed.max() {
             let limit = Limit::RedisSubscriptions;
             (self.refused)(limit);
-            let place = if is_greedy { "connection" } else { "node" };
+            let place = if is_greedy {
+                "for this user"
+            } else {
+                "on this node"
+            };
             return Err(Reply::error(&format!(
-                "limit {limit} is reached on this {place}; nothing was applied. Unsubscribe from \
-                 something, or use another {place}"
+                "limit {limit} is reached {place}; nothing was applied. Unsubscribe from \
+                 something, or use another node"
             )));
         }
+        if topic == Topic::Pattern {
+            let compile = |name: &Bytes| Ok((name.clone(), Arc::new(Glob::new(name)?)));
+            table.globs.extend(
+                names
+                    .iter()
+                    .map(compile)
+                    .collect::<Result<Vec<_>, Reply>>()?,
+            );
+        }
         *held += weight;
-        table.weight += weight;
         for name in names {
             let subscribers = table.names[topic as usize].entry(name.clone());
             let subscribers = subscribers.or_insert_with(|| Vec::with_capacity(1));
             if subscribers.is_empty() && topic == Topic::Pattern {
                 table.pattern_bytes += name.len();
             }
-            let at = subscribers.partition_point(|other| other.id < mailbox.id);
-            subscribers.insert(at, mailbox.clone());
+            let at = subscribers.partition_point(|(other, _)| other.id < mailbox.id);
+            subscribers.insert(at, (mailbox.clone(), of_user.charge(topic.weight(name))));
         }
         Ok(())
     }
@@ -280,17 +305,17 @@ impl Channels {
         let Some(subscribers) = names.get_mut(name) else {
             return;
         };
-        let Ok(at) = subscribers.binary_search_by_key(&mailbox.id, |other| other.id) else {
+        let Ok(at) = subscribers.binary_search_by_key(&mailbox.id, |(other, _)| other.id) else {
             return;
         };
         subscribers.remove(at);
         subscribers.shrink_to(2 * subscribers.len());
         *held -= topic.weight(name);
-        table.weight -= topic.weight(name);
         if subscribers.is_empty() {
             names.remove(name);
             if topic == Topic::Pattern {
                 table.pattern_bytes -= name.len();
+                table.globs.remove(name);
             }
         }
     }
@@ -300,6 +325,7 @@ impl Channels {
     pub(super) async fn publish(
         &self,
         host: &Host,
+        user: &str,
         name: &str,
         rest: &[Bytes],
     ) -> Result<Reply, Reply> {
@@ -320,15 +346,15 @@ impl Channels {
         };
         host.publish(Note::Published(message.clone()).encode())
             .await;
-        Ok(Reply::count(self.deliver(message).await))
+        Ok(Reply::count(self.deliver(user, message).await))
     }
 
-    /// Gives a message to the subscribers on this node, and returns their number.
-    pub(super) async fn deliver(&self, message: Published) -> usize {
+    /// Gives a message to the subscribers on this node, and returns their number. `user` has published it.
+    pub(super) async fn deliver(&self, user: &str, message: Published) -> usize {
         let patterns = if message.is_sharded {
             Vec::new()
         } else {
-            self.patterns_of(&message.channel).await
+            self.patterns_of(user, &message.channel).await
         };
         let (receivers, ends_burst) = self.post(&message, patterns);
         if ends_burst {
@@ -338,35 +364,32 @@ impl Channels {
     }
 
     /// Returns the subscribed patterns that match a channel.
-    async fn patterns_of(&self, channel: &Bytes) -> Vec<Bytes> {
-        const PATTERNS: usize = Topic::Pattern as usize;
-        let channel = channel.clone();
-        let steps = channel.len().max(1);
-        let fits = move |pattern: &Bytes| glob::matches(pattern, &channel);
+    async fn patterns_of(&self, user: &str, channel: &Bytes) -> Vec<Bytes> {
         {
             let table = self.table();
-            if table.pattern_bytes * steps <= LIGHT_STEPS_MAX {
-                let patterns = table.names[PATTERNS].keys();
-                return patterns.filter(|pattern| fits(pattern)).cloned().collect();
+            if table.is_light(channel) {
+                return matching(&table.globs, channel);
             }
         }
-        self.select(&self.matching, Topic::Pattern, fits).await
+        let channel = channel.clone();
+        let copy = |table: &ChannelTable| table.globs.clone();
+        self.select(user, copy, move |globs| matching(&globs, &channel))
+            .await
     }
 
-    /// Returns the names of a topic that `fits` accepts. It runs on a thread that serves no requests.
-    async fn select(
+    /// Returns the names that `choose` finds in a `copy` from the table, on a thread that serves no requests.
+    async fn select<T: Send + 'static>(
         &self,
-        thread: &Arc<Semaphore>,
-        topic: Topic,
-        fits: impl Fn(&Bytes) -> bool + Send + 'static,
+        user: &str,
+        copy: impl FnOnce(&ChannelTable) -> T + Send,
+        choose: impl FnOnce(T) -> Vec<Bytes> + Send + 'static,
     ) -> Vec<Bytes> {
         // The thread owns the permit, because it goes on if the caller is dropped.
-        let permit = thread.clone().acquire_owned().await;
-        let mut names: Vec<_> = self.table().names[topic as usize].keys().cloned().collect();
+        let permit = self.matching.acquire(user).await;
+        let copied = copy(&self.table());
         let selected = spawn_blocking(move || {
-            names.retain(fits);
-            drop(permit);
-            names
+            let _permit = permit;
+            choose(copied)
         });
         // The task is cancelled only when the node stops.
         selected.await.unwrap_or_default()
@@ -413,7 +436,7 @@ impl Channels {
             });
             let sent = subscribers
                 .iter()
-                .filter(|mailbox| self.send(mailbox, &delivery));
+                .filter(|(mailbox, _)| self.send(mailbox, &delivery));
             receivers += sent.count();
         }
         if receivers > 0 && self.unread.is_full() {
@@ -468,7 +491,7 @@ impl Channels {
     }
 
     /// Runs `PUBSUB`, which tells about the subscriptions of this node.
-    pub(super) async fn describe(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn describe(&self, user: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
         let (verb, names) = rest
             .split_first()
             .ok_or_else(|| Reply::wrong_number("pubsub"))?;
@@ -482,10 +505,14 @@ impl Channels {
             ("channels" | "shardchannels", [] | [_]) => {
                 let pattern = names.first().cloned().unwrap_or_else(|| "*".into());
                 Topic::Pattern.check(&pattern)?;
-                let fits = move |channel: &Bytes| glob::matches(&pattern, channel);
-                Ok(Reply::strings(
-                    &self.select(&self.listing, topic, fits).await,
-                ))
+                let glob = Glob::new(&pattern)?;
+                let copy =
+                    |table: &ChannelTable| table.names[topic as usize].keys().cloned().collect();
+                let choose = move |mut names: Vec<Bytes>| {
+                    names.retain(|name| glob.matches(name));
+                    names
+                };
+                Ok(Reply::strings(&self.select(user, copy, choose).await))
             }
             ("numsub" | "shardnumsub", _) => {
                 let pair = |name: &Bytes| {
@@ -506,4 +533,10 @@ impl Channels {
             ))),
         }
     }
+}
+
+/// Returns the patterns that match a channel.
+fn matching(globs: &BTreeMap<Bytes, Arc<Glob>>, channel: &[u8]) -> Vec<Bytes> {
+    let found = globs.iter().filter(|(_, glob)| glob.matches(channel));
+    found.map(|(pattern, _)| pattern.clone()).collect()
 }

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use quorate_redis::{
     ScanOptions,
     command::{CommandSpec, Joined, Scope, join},
-    glob,
     plan::{FIELD, MEMBER},
     queue::{TIMEOUT_MS, conflict, reply_of},
     resp::Reply,
@@ -214,15 +213,20 @@ impl RedisSession {
             .unwrap_or(PAGE)
             .clamp(PAGE / 10, PAGE);
         if options.cursor != 0 {
-            pages.request.cursor = self.front.cursors.find(options.cursor)?;
+            pages.request.cursor = self.front.cursors.find(&self.caller.user, options.cursor)?;
         }
         let mut items = pages.next().await?.unwrap_or_default();
         if let Some(pattern) = options.pattern {
             let matching = move || {
-                items.retain(|item| glob::matches(&pattern, &member(item)));
+                items.retain(|item| pattern.matches(&member(item)));
                 items
             };
-            items = self.front.keys.rations.compute(matching).await;
+            items = self
+                .front
+                .keys
+                .rations
+                .compute(&self.caller.user, matching)
+                .await;
         }
         let mut found = Vec::new();
         for item in &items {
@@ -234,9 +238,11 @@ impl RedisSession {
             );
         }
         let next = (!pages.is_over).then(|| {
-            self.front
-                .cursors
-                .keep(self.front.keys.random(), pages.request.cursor)
+            self.front.cursors.keep(
+                &self.caller.user,
+                self.front.keys.random(),
+                pages.request.cursor,
+            )
         });
         Ok(Reply::Array(vec![
             Reply::text(next.unwrap_or(0).to_string()),

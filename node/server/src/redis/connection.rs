@@ -73,13 +73,13 @@ pub(super) async fn converse<S>(
         large_replies: front.keys.rations.replies.clone(),
         answer_bytes: Arc::new(AtomicUsize::new(ANSWER_BYTES)),
         stalls: stalls.clone(),
-        left: session.left.clone(),
+        left: session.caller.left.clone(),
     };
     let mut input = Input::new(
         reader,
         front.ahead.clone(),
         stalls.watch(),
-        session.left.clone(),
+        session.caller.left.clone(),
     );
     let mut conversation = Conversation {
         session,
@@ -96,7 +96,7 @@ pub(super) async fn converse<S>(
         gone.clone().drop_guard(),
         conversation.session.subscriber.overflowed(),
     );
-    let left = conversation.session.left.clone();
+    let left = conversation.session.caller.left.clone();
     let evicted = registration.closing.clone();
     let writing = front.tasks.spawn(async move {
         overflowed

@@ -7,7 +7,7 @@ use quorate_client::Context;
 use quorate_core::request::listing_position;
 use quorate_redis::{
     command::{self, Joined, KeyCommand, join},
-    glob,
+    glob::Glob,
     queue::{TIMEOUT_MS, conflicting, reply_of},
     resp::{Reply, held_by},
 };
@@ -57,6 +57,11 @@ fn cursor(token: u64) -> Bytes {
         cursor.put_u64(token);
     }
     cursor.freeze()
+}
+
+/// Compiles a pattern. `None` if it lets all keys pass.
+fn filter(pattern: &[u8]) -> Result<Option<Glob>, Reply> {
+    (pattern != b"*").then(|| Glob::new(pattern)).transpose()
 }
 
 fn syntax() -> Reply {
@@ -158,29 +163,33 @@ impl RedisSession {
         })
     }
 
-    async fn matching(&self, mut keys: Vec<Bytes>, pattern: &[u8]) -> Vec<Bytes> {
-        if pattern == b"*" {
+    async fn matching(&self, mut keys: Vec<Bytes>, pattern: Option<Glob>) -> Vec<Bytes> {
+        let Some(pattern) = pattern else {
             return keys;
-        }
-        let pattern = pattern.to_vec();
+        };
         let matching = move || {
-            keys.retain(|key| glob::matches(&pattern, key));
+            keys.retain(|key| pattern.matches(key));
             keys
         };
-        self.front.keys.rations.compute(matching).await
+        self.front
+            .keys
+            .rations
+            .compute(&self.caller.user, matching)
+            .await
     }
 
     /// Returns all keys of the database that match a glob pattern.
     async fn all(&self, database: &Database, pattern: &[u8]) -> Result<Vec<Bytes>, Reply> {
+        let pattern = filter(pattern)?;
         let (mut found, mut from) = (Vec::new(), 0);
         // A listing waits for memory only before it has any. Listings that kept their keys while they wait
         // would block each other. If the wait fails, a small reply still fits.
-        let pool = &self.front.keys.rations.replies;
+        let pool = &self.caller.replies;
         let room = timeout(MEMORY_WAIT, pool.reserve(0)).await;
         let mut held = room.unwrap_or_else(|_| pool.charge(0));
         loop {
             let page = self.page(database, from, PAGE).await?;
-            let keys = self.matching(page.keys, pattern).await;
+            let keys = self.matching(page.keys, pattern.clone()).await;
             let bytes = held_by(&keys) + keys.len() * size_of::<Reply>();
             self.front.check_reply(held.bytes() + bytes)?;
             if !held.try_grow(bytes) {
@@ -263,10 +272,9 @@ impl RedisSession {
                 return Err(syntax());
             }
         }
+        let pattern = filter(pattern.map_or(b"*", |pattern| pattern))?;
         let (keys, next) = self.after(database, from, limit).await?;
-        let mut keys = self
-            .matching(keys, pattern.map_or(b"*", |pattern| pattern))
-            .await;
+        let mut keys = self.matching(keys, pattern).await;
         if let Some(kind) = kind {
             let kinds = self.each(database, "type", &keys).await;
             if let Some(error) = kinds.iter().find(|kind| matches!(kind, Reply::Error(_))) {
@@ -417,7 +425,7 @@ impl RedisSession {
         Ok(one(self
             .front
             .keys
-            .submit(&target, destination, vec![step], None))
+            .submit(&self.caller, &target, destination, vec![step], None))
         .await)
     }
 
@@ -478,7 +486,7 @@ impl RedisSession {
                 .front
                 .keys
                 .rations
-                .compute(move || command::unite(&name, sets, most));
+                .compute(&self.caller.user, move || command::unite(&name, sets, most));
             sets = vec![united.await?];
             self.front.check_reply(sets[0].bytes())?;
         }

@@ -32,7 +32,10 @@ impl RedisSession {
             return Err(Reply::error("WATCH inside MULTI is not allowed"));
         }
         let before = std::mem::replace(&mut self.watch, Watch::Failed);
-        let (database, key) = (self.who.database, keys[0].clone());
+        check_key(&keys[0])?;
+        let database = self.who.database;
+        // A slice would keep the memory of its whole command.
+        let key = Bytes::copy_from_slice(&keys[0]);
         let this = (&database, &key);
         let is_other =
             matches!(&before, Watch::Key { database, key, .. } if (database, key) != this);
@@ -97,10 +100,10 @@ impl RedisSession {
         database.kind.check_plain("multi")?;
         check_key(&key)?;
         let steps = self.steps(&database, &queued).await;
-        let receiver = self
-            .front
-            .keys
-            .submit(&database, Name::plain(key), steps, version);
+        let receiver =
+            self.front
+                .keys
+                .submit(&self.caller, &database, Name::plain(key), steps, version);
         if queued.iter().all(|one| one.key.is_some()) {
             return Ok(PendingReply::All(receiver));
         }
@@ -165,10 +168,10 @@ impl RedisSession {
         check_key(&key)?;
         let database = self.database().await?;
         let steps = self.steps(&database, group).await;
-        let receiver = self
-            .front
-            .keys
-            .submit(&database, Name::plain(key), steps, None);
+        let receiver =
+            self.front
+                .keys
+                .submit(&self.caller, &database, Name::plain(key), steps, None);
         Ok(replies(receiver).await.0?.unwrap_or_default())
     }
 

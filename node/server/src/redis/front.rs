@@ -50,6 +50,8 @@ pub(crate) struct RedisSettings {
     pub(crate) plaintext: Plaintext,
     pub(crate) multi: RedisMulti,
     pub(crate) pipeline: RedisPipeline,
+    /// False if the node refuses all scripts.
+    pub(crate) scripts: bool,
     pub(crate) address: OwnAddress,
 }
 
@@ -65,7 +67,7 @@ pub(crate) struct Front {
     pub(super) cursors: ScanCursors,
     pub(super) standing: Arc<Standing>,
     pub(super) stats: Stats,
-    pub(super) scripts: Scripts,
+    scripts: Option<Scripts>,
     pub(super) lines: Lines,
     /// The memory for the input of stalled connections.
     pub(super) ahead: Arc<BytePool>,
@@ -90,6 +92,7 @@ impl Front {
             plaintext,
             multi,
             pipeline,
+            scripts,
             address,
         }: RedisSettings,
         tasks: TaskTracker,
@@ -102,8 +105,8 @@ impl Front {
             channels: Arc::new(Channels::new(host.buffers.budget, refused)),
             standing: Arc::new(standing),
             stats: Stats::new(seed),
-            scripts: Scripts::new(),
-            lines: Lines::default(),
+            scripts: scripts.then(Scripts::new),
+            lines: Lines::new(),
             ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
             steps: Semaphore::new(SHARED_STEPS_MAX),
             pages: host.buffers.answers.part(PAGE_PARTS),
@@ -116,7 +119,7 @@ impl Front {
             tls,
             tasks,
             stop,
-            cursors: ScanCursors::default(),
+            cursors: ScanCursors::new(),
             sessions: AtomicU64::new(0),
         }
     }
@@ -126,6 +129,13 @@ impl Front {
         let token = std::str::from_utf8(token).ok()?.trim();
         let now = self.host.clock.now().wall_ms / 1_000;
         self.tokens.principal(token, now).ok()
+    }
+
+    /// Returns the compiled scripts, or an error if the node runs none.
+    pub(super) fn scripts(&self) -> Result<&Scripts, Reply> {
+        let message =
+            "scripts are switched off by redis_scripts = false in node.toml; nothing was applied";
+        self.scripts.as_ref().ok_or_else(|| Reply::error(message))
     }
 
     /// The most bytes of unanswered commands, or of their estimated replies, on one connection.

@@ -35,7 +35,8 @@ pub(super) fn open(front: &Arc<Front>) {
     let channels = front.channels.clone();
     let delivering = async move {
         while let Some((message, _lease)) = waiting.recv().await {
-            channels.deliver(message).await;
+            // Notes name no user, so the messages of all other nodes share one.
+            channels.deliver("", message).await;
         }
     };
     front

@@ -2,7 +2,8 @@
 //!
 //! Many clients write a whole pipeline before they read a reply. If the node stopped reading while its
 //! replies find no room, both would wait for ever. So a stalled connection reads ahead. That also tells it
-//! when a client leaves during a blocking pop.
+//! when a client leaves during a blocking pop. During any other long command,
+//! it reads a little ahead for that.
 
 use std::{collections::VecDeque, future::pending, sync::Arc, time::Duration};
 
@@ -10,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, copy, sink},
     sync::watch,
-    time::timeout,
+    time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -20,6 +21,9 @@ use crate::pool::{ByteLease, BytePool, SMALL_BYTES};
 const PIECE_BYTES: usize = 64 << 10;
 /// How long a client may neither read nor be read, before the rest of its pipeline is given up.
 const PATIENCE: Duration = Duration::from_secs(3);
+
+/// After this time of a command, the connection looks whether its client has left.
+const LONG: Duration = Duration::from_secs(1);
 
 /// Why no more commands will come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,9 +92,20 @@ impl<R: AsyncRead + Unpin> Input<R> {
         self.end = Some(InputEnd::Closed);
     }
 
+    /// Waits for a reason to read ahead. Returns false if none can come.
+    async fn await_reason(&mut self, long: Instant) -> bool {
+        let is_little = self.ahead_bytes <= SMALL_BYTES;
+        tokio::select! {
+            biased;
+            stalled = self.stalls.wait_for(|count| *count > 0) => stalled.is_ok(),
+            () = sleep_until(long), if is_little => true,
+        }
+    }
+
     /// Never returns. Cancel-safe.
     async fn read_ahead<T>(&mut self) -> T {
-        while self.stalls.wait_for(|count| *count > 0).await.is_ok() {
+        let long = Instant::now() + LONG;
+        while self.await_reason(long).await {
             if self.end.is_some() {
                 self.left.cancel();
                 let _ = copy(&mut self.stream, &mut sink()).await;

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use quorate_core::message::{Principal, Role};
 use quorate_redis::{
     Env,
@@ -27,8 +28,9 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use super::{
+    caller::RedisCaller,
     outbox::{Outcome, only},
-    rations::{Rations, brief, hold},
+    rations::{Rations, SlowPermit, deadline, hold},
     turns::{Attempt, Turns},
 };
 use crate::{buffers::no_memory, host::Host, pool::ByteLease};
@@ -61,6 +63,7 @@ type BucketAndKey = (Arc<str>, Name);
 
 /// Where the replies to a submission go, and the memory that is counted for them.
 struct ReplySender {
+    caller: Arc<RedisCaller>,
     sender: oneshot::Sender<Outcome>,
     held: ByteLease,
     /// The settings that the bucket had at the submission. A busy queue outlives a change of them.
@@ -163,14 +166,16 @@ impl KeyQueues {
     /// the order in which they were queued.
     pub(super) fn submit(
         self: &Arc<Self>,
+        caller: &Arc<RedisCaller>,
         database: &Database,
         name: Name,
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
     ) -> oneshot::Receiver<Outcome> {
-        let ((sender, answers), held) = (oneshot::channel(), self.rations.replies.charge(0));
+        let ((sender, answers), held) = (oneshot::channel(), caller.replies.charge(0));
         let job = Submission {
             waiter: ReplySender {
+                caller: caller.clone(),
                 sender,
                 held,
                 ttl_ms: database.ttl_ms,
@@ -178,6 +183,11 @@ impl KeyQueues {
             },
             steps,
             watched,
+        };
+        // A busy queue outlives this command, and must not keep its memory.
+        let name = Name {
+            key: Bytes::copy_from_slice(&name.key),
+            ..name
         };
         let place = (Arc::from(&*database.bucket), name);
         match self.inner().arrived.entry(place) {
@@ -195,25 +205,31 @@ impl KeyQueues {
     }
 
     /// Runs a script that has no key, and so no queue. Returns its reply, and the memory of that.
-    pub(super) async fn run_keyless(&self, step: KeyCommand) -> Result<(Reply, ByteLease), Reply> {
-        let (mut held, mut slow) = (self.rations.replies.charge(0), None);
+    pub(super) async fn run_keyless(
+        &self,
+        caller: &RedisCaller,
+        step: KeyCommand,
+    ) -> Result<(Reply, ByteLease), Reply> {
+        let mut held = caller.replies.charge(0);
+        let mut slow: Option<SlowPermit> = None;
         loop {
-            let (steps, is_brief) = ([step.clone()], slow.is_none());
+            let steps = [step.clone()];
             let mut env = Env::new(self.random());
             env.time_ms = self.host.time_ms();
             let run = move || {
-                env.deadline = is_brief.then(brief);
+                env.deadline = Some(deadline(slow.as_ref()));
                 let room = |bytes| hold(&mut held, bytes);
                 (
                     attempt(&steps, &mut KeyState::default(), &mut env, room),
                     held,
+                    slow,
                 )
             };
             let ran;
-            (ran, held) = self.rations.compute(run).await;
+            (ran, held, slow) = self.rations.compute(&caller.user, run).await;
             let supplied = match ran {
                 Ok(replies) => return Ok((only(replies), held)),
-                Err(lack) => self.rations.supply(lack, &mut held, slow).await,
+                Err(lack) => self.rations.supply(caller, lack, &mut held, slow).await,
             };
             slow = supplied.map_err(|error| reply_of(&error))?;
         }
@@ -223,28 +239,34 @@ impl KeyQueues {
     async fn carry_out(self: Arc<Self>, place: BucketAndKey, mut queue: KeyQueue<ReplySender>) {
         let (mut env, mut answer) = (Env::new(self.random()), None);
         let mut line = self.turns.line(&place.0, &place.1, env.random());
-        let mut slow = None;
+        let mut slow: Option<SlowPermit> = None;
         while let Some(jobs) = self.take(&place, answer.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
                 env.value_bytes_max = job.waiter.value_bytes_max;
                 queue.push(job);
             }
-            let (is_light, keys) = (queue.is_light(answer.as_ref()), self.clone());
-            let is_brief = !is_light && slow.is_none();
+            let keys = self.clone();
+            // The user of the oldest submission pays for a heavy turn.
+            let is_heavy = !queue.is_light(answer.as_ref());
+            let payer = queue
+                .first()
+                .filter(|_| is_heavy)
+                .map(|first| first.caller.clone());
             let advance = move || {
-                env.deadline = is_brief.then(brief);
+                env.deadline = is_heavy.then(|| deadline(slow.as_ref()));
                 env.time_ms = keys.host.time_ms();
-                (queue.advance(answer, &mut env), queue, env)
+                (queue.advance(answer, &mut env), queue, env, slow)
             };
             let turn;
-            (turn, queue, env) = if is_light {
-                advance()
-            } else {
-                self.rations.compute(advance).await
+            (turn, queue, env, slow) = match payer {
+                Some(caller) => self.rations.compute(&caller.user, advance).await,
+                None => advance(),
             };
             if !turn.done.is_empty() {
                 line.leave();
+                // The submission that had the permit is done.
+                slow = None;
             }
             for (ReplySender { sender, held, .. }, answers) in turn.done {
                 // Ignore a send error: the Redis client has disconnected.
@@ -252,7 +274,11 @@ impl KeyQueues {
             }
             // A permit lasts for one run.
             if let (had, Some((waiter, lack))) = (slow.take(), queue.put_off()) {
-                match self.rations.supply(lack, &mut waiter.held, had).await {
+                match self
+                    .rations
+                    .supply(&waiter.caller, lack, &mut waiter.held, had)
+                    .await
+                {
                     Ok(permit) => slow = permit,
                     Err(error) => {
                         answer = Some(Response::Error(error));

@@ -15,6 +15,8 @@
 //! | `transaction`, `exec` | what `MULTI` may queue, and how `EXEC` runs it |
 //! | `scripts` | the compiled scripts, and their time limit |
 //! | `rations` | the threads and the memory that scripts and transactions may take |
+//! | `caller` | the user of a command, and whether its client is still there |
+//! | `fair_cache` | the cache of scripts or cursors, in which no user displaces the others |
 //! | `pops`, `waiting` | blocking pops, and the lines of their clients |
 //! | `keys` | runs one queue for each key in use, and sends its requests to the node |
 //! | `front` | the limits and tokens that all connections share |
@@ -33,6 +35,7 @@
 //! | `standing` | whether this node is of use to clients now; closes their connections if it is not |
 
 mod about;
+mod caller;
 mod channels;
 mod collections;
 mod command_info;
@@ -40,6 +43,7 @@ mod connection;
 mod cursors;
 mod database;
 mod exec;
+mod fair_cache;
 mod front;
 mod inbox;
 mod info;

@@ -1,20 +1,49 @@
 //! `BLPOP`, `BRPOP`, `BZPOPMIN` and `BZPOPMAX`: pop; if all keys are empty, wait for a value, and try again.
 
-use std::{future::pending, pin::pin, sync::atomic::Ordering, time::Duration};
+use std::{
+    future::pending,
+    pin::pin,
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_redis::{
-    blocking::BlockingPop, command::KeyCommand, plan::check_key, queue::reply_of, resp::Reply,
+    blocking::BlockingPop,
+    command::KeyCommand,
+    plan::check_key,
+    queue::reply_of,
+    resp::{Reply, held_by},
 };
 use quorate_wire::{Limit, Name};
 use tokio::{task::yield_now, time::sleep};
 
-use super::{keys::Database, outbox::one, session::RedisSession};
+use super::{
+    keys::Database,
+    outbox::one,
+    session::{BLOCKED_BYTES_MAX, RedisSession},
+};
 use crate::buffers::no_memory;
 
 /// The most keys of one blocking pop.
 const KEYS_MAX: usize = 256;
+
+/// Counts a client as blocked until it is dropped.
+struct Blocked<'a>(&'a AtomicUsize);
+
+impl<'a> Blocked<'a> {
+    fn count(clients: &'a AtomicUsize) -> Self {
+        clients.fetch_add(1, Ordering::Relaxed);
+        Self(clients)
+    }
+}
+
+impl Drop for Blocked<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
 
 impl RedisSession {
     /// Runs a blocking pop. It waits only if it `may_wait`: in a transaction it does not.
@@ -26,8 +55,11 @@ impl RedisSession {
         may_wait: bool,
     ) -> Result<Reply, Reply> {
         let (keys, wait) = BlockingPop::arguments(rest)?;
-        if keys.len() > KEYS_MAX {
-            let message = format!("'{name}' takes at most {KEYS_MAX} keys; nothing was applied");
+        if keys.len() > KEYS_MAX || held_by(rest) > BLOCKED_BYTES_MAX {
+            let most = BLOCKED_BYTES_MAX >> 10;
+            let message = format!(
+                "'{name}' takes at most {KEYS_MAX} keys and {most} KiB; nothing was applied"
+            );
             return Err(Reply::error(&message));
         }
         keys.iter().try_for_each(|key| check_key(key))?;
@@ -46,11 +78,8 @@ impl RedisSession {
         if !may_wait {
             return Ok(Reply::NilArray);
         }
-        let blocked = &self.front.stats.blocked;
-        blocked.fetch_add(1, Ordering::Relaxed);
-        let reply = self.wait_and_pop(&database, pop, name, keys, wait).await;
-        blocked.fetch_sub(1, Ordering::Relaxed);
-        reply
+        let _blocked = Blocked::count(&self.front.stats.blocked);
+        self.wait_and_pop(&database, pop, name, keys, wait).await
     }
 
     /// Returns the element or an error, or `None` if the key is empty. A pop that `may_wait` takes nothing
@@ -63,14 +92,19 @@ impl RedisSession {
         may_wait: bool,
     ) -> Option<Reply> {
         let (name, take) = (Name::plain(key.clone()), pop.attempt(key.clone()));
-        let left = self.left.clone();
+        let left = self.caller.left.clone();
+        let closing = self.closing.clone();
         let step = KeyCommand::custom(true, key.len(), move |entry, env| {
-            if may_wait && left.is_cancelled() {
+            if may_wait && (left.is_cancelled() || closing.is_cancelled()) {
                 return Reply::NilArray;
             }
             take.run(entry, env)
         });
-        let reply = one(self.front.keys.submit(database, name, vec![step], None)).await;
+        let reply = one(self
+            .front
+            .keys
+            .submit(&self.caller, database, name, vec![step], None))
+        .await;
         (reply != Reply::NilArray).then_some(reply)
     }
 
@@ -88,7 +122,12 @@ impl RedisSession {
             let too_many = || reply_of(&no_memory(Limit::Waiters, &front.host.metrics));
             let place = front
                 .lines
-                .join(&database.bucket, key, name.starts_with("bz"))
+                .join(
+                    &self.caller.user,
+                    &database.bucket,
+                    key,
+                    name.starts_with("bz"),
+                )
                 .ok_or_else(too_many)?;
             places.push(place.ready(&front.keys, &front.standing, false));
         }
@@ -102,7 +141,7 @@ impl RedisSession {
             // Only the waiting is ever cancelled. A cancelled pop would lose its element.
             let place = tokio::select! {
                 biased;
-                () = self.left.cancelled() => {
+                _ = self.closing.run_until_cancelled(self.caller.left.cancelled()) => {
                     let message = "UNBLOCKED the connection closes; nothing was taken";
                     return Err(Reply::Error(message.to_owned()));
                 }

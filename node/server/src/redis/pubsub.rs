@@ -24,6 +24,8 @@ const NAMES_MAX: usize = 16 << 10;
 /// The subscriptions of one connection. They end when it is dropped.
 pub(super) struct Subscriber {
     channels: Arc<Channels>,
+    /// The user for whom new subscriptions count.
+    pub(super) user: String,
     overflowed: CancellationToken,
     /// Created by the first subscription.
     mail: Option<(Mailbox, mpsc::UnboundedReceiver<Letter>)>,
@@ -36,6 +38,7 @@ pub(super) struct Subscriber {
 impl Subscriber {
     pub(super) fn new(channels: Arc<Channels>) -> Self {
         Self {
+            user: String::new(),
             channels,
             overflowed: CancellationToken::new(),
             mail: None,
@@ -157,7 +160,7 @@ impl Subscriber {
         let open = || self.channels.mailbox(self.overflowed.clone());
         let (mailbox, _) = self.mail.get_or_insert_with(open);
         self.channels
-            .subscribe(mailbox, &mut self.weight, topic, &new)?;
+            .subscribe(&self.user, mailbox, &mut self.weight, topic, &new)?;
         let confirm = |name: &Bytes| {
             self.names[topic as usize].extend(new.take(name));
             self.confirmation(command, topic, Some(name))

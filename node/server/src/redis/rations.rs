@@ -2,7 +2,9 @@
 //!
 //! Nobody knows their cost before they run, but a run can be undone. So each first gets a brief time, and the
 //! memory that is free. One that needs more is undone. It waits for what it lacked, and then runs again.
-//! While it waits, it holds no thread.
+//! While it waits, it holds no thread. A slow run that misses its deadline fails.
+//!
+//! Each user has a fair share of both.
 
 use std::{
     sync::{Arc, Mutex},
@@ -11,22 +13,23 @@ use std::{
 
 use nix::time::ClockId;
 use quorate_redis::{Deadline, queue::Lack};
-use quorate_wire::{ErrorBody, Limit};
-use tokio::{
-    sync::{Semaphore, SemaphorePermit},
-    task::spawn_blocking,
-};
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
 
+use super::caller::{RedisCaller, abandoned};
 use crate::{
     buffers::{TINY_BYTES, no_memory, reserve_in_time},
     host::Host,
-    pool::{ByteLease, BytePool},
+    pool::{ByteLease, BytePool, Permit, Permits},
 };
 
-/// The maximum number of threads that apply expensive Redis commands at a time.
+/// The maximum number of threads that apply expensive Redis commands of one user at a time.
 const THREADS_MAX: usize = 4;
 /// How many of them may run a script or transaction for longer than [`BRIEF`].
 const SLOW_THREADS_MAX: usize = 2;
+/// The processor time of a slow run. It is longer than that of a script, which has its own error.
+const SLOW: Duration = Duration::from_secs(5);
 /// The processor time that the scripts and transactions of a key get at first.
 pub(super) const BRIEF: Duration = Duration::from_millis(20);
 /// Large replies get one of this many parts of the memory for answers. A reply of the largest size on top of
@@ -36,20 +39,23 @@ const REPLY_PARTS: usize = 4;
 /// The threads and the memory for expensive commands.
 pub(super) struct Rations {
     host: Arc<Host>,
-    threads: Semaphore,
-    slow: Semaphore,
+    threads: Permits,
+    slow: Permits,
     /// The memory for the replies of scripts, transactions and `KEYS`.
     pub(super) replies: Arc<BytePool>,
 }
 
-/// The right to run for longer than [`BRIEF`], if there is one.
-pub(super) type SlowPermit<'a> = Option<SemaphorePermit<'a>>;
+/// The right to run for longer than [`BRIEF`].
+pub(super) struct SlowPermit {
+    left: CancellationToken,
+    _permit: Permit,
+}
 
 impl Rations {
     pub(super) fn new(host: Arc<Host>) -> Self {
         Self {
-            threads: Semaphore::new(THREADS_MAX),
-            slow: Semaphore::new(SLOW_THREADS_MAX),
+            threads: Permits::new(THREADS_MAX),
+            slow: Permits::new(SLOW_THREADS_MAX),
             replies: host.buffers.answers.part(REPLY_PARTS),
             host,
         }
@@ -59,35 +65,56 @@ impl Rations {
     /// heartbeats, and peers would consider the node dead.
     pub(super) async fn compute<T: Send + 'static>(
         &self,
+        user: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        let _thread = self.threads.acquire().await;
-        spawn_blocking(work)
-            .await
-            .expect("a panic ends the process")
+        // The thread owns the permit, because it goes on if the caller is dropped.
+        let permit = self.threads.acquire(user).await;
+        spawn_blocking(move || {
+            let _permit = permit;
+            work()
+        })
+        .await
+        .expect("a panic ends the process")
     }
 
     /// Waits for what the last run has lacked. That run had the memory `held`, and the permit `slow`.
-    /// Returns the permit for the next run, or an error if the memory stays full.
+    /// Returns the permit for the next run, or an error if there is to be none.
     pub(super) async fn supply(
         &self,
+        caller: &RedisCaller,
         lack: Lack,
         held: &mut ByteLease,
-        slow: SlowPermit<'_>,
-    ) -> Result<SlowPermit<'_>, ErrorBody> {
+        slow: Option<SlowPermit>,
+    ) -> Result<Option<SlowPermit>, ErrorBody> {
+        if slow.is_some() && lack == Lack::Time && !caller.left.is_cancelled() {
+            let seconds = SLOW.as_secs();
+            let message = format!(
+                "the commands computed for over {seconds} s; nothing was applied. Send fewer at a time"
+            );
+            return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+        }
         let is_slow = slow.is_some() || lack == Lack::Time;
         drop(slow);
         if let Lack::Memory(bytes) = lack {
             // Runs that kept their memory while they wait for more would block each other.
-            *held = self.replies.charge(0);
-            let lease = reserve_in_time(&self.replies, bytes).await;
+            *held = caller.replies.charge(0);
+            let lease = reserve_in_time(&caller.replies, bytes).await;
             *held = lease.ok_or_else(|| no_memory(Limit::AnswerBytes, &self.host.metrics))?;
         }
-        Ok(if is_slow {
-            self.slow.acquire().await.ok()
-        } else {
-            None
-        })
+        if !is_slow {
+            return Ok(None);
+        }
+        let turn = self.slow.acquire(&caller.user);
+        let Some(permit) = caller.left.run_until_cancelled(turn).await else {
+            // The connection's later writes must not take effect without this one.
+            caller.ended.cancel();
+            return Err(abandoned());
+        };
+        Ok(Some(SlowPermit {
+            left: caller.left.clone(),
+            _permit: permit,
+        }))
     }
 }
 
@@ -96,24 +123,39 @@ pub(super) fn hold(held: &mut ByteLease, bytes: usize) -> bool {
     bytes <= held.bytes().max(TINY_BYTES) || held.try_grow(bytes - held.bytes())
 }
 
-/// Returns a deadline that passes when this thread has computed for [`BRIEF`].
-pub(super) fn brief() -> Arc<dyn Deadline> {
+/// Returns the deadline of a run on this thread, which is brief unless it has the permit.
+pub(super) fn deadline(slow: Option<&SlowPermit>) -> Arc<dyn Deadline> {
+    let time = if slow.is_some() { SLOW } else { BRIEF };
     Arc::new(ThreadDeadline {
-        end: thread_time() + BRIEF,
-        earliest: Mutex::new(Instant::now() + BRIEF),
+        left: slow.map(|permit| permit.left.clone()),
+        end: thread_time() + time,
+        earliest: Mutex::new(Instant::now() + time),
     })
 }
 
 /// Counts processor time, so that a short script does not seem slow on a busy machine.
 #[derive(Debug)]
 struct ThreadDeadline {
+    /// Ends a slow run early.
+    left: Option<CancellationToken>,
     end: Duration,
     /// The deadline cannot pass before this. The wall clock is much cheaper to read than the thread's.
     earliest: Mutex<Instant>,
 }
 
 impl Deadline for ThreadDeadline {
+    fn is_final(&self) -> bool {
+        self.left.is_some()
+    }
+
     fn has_passed(&self) -> bool {
+        if self
+            .left
+            .as_ref()
+            .is_some_and(CancellationToken::is_cancelled)
+        {
+            return true;
+        }
         let mut earliest = self.earliest.lock().expect("a panic ends the process");
         let now = Instant::now();
         if now < *earliest {
@@ -136,7 +178,7 @@ mod tests {
 
     #[test]
     fn only_computing_uses_up_the_brief_time() {
-        let deadline = brief();
+        let deadline = deadline(None);
         std::thread::sleep(2 * BRIEF);
         assert!(!deadline.has_passed());
         while !deadline.has_passed() {}

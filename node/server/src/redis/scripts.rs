@@ -10,18 +10,26 @@ use std::{
 };
 
 use bytes::Bytes;
-use lru::LruCache;
+use quorate_core::message::Role;
 use quorate_redis::{
     Deadline,
     command::KeyCommand,
+    queue::reply_of,
     resp::{ARGUMENT_BYTES_MAX, Reply},
     script::{Call, Script, sha_of},
 };
 
-use super::{keys::KeyQueues, rations::BRIEF};
+use super::{
+    caller::{RedisCaller, abandoned},
+    fair_cache::FairCache,
+    keys::KeyQueues,
+    rations::BRIEF,
+};
 
-/// The most bytes of compiled scripts. Those that were used longest ago give way.
+/// The most bytes of compiled scripts.
 const CACHE_BYTES: usize = 8 << 20;
+/// The memory of an entry in the cache, in addition to its script.
+const ENTRY_BYTES: usize = 192;
 /// The longest time for a script, and for all slow scripts of one pipeline together. The engine's own limits
 /// stop nearly every script earlier; this one is for work that they cannot count.
 const TIME_MAX: Duration = Duration::from_secs(2);
@@ -46,10 +54,19 @@ impl SlowTime {
     }
 
     /// Returns the step that runs `call`.
-    pub(super) fn step(&self, call: Call) -> KeyCommand {
+    pub(super) fn step(&self, caller: Arc<RedisCaller>, call: Call) -> KeyCommand {
         let spent_ms = self.0.clone();
         // Any script may be expensive, so none runs on a thread that serves requests.
         KeyCommand::custom(call.writes(), ARGUMENT_BYTES_MAX, move |entry, env| {
+            if !call.writes() && caller.left.is_cancelled() {
+                return reply_of(&abandoned());
+            }
+            // An error would let the rest of a transaction take effect. This undoes all of it.
+            if caller.ended.is_cancelled() {
+                env.deadline = Some(Arc::new(Passed));
+                return Reply::Nil;
+            }
+            let brief = env.deadline.clone().filter(|deadline| !deadline.is_final());
             let left =
                 TIME_MAX.saturating_sub(Duration::from_millis(spent_ms.load(Ordering::Relaxed)));
             if left.is_zero() {
@@ -58,14 +75,14 @@ impl SlowTime {
                 return Reply::Error(message.to_owned());
             }
             // A pipeline of slow scripts must not take the brief time once for each of them.
-            if left < TIME_MAX && env.deadline.is_some() {
+            if left < TIME_MAX && brief.is_some() {
                 env.deadline = Some(Arc::new(Passed));
                 return Reply::Nil;
             }
             let began = Instant::now();
             let reply = call.run_until(entry, env, move || began.elapsed() > left);
             // A brief run counts its processor time, which a busy machine does not stretch.
-            let took = match &env.deadline {
+            let took = match brief {
                 Some(brief) if brief.has_passed() => began.elapsed().min(BRIEF),
                 Some(_) => Duration::ZERO,
                 None => began.elapsed(),
@@ -99,23 +116,11 @@ fn compile(source: Bytes) -> Result<Script, Reply> {
 /// them: clients send a script again after `NOSCRIPT`.
 pub(super) struct Scripts(Mutex<ScriptCache>);
 
-struct ScriptCache {
-    by_sha: LruCache<String, Arc<Script>>,
-    bytes: usize,
-}
-
-impl Default for ScriptCache {
-    fn default() -> Self {
-        Self {
-            by_sha: LruCache::unbounded(),
-            bytes: 0,
-        }
-    }
-}
+type ScriptCache = FairCache<String, Arc<Script>>;
 
 impl Scripts {
     pub(super) fn new() -> Self {
-        Self(Mutex::default())
+        Self(Mutex::new(FairCache::new(CACHE_BYTES)))
     }
 
     /// True for `EVAL` and its other forms.
@@ -127,31 +132,26 @@ impl Scripts {
         self.0.lock().expect("a panic ends the process")
     }
 
-    fn find(&self, sha: &[u8]) -> Option<Arc<Script>> {
+    fn find(&self, user: &str, sha: &[u8]) -> Option<Arc<Script>> {
         let sha = std::str::from_utf8(sha.get(..40).filter(|_| sha.len() == 40)?).ok()?;
-        self.cache().by_sha.get(&sha.to_ascii_lowercase()).cloned()
+        self.cache().get(user, &sha.to_ascii_lowercase())
     }
 
-    async fn load(&self, keys: &KeyQueues, source: &Bytes) -> Result<Arc<Script>, Reply> {
+    async fn load(
+        &self,
+        keys: &KeyQueues,
+        user: &str,
+        source: &Bytes,
+    ) -> Result<Arc<Script>, Reply> {
         let is_short = source.len() <= quorate_redis::script::SOURCE_BYTES_MAX;
-        if is_short && let Some(script) = self.find(sha_of(source).as_bytes()) {
+        if is_short && let Some(script) = self.find(user, sha_of(source).as_bytes()) {
             return Ok(script);
         }
         let source = source.clone();
-        let script = Arc::new(keys.rations.compute(|| compile(source)).await?);
-        let mut cache = self.cache();
-        if cache
-            .by_sha
-            .put(script.sha().to_owned(), script.clone())
-            .is_none()
-        {
-            cache.bytes += script.size();
-        }
-        while cache.bytes > CACHE_BYTES
-            && let Some((_, oldest)) = cache.by_sha.pop_lru()
-        {
-            cache.bytes -= oldest.size();
-        }
+        let script = Arc::new(keys.rations.compute(user, || compile(source)).await?);
+        let bytes = ENTRY_BYTES + script.size();
+        self.cache()
+            .put(user, script.sha().to_owned(), script.clone(), bytes);
         Ok(script)
     }
 
@@ -159,6 +159,7 @@ impl Scripts {
     pub(super) async fn call(
         &self,
         keys: &KeyQueues,
+        user: &str,
         name: &str,
         rest: &[Bytes],
     ) -> Result<Call, Reply> {
@@ -173,9 +174,9 @@ impl Scripts {
         let script = if name.starts_with("evalsha") {
             let unknown =
                 || Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned());
-            self.find(&rest[0]).ok_or_else(unknown)?
+            self.find(user, &rest[0]).ok_or_else(unknown)?
         } else {
-            self.load(keys, &rest[0]).await?
+            self.load(keys, user, &rest[0]).await?
         };
         Ok(Call {
             script,
@@ -186,16 +187,33 @@ impl Scripts {
     }
 
     /// Answers `SCRIPT`.
-    pub(super) async fn answer(&self, keys: &KeyQueues, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn answer(
+        &self,
+        keys: &KeyQueues,
+        user: &str,
+        role: Role,
+        rest: &[Bytes],
+    ) -> Result<Reply, Reply> {
         let is_pace = |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
         match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
-            (b"load", [source]) => Ok(Reply::text(self.load(keys, source).await?.sha())),
+            (b"load", [source]) => Ok(Reply::text(self.load(keys, user, source).await?.sha())),
             (b"exists", shas @ [_, ..]) => {
-                let known = shas.iter().map(|sha| Reply::flag(self.find(sha).is_some()));
+                let known = shas
+                    .iter()
+                    .map(|sha| Reply::flag(self.find(user, sha).is_some()));
                 Ok(Reply::Array(known.collect()))
             }
             (b"flush", pace @ ([] | [_])) if pace.iter().all(is_pace) => {
-                *self.cache() = ScriptCache::default();
+                if role == Role::Read {
+                    return Err(Reply::Error(format!(
+                        "NOPERM User {user} needs the role write for SCRIPT FLUSH"
+                    )));
+                }
+                if role == Role::Admin {
+                    *self.cache() = FairCache::new(CACHE_BYTES);
+                } else {
+                    self.cache().forget(user);
+                }
                 Ok(Reply::OK)
             }
             // Every script ends by itself, and holds up only its own key.

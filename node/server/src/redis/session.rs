@@ -9,7 +9,8 @@ use quorate_redis::{
     blocking::BlockingPop,
     command::{CommandSpec, Joined, KeyCommand, Scope, find, join},
     plan::{Plan, Steps, check_key},
-    resp::{Reply, Words},
+    queue::reply_of,
+    resp::{Reply, Words, detached, held_by},
 };
 use quorate_wire::Name;
 use tokio::time::Instant;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     about::{self, Who},
+    caller::{RedisCaller, abandoned},
     command_info::keys_of,
     front::Front,
     keys::Database,
@@ -42,6 +44,8 @@ const STEPS_MAX: usize = 256;
 const OWN_STEPS: usize = 4;
 /// The memory of a command or step in progress, in addition to its words.
 pub(super) const COMMAND_BYTES: usize = 1 << 10;
+/// The most memory for the arguments of a blocking pop, which may be kept for ever.
+pub(super) const BLOCKED_BYTES_MAX: usize = 32 << 10;
 /// After this time, a command that needs many requests starts no further one.
 const COMMAND_TIME: Duration = Duration::from_mins(1);
 
@@ -51,8 +55,9 @@ pub(super) struct RedisSession {
     transport: Transport,
     pub(super) outbox: Outbox,
     pub(super) stalls: Stalls,
-    /// Cancelled when the connection has to close, or its client has left during a stall.
-    pub(super) left: CancellationToken,
+    /// Cancelled when the node closes all its connections.
+    pub(super) closing: CancellationToken,
+    pub(super) caller: Arc<RedisCaller>,
     pub(super) who: Who,
     pub(super) subscriber: Subscriber,
     pub(super) transaction: Option<Transaction>,
@@ -64,6 +69,8 @@ pub(super) struct RedisSession {
     checked: Instant,
     /// When the current command began.
     began: Instant,
+    /// True if the current command has no effect but its reply.
+    is_query: bool,
     /// What the commands in progress touch, and the number of replies up to the last of them.
     running: Option<(Footprint, u64)>,
     slow: SlowTime,
@@ -88,7 +95,11 @@ impl RedisSession {
         Self {
             who: Who::new(front.next_session()),
             subscriber: Subscriber::new(front.channels.clone()),
-            left: front.standing.closing().child_token(),
+            closing: front.standing.closing(),
+            caller: Arc::new(RedisCaller::new(
+                front.keys.rations.replies.clone(),
+                &registration.closing,
+            )),
             front,
             transport,
             outbox,
@@ -98,6 +109,7 @@ impl RedisSession {
             token: Bytes::new(),
             checked: Instant::now(),
             began: Instant::now(),
+            is_query: false,
             transaction: None,
             watch: Watch::Nothing,
             running: None,
@@ -118,12 +130,6 @@ impl RedisSession {
         self.user.is_some()
     }
 
-    fn only_reads(&self) -> bool {
-        self.user
-            .as_ref()
-            .is_some_and(|user| user.role == Role::Read)
-    }
-
     /// Queues a reply behind those of all earlier commands.
     pub(super) async fn answer(&mut self, reply: Reply) -> Result<(), Over> {
         self.outbox
@@ -132,7 +138,7 @@ impl RedisSession {
     }
 
     /// Checks and runs one Redis command, and queues its reply.
-    pub(super) async fn handle(&mut self, words: Words) -> Result<(), Over> {
+    pub(super) async fn handle(&mut self, mut words: Words) -> Result<(), Over> {
         if self.checked.elapsed() > CHECKED_FOR {
             // Check the bearer token again: it may expire or be revoked while the connection stays open.
             self.checked = Instant::now();
@@ -166,7 +172,14 @@ impl RedisSession {
             }
             return Ok(());
         }
+        if BlockingPop::named(command.name).is_some() && held_by(&words[1..]) <= BLOCKED_BYTES_MAX {
+            words = detached(&words);
+        }
         self.await_turn(command, &words).await?;
+        if self.caller.ended.is_cancelled() {
+            return Err(Over);
+        }
+        self.is_query = !command.writes && command.name != "exec";
         self.began = Instant::now();
         // Boxed, so that an idle connection does not hold the state of every command.
         let begun = match command.name {
@@ -182,6 +195,10 @@ impl RedisSession {
     }
 
     fn permitted(&self, command: &'static CommandSpec) -> Result<&'static CommandSpec, Reply> {
+        // A transaction must fail as a whole, so its scripts are refused when they are queued.
+        if self.user.is_some() && Scripts::runs(command.name) {
+            self.front.scripts()?;
+        }
         let needs_nothing = matches!(command.name, "auth" | "hello" | "quit" | "reset");
         if self.who.version == 2
             && let Some(refusal) = self.subscriber.refusal(command.name)
@@ -222,9 +239,10 @@ impl RedisSession {
             _ => return self.settle().await,
         };
         // The members of a key in a sorted bucket have a queue each.
-        let key = key.filter(|_| self.front.keys.is_plain(database));
+        let key = key.filter(|key| check_key(key).is_ok() && self.front.keys.is_plain(database));
         let mut footprint = Footprint {
-            key: key.map(|key| (database, key.clone())),
+            // An idle connection keeps this key, and must not keep the memory of its command.
+            key: key.map(|key| (database, Bytes::copy_from_slice(key))),
             writes,
         };
         if let Some((running, until)) = &self.running
@@ -274,7 +292,10 @@ impl RedisSession {
         let reply = match database.kind.plan(command, words)? {
             Plan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");
-                let receiver = self.front.keys.submit(&database, name, vec![step], None);
+                let receiver =
+                    self.front
+                        .keys
+                        .submit(&self.caller, &database, name, vec![step], None);
                 return Ok(PendingReply::One(receiver, joined));
             }
             Plan::Steps(steps, joined) => {
@@ -299,29 +320,35 @@ impl RedisSession {
     ) -> Result<(Option<Bytes>, KeyCommand), Reply> {
         let call = self
             .front
-            .scripts
-            .call(&self.front.keys, name, rest)
+            .scripts()?
+            .call(&self.front.keys, &self.caller.user, name, rest)
             .await?;
-        Ok((call.keys.first().cloned(), self.slow.step(call)))
+        Ok((
+            call.keys.first().cloned(),
+            self.slow.step(self.caller.clone(), call),
+        ))
     }
 
     async fn eval(&self, name: &str, rest: &[Bytes]) -> Result<PendingReply, Reply> {
         let (keys, (key, step)) = (&self.front.keys, self.script(name, rest).await?);
         let Some(key) = key else {
-            let (reply, held) = keys.run_keyless(step).await?;
+            let (reply, held) = keys.run_keyless(&self.caller, step).await?;
             return Ok(PendingReply::Held(reply, held));
         };
         check_key(&key)?;
         let database = self.database().await?;
         database.kind.check_plain(name)?;
-        let receiver = keys.submit(&database, Name::plain(key), vec![step], None);
+        let receiver = keys.submit(&self.caller, &database, Name::plain(key), vec![step], None);
         Ok(PendingReply::One(receiver, None))
     }
 
-    /// Fails if the current command has used up its time, or the node stops.
+    /// Fails if the current command has used up its time, nobody waits for it, or the node stops.
     pub(super) fn in_time(&self) -> Result<(), Reply> {
         if self.front.stop.is_cancelled() {
             return Err(error("TRYAGAIN the node stops"));
+        }
+        if self.is_query && self.caller.left.is_cancelled() {
+            return Err(reply_of(&abandoned()));
         }
         if self.began.elapsed() > COMMAND_TIME {
             let seconds = COMMAND_TIME.as_secs();
@@ -351,7 +378,13 @@ impl RedisSession {
                 }
                 let (name, step) = steps.next().expect("a step is left");
                 writes |= step.writes;
-                receivers.push_back(self.front.keys.submit(database, name, vec![step], None));
+                receivers.push_back(self.front.keys.submit(
+                    &self.caller,
+                    database,
+                    name,
+                    vec![step],
+                    None,
+                ));
             }
             permits.truncate(receivers.len().saturating_sub(OWN_STEPS));
             let Some(oldest) = receivers.pop_front() else {
@@ -462,13 +495,19 @@ impl RedisSession {
             }
             "publish" | "spublish" => {
                 self.check_ready()?;
-                front.channels.publish(&front.host, name, rest).await
+                front
+                    .channels
+                    .publish(&front.host, &self.caller.user, name, rest)
+                    .await
             }
-            "pubsub" => front.channels.describe(rest).await,
-            "script" if rest[0].eq_ignore_ascii_case(b"flush") && self.only_reads() => Err(error(
-                "NOPERM the token only permits reading, and SCRIPT FLUSH concerns all clients",
-            )),
-            "script" => front.scripts.answer(&front.keys, rest).await,
+            "pubsub" => front.channels.describe(&self.caller.user, rest).await,
+            "script" => {
+                let role = self.user.as_ref().ok_or_else(unknown_user)?.role;
+                front
+                    .scripts()?
+                    .answer(&front.keys, &self.caller.user, role, rest)
+                    .await
+            }
             "ping" if self.who.version == 2 && self.subscriber.is_subscribed() => {
                 Subscriber::pong(rest)
             }
@@ -501,6 +540,10 @@ impl RedisSession {
         let principal = self.front.principal(token).ok_or_else(wrong)?;
         self.registration
             .authenticate(User::of_token(&principal, &String::from_utf8_lossy(token)));
+        self.subscriber.user.clone_from(&principal.name);
+        let caller = Arc::make_mut(&mut self.caller);
+        caller.user.clone_from(&principal.name);
+        caller.replies = self.front.keys.rations.replies.of(&principal.name);
         self.user = Some(principal);
         (self.token, self.checked) = (token.clone(), Instant::now());
         Ok(Reply::OK)
@@ -522,7 +565,7 @@ impl RedisSession {
                     let token = rest.next().ok_or_else(|| Reply::wrong_number("hello"))?;
                     self.authenticate(std::slice::from_ref(token))?;
                 }
-                (b"setname", Some(name)) => self.who.name = name.clone(),
+                (b"setname", Some(name)) => self.who.set_name(name)?,
                 _ => return Err(Reply::error("Syntax error in HELLO")),
             }
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_redis::{
     blocking::BlockingPop,
     command::{CommandSpec, Scope},
-    resp::{Reply, Words, held_by},
+    resp::{Reply, Words, detached, held_by},
 };
 
 use super::{command_info::keys_of, pubsub::Subscriber, scripts::Scripts};
@@ -101,6 +101,12 @@ impl Transaction {
         if matches!(command.scope, Scope::Several) {
             return Err(several_keys(&format!("and '{name}' changes several")));
         }
+        let bytes = held_by(&words);
+        let words = if bytes <= SMALL_BYTES {
+            detached(&words)
+        } else {
+            words
+        };
         let key = only_key(command, &words);
         if let Watch::Key { key: watched, .. } = watch {
             self.key.get_or_insert_with(|| watched.clone());
@@ -123,7 +129,6 @@ impl Transaction {
                 ));
             }
         }
-        let bytes = held_by(&words);
         self.bytes.all += bytes + QUEUED_BYTES;
         self.bytes.small += QUEUED_BYTES + if bytes <= SMALL_BYTES { bytes } else { 0 };
         self.queued.push(Queued {

@@ -21,6 +21,7 @@ use super::{
     keys::{KeyQueues, unexpected},
     standing::Standing,
 };
+use crate::pool::{Permit, Permits};
 
 /// The most keys for which clients wait. The other half of the node's waiters is left to other interfaces.
 const LINES_MAX: usize = 8_192;
@@ -37,15 +38,14 @@ type LineName = (String, Bytes, bool);
 type Head = Arc<tokio::sync::Mutex<()>>;
 
 /// The lines of a node.
-#[derive(Default)]
-pub(super) struct Lines(Mutex<LineTable>);
-
-#[derive(Default)]
-struct LineTable {
-    /// The head of each line, and its length.
-    lines: HashMap<LineName, (Head, usize)>,
-    places: usize,
+pub(super) struct Lines {
+    table: Mutex<LineTable>,
+    lines: Permits,
+    places: Permits,
 }
+
+/// The head of each line, its length, and the permit of the user who began it.
+type LineTable = HashMap<LineName, (Head, usize, Permit)>;
 
 /// A client's place in the line of one key. It leaves the line when it is dropped.
 pub(super) struct Place<'a> {
@@ -55,24 +55,41 @@ pub(super) struct Place<'a> {
     held: Option<OwnedMutexGuard<()>>,
     /// The context of the value that ended the last wait.
     seen: Option<Bytes>,
+    _permit: Permit,
 }
 
 impl Lines {
+    pub(super) fn new() -> Self {
+        Self {
+            table: Mutex::default(),
+            lines: Permits::never_above(LINES_MAX),
+            places: Permits::never_above(PLACES_MAX),
+        }
+    }
+
     fn table(&self) -> MutexGuard<'_, LineTable> {
-        self.0.lock().expect("a panic ends the process")
+        self.table.lock().expect("a panic ends the process")
     }
 
     /// Returns a place at the end of a key's line. `None` if too many clients wait.
-    pub(super) fn join(&self, bucket: &str, key: &[u8], is_zset: bool) -> Option<Place<'_>> {
+    pub(super) fn join(
+        &self,
+        user: &str,
+        bucket: &str,
+        key: &[u8],
+        is_zset: bool,
+    ) -> Option<Place<'_>> {
         // A slice would keep the connection's whole buffer alive.
         let name = (bucket.to_owned(), Bytes::copy_from_slice(key), is_zset);
         let mut table = self.table();
-        let is_new = !table.lines.contains_key(&name);
-        if table.places == PLACES_MAX || (is_new && table.lines.len() == LINES_MAX) {
-            return None;
+        let permit = self.places.try_acquire(user)?;
+        if !table.contains_key(&name) {
+            table.insert(
+                name.clone(),
+                (Head::default(), 0, self.lines.try_acquire(user)?),
+            );
         }
-        table.places += 1;
-        let (head, length) = table.lines.entry(name.clone()).or_default();
+        let (head, length, _) = table.get_mut(&name)?;
         *length += 1;
         Some(Place {
             all: self,
@@ -80,6 +97,7 @@ impl Lines {
             head: head.clone(),
             held: None,
             seen: None,
+            _permit: permit,
         })
     }
 }
@@ -147,11 +165,10 @@ const fn is_passing(code: ErrorCode) -> bool {
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         let mut table = self.all.table();
-        table.places -= 1;
-        if let Some((_, length)) = table.lines.get_mut(&self.name) {
+        if let Some((_, length, _)) = table.get_mut(&self.name) {
             *length -= 1;
             if *length == 0 {
-                table.lines.remove(&self.name);
+                table.remove(&self.name);
             }
         }
     }
@@ -163,14 +180,14 @@ mod tests {
 
     #[test]
     fn a_full_table_refuses_new_keys_until_a_line_ends() {
-        let lines = Lines::default();
-        let join = |number: usize| lines.join("b", &number.to_le_bytes(), false);
-        let mut places: Vec<_> = (0..LINES_MAX).map(|number| join(number).unwrap()).collect();
+        let lines = Lines::new();
+        let join = |number: usize| lines.join("flood", "b", &number.to_le_bytes(), false);
+        let mut places: Vec<_> = (0..LINES_MAX).map_while(join).collect();
+        assert!(lines.join("shop", "b", b"jobs", false).is_some());
         assert!(join(LINES_MAX).is_none() && join(0).is_some());
         places.pop();
         assert!(join(LINES_MAX).is_some());
         drop(places);
-        let table = lines.table();
-        assert!(table.lines.is_empty() && table.places == 0);
+        assert!(lines.table().is_empty() && lines.places.held_by("flood") == 0);
     }
 }

@@ -27,6 +27,7 @@ fn work_in_the_library_counts() {
         ('a'):rep(40):find(('a*'):rep(20) .. 'b') => steps
         ('a'):rep(8e6):find(('a'):rep(4e6) .. 'b', 1, true) => steps
         ('('):rep(1e6):find('%b()') => steps
+        ('a'):rep(4e6):find('[' .. ('b'):rep(1e3) .. 'a]*') => steps
         ('a'):rep(1e6):gsub('(b?)', ('%1'):rep(1e5)) => steps
         ('a'):rep(1e6):match('[' .. ('b'):rep(1e6) .. 'a]*') => steps
         local s = ('a'):rep(4e6) while true do s:match('^a*()') end => steps
@@ -61,6 +62,59 @@ fn the_caller_can_stop_a_script() {
     let error = show(&endless.run_until(&mut key.state, &mut key.env, is_late));
     assert!(error.contains("limit of time"), "{error}");
     assert_eq!(key.state, KeyState::default());
+}
+
+#[test]
+fn code_without_calls_and_loops_can_be_stopped() {
+    for code in [
+        "x = s + 1 ".repeat(1_000),
+        "x = t[s] ".repeat(1_000),
+        format!("x = s{}", " + s".repeat(200)),
+        format!("if s < s{} then end", " or s < s".repeat(500)),
+        "for _ = s, 0 do end ".repeat(1_000),
+        // The steps in a branch that is not taken do not count.
+        "x = -s if not s then type(s) end ".repeat(1_000),
+        "x = -setmetatable(t, {__unm = function() x = s + s return -t end})".to_owned(),
+    ] {
+        let asked = Cell::new(0);
+        let is_late = move || asked.replace(asked.get() + 1) > 40;
+        let script = call(&format!("local s, t, x = '1', {{}} {code}"), "");
+        let mut key = Key::new();
+        let error = show(&script.run_until(&mut key.state, &mut key.env, is_late));
+        assert!(error.contains("limit of time"), "{code:.40}: {error}");
+    }
+}
+
+#[test]
+fn checkpoints_keep_jumps_and_lines() {
+    let add = "n = n + 1\n".repeat(300);
+    let source = format!(
+        "local n = 0
+        for i = 1, 4 do if i % 2 == 0 then {add} elseif i > 2 then n = n * 2 end end
+        for _ in pairs({{a = 1, b = 2}}) do {add} end
+        repeat {add} if n > 2000 then break end until n < 0
+        error('n' .. n)"
+    );
+    let error = eval(&source);
+    assert!(error.contains("user_script:905: n2100"), "{error}");
+    let long = format!("local n if n then {} end", "n=n+1 ".repeat(10_000));
+    assert_eq!(eval(&long), "_");
+    let too_long = format!("local n if n then {} end", "n=##########n ".repeat(3_000));
+    assert!(compile(&too_long).is_err_and(|error| show(&error).contains("too long")));
+}
+
+#[test]
+fn strings_that_are_parsed_as_numbers_count() {
+    let many = "local s, t = ('0'):rep(4e6), {} for i = 1, 7000 do t[i] = s end";
+    for start in [
+        "math.max(0",
+        "math.min(0",
+        "string.char(0",
+        "bit.bor(0",
+        "string.format(('%d'):rep(7000)",
+    ] {
+        errors(&format!("{many} {start}, unpack(t)) => steps"));
+    }
 }
 
 #[test]

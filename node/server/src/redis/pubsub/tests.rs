@@ -77,18 +77,18 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
         ("shardnumsub a b", "a 1 b 0"),
     ] {
         assert_eq!(
-            shown(&channels.describe(&words(question)).await.unwrap()),
+            shown(&channels.describe("app", &words(question)).await.unwrap()),
             answer
         );
     }
     drop(other);
 
-    assert_eq!(channels.deliver(message("a", "1")).await, 2);
+    assert_eq!(channels.deliver("app", message("a", "1")).await, 2);
     let sharded = Published {
         is_sharded: true,
         ..message("a", "2")
     };
-    assert_eq!(channels.deliver(sharded).await, 1);
+    assert_eq!(channels.deliver("app", sharded).await, 1);
     assert_eq!(shown(&one.message().await), "message a 1");
     let last = [
         "pmessage [ac]* a 1",
@@ -97,7 +97,7 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
         "unsubscribe b 1",
     ];
     assert_eq!(run(&mut one, "unsubscribe"), last);
-    assert_eq!(channels.deliver(message("b", "3")).await, 0);
+    assert_eq!(channels.deliver("app", message("b", "3")).await, 0);
     one.reset();
     assert!(!one.is_subscribed() && one.refusal("get").is_none() && channels.is_unused());
 }
@@ -108,15 +108,19 @@ fn subscriptions_beyond_a_limit_are_refused_as_a_whole() {
     let names: Vec<_> = (0..7_000).map(|number| number.to_string()).collect();
     let many = format!("subscribe {}", names.join(" "));
     let mut first = subscribed(&channels, &many);
-    let refusal = &run(&mut first, &many.replace(' ', " x"))[0];
-    assert!(refusal.contains("redis_subscriptions is reached on this connection"));
+    let mut same_user = Subscriber::new(channels.clone());
+    let refusal = &run(&mut same_user, &many.replace(' ', " x"))[0];
+    assert!(refusal.contains("redis_subscriptions is reached for this user"));
     assert!(run(&mut first, &format!("psubscribe a {}", "*".repeat(257)))[0].contains("256 bytes"));
     assert_eq!(
         [Topic::Channel, Topic::Pattern].map(|topic| channels.count(topic)),
         [7_000, 0]
     );
-    let _second = subscribed(&channels, &many);
+    let mut second = Subscriber::new(channels.clone());
+    second.user = "second".to_owned();
+    assert_eq!(run(&mut second, &many).len(), 7_000);
     let mut third = Subscriber::new(channels);
+    third.user = "third".to_owned();
     assert!(run(&mut third, &many)[0].contains("on this node") && !third.is_subscribed());
     drop(first);
     assert_eq!(run(&mut third, &many).len(), 7_000);
@@ -127,7 +131,7 @@ async fn replies_that_are_not_written_count_as_unread() {
     let channels = channels();
     let [mut reader, mut stuck] = [(); 2].map(|()| subscribed(&channels, "subscribe a"));
     let mut unwritten = Vec::new();
-    while channels.deliver(message("a", vec![0; MIB])).await == 2 {
+    while channels.deliver("app", message("a", vec![0; MIB])).await == 2 {
         reader.message().await;
         unwritten.push(stuck.message().await);
         assert!(unwritten.len() <= 8);
@@ -146,12 +150,15 @@ async fn a_full_node_disconnects_those_with_old_messages() {
     for number in 0..60 {
         stuck.push(subscribed(&channels, &format!("subscribe {number}")));
         channels
-            .deliver(message(&number.to_string(), vec![0; MIB / 4]))
+            .deliver("app", message(&number.to_string(), vec![0; MIB / 4]))
             .await;
     }
     let is_open = |subscriber: &Subscriber| !subscriber.overflowed().is_cancelled();
     assert!(stuck.iter().all(is_open));
-    assert_eq!(channels.deliver(message("all", vec![0; MIB])).await, 100);
+    assert_eq!(
+        channels.deliver("app", message("all", vec![0; MIB])).await,
+        100
+    );
     assert!(readers.iter().all(is_open) && !stuck[..30].iter().any(is_open));
 }
 
@@ -165,8 +172,8 @@ fn costly_patterns_are_matched_on_another_thread() {
         // While the only other thread is busy, only cheap matching ends.
         let (release, held) = std::sync::mpsc::channel::<()>();
         runtime.spawn_blocking(move || held.recv());
-        assert_eq!(channels.deliver(message("a", "")).await, 1);
-        let mut costly = pin!(channels.deliver(message(&"a".repeat(1_000), "")));
+        assert_eq!(channels.deliver("app", message("a", "")).await, 1);
+        let mut costly = pin!(channels.deliver("app", message(&"a".repeat(1_000), "")));
         let polled = costly
             .as_mut()
             .poll(&mut Context::from_waker(Waker::noop()));

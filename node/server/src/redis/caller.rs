@@ -1,0 +1,42 @@
+//! For whom the Redis port works: the user whose shares the work takes, and the connection that waits for it.
+
+use std::sync::Arc;
+
+use quorate_wire::{ErrorBody, ErrorCode};
+use tokio_util::sync::CancellationToken;
+
+use crate::pool::BytePool;
+
+/// The user and the connection of a command.
+#[derive(Clone, Debug)]
+pub(super) struct RedisCaller {
+    /// Empty until the client has authenticated.
+    pub(super) user: String,
+    /// The user's memory for the replies of scripts, transactions and `KEYS`.
+    pub(super) replies: Arc<BytePool>,
+    /// Cancelled when the client has left. Its quick writes still run: a client need not read their replies.
+    pub(super) left: CancellationToken,
+    /// Cancelled when no further command of the connection may run. This also cancels `left`.
+    pub(super) ended: CancellationToken,
+}
+
+impl RedisCaller {
+    /// Returns the caller for a new connection, which the node ends through `closing`.
+    pub(super) fn new(replies: Arc<BytePool>, closing: &CancellationToken) -> Self {
+        let ended = closing.child_token();
+        Self {
+            user: String::new(),
+            replies,
+            left: ended.child_token(),
+            ended,
+        }
+    }
+}
+
+/// Returns the error for work that was stopped because its client has left.
+pub(super) fn abandoned() -> ErrorBody {
+    ErrorBody::new(
+        ErrorCode::Overloaded,
+        "the connection was closed before the command ended; nothing was applied",
+    )
+}
