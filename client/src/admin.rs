@@ -21,15 +21,16 @@ use std::{collections::BTreeMap, time::Duration};
 use bytes::Bytes;
 use quorate_ring::Ring;
 pub use quorate_ring::{BadCounts, Phase, PlacementRule, SiteCounts, Target};
-use quorate_wire::{
-    BucketChange, BucketOptions, BucketRequest, ErrorBody, ErrorCode, ExplainRequest,
-    MaintenanceReply, MaintenanceRequest, Request, Response, RingRequest,
-};
 pub use quorate_wire::{
-    BucketInfo, BucketPlacement, ClusterStatus, CompactionStatus, CopyState, Explanation,
+    AccessChange, AccessReply, AccessRules, BadCredentialId, BucketInfo, BucketPlacement,
+    ClusterStatus, CompactionStatus, CopyState, CredentialId, CredentialUse, Explanation, Grant,
     HintStatus, HintsReport, IndexBuild, IndexInfo, Mode, NodeState, NodeStatus, PairStatus,
     PlanMove, PlanNode, RepairReport, ReplicaReport, RingPlan, RingStatus, ScrubStatus, SiteLag,
-    StagedChange, TermKind, TransferRow, UnderReplicated,
+    StagedChange, Subject, TermKind, TransferRow, UnderReplicated,
+};
+use quorate_wire::{
+    AccessRequest, BucketChange, BucketOptions, BucketRequest, ErrorBody, ErrorCode,
+    ExplainRequest, MaintenanceReply, MaintenanceRequest, Request, Response, RingRequest,
 };
 
 use crate::{
@@ -191,6 +192,17 @@ impl Admin {
     /// Returns the settings of all buckets, ordered by name.
     pub async fn buckets(&self) -> Result<Vec<BucketInfo>> {
         ask!(self, BucketRequest::List.within(0), Effect::Read, Response::Buckets(all) => all)
+    }
+
+    /// Returns the grants, the revocations, and the credentials in use. Needs the role `admin`.
+    pub async fn access(&self) -> Result<AccessReply> {
+        ask!(self, AccessRequest::List.within(0), Effect::Read, Response::Access(reply) => *reply)
+    }
+
+    /// Changes a grant or a revocation. The reply names the nodes that have not confirmed the change.
+    pub async fn change_access(&self, change: AccessChange) -> Result<AccessReply> {
+        let request = AccessRequest::Change(change);
+        ask!(self, request.within(0), Effect::Once, Response::Access(reply) => *reply)
     }
 
     /// Returns the state of the cluster, as one node knows it. Succeeds even if some nodes are down.

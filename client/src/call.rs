@@ -526,6 +526,7 @@ fn route(request: &Request) -> Route<'_> {
         | Request::Ring
         | Request::Status
         | Request::Maintenance(_)
+        | Request::Access(_)
         | Request::RingChange(_) => Route::Any,
     }
 }
@@ -563,6 +564,7 @@ fn stamp(request: &mut Request, left: Duration, again: bool) {
         Request::Explain(explain) => explain.timeout_ms = left,
         Request::Bucket(bucket) => bucket.timeout_ms = left,
         Request::Maintenance(request) => request.timeout_ms = left,
+        Request::Access(access) => access.timeout_ms = left,
         Request::RingChange(change) => change.timeout_ms = left,
         Request::Ring | Request::Status => {}
     }

@@ -23,6 +23,8 @@ const FORMAT: u16 = 3;
 pub const NOTE_BYTES_MAX: usize = 1_000;
 /// Maximum length of a configuration's encoded bucket catalogue in bytes.
 pub const BUCKETS_BYTES_MAX: usize = 1 << 20;
+/// Maximum length of a configuration's encoded table of access in bytes.
+const ACCESS_BYTES_MAX: usize = 1 << 20;
 
 /// The step of a ring change.
 #[derive(
@@ -121,6 +123,8 @@ pub struct ClusterConfig {
     pub note: String,
     /// The cluster's buckets, encoded by the node; empty until the first change of a bucket.
     pub buckets: Vec<u8>,
+    /// The grants and revocations, encoded by the node; empty until their first change.
+    pub access: Vec<u8>,
 }
 
 impl ClusterConfig {
@@ -141,6 +145,7 @@ impl ClusterConfig {
             history: BTreeMap::new(),
             note: "founded".to_owned(),
             buckets: Vec::new(),
+            access: Vec::new(),
         }
     }
 
@@ -244,6 +249,15 @@ impl ClusterConfig {
         Self {
             buckets,
             ..self.next(self.phase, note)
+        }
+    }
+
+    /// Returns the next configuration, which has this encoded table of access. A ring change goes on.
+    #[must_use]
+    pub fn with_access(&self, access: Vec<u8>) -> Self {
+        Self {
+            access,
+            ..self.next(self.phase, self.note.clone())
         }
     }
 
@@ -443,7 +457,13 @@ impl ClusterConfig {
         out.extend(self.base.get().to_le_bytes());
         let old = self.old.as_ref().map(Ring::to_bytes).unwrap_or_default();
         let ring = self.ring.to_bytes();
-        for bytes in [&ring, &old, self.note.as_bytes(), &self.buckets] {
+        for bytes in [
+            &ring,
+            &old,
+            self.note.as_bytes(),
+            &self.buckets,
+            &self.access,
+        ] {
             out.extend(count(bytes.len()).to_le_bytes());
             out.extend(bytes);
         }
@@ -489,6 +509,7 @@ impl ClusterConfig {
             .transpose()?;
         let text = std::str::from_utf8(take_block(&mut rest)?).map_err(|_| BadRing::Damaged)?;
         let buckets = take_block(&mut rest)?;
+        let access = take_block(&mut rest)?;
         let voters = take_voters(&mut rest, MEMBERS_MAX)?;
         let dead = take_nodes(&mut rest)?;
         let removed = take_nodes(&mut rest)?;
@@ -501,7 +522,9 @@ impl ClusterConfig {
         }
         let lacks = phase != Phase::Stable && old.is_none();
         let foreign = old.as_ref().is_some_and(|old| old.seed() != ring.seed());
-        let long = text.len() > NOTE_BYTES_MAX || buckets.len() > BUCKETS_BYTES_MAX;
+        let long = text.len() > NOTE_BYTES_MAX
+            || buckets.len() > BUCKETS_BYTES_MAX
+            || access.len() > ACCESS_BYTES_MAX;
         if !rest.is_empty() || lacks || foreign || long {
             return Err(BadRing::Damaged);
         }
@@ -519,6 +542,7 @@ impl ClusterConfig {
             history,
             note: text.to_owned(),
             buckets: buckets.to_vec(),
+            access: access.to_vec(),
         })
     }
 }

@@ -755,9 +755,6 @@ fn indexes(processes: &[Process]) -> BTreeMap<NodeId, usize> {
 }
 
 fn principals(clients: usize) -> Vec<Principal> {
-    let principal = |client| Principal {
-        name: format!("client-{client}"),
-        role: Role::Admin,
-    };
+    let principal = |client| Principal::internal(format!("client-{client}"), Role::Admin);
     (0..=clients).map(principal).collect()
 }

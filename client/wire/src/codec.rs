@@ -93,6 +93,7 @@ impl Request {
             Self::Status => kind::STATUS,
             Self::Maintenance(_) => kind::MAINTENANCE,
             Self::RingChange(_) => kind::RING_CHANGE,
+            Self::Access(_) => kind::ACCESS,
         }
     }
 
@@ -109,6 +110,7 @@ impl Request {
             Self::Explain(body) => frame::append(out, kind, id, body),
             Self::Bucket(body) => frame::append(out, kind, id, body),
             Self::RingChange(body) => frame::append(out, kind, id, body),
+            Self::Access(body) => frame::append(out, kind, id, body),
             Self::Ring | Self::Status => frame::append(out, kind, id, &Empty {}),
             Self::Maintenance(body) => frame::append(out, kind, id, body),
         }
@@ -139,6 +141,7 @@ impl Request {
             Self::Status => ("status", ""),
             Self::Maintenance(_) => ("maintenance", ""),
             Self::RingChange(_) => ("ring_change", ""),
+            Self::Access(_) => ("access", ""),
         }
     }
 
@@ -158,6 +161,7 @@ impl Request {
             kind::STATUS => decode_body(body).map(|Empty {}| Self::Status)?,
             kind::MAINTENANCE => Self::Maintenance(decode_body(body)?),
             kind::RING_CHANGE => Self::RingChange(decode_body(body)?),
+            kind::ACCESS => Self::Access(decode_body(body)?),
             _ => return Err(DecodeError::UnknownKind { kind }),
         })
     }
@@ -182,6 +186,7 @@ impl Response {
             Self::Status(_) => kind::STATUS_IS,
             Self::Maintenance(_) => kind::MAINTENANCE_IS,
             Self::RingChange(_) => kind::RING_CHANGED,
+            Self::Access(_) => kind::ACCESS_IS,
             Self::Error(_) => kind::ERROR,
         }
     }
@@ -204,6 +209,7 @@ impl Response {
             Self::Status(body) => frame::append(out, kind, id, body),
             Self::Maintenance(body) => frame::append(out, kind, id, body),
             Self::RingChange(body) => frame::append(out, kind, id, body),
+            Self::Access(body) => frame::append(out, kind, id, body),
             Self::Error(body) => frame::append(out, kind, id, body),
         }
     }
@@ -227,6 +233,7 @@ impl Response {
             kind::STATUS_IS => Self::Status(decode_body(body)?),
             kind::MAINTENANCE_IS => Self::Maintenance(decode_body(body)?),
             kind::RING_CHANGED => Self::RingChange(decode_body(body)?),
+            kind::ACCESS_IS => Self::Access(decode_body(body)?),
             kind::ERROR => Self::Error(decode_body(body)?),
             _ => return Err(DecodeError::UnknownKind { kind }),
         })

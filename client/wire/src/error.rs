@@ -43,7 +43,7 @@ words! {
         Resync = "resync",
         /// The operation id was used before for another operation.
         OpIdReused = "op_id_reused",
-        /// The certificate's role does not permit this.
+        /// The credential's role or grant does not permit this, or it is revoked.
         Denied = "denied",
         /// A bug, or a failing node.
         Internal = "internal",

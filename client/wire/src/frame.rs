@@ -55,6 +55,8 @@ pub mod kind {
     pub const MAINTENANCE: u16 = 23;
     /// [`Request::RingChange`](crate::Request::RingChange).
     pub const RING_CHANGE: u16 = 31;
+    /// [`Request::Access`](crate::Request::Access).
+    pub const ACCESS: u16 = 33;
     /// Cancels the request whose id is in the frame header. The node sends no answer.
     pub const CANCEL: u16 = 41;
     /// [`Response::Got`](crate::Response::Got).
@@ -87,6 +89,8 @@ pub mod kind {
     pub const CHANGES: u16 = 112;
     /// [`Response::Plan`](crate::Response::Plan).
     pub const PLAN: u16 = 132;
+    /// [`Response::Access`](crate::Response::Access).
+    pub const ACCESS_IS: u16 = 133;
     /// Any message between nodes.
     pub const PEER_MESSAGE: u16 = 201;
     /// [`Hello`](crate::Hello).

@@ -4,6 +4,7 @@
 //! with named fields. The `kind` in the header identifies the type of the body. Kinds are numbers,
 //! not names of Rust types, so a renamed type cannot break the protocol.
 
+pub mod access;
 pub mod bucket;
 pub mod codec;
 mod content_type;
@@ -25,6 +26,10 @@ mod sites;
 pub mod version;
 mod words;
 
+pub use access::{
+    AccessChange, AccessReply, AccessRequest, AccessRules, BadCredentialId, CredentialId,
+    CredentialUse, Grant, Subject,
+};
 pub use bucket::{
     BucketChange, BucketInfo, BucketOptions, BucketPlacement, BucketRequest, IndexInfo, Mode,
     TermKind, VersionBound,

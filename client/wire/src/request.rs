@@ -10,8 +10,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    bucket::BucketRequest, feed::FeedRequest, maintenance::MaintenanceRequest, query::QueryRequest,
-    ring::RingRequest,
+    access::AccessRequest, bucket::BucketRequest, feed::FeedRequest,
+    maintenance::MaintenanceRequest, query::QueryRequest, ring::RingRequest,
 };
 
 /// A request; the variant determines the kind of the frame.
@@ -43,6 +43,8 @@ pub enum Request {
     Maintenance(Timed<MaintenanceRequest>),
     /// Query or change the ring.
     RingChange(Timed<RingRequest>),
+    /// List or change grants and revocations.
+    Access(Timed<AccessRequest>),
 }
 
 /// Read a key from `r` replicas.
@@ -259,6 +261,15 @@ impl BucketRequest {
     pub const fn within(self, timeout_ms: u32) -> Request {
         let action = self;
         Request::Bucket(Timed { action, timeout_ms })
+    }
+}
+
+impl AccessRequest {
+    /// Wraps this action in a request with a timeout of `timeout_ms` milliseconds.
+    #[must_use]
+    pub const fn within(self, timeout_ms: u32) -> Request {
+        let action = self;
+        Request::Access(Timed { action, timeout_ms })
     }
 }
 

@@ -5,6 +5,7 @@ use quorate_ring::Phase;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    access::AccessReply,
     bucket::BucketInfo,
     error::ErrorBody,
     feed::FeedReply,
@@ -49,6 +50,8 @@ pub enum Response {
     Plan(Box<RingPlan>),
     /// The request failed.
     Error(ErrorBody),
+    /// The result of a request about access.
+    Access(Box<AccessReply>),
 }
 
 /// The result of a get.

@@ -268,6 +268,8 @@ impl QuicAcceptor {
         registration: &Registration,
     ) -> Result<(), AcceptError> {
         let principal = Arc::new(Principal {
+            scoped: false,
+            credential: quorate_wire::CredentialId::None,
             name: identity.name.clone(),
             role: match identity.role {
                 CertificateRole::Read => Role::Read,

@@ -41,6 +41,7 @@ impl BucketSlot {
             | Request::Ring
             | Request::Status
             | Request::Maintenance(_)
+            | Request::Access(_)
             | Request::RingChange(_) => return None,
         };
         let hash = FxBuildHasher.hash_one(bucket);

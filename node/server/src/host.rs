@@ -8,6 +8,7 @@
 //! No code touches the disk or awaits while it holds the lock.
 
 mod gauges;
+mod grants;
 mod load;
 mod membership;
 mod op_ids;
@@ -27,8 +28,10 @@ use std::{
     time::Duration,
 };
 
+use arc_swap::ArcSwap;
 use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
+    cluster::access::AccessTable,
     message::{Class, Message, Principal},
     node::Node,
     runtime::{
@@ -70,6 +73,8 @@ const READS_MAX: usize = 64;
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
     inner: Mutex<HostState>,
+    /// The node's table of access, for those who do not hold the lock.
+    access: ArcSwap<AccessTable>,
     /// Wakes the timer task when the node's next timeout has moved earlier.
     sooner: Notify,
     /// Wakes the task that submits the node's pending reads and writes to the store.
@@ -123,6 +128,7 @@ impl HostState {
             op: Op::of(&request),
             bucket: BucketSlot::of(&request),
             since: now.mono,
+            scope: grants::Scope::of(from, &request),
         };
         self.waiting.insert(id, open);
         self.node.handle_request(now, RequestId(id), from, request);
@@ -143,6 +149,7 @@ struct OpenRequest {
     op: Op,
     bucket: Option<BucketSlot>,
     since: Instant,
+    scope: Option<Box<grants::Scope>>,
 }
 
 /// The receiver of an answer.
@@ -270,6 +277,7 @@ pub(super) struct DiskState {
 impl Host {
     pub(super) fn new(parts: HostParts) -> Self {
         let host = Self {
+            access: ArcSwap::new(parts.node.view().access().clone()),
             op_ids: op_ids::OpIds::default(),
             inner: Mutex::new(HostState {
                 node: parts.node,
@@ -316,6 +324,7 @@ impl Host {
         // The clock is read under the lock, so that the node's time never goes back.
         let now = self.clock.now();
         let result = feed(&mut inner, now);
+        self.adopt_access(&mut inner, now);
         self.carry_out(&mut inner);
         let has_commands = inner.store.has_waiting() || inner.reading > 0;
         let next = inner.node.poll_timeout();
@@ -349,6 +358,9 @@ impl Host {
 
     fn deliver(&self, request: OpenRequest, mut response: Response, now: Instant) {
         let (op, took) = (request.op, now.since(request.since));
+        if let Some(scope) = &request.scope {
+            scope.confine(&self.access(), &mut response);
+        }
         if let Some(bucket) = request.bucket {
             self.buffers.sizes.learn(bucket, &response);
         }
@@ -699,6 +711,7 @@ impl Host {
             inner.node.handle_gaps(inner.store.reader().gaps());
             inner.node.handle_surroundings(Surroundings {
                 compaction: disk.compaction.clone(),
+                credentials: Vec::new(),
                 disk_bytes: disk.used,
                 disk_free: free.unwrap_or(0),
                 disk_low: low,

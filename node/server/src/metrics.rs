@@ -87,6 +87,7 @@ fn outcome(response: &Response) -> usize {
         | Response::Bucket(_)
         | Response::Buckets(_)
         | Response::Plan(_)
+        | Response::Access(_)
         | Response::Ring(_)
         | Response::Status(_)
         | Response::Maintenance(_)

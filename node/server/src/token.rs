@@ -104,10 +104,10 @@ impl TokenKey {
         if end != 0 && end <= now {
             return Err(BadToken::Expired);
         }
-        Ok(Principal {
-            name: String::from_utf8(name.to_vec()).map_err(|_| BadToken::Foreign)?,
-            role: role.ok_or(BadToken::Foreign)?,
-        })
+        Ok(Principal::internal(
+            String::from_utf8(name.to_vec()).map_err(|_| BadToken::Foreign)?,
+            role.ok_or(BadToken::Foreign)?,
+        ))
     }
 }
 
@@ -158,10 +158,7 @@ mod tests {
     use super::*;
 
     fn principal() -> Principal {
-        Principal {
-            name: "grafana".to_owned(),
-            role: Role::Write,
-        }
+        Principal::internal("grafana", Role::Write)
     }
 
     #[test]

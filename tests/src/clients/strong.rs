@@ -520,6 +520,7 @@ impl World {
             | Response::Bucket(_)
             | Response::Buckets(_)
             | Response::Plan(_)
+            | Response::Access(_)
             | Response::Ring(_)
             | Response::Status(_)
             | Response::Maintenance(_)

@@ -747,6 +747,7 @@ pub fn versions(response: &Response) -> Option<(&[Version], Option<&Bytes>)> {
         | Response::Bucket(_)
         | Response::Buckets(_)
         | Response::Plan(_)
+        | Response::Access(_)
         | Response::Ring(_)
         | Response::Status(_)
         | Response::Maintenance(_)

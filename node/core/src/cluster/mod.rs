@@ -16,6 +16,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
 
 use crate::{
     cluster::{
+        access::AccessTable,
         addresses::AddressBook,
         buckets::{BadCatalogue, Bucket, Catalogue},
         heartbeats::Heartbeats,
@@ -34,6 +35,7 @@ use crate::{
     versions::ContextKey,
 };
 
+pub mod access;
 pub(crate) mod addresses;
 mod admission;
 pub mod buckets;
@@ -72,6 +74,8 @@ pub(crate) struct Cluster {
     pub(crate) other: Option<Arc<Ring>>,
     /// The buckets of `config`, decoded.
     pub(crate) catalogue: Catalogue,
+    /// The grants and revocations of `config`, decoded.
+    pub(crate) access: Arc<AccessTable>,
     /// Nodes that have joined the cluster and are not in the ring.
     pub(crate) pending_members: BTreeMap<NodeId, PendingMember>,
     /// The nodes whose join an admin has staged.
@@ -120,6 +124,7 @@ impl Cluster {
             context_key: options.context_key.clone(),
             gossip: Gossip::new(gossip, options.me, life, config.concerned(), seed, now.mono),
             heartbeats: Heartbeats::new(seed, now.mono),
+            access: Arc::new(AccessTable::of_config(&config)?),
             founding,
             config,
             ring,
@@ -195,6 +200,11 @@ impl Cluster {
             && let Ok(agreed) = Catalogue::of_config(config, self.founding.replicas_limit())
         {
             self.catalogue = agreed;
+        }
+        if config.access != self.config.access
+            && let Ok(agreed) = AccessTable::of_config(config)
+        {
+            self.access = Arc::new(agreed);
         }
         let before = std::mem::replace(&mut self.config, Arc::clone(config));
         self.note_sites();

@@ -1,7 +1,7 @@
 //! Types that several messages share.
 
 use bytes::Bytes;
-use quorate_wire::Limit;
+use quorate_wire::{CredentialId, Limit};
 use serde::{Deserialize, Serialize};
 
 use crate::storage::RecordKey;
@@ -34,13 +34,45 @@ pub enum Role {
     Admin = 3,
 }
 
-/// The authenticated sender of a request, as named by its certificate.
+impl Role {
+    /// Returns the role's name in commands and messages.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Admin => "admin",
+        }
+    }
+}
+
+/// The authenticated sender of a request, as named by its certificate or token.
+///
+/// The node that takes a request checks it. So a forwarded write carries neither scope nor credential.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Principal {
-    /// Name in the certificate.
+    /// The name in the credential.
     pub name: String,
-    /// Role in the certificate.
+    /// The role in the credential.
     pub role: Role,
+    /// True if the credential may use only the buckets that are granted to its name.
+    #[serde(skip)]
+    pub scoped: bool,
+    /// Identifies the credential.
+    #[serde(skip)]
+    pub credential: CredentialId,
+}
+
+impl Principal {
+    /// Returns a principal without a credential, as which a node acts. No grant or revocation applies to it.
+    pub fn internal(name: impl Into<String>, role: Role) -> Self {
+        Self {
+            name: name.into(),
+            role,
+            scoped: false,
+            credential: CredentialId::None,
+        }
+    }
 }
 
 /// A replica's state of a key.

@@ -126,6 +126,10 @@ pub enum MaintenanceMessage {
     },
     /// The answer to `Compact`.
     Compacting(Box<CompactionStatus>),
+    /// Asks which credentials have connections to the receiver.
+    ListCredentials,
+    /// The answer to `ListCredentials`.
+    Credentials(Vec<quorate_wire::CredentialUse>),
 }
 
 impl MaintenanceMessage {
@@ -150,8 +154,10 @@ impl MaintenanceMessage {
             Self::Scrub { .. }
             | Self::Compact { .. }
             | Self::Drain { .. }
+            | Self::ListCredentials
             | Self::Drained { .. }
             | Self::Discarded { .. } => 2,
+            Self::Credentials(credentials) => 256 * credentials.len(),
         }
     }
 }

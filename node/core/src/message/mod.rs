@@ -27,6 +27,8 @@ use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 use quorate_wire::{NodeStatus, Response, WriteRequest};
 use serde::{Deserialize, Serialize};
 
+pub use quorate_wire::CredentialId;
+
 pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, ScannedKey, Verdict};
 use self::{
     feed::FeedMessage, gc::GcMessage, hint::HintMessage, maintenance::MaintenanceMessage,

@@ -603,10 +603,7 @@ impl Fixture {
 
     pub(crate) fn ask_as(&mut self, role: Role, request: Request) -> u64 {
         self.requests += 1;
-        let principal = Principal {
-            name: "test".to_owned(),
-            role,
-        };
+        let principal = Principal::internal("test", role);
         let id = RequestId(self.requests);
         self.node.handle_request(self.now, id, &principal, request);
         self.settle();

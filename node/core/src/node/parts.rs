@@ -13,6 +13,7 @@ use quorate_wire::{
 };
 
 use crate::{
+    cluster::access::Right,
     feed::serve::Feeds,
     gc::{TombstoneGc, queue::Queue},
     hints::{Hints, receive::answer_holder},
@@ -33,7 +34,7 @@ use crate::{
     rebalance::change::RingChange,
     replica::{Caller, Done, Location, Omissions},
     request::{
-        begin::{begin, begin_forwarded, check_role},
+        begin::{begin, begin_forwarded},
         forward::ForwardDedup,
         local_scan::LocalScans,
         recover::DamageTotals,
@@ -87,7 +88,10 @@ impl Parts {
         principal: &Principal,
         request: Request,
     ) -> Result<(), ErrorBody> {
-        check_role(principal, &request)?;
+        shared
+            .cluster
+            .access
+            .check(principal, Right::of(&request))?;
         shared.cluster.check_admitted()?;
         if let Request::RingChange(change) = &request
             && let RingRequest::Stage(StagedChange::Remove { node }) = &change.action
@@ -104,6 +108,9 @@ impl Parts {
             Request::Bucket(change) => self
                 .rebalance
                 .bucket_request(cx, operations, directory, origin, change),
+            Request::Access(access) => self
+                .rebalance
+                .access_request(cx, operations, directory, origin, principal, access),
             Request::Get(_)
             | Request::Put(_)
             | Request::Delete(_)
@@ -294,7 +301,11 @@ impl Parts {
             MaintenanceMessage::Discard { keys } => {
                 return self.directory.drop_quarantined(cx, from, id, keys);
             }
+            MaintenanceMessage::ListCredentials => {
+                MaintenanceMessage::Credentials(cx.cluster.surroundings.credentials.clone())
+            }
             MaintenanceMessage::Scrubbing(_)
+            | MaintenanceMessage::Credentials(_)
             | MaintenanceMessage::Compacting(_)
             | MaintenanceMessage::QuarantinePage { .. }
             | MaintenanceMessage::Discarded { .. }

@@ -11,7 +11,7 @@ use quorate_ring::{ClusterConfig, Member, NodeId, Partition, Phase, Placement};
 use quorate_wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
 
 use crate::{
-    cluster::hedging::Hedging,
+    cluster::{access::AccessTable, hedging::Hedging},
     feed::serve::Feeds,
     gc::TombstoneGc,
     hints::Hints,
@@ -59,6 +59,12 @@ impl<'a> View<'a> {
     #[must_use]
     pub const fn config(self) -> &'a Arc<ClusterConfig> {
         &self.shared.cluster.config
+    }
+
+    /// The grants and revocations in force.
+    #[must_use]
+    pub const fn access(self) -> &'a Arc<AccessTable> {
+        &self.shared.cluster.access
     }
 
     /// True once this node knows the buckets, and either quorum reads can succeed or it has stopped

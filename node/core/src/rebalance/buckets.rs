@@ -1,19 +1,25 @@
-//! Decides when a change of the buckets is proposed.
+//! Decides when a change of the buckets, or of access, is proposed.
 //!
 //! A node proposes bucket changes one at a time, in a stable ring, on top of the latest agreed cluster
 //! configuration. If Paxos chooses another configuration instead, the node proposes the change again.
+//! A change of access is also proposed during a ring change: a revocation cannot wait for hours.
 //!
 //! Not decided here: when a change is complete (`define`), and how a node that was away learns of
 //! it (`progress`, like any other configuration).
 
 use quorate_ring::{ClusterConfig, Phase, RingEpoch};
 use quorate_wire::{
-    BucketChange, BucketInfo, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
+    AccessChange, BucketChange, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
 };
 
 use crate::{
     lifecycle::directory::Directory,
-    rebalance::{change::RingChange, define::CatalogueOp, floors::catalogue_for, voting::VotersUp},
+    rebalance::{
+        change::RingChange,
+        define::{DefineOp, Definition, Outcome},
+        floors::catalogue_for,
+        voting::VotersUp,
+    },
     replica::OpKey,
     runtime::{
         context::{Cx, Origin},
@@ -26,30 +32,37 @@ fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
 }
 
 impl RingChange {
-    /// Proposes the change of buckets that has waited longest. If another proposal is in progress,
+    /// Proposes the change that has waited longest. If another proposal is in progress,
     /// this runs again when that is decided.
-    pub(crate) fn define_buckets(
+    pub(crate) fn propose_definitions(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
         directory: &mut Directory,
     ) {
-        while self.proposing.is_none() && cx.cluster.config.phase == Phase::Stable {
-            let waiting = operations.of_kind::<CatalogueOp>().into_iter();
+        let is_stable = cx.cluster.config.phase == Phase::Stable;
+        while self.proposing.is_none() {
+            let waiting = operations.of_kind::<DefineOp>().into_iter();
             let waiting = waiting.filter_map(|key| {
-                let (name, change, deadline) = operations.get::<CatalogueOp>(key)?.waits()?;
-                Some((key, name.to_owned(), change.clone(), deadline))
+                let (definition, deadline) = operations.get::<DefineOp>(key)?.waits()?;
+                let is_due = is_stable || matches!(definition, Definition::Access(_));
+                is_due.then(|| (key, definition.clone(), deadline))
             });
-            let Some((key, name, change, deadline)) = { waiting }.next() else {
+            let Some((key, definition, deadline)) = { waiting }.next() else {
                 return;
             };
-            let proposal = self.with_change(cx, directory, key, &name, &change);
-            let Some(op) = operations.get::<CatalogueOp>(key) else {
+            let proposal = match &definition {
+                Definition::Bucket { name, change } => {
+                    self.with_change(cx, directory, key, name, change)
+                }
+                Definition::Access(change) => self.with_access(cx, directory, change),
+            };
+            let Some(op) = operations.get::<DefineOp>(key) else {
                 return;
             };
             match proposal {
-                Ok((config, info)) => {
-                    op.proposed(config.clone(), info);
+                Ok((config, outcome)) => {
+                    op.proposed(config.clone(), outcome);
                     self.propose(cx, &config, None, deadline);
                 }
                 Err(error) => {
@@ -68,7 +81,7 @@ impl RingChange {
         key: OpKey,
         name: &str,
         change: &BucketChange,
-    ) -> Result<(ClusterConfig, BucketInfo), ErrorBody> {
+    ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
         let (me, ring) = (cx.cluster.me, &cx.cluster.ring);
         let limit = ring.replicas_limit();
         let mut next = catalogue_for(cx, next_epoch(cx));
@@ -79,19 +92,44 @@ impl RingChange {
             BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,
             BucketChange::DropIndex(index) => next.drop_index(name, index)?,
         };
-        let VotersUp { up, all } = self.voters_up(cx, directory, &cx.cluster.config);
-        if 2 * up <= all {
-            let message = format!(
-                "{up} of {all} members are up, a majority is needed to change buckets; nothing was \
-                 changed"
-            );
-            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
-        }
+        self.check_majority(cx, directory, "buckets")?;
         // Another node may propose the same change. Put the request's id into the configuration's
         // note, to tell afterwards whose proposal was chosen.
         let note = format!("bucket {name}: {} (request {:x})", change.verb(), key.0);
         let config = cx.cluster.config.defining(next.to_bytes().into(), note);
-        Ok((config, info))
+        Ok((config, Outcome::Bucket(Box::new(info))))
+    }
+
+    /// The configuration that applies the requested change to the current table of access.
+    fn with_access(
+        &self,
+        cx: &Cx<'_>,
+        directory: &Directory,
+        change: &AccessChange,
+    ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+        let next = cx.cluster.access.changed(change)?;
+        self.check_majority(cx, directory, "access")?;
+        Ok((
+            cx.cluster.config.with_access(next.to_bytes()),
+            Outcome::Access,
+        ))
+    }
+
+    fn check_majority(
+        &self,
+        cx: &Cx<'_>,
+        directory: &Directory,
+        what: &str,
+    ) -> Result<(), ErrorBody> {
+        let VotersUp { up, all } = self.voters_up(cx, directory, &cx.cluster.config);
+        if 2 * up <= all {
+            let message = format!(
+                "{up} of {all} members are up, a majority is needed to change {what}; nothing was \
+                 changed"
+            );
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        Ok(())
     }
 
     /// Tells the pending bucket changes that `config` was adopted, then proposes the next waiting change.
@@ -102,8 +140,8 @@ impl RingChange {
         directory: &mut Directory,
         config: &ClusterConfig,
     ) {
-        for key in operations.of_kind::<CatalogueOp>() {
-            if let Some(op) = operations.get::<CatalogueOp>(key)
+        for key in operations.of_kind::<DefineOp>() {
+            if let Some(op) = operations.get::<DefineOp>(key)
                 && op.decided(cx, config)
             {
                 // This node stores a configuration before adopting it, so it has the new buckets on disk.
@@ -111,7 +149,7 @@ impl RingChange {
                 operations.settle(key, flow);
             }
         }
-        self.define_buckets(cx, operations, directory);
+        self.propose_definitions(cx, operations, directory);
     }
 
     /// Answers a client's request about buckets, or proposes the change.
@@ -137,8 +175,9 @@ impl RingChange {
             BucketRequest::Change { name, change } => {
                 let key = cx.out.op_key();
                 let deadline = cx.cluster.deadline(request.timeout_ms);
-                operations.run(key, CatalogueOp::new(key, origin, name, change, deadline));
-                self.define_buckets(cx, operations, directory);
+                let definition = Definition::Bucket { name, change };
+                operations.run(key, DefineOp::new(key, origin, definition, deadline));
+                self.propose_definitions(cx, operations, directory);
             }
         }
         Ok(())

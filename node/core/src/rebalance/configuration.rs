@@ -295,6 +295,12 @@ impl RingChange {
             // were staged during the ring change that has just ended.
             let stays = match before.phase {
                 Phase::Stable => before.ring == config.ring,
+                // A revocation must not undo the staged removal of a stolen node.
+                Phase::Moving | Phase::Switched
+                    if *config == before.with_access(config.access.clone()) =>
+                {
+                    true
+                }
                 Phase::Moving | Phase::Switched => {
                     config.phase == Phase::Stable && config.previous == before.hash()
                 }

@@ -1,4 +1,4 @@
-//! Tracks one change of the buckets: waiting, proposed, or chosen and not yet confirmed.
+//! Tracks one change of the buckets or of access: waiting, proposed, or chosen and not yet confirmed.
 //!
 //! The buckets are part of the cluster configuration, so the members agree on them as on the ring.
 //! Of two concurrent changes, one is chosen first, and the other is checked against its result.
@@ -6,17 +6,21 @@
 //! The node answers the client once a majority of the ring and every live node, even outside the
 //! ring, have adopted the configuration. So the client's next request sees the change through any
 //! live node. A node that was down fetches the configuration before it reports that it is ready.
+//! A change of access waits only briefly for confirmations, and its answer names the nodes that gave none.
 //!
 //! Not decided here: which buckets result from a change (`cluster::buckets`), and when it is
 //! proposed (`buckets`).
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
-use quorate_wire::{BucketChange, BucketInfo, ErrorBody, ErrorCode, Response};
+use quorate_wire::{
+    AccessChange, AccessReply, BucketChange, BucketInfo, ErrorBody, ErrorCode, Response,
+};
 
 use crate::{
+    cluster::takes_part,
     message::{RpcId, ring::RingMessage},
     replica::OpKey,
     runtime::{
@@ -25,18 +29,35 @@ use crate::{
     },
 };
 
+/// How long a chosen change of access waits for nodes that seem to be up.
+const ACCESS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A change of the cluster configuration that leaves the ring as it is.
+#[derive(Clone, Debug)]
+pub(crate) enum Definition {
+    Bucket { name: String, change: BucketChange },
+    Access(AccessChange),
+}
+
+/// What the answer reports if a proposal is chosen.
+#[derive(Clone, Debug)]
+pub(crate) enum Outcome {
+    Bucket(Box<BucketInfo>),
+    Access,
+}
+
 #[derive(Debug)]
 enum ChangeState {
     /// Not proposed yet, or another configuration was chosen instead.
     Waiting,
-    /// This node has proposed `config`, which contains the bucket change.
+    /// This node has proposed `config`, which contains the change.
     Proposed {
         config: Box<ClusterConfig>,
-        info: BucketInfo,
+        outcome: Outcome,
     },
     /// Paxos has chosen the change. `stored` lists the nodes that have confirmed adopting it.
     Spreading {
-        info: BucketInfo,
+        outcome: Outcome,
         /// The epoch of the configuration that the nodes have to confirm.
         epoch: RingEpoch,
         stored: BTreeSet<NodeId>,
@@ -45,46 +66,43 @@ enum ChangeState {
 }
 
 #[derive(Debug)]
-pub(crate) struct CatalogueOp {
+pub(crate) struct DefineOp {
     key: OpKey,
     origin: Origin,
-    name: String,
-    change: BucketChange,
+    definition: Definition,
     deadline: Instant,
     state: ChangeState,
 }
 
-impl CatalogueOp {
+impl DefineOp {
     pub(crate) const fn new(
         key: OpKey,
         origin: Origin,
-        name: String,
-        change: BucketChange,
+        definition: Definition,
         deadline: Instant,
     ) -> Self {
         let state = ChangeState::Waiting;
         Self {
             key,
             origin,
-            name,
-            change,
+            definition,
             deadline,
             state,
         }
     }
 
-    /// Returns the bucket's name, the change and its deadline, if the change is not proposed yet.
-    pub(crate) fn waits(&self) -> Option<(&str, &BucketChange, Instant)> {
+    /// Returns the change and its deadline, if the change is not proposed yet.
+    pub(crate) fn waits(&self) -> Option<(&Definition, Instant)> {
         match self.state {
-            ChangeState::Waiting => Some((&self.name, &self.change, self.deadline)),
+            ChangeState::Waiting => Some((&self.definition, self.deadline)),
             ChangeState::Proposed { .. } | ChangeState::Spreading { .. } => None,
         }
     }
 
-    /// Notes that this node has proposed `config` to carry out this bucket change.
-    pub(crate) fn proposed(&mut self, config: ClusterConfig, info: BucketInfo) {
+    /// Notes that this node has proposed `config` to carry out this change.
+    pub(crate) fn proposed(&mut self, config: ClusterConfig, outcome: Outcome) {
         let config = Box::new(config);
-        self.state = ChangeState::Proposed { config, info };
+        self.state = ChangeState::Proposed { config, outcome };
     }
 
     /// Answers the client with an error.
@@ -96,7 +114,7 @@ impl CatalogueOp {
     /// Returns true if the adopted configuration shows that this operation's proposal was chosen.
     /// Equal buckets do not prove that: another node may have made the same change.
     pub(crate) fn decided(&mut self, cx: &mut Cx<'_>, adopted: &ClusterConfig) -> bool {
-        let ChangeState::Proposed { config, info } = &self.state else {
+        let ChangeState::Proposed { config, outcome } = &self.state else {
             return false;
         };
         let ours = if adopted.epoch == config.epoch {
@@ -109,8 +127,13 @@ impl CatalogueOp {
             return false;
         };
         if ours {
+            if matches!(outcome, Outcome::Access) {
+                // Half of the time stays for the answer, which must arrive before its client gives up.
+                let left = self.deadline.since(cx.now.mono);
+                self.deadline = cx.now.mono + ACCESS_CONFIRM_TIMEOUT.min(left / 2);
+            }
             self.state = ChangeState::Spreading {
-                info: info.clone(),
+                outcome: outcome.clone(),
                 epoch: config.epoch,
                 stored: BTreeSet::new(),
                 again: cx.now.mono,
@@ -156,49 +179,65 @@ impl CatalogueOp {
     }
 
     fn check(&self, cx: &mut Cx<'_>) -> Flow {
-        let ChangeState::Spreading { info, stored, .. } = &self.state else {
+        let ChangeState::Spreading {
+            outcome, stored, ..
+        } = &self.state
+        else {
             return self.wait();
         };
         let members = cx.cluster.ring.members();
         let confirmed = members.iter().filter(|member| stored.contains(&member.id));
         let is_majority = 2 * confirmed.count() > members.len();
         let is_up = |node| cx.cluster.is_up(node);
-        if !is_majority || unconfirmed(cx, stored).into_iter().any(is_up) {
-            return self.wait();
-        }
-        cx.reply(self.origin, Response::Bucket(info.clone()));
+        let is_confirmed = is_majority && !unconfirmed(cx, stored).into_iter().any(is_up);
+        let response = match outcome {
+            Outcome::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
+            Outcome::Access if is_confirmed || self.deadline <= cx.now.mono => {
+                Response::Access(Box::new(AccessReply {
+                    rules: cx.cluster.access.rules().clone(),
+                    in_use: Vec::new(),
+                    unconfirmed: cx.cluster.names(unconfirmed(cx, stored)),
+                }))
+            }
+            Outcome::Bucket(_) | Outcome::Access => return self.wait(),
+        };
+        cx.reply(self.origin, response);
         Flow::Over
     }
 
     fn too_late(&self, cx: &Cx<'_>) -> ErrorBody {
-        let name = &self.name;
+        let (what, command) = match &self.definition {
+            Definition::Bucket { name, .. } => (format!("bucket {name:?}"), "bucket show"),
+            Definition::Access(_) => ("access".to_owned(), "access list"),
+        };
+        let needs_stable = matches!(self.definition, Definition::Bucket { .. });
         match &self.state {
-            ChangeState::Waiting if cx.cluster.config.phase != Phase::Stable => {
+            ChangeState::Waiting if needs_stable && cx.cluster.config.phase != Phase::Stable => {
                 let message = format!(
                     "the ring is changing ({}), and buckets are changed before or after that; \
-                     bucket {name:?} was not changed. See quorate ring transfers",
+                     {what} was not changed. See quorate ring transfers",
                     cx.cluster.config.phase.as_str(),
                 );
                 ErrorBody::new(ErrorCode::Conflict, message)
             }
             ChangeState::Waiting => {
                 let message = format!(
-                    "other changes were agreed on all the time; bucket {name:?} was not changed. \
+                    "other changes were agreed on all the time; {what} was not changed. \
                      Try again"
                 );
                 ErrorBody::new(ErrorCode::Conflict, message)
             }
             ChangeState::Proposed { .. } => {
                 let message = format!(
-                    "no majority of the ring's members answered in time; the change of bucket \
-                     {name:?} may still be agreed on. See quorate bucket show"
+                    "no majority of the ring's members answered in time; the change of \
+                     {what} may still be agreed on. See quorate {command}"
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
             ChangeState::Spreading { stored, .. } => {
                 let silent = cx.cluster.names(unconfirmed(cx, stored));
                 let message = format!(
-                    "the change of bucket {name:?} is agreed on and not confirmed by {}; they \
+                    "the change of {what} is agreed on and not confirmed by {}; they \
                      learn of it when they answer again",
                     silent.join(", "),
                 );
@@ -208,16 +247,27 @@ impl CatalogueOp {
     }
 }
 
-/// Returns the other nodes, in the ring or outside it, that are not in `stored`.
-fn unconfirmed(cx: &Cx<'_>, stored: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let members = cx.cluster.ring.members().iter().map(|member| member.id);
-    let all = members.chain(cx.cluster.pending_members.keys().copied());
-    all.filter(|node| *node != cx.cluster.me && !stored.contains(node))
+/// Returns the nodes that may serve clients: those in the old or the new ring, and those outside.
+pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
+    let config = &cx.cluster.config;
+    let members = config
+        .concerned()
+        .into_iter()
+        .filter(|node| takes_part(config, *node));
+    members
+        .chain(cx.cluster.pending_members.keys().copied())
         .filter(|node| !cx.cluster.is_barred(*node))
         .collect()
 }
 
-impl Operation for CatalogueOp {
+/// Returns the other nodes that are not in `stored`.
+fn unconfirmed(cx: &Cx<'_>, stored: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+    let mut nodes = serving_nodes(cx);
+    nodes.retain(|node| *node != cx.cluster.me && !stored.contains(node));
+    nodes
+}
+
+impl Operation for DefineOp {
     fn wait(&self) -> Flow {
         match &self.state {
             ChangeState::Waiting | ChangeState::Proposed { .. } => Flow::Until(self.deadline),
@@ -234,6 +284,13 @@ impl Operation for CatalogueOp {
 
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.deadline <= cx.now.mono {
+            if let ChangeState::Spreading {
+                outcome: Outcome::Access,
+                ..
+            } = self.state
+            {
+                return self.check(cx);
+            }
             let error = self.too_late(cx);
             return self.refuse(cx, error);
         }

@@ -1,6 +1,7 @@
 //! Changes of the cluster configuration (the ring and the buckets): agreement by Paxos, and the
 //! data transfers that follow.
 
+mod access;
 mod buckets;
 pub(crate) mod change;
 mod cleanup;

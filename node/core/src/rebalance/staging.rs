@@ -337,8 +337,15 @@ impl RingChange {
         cx: &mut Cx<'_>,
         directory: &mut Directory,
         origin: Origin,
-        config: ClusterConfig,
+        mut config: ClusterConfig,
     ) {
+        // The lost majority may have chosen a revocation with this node's vote, and not told it.
+        if let Some(acceptor) = &self.acceptor
+            && let Some((_, value)) = acceptor.accepted()
+            && let Ok(accepted) = ClusterConfig::from_bytes(value)
+        {
+            config.access = accepted.access;
+        }
         cx.out.event(Event::RingForced {
             note: config.note.clone(),
         });

@@ -258,7 +258,7 @@ impl RingChange {
                     let error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
                     cx.reply(origin, Response::Error(error));
                 }
-                self.define_buckets(cx, operations, directory);
+                self.propose_definitions(cx, operations, directory);
             } else if proposing.again <= now {
                 if proposing.beaten {
                     self.begin_ballot(cx);

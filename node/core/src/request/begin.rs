@@ -1,4 +1,4 @@
-//! Admits a client's request, checks its role, and starts its operation.
+//! Admits a client's request, and starts its operation.
 //!
 //! For a write, this file also decides whether this node coordinates it or forwards it. `validate`
 //! checks the arguments. Requests that change the ring or the buckets go to `rebalance` instead.
@@ -7,14 +7,13 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    BucketRequest, ErrorBody, ErrorCode, KeysRequest, Limit, Request, Response, RingReply,
-    WriteRequest,
+    ErrorBody, ErrorCode, KeysRequest, Limit, Request, Response, RingReply, WriteRequest,
 };
 
 use crate::{
     cluster::buckets::check_quorum,
     feed::{page::FeedOp, wait::WaitOp},
-    message::{BucketId, ForwardRequest, Principal, Role, RpcId},
+    message::{BucketId, ForwardRequest, Principal, RpcId},
     query::{self, page::QueryOp},
     request::{
         KEYS_PAGE_MAX,
@@ -84,7 +83,9 @@ fn size(request: &Request) -> (usize, &'static str) {
             write.key.len() + write.sort.len() + write.value.as_ref().map_or(0, Bytes::len),
             "; nothing was applied",
         ),
-        Request::Bucket(_) | Request::RingChange(_) => (0, "; nothing was changed"),
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
+            (0, "; nothing was changed")
+        }
         Request::Get(_)
         | Request::Keys(_)
         | Request::Query(_)
@@ -109,40 +110,6 @@ const fn is_data(request: &Request) -> bool {
             | Request::Wait(_)
             | Request::Feed(_)
     )
-}
-
-/// Refuses a request for which the client lacks the role.
-pub(crate) fn check_role(principal: &Principal, request: &Request) -> Result<(), ErrorBody> {
-    let role = needed_role(request);
-    if role <= principal.role {
-        return Ok(());
-    }
-    let message = format!(
-        "this needs the role {role:?}; {:?} has the role {:?}",
-        principal.name, principal.role
-    );
-    Err(ErrorBody::new(ErrorCode::Denied, message.to_lowercase()))
-}
-
-fn needed_role(request: &Request) -> Role {
-    match request {
-        Request::Put(_) | Request::Delete(_) => Role::Write,
-        Request::Bucket(bucket) if matches!(bucket.action, BucketRequest::Change { .. }) => {
-            Role::Admin
-        }
-        Request::RingChange(change) if !change.action.is_query() => Role::Admin,
-        Request::Get(_)
-        | Request::Keys(_)
-        | Request::Query(_)
-        | Request::Wait(_)
-        | Request::Feed(_)
-        | Request::Explain(_)
-        | Request::Bucket(_)
-        | Request::Ring
-        | Request::Status
-        | Request::RingChange(_) => Role::Read,
-        Request::Maintenance(request) => maintenance::needed_role(&request.action),
-    }
 }
 
 /// Starts the operation of a request.
@@ -213,7 +180,7 @@ pub(crate) fn begin(
             cx.reply(origin, Response::Ring(reply));
             Ok(())
         }
-        Request::Bucket(_) | Request::RingChange(_) => {
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
             Err(invalid("the ring and the buckets are changed elsewhere"))
         }
     }

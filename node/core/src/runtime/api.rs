@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{Member, NodeId};
-use quorate_wire::Response;
+use quorate_wire::{CredentialUse, Response};
 
 use crate::{
     message::{Class, Message},
@@ -79,6 +79,8 @@ pub struct Surroundings {
     pub trusted_issuers: Vec<String>,
     /// How far the store is with the compaction that an operator has requested.
     pub compaction: Compaction,
+    /// The credentials that have connections to this node.
+    pub credentials: Vec<CredentialUse>,
 }
 
 /// The store's progress with the compactions requested through

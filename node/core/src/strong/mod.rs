@@ -89,10 +89,7 @@ fn internal_write(
     update: Update,
     if_version: Option<u64>,
 ) -> ClientWrite {
-    let principal = Principal {
-        name: String::new(),
-        role: Role::Write,
-    };
+    let principal = Principal::internal(String::new(), Role::Write);
     let (key, sort) = address.parts();
     let request = WriteRequest {
         bucket: bucket.info.name.clone(),

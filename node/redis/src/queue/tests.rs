@@ -51,6 +51,7 @@ impl Register {
             | Request::Ring
             | Request::Status
             | Request::Maintenance(_)
+            | Request::Access(_)
             | Request::RingChange(_) => panic!("a queue does not send {request:?}"),
         }
     }

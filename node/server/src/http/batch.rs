@@ -262,6 +262,7 @@ impl Results {
             | quorate_wire::Response::Bucket(_)
             | quorate_wire::Response::Buckets(_)
             | quorate_wire::Response::Plan(_)
+            | quorate_wire::Response::Access(_)
             | quorate_wire::Response::Ring(_)
             | quorate_wire::Response::Status(_)
             | quorate_wire::Response::Maintenance(_)

@@ -130,6 +130,7 @@ impl Web {
             | Request::Ring
             | Request::Status
             | Request::Maintenance(_)
+            | Request::Access(_)
             | Request::RingChange(_) => return Ok(None),
         };
         if let Ok(permit) = self.in_flight.try_acquire() {

@@ -41,6 +41,7 @@ impl Op {
             | Request::Ring
             | Request::Status
             | Request::Maintenance(_)
+            | Request::Access(_)
             | Request::RingChange(_) => Self::Admin,
         }
     }

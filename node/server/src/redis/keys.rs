@@ -115,10 +115,7 @@ impl KeyQueues {
                 databases: BTreeMap::new(),
                 env: Env::new(seed),
             }),
-            principal: Principal {
-                name: "redis".to_owned(),
-                role: Role::Write,
-            },
+            principal: Principal::internal("redis", Role::Write),
         }
     }
 

@@ -433,7 +433,7 @@ pub(crate) fn token(
     let key = TokenKey::load(&ca.join("cluster.key"));
     let key = key.map_err(|error| Failure::usage(error.to_string()))?;
     let name = name.to_owned();
-    Ok(key.seal(&Principal { name, role }, expires))
+    Ok(key.seal(&Principal::internal(name, role), expires))
 }
 
 fn identity(cluster: u128, role: Role, name: &str) -> Result<Identity, Failure> {

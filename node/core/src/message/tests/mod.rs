@@ -191,10 +191,7 @@ fn messages() -> impl Strategy<Value = Message> {
     let forward = forward.prop_map(|((id, budget, timeout_ms), name, value)| {
         Message::Forward(ForwardRequest {
             id: RpcId(id),
-            principal: Principal {
-                name,
-                role: Role::Admin,
-            },
+            principal: Principal::internal(name, Role::Admin),
             bucket: BucketId(1),
             budget: Duration::from_micros(u64::from(budget)),
             write: WriteRequest {

@@ -312,10 +312,7 @@ fn rare() -> Vec<Message> {
     vec![
         Message::Forward(ForwardRequest {
             id: ID,
-            principal: Principal {
-                name: "ann".to_owned(),
-                role: Role::Write,
-            },
+            principal: Principal::internal("ann", Role::Write),
             bucket: BucketId(1),
             budget: Duration::from_millis(4_999),
             write: write(),

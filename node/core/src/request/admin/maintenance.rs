@@ -20,7 +20,7 @@ use quorate_wire::{
 use self::{compact::Compactions, hints::AllHints, pairs::RepairStatus, verify::VerifyOp};
 use crate::{
     message::{
-        Message, Role, RpcId,
+        Message, RpcId,
         maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, ScrubProgress},
     },
     replica::OpKey,
@@ -32,24 +32,6 @@ use crate::{
         },
     },
 };
-
-/// Returns the role that a request needs. Quarantined records may be deleted data, so only an
-/// administrator may list them.
-pub(crate) const fn needed_role(request: &MaintenanceRequest) -> Role {
-    match request {
-        MaintenanceRequest::Repair { start: false, .. }
-        | MaintenanceRequest::Scrub { start: false }
-        | MaintenanceRequest::Compact { start: false }
-        | MaintenanceRequest::Hints => Role::Read,
-        MaintenanceRequest::Repair { start: true, .. }
-        | MaintenanceRequest::Scrub { start: true }
-        | MaintenanceRequest::Compact { start: true }
-        | MaintenanceRequest::Verify { .. }
-        | MaintenanceRequest::Quarantine { .. }
-        | MaintenanceRequest::Discard { .. }
-        | MaintenanceRequest::Drain { .. } => Role::Admin,
-    }
-}
 
 /// Starts the operation that answers a maintenance request.
 pub(crate) fn begin(

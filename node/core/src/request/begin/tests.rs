@@ -47,10 +47,7 @@ fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
         op_id: Bytes::copy_from_slice(&[7; 16]),
         ..WriteRequest::default()
     };
-    let principal = Principal {
-        name: "test".to_owned(),
-        role: Role::Write,
-    };
+    let principal = Principal::internal("test", Role::Write);
     let bucket = fixture
         .node
         .shared

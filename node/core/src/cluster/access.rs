@@ -1,0 +1,371 @@
+//! Decides who may do what: the one check of roles, grants and revocations, for all ports.
+//!
+//! The table is part of the cluster configuration. Each node decides from its own copy, so it needs no other
+//! node to admit a user. The check never looks at the catalogue, so a refusal cannot tell whether a bucket
+//! exists.
+//!
+//! Not decided here: who a sender is (the server), and when a change is proposed (`rebalance::buckets`).
+
+use quorate_ring::ClusterConfig;
+use quorate_wire::{
+    AccessChange, AccessRules, BucketRequest, CredentialId, ErrorBody, ErrorCode, Grant,
+    MaintenanceRequest, Request, Response, RingRequest, Subject, decode_body,
+};
+
+use super::buckets::{BUCKET_NAME_BYTES_MAX, BadCatalogue};
+use crate::message::{Principal, Role};
+
+/// Maximum number of patterns in one grant. Each request of a scoped user is compared with them.
+pub const GRANT_PATTERNS_MAX: usize = 64;
+/// Maximum number of patterns in all grants together.
+pub const PATTERNS_MAX: usize = 4_096;
+/// Maximum number of revoked names and credentials together. Grants cannot take this room.
+pub const REVOCATIONS_MAX: usize = 4_096;
+
+/// What an action reaches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource<'a> {
+    /// No bucket: the ring, the state of the nodes, or the user's own connection.
+    Public,
+    /// The bucket of this name, whether it exists or not.
+    Bucket(&'a str),
+    /// Any bucket, or other users. No scoped credential has that right.
+    Cluster,
+}
+
+/// The right that an action needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Right<'a> {
+    /// The least role.
+    pub role: Role,
+    /// What the action reaches.
+    pub resource: Resource<'a>,
+}
+
+impl<'a> Right<'a> {
+    /// The right of every valid credential.
+    pub const PUBLIC: Self = Self::new(Role::Read, Resource::Public);
+    /// The right to read about all buckets and users.
+    pub const READ_ALL: Self = Self::new(Role::Read, Resource::Cluster);
+    /// The right to change the cluster.
+    pub const ADMIN: Self = Self::new(Role::Admin, Resource::Cluster);
+
+    /// Returns the right to act on `resource` with `role`.
+    #[must_use]
+    pub const fn new(role: Role, resource: Resource<'a>) -> Self {
+        Self { role, resource }
+    }
+
+    /// Returns the right to read a bucket.
+    #[must_use]
+    pub const fn read(bucket: &'a str) -> Self {
+        Self::new(Role::Read, Resource::Bucket(bucket))
+    }
+
+    /// Returns the right to write to a bucket.
+    #[must_use]
+    pub const fn write(bucket: &'a str) -> Self {
+        Self::new(Role::Write, Resource::Bucket(bucket))
+    }
+
+    /// Returns the right that a request needs.
+    #[must_use]
+    pub fn of(request: &'a Request) -> Self {
+        match request {
+            Request::Put(write) | Request::Delete(write) => Self::write(&write.bucket),
+            Request::Get(get) => Self::read(&get.bucket),
+            Request::Keys(keys) => Self::read(&keys.bucket),
+            Request::Query(query) => Self::read(&query.bucket),
+            Request::Wait(wait) => Self::read(wait.watched.bucket()),
+            Request::Feed(feed) => Self::read(&feed.bucket),
+            Request::Explain(explain) => Self::read(&explain.bucket),
+            Request::Ring | Request::Status => Self::PUBLIC,
+            Request::Bucket(request) => match &request.action {
+                BucketRequest::List => Self::PUBLIC,
+                BucketRequest::Show { name } => Self::read(name),
+                BucketRequest::Change { .. } => Self::ADMIN,
+            },
+            Request::RingChange(request) if request.action == RingRequest::Transfers => {
+                Self::PUBLIC
+            }
+            // A plan names buckets in its warnings.
+            Request::RingChange(request) if request.action.is_query() => Self::READ_ALL,
+            Request::RingChange(_) | Request::Access(_) => Self::ADMIN,
+            Request::Maintenance(request) => Self::of_maintenance(&request.action),
+        }
+    }
+
+    /// Quarantined records may be deleted data, so only an administrator may list them.
+    fn of_maintenance(request: &'a MaintenanceRequest) -> Self {
+        match request {
+            MaintenanceRequest::Repair {
+                start: false,
+                bucket,
+            } => bucket.as_deref().map_or(Self::PUBLIC, Self::read),
+            MaintenanceRequest::Scrub { start: false }
+            | MaintenanceRequest::Compact { start: false }
+            | MaintenanceRequest::Hints => Self::PUBLIC,
+            MaintenanceRequest::Repair { start: true, .. }
+            | MaintenanceRequest::Scrub { start: true }
+            | MaintenanceRequest::Compact { start: true }
+            | MaintenanceRequest::Verify { .. }
+            | MaintenanceRequest::Quarantine { .. }
+            | MaintenanceRequest::Discard { .. }
+            | MaintenanceRequest::Drain { .. } => Self::ADMIN,
+        }
+    }
+}
+
+/// The grants and revocations of a cluster, as one node knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AccessTable(AccessRules);
+
+impl AccessTable {
+    /// Decodes the table of a cluster configuration.
+    pub(crate) fn of_config(config: &ClusterConfig) -> Result<Self, BadCatalogue> {
+        if config.access.is_empty() {
+            return Ok(Self::default());
+        }
+        decode_body(&config.access)
+            .map(Self)
+            .map_err(|_| BadCatalogue)
+    }
+
+    pub(crate) fn to_bytes(&self) -> Vec<u8> {
+        rmp_serde::to_vec_named(&self.0).expect("writing to memory cannot fail")
+    }
+
+    /// Returns the entries of the table.
+    #[must_use]
+    pub const fn rules(&self) -> &AccessRules {
+        &self.0
+    }
+
+    /// True if the principal's name or credential is revoked.
+    #[must_use]
+    pub fn is_revoked(&self, principal: &Principal) -> bool {
+        principal.credential != CredentialId::None
+            && (self.0.revoked_users.contains(&principal.name)
+                || self.0.revoked_credentials.contains(&principal.credential))
+    }
+
+    /// True if the principal has the right.
+    #[must_use]
+    pub fn allows(&self, principal: &Principal, right: Right<'_>) -> bool {
+        right.role <= principal.role
+            && !self.is_revoked(principal)
+            && (!principal.scoped || self.is_granted(&principal.name, right))
+    }
+
+    fn is_granted(&self, user: &str, right: Right<'_>) -> bool {
+        match right.resource {
+            Resource::Public => true,
+            Resource::Cluster => false,
+            Resource::Bucket(bucket) => self.0.grants.get(user).is_some_and(|grant| {
+                covers(&grant.write, bucket)
+                    || (right.role == Role::Read && covers(&grant.read, bucket))
+            }),
+        }
+    }
+
+    /// Refuses a principal that lacks the right.
+    ///
+    /// # Errors
+    ///
+    /// `denied`, with the user and the missing right.
+    pub fn check(&self, principal: &Principal, right: Right<'_>) -> Result<(), ErrorBody> {
+        if self.allows(principal, right) {
+            return Ok(());
+        }
+        let user = &principal.name;
+        let needed = right.role.as_str();
+        let message = if self.is_revoked(principal) {
+            format!(
+                "the credential {} of {user:?} is revoked",
+                principal.credential
+            )
+        } else if principal.role < right.role {
+            let role = principal.role.as_str();
+            format!("this needs the role {needed}; {user:?} has the role {role}")
+        } else if let Resource::Bucket(bucket) = right.resource {
+            let bucket: String = bucket.chars().take(BUCKET_NAME_BYTES_MAX).collect();
+            format!(
+                "{user:?} has no grant to {needed} bucket {bucket:?}; an administrator gives it with \
+                 `quorate access grant`"
+            )
+        } else {
+            format!(
+                "this needs the role {needed} for the whole cluster; {user:?} has a scoped credential"
+            )
+        };
+        Err(ErrorBody::new(ErrorCode::Denied, message))
+    }
+
+    /// Removes the buckets that the principal may not read from an answer about the cluster.
+    pub fn redact(&self, principal: &Principal, response: &mut Response) {
+        let may_read = |bucket: &str| self.allows(principal, Right::read(bucket));
+        match response {
+            Response::Buckets(buckets) => buckets.retain(|bucket| may_read(&bucket.name)),
+            Response::Status(status) => {
+                for node in &mut status.nodes {
+                    node.building.retain(|build| may_read(&build.bucket));
+                }
+                status.under_replicated.take_if(|short| {
+                    short.buckets.retain(|bucket| may_read(bucket));
+                    short.buckets.is_empty()
+                });
+            }
+            // These are free texts, which may name any bucket.
+            Response::RingChange(ring) if principal.scoped => {
+                ring.note.clear();
+                ring.staged.clear();
+            }
+            Response::RingChange(_)
+            | Response::Got(_)
+            | Response::Written(_)
+            | Response::Keys(_)
+            | Response::Found(_)
+            | Response::Unchanged
+            | Response::Changes(_)
+            | Response::Explained(_)
+            | Response::Bucket(_)
+            | Response::Ring(_)
+            | Response::Maintenance(_)
+            | Response::Plan(_)
+            | Response::Error(_)
+            | Response::Access(_) => {}
+        }
+    }
+
+    /// Returns the table after a change.
+    ///
+    /// # Errors
+    ///
+    /// `invalid_argument` for a bad name or pattern; `conflict` for a grant to a revoked name, or if the
+    /// table is full.
+    pub fn changed(&self, change: &AccessChange) -> Result<Self, ErrorBody> {
+        let mut rules = self.0.clone();
+        match change {
+            AccessChange::Grant { user, grant } => {
+                check_user(user)?;
+                check_grant(grant)?;
+                if rules.revoked_users.contains(user) {
+                    return Err(conflict(&format!(
+                        "{user:?} is revoked. Choose a new name, or make all its credentials valid again \
+                         with `quorate access reinstate {user}`"
+                    )));
+                }
+                rules.grants.insert(user.clone(), grant.clone());
+                rules.grants.retain(|_, grant| patterns(grant).count() > 0);
+            }
+            AccessChange::Revoke { subject, .. } => match subject {
+                Subject::User(user) => {
+                    check_user(user)?;
+                    rules.grants.remove(user);
+                    rules.revoked_users.insert(user.clone());
+                }
+                Subject::Credential(CredentialId::None) => {
+                    return Err(invalid("that is no credential"));
+                }
+                Subject::Credential(id) => {
+                    rules.revoked_credentials.insert(*id);
+                }
+            },
+            AccessChange::Reinstate(Subject::User(user)) => {
+                rules.revoked_users.remove(user);
+            }
+            AccessChange::Reinstate(Subject::Credential(id)) => {
+                rules.revoked_credentials.remove(id);
+            }
+        }
+        if rules.grants.values().flat_map(patterns).count() > PATTERNS_MAX {
+            return Err(conflict(&format!(
+                "all grants together have at most {PATTERNS_MAX} patterns. Use prefixes, or remove grants"
+            )));
+        }
+        if rules.revoked_users.len() + rules.revoked_credentials.len() > REVOCATIONS_MAX {
+            return Err(conflict(&format!(
+                "a cluster keeps at most {REVOCATIONS_MAX} revocations. Remove those of expired \
+                 credentials with `quorate access reinstate`"
+            )));
+        }
+        Ok(Self(rules))
+    }
+}
+
+/// Refuses a revocation of its sender's own credential, unless the sender has accepted that.
+pub(crate) fn check_lockout(sender: &Principal, change: &AccessChange) -> Result<(), ErrorBody> {
+    let AccessChange::Revoke {
+        subject,
+        even_own: false,
+    } = change
+    else {
+        return Ok(());
+    };
+    let is_own = match subject {
+        Subject::User(user) => *user == sender.name,
+        Subject::Credential(id) => *id == sender.credential,
+    };
+    if is_own {
+        return Err(invalid(&format!(
+            "this request is sent as {subject}, so it would lock you out. If you mean that, use \
+             `quorate access revoke --yes`"
+        )));
+    }
+    Ok(())
+}
+
+fn covers(patterns: &[String], bucket: &str) -> bool {
+    patterns
+        .iter()
+        .any(|pattern| match pattern.strip_suffix('*') {
+            Some(prefix) => bucket.starts_with(prefix),
+            None => bucket == pattern,
+        })
+}
+
+fn patterns(grant: &Grant) -> impl Iterator<Item = &String> {
+    grant.read.iter().chain(&grant.write)
+}
+
+/// Users and buckets have names of the same letters and length.
+fn is_name(name: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    (1..=BUCKET_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)
+}
+
+fn check_user(user: &str) -> Result<(), ErrorBody> {
+    if is_name(user) {
+        return Ok(());
+    }
+    Err(invalid(&format!(
+        "a user's name is 1 to {BUCKET_NAME_BYTES_MAX} letters, digits, '.', '_' or '-'"
+    )))
+}
+
+fn check_grant(grant: &Grant) -> Result<(), ErrorBody> {
+    if patterns(grant).count() > GRANT_PATTERNS_MAX {
+        return Err(invalid(&format!(
+            "a grant has at most {GRANT_PATTERNS_MAX} patterns"
+        )));
+    }
+    let is_pattern = |text: &str| text == "*" || is_name(text.strip_suffix('*').unwrap_or(text));
+    match patterns(grant).find(|text| !is_pattern(text)) {
+        None => Ok(()),
+        Some(text) => Err(invalid(&format!(
+            "a pattern is a bucket's name, or a prefix with one `*` at its end, not {:?}",
+            format!("{text:.80}")
+        ))),
+    }
+}
+
+fn invalid(why: &str) -> ErrorBody {
+    ErrorBody::new(
+        ErrorCode::InvalidArgument,
+        format!("nothing was changed: {why}"),
+    )
+}
+
+fn conflict(why: &str) -> ErrorBody {
+    ErrorBody::new(ErrorCode::Conflict, format!("nothing was changed: {why}"))
+}
