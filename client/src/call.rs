@@ -16,7 +16,7 @@ use tracing::Span;
 
 use crate::{
     lane::{Lane, SendError, Waiting},
-    link::{InFlight, Link},
+    link::{DialCause, InFlight, Link},
     pool::Pool,
     queue::Queue,
     retry::{Backoff, Verdict},
@@ -64,6 +64,8 @@ enum Try {
     Answer(Response),
     /// Nothing was sent.
     NotSent(String),
+    /// Nothing was sent, because the node does not accept the client's certificate.
+    Denied(String),
     /// Nothing was sent, because too many requests to this node are unfinished.
     Full(Limit, String),
     /// There is no answer yet. The request stays open while another node is asked too.
@@ -81,7 +83,9 @@ impl Try {
             Self::Answer(Response::Changes(page)) => page.stalled,
             Self::Answer(Response::Error(error)) => Verdict::of(error.code) != Verdict::Final,
             Self::Answer(_) | Self::Impossible(_) => false,
-            Self::NotSent(_) | Self::Full(..) | Self::Slow | Self::Lost(_) => true,
+            Self::NotSent(_) | Self::Denied(_) | Self::Full(..) | Self::Slow | Self::Lost(_) => {
+                true
+            }
         }
     }
 }
@@ -160,6 +164,7 @@ pub(crate) async fn run(
 
 impl Call<'_> {
     async fn run(&mut self) -> Result<Response, ErrorBody> {
+        let mut denial = None;
         loop {
             let outcome = match (self.next_link(), self.slow.take()) {
                 (Some(link), slow) => {
@@ -173,6 +178,13 @@ impl Call<'_> {
                 }
                 (None, Some(slow)) => self.wait_until(slow, self.deadline).await,
                 (None, None) => {
+                    // One node may have a wrong clock or old files. So a refusal of the certificate is
+                    // final only if no other node has accepted it.
+                    let is_accepted = self.tried.iter().any(|link| link.lane().is_some());
+                    if let Some(why) = denial.take().filter(|_| !is_accepted) {
+                        self.answer = Some(ErrorBody::new(ErrorCode::Denied, why));
+                        return Err(self.conclude());
+                    }
                     self.tried.clear();
                     if !self.pause(Duration::ZERO).await {
                         return Err(self.conclude());
@@ -198,6 +210,10 @@ impl Call<'_> {
                 }
                 Try::NotSent(why) => {
                     self.trouble = Some(ErrorBody::new(ErrorCode::Unavailable, why));
+                }
+                Try::Denied(why) => {
+                    self.trouble = Some(ErrorBody::new(ErrorCode::Denied, why.clone()));
+                    denial = Some(why);
                 }
                 Try::Full(limit, why) => self.trouble = Some(ErrorBody::overloaded(limit, why)),
                 Try::Slow => {}
@@ -389,6 +405,9 @@ impl Call<'_> {
         self.slow = slow;
         match dialled {
             Ok(Ok(lane)) => Ok(lane),
+            Ok(Err(why)) if why.cause == DialCause::Refused => {
+                Err(Try::Denied(format!("{}: {why}", link.label())))
+            }
             Ok(Err(why)) => Err(Try::NotSent(format!("{}: {why}", link.label()))),
             Err(_) => {
                 let why = format!("{}: no connection in time", link.label());

@@ -65,6 +65,13 @@ fn denied(message: impl Into<Box<dyn Error>>) -> DialError {
     }
 }
 
+const fn not_accepted(message: String) -> DialError {
+    DialError {
+        message,
+        cause: DialCause::Refused,
+    }
+}
+
 /// Connects to a node. The caller sets a timeout.
 pub(crate) async fn open(
     endpoint: &Endpoint,
@@ -154,14 +161,24 @@ fn explain(why: &ConnectionError) -> DialError {
             "it is no node of our cluster ({}): check nodes, ca and cert of the profile",
             local.reason
         )),
-        ConnectionError::ConnectionClosed(remote) if refused(remote.error_code) => denied(format!(
-            "it does not accept our certificate ({}): check cert and key of the profile",
-            String::from_utf8_lossy(&remote.reason).escape_debug()
-        )),
+        ConnectionError::ConnectionClosed(remote) if refused(remote.error_code) => {
+            not_accepted(format!(
+                "it does not accept our certificate ({}): check cert and key of the profile",
+                String::from_utf8_lossy(&remote.reason).escape_debug()
+            ))
+        }
         ConnectionError::ApplicationClosed(remote)
             if remote.error_code == quinn::VarInt::from_u32(close::ROLE) =>
         {
             denied("our certificate's role does not fit: clients need read, write or admin")
+        }
+        ConnectionError::ApplicationClosed(remote)
+            if remote.error_code == quinn::VarInt::from_u32(close::ACCESS_ENDED) =>
+        {
+            not_accepted(format!(
+                "{}: ask an admin for a new one (quorate tls client)",
+                String::from_utf8_lossy(&remote.reason).escape_debug()
+            ))
         }
         ConnectionError::TransportError(_)
         | ConnectionError::ConnectionClosed(_)

@@ -39,7 +39,9 @@ pub(crate) struct DialError {
 pub(crate) enum DialCause {
     /// Another attempt may succeed.
     Passing,
-    /// One side refused the other for a permanent reason, such as its certificate, role or cluster id.
+    /// The node has refused the client's certificate: it is revoked, has expired, or is not trusted.
+    Refused,
+    /// The two sides do not fit for another permanent reason, such as a role or the cluster id.
     Denied,
     /// The node is not in the client's site.
     OtherSite,
@@ -51,7 +53,7 @@ impl DialError {
         let message = format!("{node}: {self}");
         match self.cause {
             DialCause::Passing => None,
-            DialCause::Denied => Some(ConnectError::Denied(message)),
+            DialCause::Refused | DialCause::Denied => Some(ConnectError::Denied(message)),
             DialCause::OtherSite => Some(ConnectError::Site(message)),
         }
     }

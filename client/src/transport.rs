@@ -23,4 +23,6 @@ pub mod close {
     pub const PROTOCOL: u32 = 4;
     /// A newer connection will replace this one, for example because this one has been silent for too long.
     pub const REPLACED: u32 = 5;
+    /// The certificate is revoked or has expired. The reason says which.
+    pub const ACCESS_ENDED: u32 = 6;
 }

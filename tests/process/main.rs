@@ -13,4 +13,5 @@ mod conformance;
 mod http;
 mod load;
 mod packaging;
+mod revocation;
 mod serve;

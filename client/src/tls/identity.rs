@@ -1,7 +1,7 @@
 //! The identity in a certificate: a cluster, a role and a name.
 //!
-//! A certificate contains exactly one URI `quorate://<cluster id>/<role>/<name>`. This module only
-//! parses it. The verifiers check the certificate itself before that.
+//! A certificate contains exactly one URI `quorate://<cluster id>/<role>/<name>`, with `/scoped` at its end
+//! if grants limit its owner. This module only parses it. The verifiers check the certificate before that.
 
 use std::fmt;
 
@@ -62,6 +62,8 @@ pub struct Identity {
     pub role: Role,
     /// The name of the owner; for a node, its name in the ring.
     pub name: String,
+    /// True if the owner may do only what is granted to its name. Only for the roles read and write.
+    pub scoped: bool,
 }
 
 /// Why a certificate contains no valid identity.
@@ -121,8 +123,8 @@ impl Identity {
     pub fn from_uri(uri: &str) -> Result<Self, IdentityError> {
         let malformed = || IdentityError::Malformed(uri.chars().take(120).collect());
         let rest = uri.strip_prefix(SCHEME).ok_or_else(malformed)?;
-        let mut parts = rest.split('/');
-        let (Some(cluster), Some(role), Some(name), None) =
+        let mut parts = rest.splitn(4, '/');
+        let (Some(cluster), Some(role), Some(name), scope @ (None | Some("scoped"))) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
             return Err(malformed());
@@ -131,9 +133,11 @@ impl Identity {
         if cluster.len() != 32 || !cluster.bytes().all(lower_hex) || !is_name(name) {
             return Err(malformed());
         }
+        let role = Role::from_word(role).filter(|role| scope.is_none() || *role <= Role::Write);
         Ok(Self {
+            scoped: scope.is_some(),
             cluster: u128::from_str_radix(cluster, 16).map_err(|_| malformed())?,
-            role: Role::from_word(role).ok_or_else(malformed)?,
+            role: role.ok_or_else(malformed)?,
             name: name.to_owned(),
         })
     }
@@ -141,7 +145,11 @@ impl Identity {
     /// Formats this identity as the URI to put in a certificate.
     #[must_use]
     pub fn to_uri(&self) -> String {
-        format!("{SCHEME}{:032x}/{}/{}", self.cluster, self.role, self.name)
+        let scope = if self.scoped { "/scoped" } else { "" };
+        format!(
+            "{SCHEME}{:032x}/{}/{}{scope}",
+            self.cluster, self.role, self.name
+        )
     }
 }
 
@@ -162,6 +170,7 @@ mod tests {
                 cluster: 0xabc,
                 role,
                 name: "n1".to_owned(),
+                scoped: role == Role::Write,
             };
             assert_eq!(Identity::from_uri(&identity.to_uri()), Ok(identity));
         }
@@ -174,6 +183,8 @@ mod tests {
             format!("quorate://{id}/node"),
             format!("quorate://{id}/node/"),
             format!("quorate://{id}/node/n1/x"),
+            format!("quorate://{id}/admin/n1/scoped"),
+            format!("quorate://{id}/read/n1/scoped/x"),
             format!("quorate://{id}/owner/n1"),
             format!("quorate://{id}/node/*"),
             format!("quorate://{id}/node/{}", "n".repeat(65)),

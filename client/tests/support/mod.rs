@@ -82,6 +82,7 @@ impl Authority {
     ) -> Credentials {
         let name = name.to_owned();
         let uri = Identity {
+            scoped: false,
             cluster,
             role,
             name,

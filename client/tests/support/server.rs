@@ -168,6 +168,7 @@ fn write_profile(dir: &std::path::Path, authority: &Authority, nodes: &[Node]) -
     use std::os::unix::fs::PermissionsExt;
 
     let identity = Identity {
+        scoped: false,
         cluster: CLUSTER,
         role: Role::Admin,
         name: "tester".to_owned(),

@@ -10,17 +10,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quinn::{Connection, Endpoint, Incoming, ServerConfig, VarInt};
 use quorate_client::{
-    tls::{Alpn, Credentials, Identity, Role as CertificateRole, TlsError, peer_identity},
+    tls::{Alpn, Credentials, TlsError, peer_identity},
     transport::{self, close},
 };
-use quorate_core::message::{Principal, Role};
+use quorate_core::message::Principal;
 use quorate_ring::NodeId;
 use quorate_wire::{FrameReader, Hello, Limit};
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    access::{Credential, Port, Registration, User},
+    access::{Port, Registration},
+    audit,
     budget::MemoryBudget,
     codec::ANSWER_PARTS,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, code},
@@ -29,6 +30,7 @@ use super::{
     join,
     lane::{Lane, LaneError},
     pool::BytePool,
+    user::{BadCredential, User},
 };
 
 /// With this many handshakes in progress, new clients must first prove their address.
@@ -79,6 +81,8 @@ enum AcceptError {
     NotAMember(String),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Credential(#[from] BadCredential),
     #[error("no hello within {HANDSHAKE_TIMEOUT:?}")]
     Silent,
 }
@@ -111,48 +115,82 @@ impl QuicAcceptor {
             }
             let acceptor = self.clone();
             self.tasks
-                .spawn(async move { Box::pin(acceptor.handle(incoming, &registration)).await });
+                .spawn(audit::from_address(incoming.remote_address(), async move {
+                    Box::pin(acceptor.handle(incoming, &registration)).await;
+                }));
         }
     }
 
     async fn handle(self, incoming: Incoming, registration: &Registration) {
         let address = incoming.remote_address();
         let connected = timeout(HANDSHAKE_TIMEOUT, self.handshake(incoming)).await;
-        let outcome = match connected {
-            Ok(Ok((connection, identity, alpn))) => {
-                let served = async {
-                    match alpn {
-                        Alpn::Peer => self.peer(&connection, &identity, registration).await,
-                        Alpn::Client => self.client(&connection, &identity, registration).await,
-                    }
-                };
-                let outcome = registration
-                    .closing
-                    .run_until_cancelled(Box::pin(served))
-                    .await;
-                outcome.unwrap_or_else(|| {
-                    connection.close(code(close::ROLE), b"the node has closed this connection");
-                    Ok(())
-                })
+        let (user, outcome) = match connected {
+            Ok(Ok((connection, user, alpn))) => {
+                let outcome = self.serve(&connection, &user, alpn, registration).await;
+                (Some(user), outcome)
             }
-            Ok(Err(refusal)) => Err(refusal),
-            Err(_) => Err(AcceptError::Silent),
+            Ok(Err(refusal)) => (None, Err(refusal)),
+            Err(_) => (None, Err(AcceptError::Silent)),
         };
         match outcome {
             Ok(()) => {}
             // Not a problem: clients dial several addresses at once, and drop all but the first that answers.
-            Err(AcceptError::Connection(why)) => tracing::debug!(%address, %why, "connection lost"),
-            Err(refusal) => tracing::info!(%address, %refusal, "connection refused"),
+            // A certificate that the handshake refuses is a transport error.
+            Err(AcceptError::Connection(why))
+                if !matches!(why, quinn::ConnectionError::TransportError(_)) =>
+            {
+                tracing::debug!(%address, %why, "connection lost");
+            }
+            Err(refusal) => {
+                audit::refusal(
+                    user.as_ref().map(|user| &user.principal),
+                    "connect",
+                    &refusal.to_string(),
+                );
+            }
         }
+    }
+
+    /// Serves a connection until it ends, or the register closes it.
+    async fn serve(
+        &self,
+        connection: &Connection,
+        user: &Arc<User>,
+        alpn: Alpn,
+        registration: &Registration,
+    ) -> Result<(), AcceptError> {
+        let check = || {
+            self.host.check_user(user).inspect_err(|why| {
+                connection.close(code(close::ACCESS_ENDED), why.to_string().as_bytes());
+            })
+        };
+        check()?;
+        let served = async {
+            match alpn {
+                Alpn::Peer => self.peer(connection, user, registration).await,
+                Alpn::Client => self.client(connection, user, registration).await,
+            }
+        };
+        let outcome = registration
+            .closing
+            .run_until_cancelled(Box::pin(served))
+            .await;
+        if outcome.is_none() && check().is_ok() {
+            connection.close(code(close::ROLE), b"the node has closed this connection");
+        }
+        outcome.unwrap_or(Ok(()))
     }
 
     async fn handshake(
         &self,
         incoming: Incoming,
-    ) -> Result<(Connection, Identity, Alpn), AcceptError> {
+    ) -> Result<(Connection, Arc<User>, Alpn), AcceptError> {
         let connection = incoming.await?;
         match peer_identity(&connection) {
-            Ok((identity, alpn)) => Ok((connection, identity, alpn)),
+            Ok((_, alpn)) => {
+                let user = Arc::new(User::of_connection(&connection)?);
+                Ok((connection, user, alpn))
+            }
             Err(error) => {
                 connection.close(code(close::ROLE), error.to_string().as_bytes());
                 Err(error.into())
@@ -186,30 +224,28 @@ impl QuicAcceptor {
     async fn peer(
         &self,
         connection: &Connection,
-        identity: &Identity,
+        user: &Arc<User>,
         registration: &Registration,
     ) -> Result<(), AcceptError> {
-        let id = NodeId::of_name(&identity.name);
+        let id = NodeId::of_name(&user.principal.name);
         let (hello, (send, control)) = self.hello(connection).await?;
         if hello.joins {
-            let answer = join::answer(&self.host, &identity.name, (send, control));
+            let answer = join::answer(&self.host, &user.principal, (send, control));
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
             return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
         let link = self.host.link(id);
-        let Some(link) = link.filter(|link| link.leads_to(&identity.name) && id != self.me) else {
+        let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
+        else {
             connection.close(code(close::ROLE), b"not a member of the cluster");
-            return Err(AcceptError::NotAMember(identity.name.clone()));
+            return Err(AcceptError::NotAMember(user.principal.name.clone()));
         };
         // Keep the stream open as long as the connection: the peer treats a closed stream as a disconnect.
         let _send = send;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
         link.note_back();
-        registration.authenticate(User {
-            name: identity.name.clone(),
-            credential: Credential::MemberCertificate,
-        });
+        registration.authenticate(user.clone());
         let peers = self.host.connections.members();
         set_window(connection, self.host.buffers.budget.peer_window(peers));
         self.spawn_peer_lane(connection, id, control);
@@ -264,24 +300,11 @@ impl QuicAcceptor {
     async fn client(
         &self,
         connection: &Connection,
-        identity: &Identity,
+        user: &Arc<User>,
         registration: &Registration,
     ) -> Result<(), AcceptError> {
-        let principal = Arc::new(Principal {
-            scoped: false,
-            credential: quorate_wire::CredentialId::None,
-            name: identity.name.clone(),
-            role: match identity.role {
-                CertificateRole::Read => Role::Read,
-                CertificateRole::Write => Role::Write,
-                // A node's certificate never gets here: the handshake refuses it for the client protocol.
-                CertificateRole::Admin | CertificateRole::Node => Role::Admin,
-            },
-        });
-        registration.authenticate(User {
-            name: identity.name.clone(),
-            credential: Credential::ClientCertificate,
-        });
+        let principal = Arc::new(user.principal.clone());
+        registration.authenticate(user.clone());
         let (_, (send, frames)) = self.hello(connection).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
@@ -292,6 +315,13 @@ impl QuicAcceptor {
         };
         let lane = spawn(send, frames);
         self.host.clients.add(&lane);
+        let host = self.host.clone();
+        let gone = connection.clone();
+        self.tasks.spawn(async move {
+            if gone.closed().await == quinn::ConnectionError::LocallyClosed {
+                host.cancel_connection(&lane);
+            }
+        });
         while let Ok((send, recv)) = connection.accept_bi().await {
             spawn(send, Frames::new(recv));
         }
@@ -331,7 +361,8 @@ impl QuicAcceptor {
         let budget = self.host.buffers.budget;
         self.tasks.spawn(async move {
             let window = || budget.client_window(intake.host.connections.served(Port::Quic));
-            let ended = intake.run(requests, window).await;
+            let address = intake.connection.remote_address();
+            let ended = audit::from_address(address, intake.run(requests, window)).await;
             close_if_garbage(&intake.connection, ended.err());
         });
         lane

@@ -5,6 +5,6 @@ mod limits;
 pub(crate) mod transport;
 
 pub(crate) use self::{
-    connections::{Busy, Connections, Credential, Registration, User},
+    connections::{Busy, Connections, Registration},
     limits::{ConnectionLimits, Port},
 };

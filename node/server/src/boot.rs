@@ -29,11 +29,11 @@ use super::{
     clock::Clock,
     cut::Cut,
     error::ServeError,
-    files::{ClusterKey, cluster_key, credentials, endpoint_keys},
+    files::{KeyFile, credentials, endpoint_keys, key_file},
     join::Joiner,
     process,
     random::random,
-    token::TokenKey,
+    token::TokenVerifier,
 };
 use crate::config::{MemberConfig, NodeConfig};
 
@@ -54,7 +54,7 @@ pub(super) struct Booted {
     pub(super) site: String,
     pub(super) keys: EndpointKeys,
     pub(super) connection_limits: ConnectionLimits,
-    pub(super) tokens: TokenKey,
+    pub(super) tokens: TokenVerifier,
     pub(super) record: MembershipFile,
 }
 
@@ -67,7 +67,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     let connection_limits = ConnectionLimits::new(budget, files);
     let credentials = credentials(config)?;
     let cluster = credentials.identity().cluster;
-    let ClusterKey { secret, tokens } = cluster_key(&config.tls.cluster_key)?;
+    let KeyFile { secret, tokens } = key_file(&config.tls.cluster_key)?;
     let me = config
         .own_member()
         .map_err(|error| ServeError::config(&error))?;
@@ -133,7 +133,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         me: me.id,
         site: me.site,
         keys,
-        tokens: TokenKey::of(&tokens),
+        tokens: TokenVerifier::new(tokens),
         record,
     })
 }

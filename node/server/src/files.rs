@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 use super::error::ServeError;
 use crate::config::{CertificateFiles, NodeConfig, ParseError};
 
-const CLUSTER_KEY_BYTES: usize = 32;
+const KEY_BYTES: usize = 32;
 
 /// Why a configuration file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -107,16 +107,16 @@ fn acceptor(
     Ok(Arc::new(tls).into())
 }
 
-/// The secrets in `cluster.key`.
-pub(super) struct ClusterKey {
-    /// The first line, which never changes.
-    pub(super) secret: [u8; CLUSTER_KEY_BYTES],
-    /// The secrets of bearer tokens, the newest last: the other lines, or the first if there are none.
-    pub(super) tokens: Vec<[u8; CLUSTER_KEY_BYTES]>,
+/// The content of `cluster.key` or `token.key`.
+pub(super) struct KeyFile {
+    /// The first line.
+    pub(super) secret: [u8; KEY_BYTES],
+    /// The other lines of `cluster.key`: the public keys that check tokens.
+    pub(super) tokens: Vec<[u8; KEY_BYTES]>,
 }
 
-/// Reads the cluster's secrets: lines of 64 hex digits, in a private file.
-pub(super) fn cluster_key(path: &Path) -> Result<ClusterKey, ServeError> {
+/// Reads lines of 64 hex digits from a private file.
+pub(super) fn key_file(path: &Path) -> Result<KeyFile, ServeError> {
     let io = |source| ServeError::io(path, source);
     refuse_open(path)?;
     let text = fs::read_to_string(path).map_err(io)?;
@@ -127,17 +127,15 @@ pub(super) fn cluster_key(path: &Path) -> Result<ClusterKey, ServeError> {
             .try_into()
             .ok()
     };
-    let lines: Option<Vec<[u8; CLUSTER_KEY_BYTES]>> = text.split_whitespace().map(decode).collect();
+    let lines: Option<Vec<[u8; KEY_BYTES]>> = text.split_whitespace().map(decode).collect();
     let Some((&secret, tokens)) = lines.as_deref().and_then(<[_]>::split_first) else {
         let text = "it does not hold 64 hex digits";
         return Err(io(io::Error::new(io::ErrorKind::InvalidData, text)));
     };
-    let tokens = if tokens.is_empty() {
-        vec![secret]
-    } else {
-        tokens.to_vec()
-    };
-    Ok(ClusterKey { secret, tokens })
+    Ok(KeyFile {
+        secret,
+        tokens: tokens.to_vec(),
+    })
 }
 
 fn refuse_open(path: &Path) -> Result<(), ServeError> {

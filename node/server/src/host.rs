@@ -13,6 +13,7 @@ mod load;
 mod membership;
 mod op_ids;
 mod relay;
+mod revocation;
 pub(crate) mod service;
 
 use std::{
@@ -42,7 +43,7 @@ use quorate_core::{
 };
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
-use quorate_wire::{Frame, Hello, Request, Response};
+use quorate_wire::{CredentialId, Frame, Hello, Request, Response};
 use rustc_hash::FxHashMap;
 use tokio::{
     sync::{Notify, mpsc, oneshot},
@@ -52,6 +53,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     access::Connections,
+    audit::AuditEntry,
     buffers::Buffers,
     clients::Clients,
     clock::Clock,
@@ -63,6 +65,7 @@ use super::{
     recent_events::{Names, RecentEvents},
     report::report,
     store_thread::Store,
+    token::TokenVerifier,
 };
 
 /// The maximum number of group commits whose results are passed to the node's state machine at once.
@@ -75,6 +78,9 @@ pub(super) struct Host {
     inner: Mutex<HostState>,
     /// The node's table of access, for those who do not hold the lock.
     access: ArcSwap<AccessTable>,
+    pub(super) tokens: ArcSwap<TokenVerifier>,
+    /// The setting `revoked_tokens`.
+    pub(super) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
     /// Wakes the timer task when the node's next timeout has moved earlier.
     sooner: Notify,
     /// Wakes the task that submits the node's pending reads and writes to the store.
@@ -128,6 +134,7 @@ impl HostState {
             op: Op::of(&request),
             bucket: BucketSlot::of(&request),
             since: now.mono,
+            audit: AuditEntry::of_request(self.node.view().access(), from, &request),
             scope: grants::Scope::of(from, &request),
         };
         self.waiting.insert(id, open);
@@ -149,6 +156,7 @@ struct OpenRequest {
     op: Op,
     bucket: Option<BucketSlot>,
     since: Instant,
+    audit: Option<Box<AuditEntry>>,
     scope: Option<Box<grants::Scope>>,
 }
 
@@ -214,6 +222,7 @@ impl Drop for PendingResponse {
 /// The arguments of `Host::new`.
 pub(super) struct HostParts {
     pub(super) node: Node,
+    pub(super) tokens: TokenVerifier,
     pub(super) store: Store,
     pub(super) readers: Readers,
     pub(super) dialler: Dialler,
@@ -278,6 +287,8 @@ impl Host {
     pub(super) fn new(parts: HostParts) -> Self {
         let host = Self {
             access: ArcSwap::new(parts.node.view().access().clone()),
+            tokens: ArcSwap::from_pointee(parts.tokens),
+            revoked_tokens: ArcSwap::default(),
             op_ids: op_ids::OpIds::default(),
             inner: Mutex::new(HostState {
                 node: parts.node,
@@ -360,6 +371,9 @@ impl Host {
         let (op, took) = (request.op, now.since(request.since));
         if let Some(scope) = &request.scope {
             scope.confine(&self.access(), &mut response);
+        }
+        if let Some(entry) = request.audit {
+            entry.answered(&response);
         }
         if let Some(bucket) = request.bucket {
             self.buffers.sizes.learn(bucket, &response);
@@ -689,6 +703,7 @@ impl Host {
     /// Informs the node of what it cannot observe itself: bytes on disk, free space, failed
     /// connections, and the expiry of certificates.
     pub(super) fn note_surroundings(&self, disk: DiskState) {
+        let in_use = self.credentials_in_use();
         let free = disk.free;
         let low = free.is_some_and(|free| free < self.disk.free_min);
         if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
@@ -711,7 +726,7 @@ impl Host {
             inner.node.handle_gaps(inner.store.reader().gaps());
             inner.node.handle_surroundings(Surroundings {
                 compaction: disk.compaction.clone(),
-                credentials: Vec::new(),
+                credentials: in_use,
                 disk_bytes: disk.used,
                 disk_free: free.unwrap_or(0),
                 disk_low: low,

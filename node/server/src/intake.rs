@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use quinn::{Connection, VarInt};
+use quinn::{Connection, ConnectionError, VarInt};
 use quorate_core::message::Principal;
 use quorate_wire::{Frame, Limit, Response, frame::kind};
 use tokio::time::{Instant, timeout, timeout_at};
@@ -67,6 +67,10 @@ impl Intake {
             remove_cancelled(&mut frames);
             let deadline = Instant::now() + MEMORY_WAIT;
             while !frames.is_empty() {
+                // A stream still yields what it had buffered when the node closed its connection.
+                if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
+                    return Ok(());
+                }
                 self.start_some(&mut frames, large.take(), deadline).await;
             }
             // An idle connection keeps no large buffer.

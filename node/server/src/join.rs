@@ -13,7 +13,7 @@ use quorate_client::{
 };
 use quorate_core::{
     cluster::pending::{MemberRecord, Welcome},
-    message::wire::kind,
+    message::{Principal, wire::kind},
 };
 use quorate_ring::{Member, NodeId};
 use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
@@ -24,6 +24,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    audit::{self, AuditEntry},
     cut::Cut,
     error::ServeError,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
@@ -211,12 +212,13 @@ impl Joiner {
     }
 }
 
-/// Answers a node that wants to join. `name` is the node name in that node's certificate.
+/// Answers a node that wants to join. `applicant` is from that node's certificate.
 pub(super) async fn answer(
     host: &Host,
-    name: &str,
+    applicant: &Principal,
     (mut send, mut frames): (SendStream, Frames),
 ) -> Result<(), HandshakeError> {
+    let name = applicant.name.as_str();
     let question = frames.one().await?;
     if question.kind != kind::JOIN {
         return Err(HandshakeError::NoHello);
@@ -234,8 +236,12 @@ pub(super) async fn answer(
         }
     });
     match answer {
-        Ok(welcome) => write(&mut send, kind::WELCOME, &welcome).await?,
+        Ok(welcome) => {
+            AuditEntry::begin(applicant, "ask to join".to_owned()).end(None);
+            write(&mut send, kind::WELCOME, &welcome).await?;
+        }
         Err(error) => {
+            audit::refusal(Some(applicant), "ask to join", &error.message);
             let mut out = BytesMut::new();
             if Response::Error(error)
                 .append_to(&mut out, question.id)

@@ -22,6 +22,7 @@
 mod accept;
 mod access;
 mod address;
+mod audit;
 mod boot;
 mod budget;
 mod buffers;
@@ -56,6 +57,7 @@ mod store_thread;
 pub mod telemetry;
 pub mod text;
 pub mod token;
+pub mod user;
 pub mod view;
 
 use std::{
@@ -95,7 +97,6 @@ use self::{
     redis::Front,
     reload::Reload,
     store_thread::{StoreJoin, StoreThread},
-    token::Tokens,
 };
 use crate::config::NodeConfig;
 
@@ -243,7 +244,6 @@ struct Server {
     http: tokio::net::TcpListener,
     redis: Option<(tokio::net::TcpListener, redis::RedisSettings)>,
     public_tls: watch::Sender<files::PublicTls>,
-    tokens: Tokens,
     http_settings: http::HttpSettings,
     links: mpsc::UnboundedReceiver<Arc<Link>>,
     asker: Option<Joiner>,
@@ -299,7 +299,6 @@ async fn live(
                 host: host.clone(),
                 endpoint: endpoint.clone(),
                 public_tls: server.public_tls.clone(),
-                tokens: server.tokens.clone(),
             };
             tasks.spawn(reload.run(ended.clone()));
         }
@@ -431,6 +430,7 @@ fn assemble(
     let (readers, reads) = Readers::new(&buffers.reads, read);
     let host = Arc::new(Host::new(HostParts {
         node: booted.node,
+        tokens: booted.tokens,
         store: commands,
         readers,
         dialler,
@@ -447,13 +447,13 @@ fn assemble(
             is_low: AtomicBool::new(false),
         },
     }));
+    host.set_revoked_tokens(reload::ids(&config.revoked_tokens));
     Ok(Server {
         host,
         endpoint,
         http,
         redis,
         public_tls,
-        tokens: Tokens::new(booted.tokens, &config.revoked_tokens),
         http_settings: http::HttpSettings {
             names: config.http_allowed_hosts.clone(),
             origins: config.http_origins.clone(),
@@ -480,6 +480,7 @@ impl Server {
     ) -> (JoinHandle<()>, StoreJoin) {
         let host = self.host;
         let running = run_links(
+            host.clone(),
             self.links,
             self.endpoint.clone(),
             tasks.clone(),
@@ -496,15 +497,17 @@ impl Server {
             stop: ended.clone(),
         };
         tasks.spawn(acceptor.run(self.endpoint));
-        let tokens = self.tokens;
+        tasks.spawn(
+            ended
+                .clone()
+                .run_until_cancelled_owned(host.clone().sweep()),
+        );
         if let Some((listener, settings)) = self.redis {
-            let (tokens, tasks, ended) = (tokens.clone(), tasks.clone(), ended.clone());
-            let front = Front::new(host.clone(), tokens, settings, tasks.clone(), ended);
+            let front = Front::new(host.clone(), settings, tasks.clone(), ended.clone());
             tasks.spawn(redis::serve(Arc::new(front), listener));
         }
         let web = Web::new(
             host.clone(),
-            tokens,
             self.http_settings,
             http_tasks.tasks.clone(),
             http_tasks.stop.clone(),
@@ -537,6 +540,7 @@ impl Server {
 
 /// Keeps every link to a peer connected, until a newer link replaces it or the node stops.
 async fn run_links(
+    host: Arc<Host>,
     mut links: mpsc::UnboundedReceiver<Arc<Link>>,
     endpoint: Endpoint,
     tasks: TaskTracker,
@@ -544,13 +548,14 @@ async fn run_links(
 ) {
     while let Some(Some(link)) = ended.run_until_cancelled(links.recv()).await {
         let (endpoint, ended) = (endpoint.clone(), ended.clone());
+        let host = host.clone();
         tasks.spawn(async move {
             // Biased: stopping comes first.
             tokio::select! {
                 biased;
                 () = ended.cancelled() => {}
                 () = link.is_replaced() => {}
-                () = link.run(endpoint) => {}
+                () = link.run(endpoint, |peer| host.check_user(peer)) => {}
             }
         });
     }

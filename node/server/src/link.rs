@@ -30,6 +30,7 @@ use super::{
     lane::{Lane, PushError},
     metrics::Metrics,
     pool::BytePool,
+    user::{BadCredential, User},
 };
 
 /// The size of the send buffer for control messages, which are small and few.
@@ -60,6 +61,8 @@ pub(super) struct Link {
     /// Why the last attempt to connect failed.
     failure: Mutex<Option<String>>,
     back: Notify,
+    /// Makes the link check the certificate of its peer again.
+    swept: Notify,
     /// Cancelled when a newer outgoing connection to the same peer replaces this one.
     replaced: CancellationToken,
 }
@@ -73,6 +76,10 @@ enum DialError {
     Connection(#[from] quinn::ConnectionError),
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Credential(#[from] BadCredential),
     #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
     Silent,
 }
@@ -99,6 +106,7 @@ impl Link {
             connection: Mutex::new(None),
             failure: Mutex::new(None),
             back: Notify::new(),
+            swept: Notify::new(),
             replaced: CancellationToken::new(),
         }
     }
@@ -259,17 +267,35 @@ impl Link {
         self.back.notify_one();
     }
 
-    /// Keeps the link connected. Never returns; drop the future when the node stops.
-    pub(super) async fn run(&self, endpoint: Endpoint) {
+    /// Ends the connection if the peer's certificate is no longer valid.
+    pub(super) fn check_again(&self) {
+        self.swept.notify_one();
+    }
+
+    /// Keeps the link connected while `check` accepts the peer's certificate. Never returns; drop the future
+    /// when the node stops.
+    pub(super) async fn run(
+        &self,
+        endpoint: Endpoint,
+        check: impl Fn(&User) -> Result<(), BadCredential>,
+    ) {
         let mut backoff = BACKOFF_FIRST;
         let mut told = false;
         loop {
-            match self.dial(&endpoint).await {
-                Ok((connection, control)) => {
+            let dialled = self
+                .dial(&endpoint)
+                .await
+                .and_then(|(connection, control)| {
+                    let peer = User::of_connection(&connection)?;
+                    check(&peer)?;
+                    Ok((connection, control, peer))
+                });
+            match dialled {
+                Ok((connection, control, peer)) => {
                     self.set_failure(None);
                     tracing::info!(peer = self.name, address = self.address, "connected");
                     let since = Instant::now();
-                    let reason = self.serve(connection, control).await;
+                    let reason = self.serve(connection, control, || check(&peer)).await;
                     tracing::info!(peer = self.name, %reason, "disconnected");
                     told = false;
                     if since.elapsed() > BACKOFF_MAX {
@@ -321,6 +347,7 @@ impl Link {
         &self,
         connection: Connection,
         (mut control, mut frames): (quinn::SendStream, Frames),
+        check: impl Fn() -> Result<(), BadCredential>,
     ) -> String {
         let open = || connection.open_uni();
         let (Ok(mut data), Ok(mut bulk), Ok(mut published)) =
@@ -340,8 +367,17 @@ impl Link {
                 Err(error) => error.to_string(),
             }
         };
+        let refused = async {
+            loop {
+                if let Err(why) = check() {
+                    return why.to_string();
+                }
+                self.swept.notified().await;
+            }
+        };
         let reason = tokio::select! {
             biased;
+            reason = refused => reason,
             error = self.control.write_to(&mut control) => error.to_string(),
             error = self.data.write_to(&mut data) => error.to_string(),
             error = self.bulk.write_to(&mut bulk) => error.to_string(),

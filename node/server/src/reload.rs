@@ -1,25 +1,27 @@
 //! Reloads certificates and revoked tokens at SIGHUP, and warns of certificates that expire.
 //!
 //! Existing connections keep their certificates; new ones, in both directions, use the new
-//! certificates. If a file cannot be used, nothing changes and the error is logged: the node must
-//! not stop because a file is just being replaced.
+//! certificates. If a file cannot be used, the old settings stay and the error is logged: the node must
+//! not stop because a file is just being replaced. Only new ids in `revoked_tokens` count even then.
 
-use std::{path::PathBuf, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc, time::Duration};
 
 use quinn::Endpoint;
+use quorate_wire::CredentialId;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,
     time::interval,
 };
 use tokio_util::sync::CancellationToken;
+use toml::de::DeTable;
 
 use super::{
     accept::server_config,
     error::ServeError,
-    files::{LoadError, PublicTls, credentials, load_config},
+    files::{LoadError, PublicTls, credentials, key_file, load_config},
     host::Host,
-    token::{TokenKey, Tokens},
+    token::TokenVerifier,
 };
 
 /// Reloads certificates and revoked tokens from the configuration file into the running server.
@@ -30,10 +32,9 @@ pub(super) struct Reload {
     pub(super) host: Arc<Host>,
     pub(super) endpoint: Endpoint,
     pub(super) public_tls: watch::Sender<PublicTls>,
-    pub(super) tokens: Tokens,
 }
 
-/// Why a reload changed nothing.
+/// Why a reload has failed.
 #[derive(Debug, thiserror::Error)]
 enum Unusable {
     #[error(transparent)]
@@ -59,12 +60,21 @@ impl Reload {
             let reloaded = tokio::task::spawn_blocking(move || this.reload()).await;
             match reloaded.expect("a panic ends the process") {
                 Ok(()) => tracing::info!("certificates and revoked tokens were reloaded"),
-                Err(error) => tracing::error!(%error, "the reload failed, and nothing has changed"),
+                Err(error) => tracing::error!(
+                    %error,
+                    "the reload failed: the old settings stay, and the readable ids in revoked_tokens count"
+                ),
             }
         }
     }
 
     fn reload(&self) -> Result<(), Unusable> {
+        // Revocations come first, and only a good file takes one back.
+        let text = fs::read(&self.file).unwrap_or_default();
+        let mut revoked = readable_revocations(&String::from_utf8_lossy(&text));
+        revoked.extend(self.host.revoked_tokens.load().iter());
+        self.host.set_revoked_tokens(revoked);
+
         let mut config = load_config(&self.file)?;
         config.name.clone_from(&self.name);
         config.validate().map_err(ServeError::from)?;
@@ -72,16 +82,42 @@ impl Reload {
         if credentials.identity().cluster != self.host.cluster {
             return Err(Unusable::OtherCluster);
         }
-        let token_key = TokenKey::load(&config.tls.cluster_key)?;
+        let tokens = TokenVerifier::new(key_file(&config.tls.cluster_key)?.tokens);
         let server = server_config(&credentials, self.host.buffers.budget)?;
         let public = PublicTls::load(&config)?;
         self.host.renew(Arc::new(credentials))?;
         self.public_tls.send_replace(public);
         self.endpoint.set_server_config(Some(server));
-        self.tokens.rekey(token_key);
-        self.tokens.revoke(&config.revoked_tokens);
+        self.host.tokens.store(Arc::new(tokens));
+        self.host.set_revoked_tokens(ids(&config.revoked_tokens));
         Ok(())
     }
+}
+
+/// Parses the ids of tokens, and skips what is none.
+pub(super) fn ids(texts: impl IntoIterator<Item = impl AsRef<str>>) -> BTreeSet<CredentialId> {
+    texts
+        .into_iter()
+        .filter_map(|text| text.as_ref().parse().ok())
+        .collect()
+}
+
+/// Returns `revoked_tokens` of a configuration that may have errors of any kind.
+fn readable_revocations(text: &str) -> BTreeSet<CredentialId> {
+    // Parsing begins at the setting, so that an open bracket above it cannot swallow it.
+    let lines = text.split_inclusive('\n');
+    let rest: String = lines
+        .skip_while(|line| !line.trim_start().starts_with("revoked_tokens"))
+        .collect();
+    let (table, _errors) = DeTable::parse_recoverable(&rest);
+    let list = table
+        .get_ref()
+        .get("revoked_tokens")
+        .and_then(|list| list.get_ref().as_array());
+    ids(list
+        .into_iter()
+        .flat_map(|list| list.iter())
+        .filter_map(|id| id.get_ref().as_str()))
 }
 
 /// How long before its expiry a certificate causes warnings.

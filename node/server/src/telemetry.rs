@@ -28,6 +28,8 @@ use std::{
 use tracing::{Event, Level, Subscriber, callsite::Identifier};
 use tracing_subscriber::{Layer, filter::Targets, fmt, layer::Context, prelude::*};
 
+use crate::audit;
+
 const FILTER: &str = "QUORATE_LOG";
 const FORMAT: &str = "QUORATE_LOG_FORMAT";
 /// The maximum number of lines that wait to be written. Further lines are dropped and counted.
@@ -116,7 +118,11 @@ pub fn init(usual: &str) {
     let chosen = env::var(FILTER)
         .ok()
         .and_then(|text| text.parse::<Targets>().ok());
-    let filter = chosen.or_else(|| usual.parse().ok()).unwrap_or_default();
+    let mut filter = chosen.or_else(|| usual.parse().ok()).unwrap_or_default();
+    // Only a filter that names the audit log can switch it off.
+    if filter.iter().all(|(target, _)| target != audit::TARGET) {
+        filter = filter.with_target(audit::TARGET, Level::INFO);
+    }
     let registry = tracing_subscriber::registry()
         .with(Repeats::default())
         .with(filter);

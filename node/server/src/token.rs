@@ -1,155 +1,188 @@
-//! Bearer tokens for HTTP and Redis: who may do what, without a certificate.
+//! Bearer tokens for HTTP and Redis: their format, and the keys that sign and check them.
 //!
-//! A token contains a name, a role and optionally an expiry. It is authenticated with a key that
-//! every node derives from the cluster's secret, so all nodes accept it, and no node stores it.
-//! Therefore every node needs the list of revoked tokens (`revoked_tokens` in node.toml, by id).
-//! Tokens that expire keep this list short.
+//! The authority signs a token with Ed25519. Nodes have only the public key, so no file of a node makes one.
+//! After its prefix, a token is base64 of these fields, with numbers in little-endian order:
+//!
+//! | role | scoped | random id | expiry | name | signature | tag |
+//! |---|---|---|---|---|---|---|
+//! | 1 byte | 1 | 8 | 8 | up to 64 | 64 | 8 |
+//!
+//! Checking a signature is slow. So a node caches the tokens that it has checked, and looks at the tag
+//! first. That is a hash keyed with the public key, which clients do not know. It proves nothing, but
+//! keeps them from loading a node with forged signatures.
 
 use std::{
-    collections::BTreeSet,
+    io,
+    num::NonZeroUsize,
     path::Path,
-    sync::{Arc, RwLock},
+    sync::{Arc, Mutex},
 };
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use lru::LruCache;
 use quorate_core::message::{Principal, Role};
+use quorate_wire::CredentialId;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
-use super::{error::ServeError, files::cluster_key};
+use super::{
+    error::ServeError,
+    files::key_file,
+    random::random,
+    text::hex,
+    user::{Proof, User},
+};
 
 /// The prefix of every token, so that people and secret scanners recognise it.
 const PREFIX: &str = "quorate1.";
-/// The key-derivation label for the MAC key that authenticates bearer tokens. It must be unique to this key.
-const PURPOSE: &str = "quorate 2026 http token mac";
-const MAC_BYTES: usize = 32;
-/// The length in bytes of a bearer token's header: the role, then the expiry in Unix seconds.
-const HEAD_BYTES: usize = 9;
-const TOKEN_CHARS_MAX: usize = 512;
+const SIGNATURE_BYTES: usize = 64;
+const TOKEN_CHARS_MAX: usize = 256;
+/// The most tokens that a node remembers as checked.
+const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero");
+/// The expiry of a token that has none.
+const NEVER: u64 = u64::MAX;
 
-/// Returns the id of a token, 16 hex digits. The id does not reveal the token.
-pub fn token_id(token: &str) -> String {
-    let hash = blake3::hash(token.as_bytes()).to_hex();
-    hash[..16].to_owned()
+/// What a new token says about its holder.
+#[derive(Clone, Copy, Debug)]
+pub struct Claims<'a> {
+    /// The user's name.
+    pub name: &'a str,
+    /// The most that the user may do.
+    pub role: Role,
+    /// True if the user may do only what is granted to its name.
+    pub scoped: bool,
+    /// The end of the token, in Unix seconds.
+    pub expires: Option<u64>,
 }
 
-/// Creates and checks the tokens of one cluster. While the secret of tokens is being replaced, there are two
-/// MAC keys: both are accepted, and the last one creates tokens.
-#[derive(Clone)]
-pub struct TokenKey(Vec<[u8; 32]>);
-
-/// Why a token is refused. Reveals no more than its holder may know.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BadToken {
-    /// The token is malformed, forged, or belongs to another cluster.
-    #[error("that is no token of this cluster")]
-    Foreign,
-    /// The token's expiry has passed.
-    #[error("the token has expired")]
-    Expired,
-    /// The token's id is in `revoked_tokens`.
-    #[error("the token has been revoked")]
-    Revoked,
+/// A new token.
+pub struct Token {
+    /// What its holder sends. This is a secret.
+    pub text: String,
+    /// What logs and revocations call it.
+    pub id: CredentialId,
 }
 
-impl TokenKey {
-    /// Derives the MAC keys of bearer tokens from their secrets, of which there is at least one.
-    pub(super) fn of(secrets: &[[u8; 32]]) -> Self {
-        let keys = secrets
-            .iter()
-            .map(|secret| blake3::derive_key(PURPOSE, secret));
-        Self(keys.collect())
+/// The private key that signs tokens.
+pub struct SigningKey {
+    seed: [u8; 32],
+    pair: Ed25519KeyPair,
+}
+
+impl SigningKey {
+    fn of(seed: [u8; 32]) -> Self {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
+        Self { seed, pair }
     }
 
-    /// Derives the MAC key of bearer tokens from the file with the cluster's secret.
+    /// Makes a new key. Fails if the system has no randomness.
+    pub fn generate() -> io::Result<Self> {
+        random().map(Self::of).map_err(io::Error::other)
+    }
+
+    /// Reads a key from a private file that holds its [`secret_line`](Self::secret_line).
     pub fn load(path: &Path) -> Result<Self, ServeError> {
-        Ok(Self::of(&cluster_key(path)?.tokens))
+        Ok(Self::of(key_file(path)?.secret))
     }
 
-    /// Creates a token for `principal` that expires at `expires` (Unix seconds), or never.
-    #[expect(
-        clippy::missing_panics_doc,
-        reason = "a key file without a secret is refused"
-    )]
-    pub fn seal(&self, principal: &Principal, expires: Option<u64>) -> String {
-        let mut bytes = vec![principal.role as u8];
-        bytes.extend(expires.unwrap_or(0).to_le_bytes());
-        bytes.extend(principal.name.as_bytes());
-        let newest = self.0.last().expect("there is at least one key");
-        let mac = blake3::keyed_hash(newest, &bytes);
-        bytes.extend(mac.as_bytes());
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+    /// Returns the content of the key's file.
+    pub fn secret_line(&self) -> String {
+        format!("{}\n", hex(&self.seed))
     }
 
-    /// Checks a token, and returns its principal.
-    fn open(&self, token: &str, now: u64) -> Result<Principal, BadToken> {
-        let text = token.strip_prefix(PREFIX).ok_or(BadToken::Foreign)?;
-        if text.len() > TOKEN_CHARS_MAX {
-            return Err(BadToken::Foreign);
-        }
-        let bytes = URL_SAFE_NO_PAD.decode(text);
-        let bytes = bytes.map_err(|_| BadToken::Foreign)?;
-        let body = bytes.len().checked_sub(MAC_BYTES);
-        let (body, mac) = bytes.split_at(body.ok_or(BadToken::Foreign)?);
-        let mac: [u8; MAC_BYTES] = mac.try_into().map_err(|_| BadToken::Foreign)?;
-        // `blake3::Hash` compares in constant time, so timing does not reveal the MAC.
-        let fits = |key| blake3::keyed_hash(key, body) == blake3::Hash::from_bytes(mac);
-        if !self.0.iter().any(fits) {
-            return Err(BadToken::Foreign);
-        }
-        let (head, name) = body.split_at_checked(HEAD_BYTES).ok_or(BadToken::Foreign)?;
-        let role = [Role::Read, Role::Write, Role::Admin]
-            .into_iter()
-            .find(|role| *role as u8 == head[0]);
-        let end: [u8; 8] = head[1..].try_into().map_err(|_| BadToken::Foreign)?;
-        let end = u64::from_le_bytes(end);
-        if end != 0 && end <= now {
-            return Err(BadToken::Expired);
-        }
-        Ok(Principal::internal(
-            String::from_utf8(name.to_vec()).map_err(|_| BadToken::Foreign)?,
-            role.ok_or(BadToken::Foreign)?,
-        ))
+    /// Returns the public key, which nodes need.
+    pub fn public(&self) -> [u8; 32] {
+        let mut public = [0; 32];
+        public.copy_from_slice(self.pair.public_key().as_ref());
+        public
+    }
+
+    /// Makes a token with a new id. Fails if the system has no randomness.
+    pub fn sign(&self, claims: &Claims<'_>) -> io::Result<Token> {
+        let id: [u8; 8] = random().map_err(io::Error::other)?;
+        let mut bytes = vec![claims.role as u8, u8::from(claims.scoped)];
+        bytes.extend(id);
+        bytes.extend(claims.expires.unwrap_or(NEVER).to_le_bytes());
+        bytes.extend(claims.name.as_bytes());
+        let signature = self.pair.sign(&bytes);
+        bytes.extend(signature.as_ref());
+        Ok(Token {
+            text: encode(&self.public(), &bytes),
+            id: CredentialId::Token(u64::from_le_bytes(id)),
+        })
     }
 }
 
-/// Checks tokens against the cluster's key and this node's list of revoked tokens. Clones share both.
-#[derive(Clone)]
-pub(super) struct Tokens {
-    key: Arc<RwLock<TokenKey>>,
-    revoked: Arc<RwLock<BTreeSet<String>>>,
+fn encode(key: &[u8; 32], signed: &[u8]) -> String {
+    let tagged = [signed, &tag(key, signed).to_le_bytes()].concat();
+    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(tagged))
 }
 
-impl Tokens {
-    pub(super) fn new(key: TokenKey, revoked_ids: &[String]) -> Self {
-        let tokens = Self {
-            key: Arc::new(RwLock::new(key)),
-            revoked: Arc::default(),
-        };
-        tokens.revoke(revoked_ids);
-        tokens
-    }
+/// The tag is one integer, so that comparing it takes constant time.
+fn tag(key: &[u8; 32], signed: &[u8]) -> u64 {
+    let hash = blake3::keyed_hash(key, signed);
+    u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
+}
 
-    /// Returns the principal of a token that is valid at `now` (Unix seconds).
-    pub(super) fn principal(&self, token: &str, now: u64) -> Result<Principal, BadToken> {
-        let key = self.key.read().expect("a panic ends the process");
-        let principal = key.open(token, now)?;
-        // Check revocation only after the MAC, so that a forged token learns nothing about the
-        // revocation list.
-        let revoked = self.revoked.read().expect("a panic ends the process");
-        if revoked.contains(&token_id(token)) {
-            return Err(BadToken::Revoked);
+/// Checks the signatures of tokens. It knows nothing of expiry and revocation.
+pub struct TokenVerifier {
+    /// There are two while the signing key is being replaced.
+    keys: Vec<[u8; 32]>,
+    /// By the hash of the token, so that the time of a lookup tells nothing about the tokens of others.
+    checked: Mutex<LruCache<[u8; 32], Arc<User>>>,
+}
+
+impl TokenVerifier {
+    /// Accepts the tokens of these public keys.
+    pub fn new(keys: Vec<[u8; 32]>) -> Self {
+        Self {
+            keys,
+            checked: Mutex::new(LruCache::new(CACHED_MAX)),
         }
-        Ok(principal)
     }
 
-    /// Replaces the key.
-    pub(super) fn rekey(&self, key: TokenKey) {
-        *self.key.write().expect("a panic ends the process") = key;
+    pub(crate) fn trusts(&self, key: &[u8; 32]) -> bool {
+        self.keys.contains(key)
     }
 
-    /// Replaces the list of revoked tokens.
-    pub(super) fn revoke(&self, ids: &[String]) {
-        let ids = ids.iter().map(|id| id.to_ascii_lowercase()).collect();
-        *self.revoked.write().expect("a panic ends the process") = ids;
+    /// Returns the user of a token. `None` if it is malformed, forged, or of another cluster.
+    pub fn user(&self, token: &str) -> Option<Arc<User>> {
+        if token.len() > TOKEN_CHARS_MAX {
+            return None;
+        }
+        let text = token.strip_prefix(PREFIX)?;
+        let hash = *blake3::hash(text.as_bytes()).as_bytes();
+        if let Some(user) = self.checked.lock().ok()?.get(&hash) {
+            return Some(user.clone());
+        }
+        let user = Arc::new(self.verify(text)?);
+        self.checked.lock().ok()?.put(hash, user.clone());
+        Some(user)
+    }
+
+    fn verify(&self, text: &str) -> Option<User> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let (signed, given) = bytes.split_last_chunk()?;
+        let key = self
+            .keys
+            .iter()
+            .find(|key| tag(key, signed) == u64::from_le_bytes(*given))?;
+        let (claims, signature) = signed.split_last_chunk::<SIGNATURE_BYTES>()?;
+        let public = UnparsedPublicKey::new(&ED25519, key);
+        public.verify(claims, signature).ok()?;
+        let (&[role, scoped], rest) = claims.split_first_chunk::<2>()?;
+        let (id, rest) = rest.split_first_chunk()?;
+        let (expires, name) = rest.split_first_chunk()?;
+        let roles = [Role::Read, Role::Write, Role::Admin];
+        Some(User {
+            principal: Principal {
+                name: String::from_utf8(name.to_vec()).ok()?,
+                role: roles.into_iter().find(|known| *known as u8 == role)?,
+                scoped: scoped != 0,
+                credential: CredentialId::Token(u64::from_le_bytes(*id)),
+            },
+            proof: Proof::Token { signer: *key },
+            expires: Some(u64::from_le_bytes(*expires)).filter(|end| *end != NEVER),
+        })
     }
 }
 
@@ -157,42 +190,63 @@ impl Tokens {
 mod tests {
     use super::*;
 
-    fn principal() -> Principal {
-        Principal::internal("grafana", Role::Write)
+    const SHOP: Claims<'_> = Claims {
+        name: "shop",
+        role: Role::Write,
+        scoped: true,
+        expires: Some(100),
+    };
+
+    fn keys(seed: u8) -> (SigningKey, TokenVerifier) {
+        let key = SigningKey::of([seed; 32]);
+        let verifier = TokenVerifier::new(vec![key.public()]);
+        (key, verifier)
     }
 
     #[test]
-    fn a_token_says_who_may_do_what() {
-        let key = TokenKey::of(&[[7; 32]]);
-        let token = key.seal(&principal(), None);
-        assert_eq!(key.open(&token, u64::MAX), Ok(principal()));
+    fn a_token_carries_its_claims_and_an_id_of_its_own() {
+        let (key, verifier) = keys(7);
+        let name = "n".repeat(quorate_ring::NAME_BYTES_MAX);
+        let claims = Claims {
+            name: &name,
+            ..SHOP
+        };
+        let token = key.sign(&claims).unwrap();
+        assert_ne!(token.id, key.sign(&claims).unwrap().id);
+        let user = verifier.user(&token.text).unwrap();
+        let credential = token.id;
         assert_eq!(
-            TokenKey::of(&[[8; 32]]).open(&token, 0),
-            Err(BadToken::Foreign)
+            user.principal,
+            Principal {
+                name,
+                role: Role::Write,
+                scoped: true,
+                credential
+            }
         );
+        assert_eq!(user.expires, Some(100));
+        assert!(Arc::ptr_eq(&user, &verifier.user(&token.text).unwrap()));
+        assert!(keys(8).1.user(&token.text).is_none());
     }
 
     #[test]
-    fn a_token_ends_when_it_says() {
-        let key = TokenKey::of(&[[7; 32]]);
-        let token = key.seal(&principal(), Some(100));
-        assert_eq!(key.open(&token, 99), Ok(principal()));
-        assert_eq!(key.open(&token, 100), Err(BadToken::Expired));
-    }
-
-    #[test]
-    fn a_changed_token_is_no_token() {
-        let key = TokenKey::of(&[[7; 32]]);
-        let token = key.seal(&principal(), Some(100));
-        let bytes = URL_SAFE_NO_PAD.decode(&token[PREFIX.len()..]).unwrap();
-        for at in 0..bytes.len() {
-            let mut bad = bytes.clone();
-            bad[at] ^= 1;
-            let bad = format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bad));
-            assert_eq!(key.open(&bad, 0), Err(BadToken::Foreign), "byte {at}");
+    fn a_thief_of_the_public_key_cannot_change_a_token() {
+        let (key, verifier) = keys(7);
+        let token = key.sign(&SHOP).unwrap().text;
+        let mut signed = URL_SAFE_NO_PAD.decode(&token[PREFIX.len()..]).unwrap();
+        signed.truncate(signed.len() - size_of::<u64>());
+        assert!(verifier.user(&encode(&key.public(), &signed)).is_some());
+        assert!(verifier.user(&encode(&[0; 32], &signed)).is_none());
+        for at in 0..signed.len() {
+            let mut changed = signed.clone();
+            changed[at] ^= 1;
+            for forged in [&changed[..], &signed[..at]] {
+                assert!(
+                    verifier.user(&encode(&key.public(), forged)).is_none(),
+                    "byte {at}"
+                );
+            }
         }
-        for at in 0..token.len() {
-            assert_eq!(key.open(&token[..at], 0), Err(BadToken::Foreign));
-        }
+        assert_eq!(verifier.checked.lock().unwrap().len(), 1);
     }
 }

@@ -6,12 +6,13 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::message::{Principal, Role};
+use quorate_core::message::Role;
 use quorate_harness::{
     PATIENCE,
     embedded::{EmbeddedCluster, EmbeddedNode},
     wait_until,
 };
+use quorate_server::token::Claims;
 
 /// A request may ask to wait for minutes. A search has no time for that.
 const TIMEOUT: Duration = if cfg!(test) {
@@ -67,16 +68,14 @@ struct HttpNode {
 impl HttpNode {
     fn start() -> Self {
         let cluster = EmbeddedCluster::new(1);
-        let key = quorate_server::token::TokenKey::load(&cluster.node_dir(0).join("cluster.key"))
-            .unwrap();
         let token = |role| {
-            key.seal(
-                &Principal {
-                    name: "fuzz".to_owned(),
-                    role,
-                },
-                None,
-            )
+            let claims = Claims {
+                name: "fuzz",
+                role,
+                scoped: false,
+                expires: None,
+            };
+            cluster.token_key().sign(&claims).unwrap().text
         };
         let node = Self {
             _running: cluster.start(0),

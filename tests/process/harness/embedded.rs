@@ -21,7 +21,10 @@ use quorate_client::{
     transport::EndpointKeys,
 };
 use quorate_ring::Ring;
-use quorate_server::{ExitReason, ServeError, Stop, config::NodeConfig, load_config, serve_within};
+use quorate_server::{
+    ExitReason, ServeError, Stop, config::NodeConfig, load_config, serve_within, text::hex,
+    token::SigningKey,
+};
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body, frame,
     frame::kind,
@@ -101,7 +104,18 @@ impl EmbeddedCluster {
         fs::write(dir.join("ca.pem"), self.authority.pem()).unwrap();
         fs::write(dir.join("node.pem"), certificate.pem()).unwrap();
         write_secret(&dir.join("node.key"), &key.serialize_pem());
-        write_secret(&dir.join("cluster.key"), &"5a".repeat(32));
+        let public = hex(&self.token_key().public());
+        write_secret(
+            &dir.join("cluster.key"),
+            &format!("{}\n{public}\n", "5a".repeat(32)),
+        );
+    }
+
+    /// Returns the key that signs this cluster's tokens.
+    pub fn token_key(&self) -> SigningKey {
+        let file = self.node_dir(0).with_file_name("token.key");
+        write_secret(&file, &"7b".repeat(32));
+        SigningKey::load(&file).unwrap()
     }
 
     fn write_node(&self, node: usize) {
@@ -133,6 +147,7 @@ impl EmbeddedCluster {
     fn issue(&self, cluster: u128, role: Role, name: &str) -> (rcgen::Certificate, KeyPair) {
         let mut params = CertificateParams::default();
         let identity = Identity {
+            scoped: false,
             cluster,
             role,
             name: name.to_owned(),

@@ -13,7 +13,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt,
     net::SocketAddr,
     sync::{
         Arc, Mutex, MutexGuard,
@@ -22,55 +21,17 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::message::Principal;
 use rustc_hash::FxHashMap;
 use tokio::{sync::Notify, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::limits::{ConnectionLimits, Port};
-use crate::token::token_id;
+use crate::user::{BadCredential, Proof, User};
 
 /// An HTTP connection that was used within this time is not evicted: its client would only come back.
 const IDLE_MIN: Duration = Duration::from_secs(1);
 /// So many idle HTTP connections, and as many waiters, are admitted even while memory is short.
 const ALWAYS_ADMITTED: usize = 1_024;
-
-/// Who has authenticated on a connection.
-#[derive(Debug)]
-pub(crate) struct User {
-    pub(crate) name: String,
-    pub(crate) credential: Credential,
-}
-
-/// What a user has authenticated with.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Credential {
-    /// The bearer token with this id.
-    Token(String),
-    ClientCertificate,
-    /// The certificate of a node that is a member of the cluster.
-    MemberCertificate,
-}
-
-impl User {
-    /// Returns the user of a token that has been checked.
-    pub(crate) fn of_token(principal: &Principal, token: &str) -> Self {
-        Self {
-            name: principal.name.clone(),
-            credential: Credential::Token(token_id(token.trim())),
-        }
-    }
-}
-
-impl fmt::Display for User {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.credential {
-            Credential::Token(id) => write!(f, "{} (token {id})", self.name),
-            Credential::ClientCertificate => write!(f, "{} (certificate)", self.name),
-            Credential::MemberCertificate => write!(f, "{} (member)", self.name),
-        }
-    }
-}
 
 /// All open connections.
 #[derive(Debug)]
@@ -101,7 +62,10 @@ struct ConnectionTable {
 #[derive(Debug)]
 struct ConnectionEntry {
     address: SocketAddr,
-    user: Option<User>,
+    /// On the HTTP port: the user of the latest request.
+    user: Option<Arc<User>>,
+    /// Cancelled when the credential of `user` is no longer valid. A new one replaces it then.
+    access_ended: CancellationToken,
     /// False if the connection is excess, or has been evicted.
     is_served: bool,
     /// The number of its [`Busy`] guards.
@@ -166,8 +130,49 @@ impl Connections {
             .values()
             .filter_map(|entry| entry.user.as_ref());
         users
-            .filter(|user| user.credential == Credential::MemberCertificate)
+            .filter(|user| user.proof == Proof::NodeCertificate)
             .count()
+    }
+
+    /// Returns the user of each connection that has one.
+    pub(crate) fn users(&self) -> Vec<Arc<User>> {
+        let mut users = Vec::new();
+        for port in [Port::Quic, Port::Http, Port::Redis] {
+            users.extend(
+                self.table(port)
+                    .entries
+                    .values()
+                    .filter_map(|entry| entry.user.clone()),
+            );
+        }
+        users
+    }
+
+    /// Ends the access of the users that `check` refuses, and returns them. Their connections close, except
+    /// on the HTTP port: a proxy sends the requests of many users over one, so that only loses its user.
+    pub(crate) fn sweep(
+        &self,
+        check: impl Fn(&User) -> Result<(), BadCredential>,
+    ) -> Vec<(Arc<User>, SocketAddr, BadCredential)> {
+        let mut ended = Vec::new();
+        for port in [Port::Quic, Port::Http, Port::Redis] {
+            let mut table = self.table(port);
+            let refused = |(id, entry): (&u64, &ConnectionEntry)| {
+                Some((*id, check(entry.user.as_ref()?).err()?))
+            };
+            let refused: Vec<_> = table.entries.iter().filter_map(refused).collect();
+            table.authenticated -= refused.len();
+            for (id, why) in refused {
+                table.update(port, id, |entry| {
+                    ended.extend(entry.user.take().map(|user| (user, entry.address, why)));
+                    std::mem::take(&mut entry.access_ended).cancel();
+                    if port != Port::Http {
+                        entry.closing.cancel();
+                    }
+                });
+            }
+        }
+        ended
     }
 
     /// True if there is no memory for more idle HTTP connections, or more waiters, than these `present` ones.
@@ -200,6 +205,7 @@ impl Connections {
         let entry = ConnectionEntry {
             address,
             user: None,
+            access_ended: CancellationToken::new(),
             is_served,
             busy: 0,
             evictable_from: None,
@@ -285,11 +291,17 @@ impl Registration {
         self.all.table(self.port)
     }
 
-    /// Records who uses the connection, in place of an earlier user.
-    pub(crate) fn authenticate(&self, user: User) {
+    /// Records who uses the connection, in place of an earlier user. Returns [`Self::access_ended`].
+    pub(crate) fn authenticate(&self, user: Arc<User>) -> CancellationToken {
         let mut table = self.table();
         let earlier = table.update(self.port, self.id, |entry| entry.user.replace(user));
         table.authenticated += usize::from(earlier.is_none());
+        table.entries[&self.id].access_ended.clone()
+    }
+
+    /// Returns a token that is cancelled when the credential of the connection's user is no longer valid.
+    pub(crate) fn access_ended(&self) -> CancellationToken {
+        self.table().entries[&self.id].access_ended.clone()
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {
@@ -349,6 +361,7 @@ impl Connections {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt as _;
+    use quorate_core::message::{Principal, Role};
 
     use super::*;
 
@@ -374,10 +387,11 @@ mod tests {
     fn the_oldest_redis_connection_without_a_user_is_evicted() {
         let all = Connections::with_files(1_024);
         let [known, oldest, newest] = [(); 3].map(|()| all.admit_local(Port::Redis));
-        known.authenticate(User {
-            name: "shop".to_owned(),
-            credential: Credential::Token("1".to_owned()),
-        });
+        known.authenticate(Arc::new(User {
+            principal: Principal::internal("shop", Role::Read),
+            proof: Proof::ClientCertificate,
+            expires: None,
+        }));
         assert_eq!(all.unauthenticated(Port::Redis), 2);
         assert!(all.evict(Port::Redis));
         assert!(oldest.closing.is_cancelled() && !newest.closing.is_cancelled());

@@ -1,29 +1,50 @@
 //! Decides who may send a request: checks the `Host` header, the site and the bearer token.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::Arc};
 
 use axum::{
     extract::Request,
     http::{HeaderMap, StatusCode, header, uri::Authority},
+    middleware::Next,
+    response::{IntoResponse as _, Response},
 };
 use quorate_core::message::Principal;
+use quorate_wire::{ErrorBody, ErrorCode};
+use tokio_util::sync::CancellationToken;
 
 use super::{headers::SITE, refusal::HttpError, web::Web};
-use crate::access::{Registration, User};
-use crate::address::host_of;
+use crate::{access::Registration, address::host_of, user::User};
 
 impl Web {
-    /// Enters the first valid token of a connection in the register. Each request is still checked by itself:
-    /// a proxy sends those of many users over one connection.
-    pub(super) fn register_user(&self, registration: &Registration, headers: &HeaderMap) {
-        if !registration.is_authenticated()
-            && let Some(Ok(given)) = headers
-                .get(header::AUTHORIZATION)
-                .map(|given| given.to_str())
-            && let Some((_, token)) = given.split_once(' ')
-            && let Ok(principal) = self.principal(headers)
-        {
-            registration.authenticate(User::of_token(&principal, token));
+    /// Enters the user of a request in the register. The result is cancelled when its access ends.
+    pub(super) fn register_user(
+        &self,
+        registration: &Registration,
+        headers: &HeaderMap,
+    ) -> Result<CancellationToken, HttpError> {
+        Ok(registration.authenticate(self.user(headers)?))
+    }
+
+    /// Runs a request until it has an answer, or its token is no longer valid.
+    pub(super) async fn run_while_valid(
+        &self,
+        registration: &Registration,
+        request: Request,
+        next: Next,
+    ) -> Response {
+        // Without a valid token nothing is cancelled: the handlers refuse what needs one.
+        let ended = self
+            .register_user(registration, request.headers())
+            .unwrap_or_default();
+        let only_reads = request.method().is_safe();
+        match ended.run_until_cancelled(next.run(request)).await {
+            Some(response) => response,
+            None if only_reads => access_ended().into_response(),
+            None => {
+                let message = "the token expired or was revoked during this request, which may or may not \
+                    have been applied";
+                HttpError::from(ErrorBody::new(ErrorCode::UnknownOutcome, message)).into_response()
+            }
         }
     }
 
@@ -49,10 +70,11 @@ impl Web {
 
     /// Returns the user and role of a request's bearer token. The node checks the role later.
     pub(super) fn principal(&self, headers: &HeaderMap) -> Result<Principal, HttpError> {
-        let refuse = |message: &str| {
-            let refusal = HttpError::new(StatusCode::UNAUTHORIZED, "denied", message);
-            Err(refusal.with(header::WWW_AUTHENTICATE, "Bearer realm=\"quorate\""))
-        };
+        Ok(self.user(headers)?.principal.clone())
+    }
+
+    fn user(&self, headers: &HeaderMap) -> Result<Arc<User>, HttpError> {
+        let refuse = |message: &str| Err(unauthorized(message));
         let Some(given) = headers.get(header::AUTHORIZATION) else {
             return refuse(
                 "this needs the header `Authorization: Bearer TOKEN`; `quorate tls token` makes \
@@ -64,13 +86,20 @@ impl Web {
         if !scheme.eq_ignore_ascii_case("bearer") {
             return refuse("the only supported authorization scheme is Bearer");
         }
-        let now = self.host.clock.now().wall_ms / 1_000;
-        let principal = self
-            .tokens
-            .principal(token.trim(), now)
-            .map_err(|error| error.to_string());
-        principal.or_else(|error| refuse(&error))
+        self.host
+            .user_of_token(token)
+            .or_else(|error| refuse(&error.to_string()))
     }
+}
+
+fn unauthorized(message: &str) -> HttpError {
+    let refusal = HttpError::new(StatusCode::UNAUTHORIZED, "denied", message);
+    refusal.with(header::WWW_AUTHENTICATE, "Bearer realm=\"quorate\"")
+}
+
+/// Returns the error that ends a read or a stream whose token is no longer valid.
+pub(super) fn access_ended() -> HttpError {
+    unauthorized("the token has expired or has been revoked")
 }
 
 /// Whether a request addresses this node by an IP address, `localhost`, one of `names`, or the name of a

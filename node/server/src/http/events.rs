@@ -3,10 +3,10 @@
 //! Each reader fetches new entries at most five times per second. Events that repeat faster arrive as
 //! one entry with a count. A reader that stops reading is disconnected.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
-    Json,
+    Extension, Json,
     body::Body,
     extract::State,
     http::{HeaderMap, header},
@@ -22,7 +22,7 @@ use super::{
     refusal::HttpError,
     web::{Web, WebState},
 };
-use crate::recent_events::RecentEvents;
+use crate::{access::Registration, recent_events::RecentEvents};
 
 /// The number of events that may wait to be sent to one HTTP client.
 const QUEUE: usize = 16;
@@ -55,8 +55,10 @@ pub(super) async fn recent(
 /// `/events`: the latest events, followed by new ones as they happen.
 pub(super) async fn stream(
     State(web): WebState,
+    Extension(registration): Extension<Arc<Registration>>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
+    let ended = web.register_user(&registration, &headers)?;
     permit(&web, &headers).await?;
     let place = web.streams.clone().try_acquire_owned();
     let Ok(place) = place else {
@@ -69,7 +71,9 @@ pub(super) async fn stream(
     let (host, stop) = (web.host.clone(), web.stop.clone());
     web.tasks.spawn(async move {
         let told = Box::pin(tell(sender, &host.recent_events, after.unwrap_or(0)));
-        let _ = stop.run_until_cancelled(told).await;
+        let _ = stop
+            .run_until_cancelled(ended.run_until_cancelled(told))
+            .await;
         drop(place);
     });
     let kind = [(header::CONTENT_TYPE, "text/event-stream")];

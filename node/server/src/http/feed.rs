@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{
+    access::access_ended,
     data::{PAGE_LIMIT, cursor_of},
     events::send,
     headers::{EVENT_STREAM, set},
@@ -90,8 +91,7 @@ pub(super) async fn follow(
             .filter(|_| is_stream)
             .map(|token| (header::AUTHORIZATION, token)),
     );
-    web.principal(&headers)?;
-    web.register_user(&registration, &headers);
+    let ended = web.register_user(&registration, &headers)?;
     unused::refuse(
         "a page of a feed",
         &[("token", !is_stream && given.token.is_some())],
@@ -149,10 +149,16 @@ pub(super) async fn follow(
         first => first,
     };
     request.wait_ms = WAIT_MS_MAX;
-    let (sender, body) = Channel::<Bytes, Infallible>::new(1);
+    let (mut sender, body) = Channel::<Bytes, Infallible>::new(1);
     web.clone().tasks.spawn(async move {
-        let told = Box::pin(tell(&web, &headers, sender, request, first));
-        let _ = web.stop.run_until_cancelled(told).await;
+        let told = Box::pin(tell(&web, &headers, &mut sender, request, first));
+        let outcome = ended
+            .run_until_cancelled(web.stop.run_until_cancelled(told))
+            .await;
+        if outcome.is_none() {
+            let text = format!("event: error\ndata: {}\n\n", access_ended().json());
+            send(&mut sender, text).await;
+        }
         drop(place);
     });
     // Only a new connection lets a load balancer choose another node when the stream has ended.
@@ -214,7 +220,7 @@ async fn page(
 async fn tell(
     web: &Web,
     headers: &HeaderMap,
-    mut sender: Sender<Bytes, Infallible>,
+    sender: &mut Sender<Bytes, Infallible>,
     mut request: FeedRequest,
     mut next: Result<FeedReply, HttpError>,
 ) -> Option<()> {
@@ -257,11 +263,11 @@ async fn tell(
             }
             Err(error) => {
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
-                return send(&mut sender, web.host.buffers.hold(text.into())).await;
+                return send(sender, web.host.buffers.hold(text.into())).await;
             }
         }
         send(
-            &mut sender,
+            sender,
             web.host.buffers.hold(std::mem::take(&mut text).into()),
         )
         .await?;

@@ -51,7 +51,7 @@ use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::web::{HttpSettings, Web};
 use self::{
-    refusal::{HttpError, Uncounted},
+    refusal::{HttpError, Unaudited, Uncounted},
     target::KeyPath,
     web::WebState,
 };
@@ -226,8 +226,7 @@ async fn guard(
     if let Err(refusal) = web.check_site(request.headers()) {
         return refusal.into_response();
     }
-    web.register_user(&registration, request.headers());
-    next.run(request).await
+    web.run_while_valid(&registration, request, next).await
 }
 
 /// Adds the cluster's time, the site and security headers to every answer. While the node drains, also
@@ -237,10 +236,23 @@ async fn finish(State(web): WebState, request: Request, next: Next) -> Response 
     let policy = if is_value { VALUE_POLICY } else { POLICY };
     let is_feed_stream = feed::is_stream(&request);
     let origin = cors::Origin::of(&request, &web.settings.origins);
+    let authorization = request.headers().get(header::AUTHORIZATION).cloned();
+    let method = request.method().clone();
+    // Other paths contain keys, and a query may contain a token.
+    let path = request.uri().path();
+    let path = path.starts_with("/v1/buckets/").then(|| path.to_owned());
     let mut response = match origin.preflight(&request) {
         Some(response) => response,
         None => next.run(request).await,
     };
+    if let Some(Unaudited(why)) = response.extensions().get() {
+        let token = authorization
+            .as_ref()
+            .and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));
+        let action = format!("HTTP {method} {}", path.unwrap_or_default());
+        web.host
+            .audit_refusal(token.unwrap_or_default(), action.trim_end(), why);
+    }
     web.host.metrics.http_response(response.status().as_u16());
     if response.extensions().get::<Uncounted>().is_some() {
         web.host

@@ -17,6 +17,10 @@ use crate::{buffers::overloaded, view::error::error_json};
 #[derive(Clone, Copy)]
 pub(super) struct Uncounted;
 
+/// Marks a refusal that has not reached the node, and so is not in the audit log yet. Holds its message.
+#[derive(Clone)]
+pub(super) struct Unaudited(pub(super) String);
+
 /// An error as an HTTP answer.
 #[derive(Debug)]
 pub(super) struct HttpError {
@@ -157,7 +161,13 @@ impl From<ErrorBody> for HttpError {
 
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
-        let mut response = (self.status, axum::Json(self.json)).into_response();
+        let mut response = (self.status, axum::Json(&self.json)).into_response();
+        if !self.is_from_node && self.json["error"]["code"] == "denied" {
+            let message = self.json["error"]["message"].as_str().unwrap_or_default();
+            response
+                .extensions_mut()
+                .insert(Unaudited(message.to_owned()));
+        }
         response.headers_mut().extend(self.headers);
         // Browsers ask for pages that do not exist, such as icons.
         if !self.is_from_node

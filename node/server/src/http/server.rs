@@ -37,6 +37,7 @@ use super::{
 use crate::access::transport::Transport;
 use crate::{
     access::{Port, Registration},
+    audit,
     files::PublicTls,
     listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE, accept},
 };
@@ -112,20 +113,23 @@ fn detach(request: &mut Request<Incoming>) {
 impl HttpServer {
     fn spawn(self: Arc<Self>, stream: TcpStream, address: SocketAddr) {
         let registration = self.web.host.connections.admit(Port::Http, address);
-        self.web.tasks.clone().spawn(async move {
-            // Each stage is boxed, so that a connection holds the memory of only one.
-            let greeted = Box::pin(self.greet(stream, &registration)).await;
-            match greeted {
-                Ok(Either::Left(plain)) => {
-                    let transport = self.web.settings.plaintext.transport(&plain);
-                    Box::pin(self.converse(plain, transport, &registration)).await;
+        self.web
+            .tasks
+            .clone()
+            .spawn(audit::from_address(address, async move {
+                // Each stage is boxed, so that a connection holds the memory of only one.
+                let greeted = Box::pin(self.greet(stream, &registration)).await;
+                match greeted {
+                    Ok(Either::Left(plain)) => {
+                        let transport = self.web.settings.plaintext.transport(&plain);
+                        Box::pin(self.converse(plain, transport, &registration)).await;
+                    }
+                    Ok(Either::Right(tls)) => {
+                        Box::pin(self.converse(tls, Transport::Tls, &registration)).await;
+                    }
+                    Err(error) => tracing::debug!(%error, "http connection refused"),
                 }
-                Ok(Either::Right(tls)) => {
-                    Box::pin(self.converse(tls, Transport::Tls, &registration)).await;
-                }
-                Err(error) => tracing::debug!(%error, "http connection refused"),
-            }
-        });
+            }));
     }
 
     /// Waits until a connection is to close, and returns the reason.

@@ -13,6 +13,7 @@ use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Instant, Sleep, sleep},
 };
+use tokio_util::sync::WaitForCancellationFutureOwned;
 
 use crate::access::{Busy, Registration};
 
@@ -22,8 +23,9 @@ pub(super) struct Impatient<S> {
     patience: Duration,
     alarm: Pin<Box<Sleep>>,
     registration: Arc<Registration>,
-    /// Marks the connection as busy while the other side accepts no data.
-    waiting: Option<Busy>,
+    /// Marks the connection as busy while the other side accepts no data. The end of its user's access ends
+    /// the wait, so that a slow reader does not keep its answer.
+    waiting: Option<(Busy, Pin<Box<WaitForCancellationFutureOwned>>)>,
 }
 
 impl<S> Impatient<S> {
@@ -47,8 +49,14 @@ impl<S> Impatient<S> {
             return poll;
         }
         if self.waiting.is_none() {
-            self.waiting = Some(self.registration.busy());
+            let ended = Box::pin(self.registration.access_ended().cancelled_owned());
+            self.waiting = Some((self.registration.busy(), ended));
             self.alarm.as_mut().reset(Instant::now() + self.patience);
+        }
+        if let Some((_, ended)) = &mut self.waiting
+            && ended.as_mut().poll(context).is_ready()
+        {
+            return Poll::Ready(Err(io::ErrorKind::PermissionDenied.into()));
         }
         match self.alarm.as_mut().poll(context) {
             Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use quorate_core::message::Principal;
 use quorate_wire::{Limit, Request, Response, WaitRequest, Watched};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{refusal::HttpError, web::Web};
 
-/// The seconds between two checks of a waiter's token.
-const TOKEN_CHECK_SECONDS: u64 = 5;
 /// The pause of a waiter whose read the node has refused for now.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// The memory that a waiter reserves after its answer has found none.
@@ -17,7 +15,7 @@ const LARGE_ANSWER_BYTES: usize = 1 << 20;
 
 impl Web {
     /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
-    /// again every few seconds, and before the answer.
+    /// again before the answer.
     pub(super) async fn wait_for(
         &self,
         principal: impl Fn() -> Result<Principal, HttpError>,
@@ -27,17 +25,8 @@ impl Web {
     ) -> Result<Response, HttpError> {
         let _permit = (!wait.is_zero()).then(|| self.waiting()).transpose()?;
         let from = principal()?;
-        let mut answer = Box::pin(self.until_changed(&from, watched, wait, timeout_ms));
-        loop {
-            // On whole seconds, so that the checks of thousands of waiters wake the thread once.
-            let check = Duration::from_secs(self.started.elapsed().as_secs() + TOKEN_CHECK_SECONDS);
-            // Biased: the answer comes first. It is not dropped at a check.
-            tokio::select! {
-                biased;
-                answer = &mut answer => return principal().and(answer),
-                () = sleep_until(self.started + check) => drop(principal()?),
-            }
-        }
+        let answer = Box::pin(self.until_changed(&from, watched, wait, timeout_ms)).await;
+        principal().and(answer)
     }
 
     /// Thousands of waiters may wake together, and overload the node for a moment. Those that are refused

@@ -23,7 +23,6 @@ use crate::{
     buffers::overloaded,
     host::{Host, PendingResponse},
     pool::BytePool,
-    token::Tokens,
 };
 
 /// The maximum number of readers of `/events`.
@@ -46,7 +45,6 @@ pub(crate) struct HttpSettings {
 /// The node, and the limits of its HTTP interface.
 pub(crate) struct Web {
     pub(super) host: Arc<Host>,
-    pub(super) tokens: Tokens,
     pub(super) settings: HttpSettings,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
@@ -54,7 +52,6 @@ pub(crate) struct Web {
     waiting: Arc<Semaphore>,
     in_flight: Semaphore,
     pub(super) large_answers: Arc<BytePool>,
-    pub(super) started: Instant,
 }
 
 pub(super) type WebState = State<Arc<Web>>;
@@ -62,7 +59,6 @@ pub(super) type WebState = State<Arc<Web>>;
 impl Web {
     pub(crate) fn new(
         host: Arc<Host>,
-        tokens: Tokens,
         settings: HttpSettings,
         tasks: TaskTracker,
         stop: CancellationToken,
@@ -71,9 +67,7 @@ impl Web {
             waiting: Arc::new(Semaphore::new(host.connections.limits.http_waiters())),
             in_flight: Semaphore::new(host.buffers.budget.limits().requests_max / REQUEST_PARTS),
             large_answers: host.buffers.answers.part(LARGE_ANSWER_PARTS),
-            started: Instant::now(),
             host,
-            tokens,
             settings,
             tasks,
             stop,

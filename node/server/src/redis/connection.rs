@@ -84,7 +84,6 @@ pub(super) async fn converse<S>(
     let mut conversation = Conversation {
         session,
         parser: Parser::default(),
-        evicted: registration.closing.clone(),
         has_authenticated: false,
         answer_bytes: writer.answer_bytes.clone(),
         ahead: 0,
@@ -106,7 +105,12 @@ pub(super) async fn converse<S>(
         // A blocking pop must not take an element that nobody can send.
         left.cancel();
     });
-    let farewell = conversation.run(&mut input, &gone).await;
+    // Biased: once the register closes the connection, its command is dropped, and no other starts.
+    let farewell = tokio::select! {
+        biased;
+        () = registration.closing.cancelled() => None,
+        farewell = conversation.run(&mut input, &gone) => farewell,
+    };
     input.close();
     if let Some(error) = farewell {
         let _ = input.during(conversation.session.answer(error)).await;
@@ -128,8 +132,6 @@ pub(super) async fn converse<S>(
 struct Conversation {
     session: RedisSession,
     parser: Parser,
-    /// Cancelled when the register of connections closes this one.
-    evicted: CancellationToken,
     has_authenticated: bool,
     /// The estimated size of a reply.
     answer_bytes: Arc<AtomicUsize>,
@@ -155,11 +157,7 @@ impl Conversation {
                 match self.parser.command() {
                     // Nobody can fill the memory for pipelines without a token.
                     Ok(Some(words)) if !self.has_authenticated => {
-                        let evicted = self.evicted.clone();
-                        evicted
-                            .run_until_cancelled(self.command(words))
-                            .await?
-                            .ok()?;
+                        self.command(words).await.ok()?;
                     }
                     Ok(Some(words)) => input.during(self.command(words)).await.ok()?,
                     Ok(None) => break,
@@ -184,7 +182,6 @@ impl Conversation {
                 biased;
                 () = &mut closing => return None,
                 () = gone.cancelled() => return None,
-                () = self.evicted.cancelled() => return None,
                 read = input.read(self.parser.buffer()) => match read {
                     Ok(()) => {}
                     Err(InputEnd::Closed) => return None,

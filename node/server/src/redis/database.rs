@@ -339,6 +339,17 @@ impl RedisSession {
     }
 
     async fn flush(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
+        let entry = self.audit(format!("flush {}", database.bucket))?;
+        let outcome = self.delete_all(database).await;
+        if let Err(Reply::Error(why)) = &outcome {
+            entry.end(Some(why));
+        } else {
+            entry.end(None);
+        }
+        outcome
+    }
+
+    async fn delete_all(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
         // An error says that some keys may be gone, if an earlier page has a reply among its own.
         let (mut replies, mut from) = (Vec::new(), 0);
         loop {

@@ -1,11 +1,10 @@
-//! The state that all Redis connections share: bearer tokens and limits.
+//! The state that all Redis connections share.
 
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
 };
 
-use quorate_core::message::Principal;
 use quorate_redis::{queue::reply_of, resp::Reply};
 use quorate_wire::Limit;
 use tokio::{
@@ -30,7 +29,6 @@ use crate::{
     files::PublicTls,
     host::Host,
     pool::{ByteLease, BytePool, SMALL_BYTES},
-    token::Tokens,
 };
 
 /// Pages of keys get one of this many parts of the memory for answers.
@@ -60,7 +58,6 @@ pub(crate) struct Front {
     pub(super) host: Arc<Host>,
     pub(super) keys: Arc<KeyQueues>,
     pub(super) channels: Arc<Channels>,
-    tokens: Tokens,
     pub(super) tls: watch::Receiver<PublicTls>,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
@@ -84,7 +81,6 @@ pub(crate) struct Front {
 impl Front {
     pub(crate) fn new(
         host: Arc<Host>,
-        tokens: Tokens,
         RedisSettings {
             tls,
             buckets,
@@ -115,20 +111,12 @@ impl Front {
             pipeline,
             keys: Arc::new(KeyQueues::new(host.clone(), tasks.clone(), buckets, seed)),
             host,
-            tokens,
             tls,
             tasks,
             stop,
             cursors: ScanCursors::new(),
             sessions: AtomicU64::new(0),
         }
-    }
-
-    /// Returns the user and role of a bearer token, or `None` if the token is not valid.
-    pub(super) fn principal(&self, token: &[u8]) -> Option<Principal> {
-        let token = std::str::from_utf8(token).ok()?.trim();
-        let now = self.host.clock.now().wall_ms / 1_000;
-        self.tokens.principal(token, now).ok()
     }
 
     /// Returns the compiled scripts, or an error if the node runs none.

@@ -19,7 +19,7 @@
 //! | `fair_cache` | the cache of scripts or cursors, in which no user displaces the others |
 //! | `pops`, `waiting` | blocking pops, and the lines of their clients |
 //! | `keys` | runs one queue for each key in use, and sends its requests to the node |
-//! | `front` | the limits and tokens that all connections share |
+//! | `front` | the limits that all connections share |
 //! | `database` | commands about several keys, or all |
 //! | `collections` | commands that read a range of a hash or set, in a sorted bucket |
 //! | `cursors` | the cursors of scans of such hashes and sets |
@@ -77,6 +77,7 @@ pub(super) use self::front::{Front, RedisSettings};
 use crate::access::transport::Transport;
 use crate::{
     access::{Port, Registration},
+    audit,
     listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE},
 };
 
@@ -102,9 +103,9 @@ pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
         }
         front.stats.count_connection();
         let one = front.clone();
-        front
-            .tasks
-            .spawn(async move { Box::pin(greet(&one, stream, &registration)).await });
+        front.tasks.spawn(audit::from_address(address, async move {
+            Box::pin(greet(&one, stream, &registration)).await;
+        }));
     }
 }
 

@@ -30,14 +30,13 @@ use super::{
 };
 use crate::access::transport::{NEEDS_TLS, Transport};
 use crate::{
-    access::{Registration, User},
+    access::Registration,
+    audit::{self, AuditEntry},
     buffers::TINY_BYTES,
     config::{REDIS_DATABASES, RedisPipeline},
     pool::SMALL_BYTES,
 };
 
-/// The interval at which a session checks that its bearer token is still valid.
-const CHECKED_FOR: Duration = Duration::from_secs(10);
 /// The most steps of one command that are in progress at a time.
 const STEPS_MAX: usize = 256;
 /// So many of them need no permit from the node, so no command waits for another.
@@ -64,9 +63,6 @@ pub(super) struct RedisSession {
     pub(super) watch: Watch,
     registration: Arc<Registration>,
     user: Option<Principal>,
-    token: Bytes,
-    /// When the session last checked its bearer token.
-    checked: Instant,
     /// When the current command began.
     began: Instant,
     /// True if the current command has no effect but its reply.
@@ -106,8 +102,6 @@ impl RedisSession {
             stalls,
             registration,
             user: None,
-            token: Bytes::new(),
-            checked: Instant::now(),
             began: Instant::now(),
             is_query: false,
             transaction: None,
@@ -139,15 +133,11 @@ impl RedisSession {
 
     /// Checks and runs one Redis command, and queues its reply.
     pub(super) async fn handle(&mut self, mut words: Words) -> Result<(), Over> {
-        if self.checked.elapsed() > CHECKED_FOR {
-            // Check the bearer token again: it may expire or be revoked while the connection stays open.
-            self.checked = Instant::now();
-            self.user = self.front.principal(&self.token);
-        }
         self.front.stats.count_command();
         let command = match find(&words).and_then(|command| self.permitted(command)) {
             Ok(command) => command,
             Err(refusal) => {
+                self.audit_refusal(&words, &refusal);
                 if let Some(transaction) = &mut self.transaction {
                     transaction.is_broken = true;
                 }
@@ -186,7 +176,9 @@ impl RedisSession {
             "exec" => Box::pin(self.execute()).await,
             _ => self.begin(command, &words).await,
         };
-        let reply = begun.unwrap_or_else(PendingReply::Ready);
+        let reply = begun
+            .inspect_err(|error| self.audit_refusal(&words, error))
+            .unwrap_or_else(PendingReply::Ready);
         self.outbox.send(self.who.version, reply).await?;
         if command.name == "quit" {
             return Err(Over);
@@ -214,6 +206,24 @@ impl RedisSession {
             ))),
             Some(_) => Ok(command),
         }
+    }
+
+    /// Writes the error of a command to the audit log, if the reason is a missing right.
+    fn audit_refusal(&self, words: &Words, error: &Reply) {
+        if let Reply::Error(why) = error
+            && (why.starts_with("NOPERM") || why.starts_with("NOAUTH"))
+            && let Ok(command) = find(words)
+        {
+            audit::refusal(self.user.as_ref(), &command.name.to_uppercase(), why);
+        }
+    }
+
+    /// Begins an entry of the audit log for this connection's user.
+    pub(super) fn audit(&self, action: String) -> Result<AuditEntry, Reply> {
+        Ok(AuditEntry::begin(
+            self.user.as_ref().ok_or_else(unknown_user)?,
+            action,
+        ))
     }
 
     /// Waits until the command may start: until it can no longer overtake an earlier one in a way that shows.
@@ -516,7 +526,8 @@ impl RedisSession {
             "select" => self.select(&rest[0]),
             "quit" => Ok(Reply::OK),
             "reset" => {
-                (self.who, self.user, self.token) = (Who::new(self.who.id), None, Bytes::new());
+                self.who = Who::new(self.who.id);
+                self.user = None;
                 (self.transaction, self.watch) = (None, Watch::Nothing);
                 self.subscriber.reset();
                 Ok(Reply::Simple("RESET"))
@@ -536,16 +547,28 @@ impl RedisSession {
         let ([token] | [_, token]) = rest else {
             return Err(Reply::error("syntax error"));
         };
-        let wrong = || error("WRONGPASS invalid username-password pair or user is disabled.");
-        let principal = self.front.principal(token).ok_or_else(wrong)?;
-        self.registration
-            .authenticate(User::of_token(&principal, &String::from_utf8_lossy(token)));
+        let token = String::from_utf8_lossy(token);
+        let user = self.front.host.user_of_token(&token).map_err(|why| {
+            self.front
+                .host
+                .audit_refusal(&token, "AUTH", &why.to_string());
+            error("WRONGPASS invalid username-password pair or user is disabled.")
+        })?;
+        let principal = user.principal.clone();
+        // Otherwise the subscriptions of the earlier user would outlive its revocation.
+        if self
+            .user
+            .as_ref()
+            .is_some_and(|old| old.name != principal.name || old.scoped != principal.scoped)
+        {
+            self.subscriber.reset();
+        }
+        self.registration.authenticate(user);
         self.subscriber.user.clone_from(&principal.name);
         let caller = Arc::make_mut(&mut self.caller);
         caller.user.clone_from(&principal.name);
         caller.replies = self.front.keys.rations.replies.of(&principal.name);
         self.user = Some(principal);
-        (self.token, self.checked) = (token.clone(), Instant::now());
         Ok(Reply::OK)
     }
 

@@ -255,7 +255,12 @@ impl InitArgs {
                 0o644,
             )?;
         }
-        pki::client(&ca, "admin", &self.out.join("client"), "admin", None)?;
+        pki::client(
+            &ca,
+            &pki::UserArgs::admin("admin"),
+            &self.out.join("client"),
+            None,
+        )?;
         // The nodes of a profile must be in one site.
         let profile = |site: &str| {
             let own = founders.iter().filter(|node| node.member.site == site);

@@ -15,10 +15,10 @@ use std::{
 };
 
 use quorate_client::tls::{Identity, Role};
-use quorate_core::message::{self, Principal};
+use quorate_core::message;
 use quorate_server::{
     text::{hex, rfc3339},
-    token::TokenKey,
+    token::{Claims, SigningKey, Token},
 };
 use quorate_wire::ErrorCode;
 use rcgen::{
@@ -37,6 +37,48 @@ use crate::cli::{
 
 const AUTHORITY_EXPIRES: Duration = Duration::from_hours(24 * 365 * 10);
 const EXPIRES: Duration = Duration::from_hours(24 * 365 * 5);
+
+/// The key that signs tokens. It never leaves the authority's directory.
+pub(super) const TOKEN_KEY: &str = "token.key";
+
+/// The user for whom a certificate or a token is made.
+#[derive(Debug, clap::Args)]
+pub(crate) struct UserArgs {
+    /// The most that the user may do.
+    #[arg(long, value_parser = ["read", "write", "admin"])]
+    pub(super) role: String,
+    /// Name of the user; the role if not given.
+    #[arg(long)]
+    name: Option<String>,
+    /// Permit only what `quorate access grant` gives to this name.
+    #[arg(long, requires = "name")]
+    pub(super) scoped: bool,
+}
+
+impl UserArgs {
+    pub(crate) fn admin(name: &str) -> Self {
+        Self {
+            role: "admin".to_owned(),
+            name: Some(name.to_owned()),
+            scoped: false,
+        }
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.name.as_ref().unwrap_or(&self.role)
+    }
+
+    fn checked_role(&self) -> Result<message::Role, Failure> {
+        match self.role.as_str() {
+            "read" => Ok(message::Role::Read),
+            "write" => Ok(message::Role::Write),
+            "admin" if !self.scoped => Ok(message::Role::Admin),
+            _ => Err(Failure::usage(
+                "--scoped needs the role read or write, because an admin can change its own grants",
+            )),
+        }
+    }
+}
 
 /// The files that were written, and the expiry of the certificate among them.
 pub(crate) struct IssuedFiles {
@@ -175,12 +217,11 @@ pub(crate) fn authority(
     write(&out.join("cluster.toml"), &toml, 0o644)?;
     write(&out.join("ca.pem"), &certificate, 0o644)?;
     write(&out.join("ca.key"), &key.serialize_pem(), 0o600)?;
-    write(
-        &out.join("cluster.key"),
-        &format!("{}\n", hex(secret)),
-        0o600,
-    )?;
-    let files = vec!["cluster.toml", "ca.pem", "ca.key", "cluster.key"];
+    let signing = SigningKey::generate()?;
+    write(&out.join(TOKEN_KEY), &signing.secret_line(), 0o600)?;
+    let shared = format!("{}\n{}\n", hex(secret), hex(&signing.public()));
+    write(&out.join("cluster.key"), &shared, 0o600)?;
+    let files = vec!["cluster.toml", "ca.pem", "ca.key", TOKEN_KEY, "cluster.key"];
     Ok(IssuedFiles { files, expires })
 }
 
@@ -335,19 +376,20 @@ pub(crate) fn node(
 /// Creates a client's certificate.
 pub(crate) fn client(
     ca: &Path,
-    role: &str,
+    user: &UserArgs,
     out: &Path,
-    name: &str,
     expires: Option<Duration>,
 ) -> Result<IssuedFiles, Failure> {
     let authority = Authority::load(ca)?;
-    let role = match role {
-        "read" => Role::Read,
-        "write" => Role::Write,
-        "admin" => Role::Admin,
-        other => return Err(no_role(other)),
+    let role = match user.checked_role()? {
+        message::Role::Read => Role::Read,
+        message::Role::Write => Role::Write,
+        message::Role::Admin => Role::Admin,
     };
-    let identity = identity(authority.cluster, role, name)?;
+    let identity = Identity {
+        scoped: user.scoped,
+        ..identity(authority.cluster, role, user.name())?
+    };
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = authority.issue(&identity, &[], &key, expires)?;
     make_private(out)?;
@@ -412,28 +454,21 @@ fn hosts(certificate: &X509Certificate<'_>) -> Vec<String> {
     names.filter_map(host).collect()
 }
 
-fn no_role(word: &str) -> Failure {
-    Failure::usage(format!("a role is read, write or admin, not {word:?}"))
-}
-
 /// Creates a bearer token that expires at `expires` (Unix seconds), or never.
-pub(crate) fn token(
-    ca: &Path,
-    role: &str,
-    name: &str,
-    expires: Option<u64>,
-) -> Result<String, Failure> {
-    check_name(name)?;
-    let role = match role {
-        "read" => message::Role::Read,
-        "write" => message::Role::Write,
-        "admin" => message::Role::Admin,
-        other => return Err(no_role(other)),
+pub(crate) fn token(ca: &Path, user: &UserArgs, expires: Option<u64>) -> Result<Token, Failure> {
+    check_name(user.name())?;
+    let claims = Claims {
+        name: user.name(),
+        role: user.checked_role()?,
+        scoped: user.scoped,
+        expires,
     };
-    let key = TokenKey::load(&ca.join("cluster.key"));
-    let key = key.map_err(|error| Failure::usage(error.to_string()))?;
-    let name = name.to_owned();
-    Ok(key.seal(&Principal::internal(name, role), expires))
+    let key = SigningKey::load(&ca.join(TOKEN_KEY)).map_err(|error| {
+        Failure::usage(format!(
+            "{error}; only the directory that `quorate tls ca` wrote makes tokens"
+        ))
+    })?;
+    Ok(key.sign(&claims)?)
 }
 
 fn identity(cluster: u128, role: Role, name: &str) -> Result<Identity, Failure> {
@@ -442,6 +477,7 @@ fn identity(cluster: u128, role: Role, name: &str) -> Result<Identity, Failure> 
         cluster,
         role,
         name: name.to_owned(),
+        scoped: false,
     })
 }
 

@@ -18,7 +18,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_server::text::{hex, parse_duration};
+use quorate_server::{
+    text::{hex, parse_duration},
+    token::SigningKey,
+};
 use rcgen::KeyPair;
 
 use super::pki::{self, Anchor, Authority};
@@ -40,7 +43,7 @@ pub(crate) enum Rotate {
     Trust {
         #[command(flatten)]
         holders: Holders,
-        /// Also replace the secret of bearer tokens. The tokens made so far end with step 3.
+        /// Also replace the key that signs tokens. The tokens made so far end with step 3.
         #[arg(long)]
         tokens: bool,
     },
@@ -77,7 +80,7 @@ impl Rotate {
             Self::Trust { tokens, .. } => {
                 holders.trust(&authority)?;
                 if tokens {
-                    add_token_secret(&holders.ca, &authority)?;
+                    add_token_key(&holders.ca, &authority)?;
                     note(
                         "the old tokens end with step 3: before it, give every application a new one",
                     );
@@ -196,7 +199,7 @@ fn too_early(why: &str, step: &str) -> Failure {
 }
 
 /// Returns the lines of `cluster.key`. The first authenticates contexts, and never changes. The others
-/// authenticate tokens; without any, the first does that too.
+/// are the public keys that check tokens, the newest last.
 fn secrets(authority: &Authority) -> Vec<&str> {
     authority.secret.split_whitespace().collect()
 }
@@ -210,13 +213,20 @@ fn write_secrets(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
     )?)
 }
 
-/// Adds a new secret for tokens behind the present one, unless there are two already.
-fn add_token_secret(ca: &Path, authority: &Authority) -> Result<(), Failure> {
-    let mut new = [0; 32];
-    pki::fill(&mut new)?;
-    match secrets(authority)[..] {
-        [first] => write_secrets(ca, &[first, first, &hex(&new)]),
-        [first, old] => write_secrets(ca, &[first, old, &hex(&new)]),
-        _ => Ok(()),
+/// Replaces the key that signs tokens, and accepts it beside the old one. Does nothing if there are two.
+fn add_token_key(ca: &Path, authority: &Authority) -> Result<(), Failure> {
+    let mut lines = secrets(authority);
+    if lines.len() > 2 {
+        return Ok(());
     }
+    let signing = SigningKey::generate()?;
+    // The private key comes first: a second public key means that this step is done.
+    replace_file(
+        &ca.join(pki::TOKEN_KEY),
+        signing.secret_line().as_bytes(),
+        0o600,
+    )?;
+    let public = hex(&signing.public());
+    lines.push(&public);
+    write_secrets(ca, &lines)
 }

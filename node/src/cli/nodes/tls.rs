@@ -5,14 +5,11 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_server::{
-    text::{parse_duration, rfc3339},
-    token::token_id,
-};
+use quorate_server::text::{parse_duration, rfc3339};
 use serde_json::json;
 
 use super::{
-    pki::{authority, client, node, renew, token},
+    pki::{UserArgs, authority, client, node, renew, token},
     rotate::Rotate,
     secret::SecretArgs,
 };
@@ -65,15 +62,11 @@ pub(crate) enum Tls {
         /// Directory of the certificate authority.
         #[arg(long)]
         ca: PathBuf,
-        /// What the client may do.
-        #[arg(long, value_parser = ["read", "write", "admin"])]
-        role: String,
+        #[command(flatten)]
+        user: UserArgs,
         /// Directory to write to.
         #[arg(long)]
         out: PathBuf,
-        /// Name of the client; the role if not given.
-        #[arg(long)]
-        name: Option<String>,
         /// How long the certificate is valid, for example 365d; five years if not given. Never
         /// longer than the authority's.
         #[arg(long, value_parser = parse_duration)]
@@ -103,18 +96,14 @@ pub(crate) enum Tls {
     /// Print one Kubernetes Secret with the certificates and keys of nodes, for the Helm chart.
     #[command(after_help = examples(&["tls secret --name orders cluster/orders-0/tls"]))]
     Secret(SecretArgs),
-    /// Make a bearer token for HTTP. Every node of the cluster accepts it.
+    /// Make a bearer token for HTTP and Redis. Every node of the cluster accepts it.
     #[command(after_help = examples(&["tls token --ca pki --role read --expires 30d"]))]
     Token {
         /// Directory of the certificate authority.
         #[arg(long)]
         ca: PathBuf,
-        /// What the token's holder may do.
-        #[arg(long, value_parser = ["read", "write", "admin"])]
-        role: String,
-        /// Name of the holder; the role if not given.
-        #[arg(long)]
-        name: Option<String>,
+        #[command(flatten)]
+        user: UserArgs,
         /// How long the token is valid, for example 30d; no expiry if not given.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
@@ -145,45 +134,38 @@ impl Tls {
             }
             Self::Client {
                 ca,
-                role,
+                user,
                 out,
-                name,
                 expires,
             } => {
-                let name = name.unwrap_or_else(|| role.clone());
-                let made = client(&ca, &role, &out, &name, expires)?;
+                let made = client(&ca, &user, &out, expires)?;
                 (out, made)
             }
             Self::Renew { ca, dirs, expires } => return renew(&ca, &dirs, expires, format),
             Self::Rotate(step) => return step.run(format),
             Self::Secret(secret) => return secret.run(),
-            Self::Token {
-                ca,
-                role,
-                name,
-                expires,
-            } => {
-                let name = name.unwrap_or_else(|| role.clone());
+            Self::Token { ca, user, expires } => {
                 let until = expires.map(|wait| SystemTime::now() + wait);
                 let until = until.map(|until| until.duration_since(UNIX_EPOCH));
                 let until = until
                     .transpose()
                     .map_err(|_| Failure::usage("the clock is before 1970"))?;
-                let token = token(&ca, &role, &name, until.map(|until| until.as_secs()))?;
+                let token = token(&ca, &user, until.map(|until| until.as_secs()))?;
                 return match format {
                     OutputFormat::Json => {
                         let json = json!({
-                            "token": token, "id": token_id(&token), "role": role, "name": name,
+                            "token": token.text, "id": token.id.to_string(),
+                            "role": user.role, "name": user.name(), "scoped": user.scoped,
                             "expires": until.map(|until| rfc3339(until.as_secs() * 1_000)),
                         });
                         line(&json.to_string())
                     }
                     OutputFormat::Table => {
                         note(&format!(
-                            "id {}, for revoked_tokens in node.toml",
-                            token_id(&token)
+                            "id {}, for `quorate access revoke --id`",
+                            token.id
                         ));
-                        line(&token)
+                        line(&token.text)
                     }
                 };
             }

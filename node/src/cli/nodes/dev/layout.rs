@@ -231,7 +231,7 @@ impl DevDirectory {
     pub(super) fn token(dir: &Path) -> Result<String, Failure> {
         let path = dir.join(TOKEN);
         if !path.exists() {
-            let token = pki::token(&dir.join("ca"), "admin", "dev-admin", None)?;
+            let token = pki::token(&dir.join("ca"), &pki::UserArgs::admin("dev-admin"), None)?.text;
             pki::write(&path, &format!("{token}\n"), 0o600)?;
         }
         Ok(fs::read_to_string(path)?.trim().to_owned())
@@ -311,7 +311,12 @@ impl DevDirectory {
                 &cluster,
             )?;
         }
-        pki::client(&ca, "admin", &self.dir.join("client"), "dev-admin", None)?;
+        pki::client(
+            &ca,
+            &pki::UserArgs::admin("dev-admin"),
+            &self.dir.join("client"),
+            None,
+        )?;
         self.write_lists()
     }
 

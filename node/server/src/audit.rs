@@ -1,0 +1,178 @@
+//! The log target `audit`: who has changed the cluster, and who was refused.
+//!
+//! Every text is cut to a maximum length, and logged as a quoted field, so that nobody can forge a line.
+//! Refusals are warnings, whose rate `telemetry` limits for each logging statement. Callers pass no token,
+//! key or value.
+
+use std::net::SocketAddr;
+
+use quorate_core::{
+    cluster::access::{AccessTable, Right},
+    message::{Principal, Role},
+};
+use quorate_wire::{
+    AccessChange, AccessRequest, BucketRequest, MaintenanceRequest, Request, Response,
+};
+use tracing::field::display;
+
+pub(crate) const TARGET: &str = "audit";
+const TEXT_BYTES_MAX: usize = 1_024;
+
+tokio::task_local! {
+    static ADDRESS: SocketAddr;
+}
+
+/// Runs the task of a connection. All that it writes to the audit log gets the address of the other side.
+pub(crate) fn from_address<F: Future>(
+    address: SocketAddr,
+    task: F,
+) -> impl Future<Output = F::Output> {
+    ADDRESS.scope(address, task)
+}
+
+fn address() -> Option<SocketAddr> {
+    ADDRESS.try_with(|address| *address).ok()
+}
+
+fn cut(text: &str) -> &str {
+    &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]
+}
+
+/// Describes a request. Leaves out cursors and ids of records, because they contain keys.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "all other actions show as they are"
+)]
+fn describe(request: &Request) -> String {
+    match request {
+        Request::Bucket(request) => match &request.action {
+            BucketRequest::Change { name, change } => format!("bucket {name}: {change:?}"),
+            action => format!("bucket {action:?}"),
+        },
+        Request::RingChange(request) => format!("ring {:?}", request.action),
+        Request::Access(request) => match &request.action {
+            AccessRequest::Change(AccessChange::Revoke { subject, .. }) => {
+                format!("access revoke {subject}")
+            }
+            AccessRequest::Change(AccessChange::Reinstate(subject)) => {
+                format!("access reinstate {subject}")
+            }
+            action => format!("access {action:?}"),
+        },
+        Request::Maintenance(request) => match &request.action {
+            MaintenanceRequest::Verify { .. } => "verify".to_owned(),
+            MaintenanceRequest::Quarantine { node, .. } => format!("list the quarantine of {node}"),
+            MaintenanceRequest::Discard { node, ids } => {
+                format!("discard {} records of {node}", ids.len())
+            }
+            action => format!("{action:?}"),
+        },
+        Request::Put(_) => "put".to_owned(),
+        Request::Delete(_) => "delete".to_owned(),
+        Request::Get(_)
+        | Request::Keys(_)
+        | Request::Query(_)
+        | Request::Wait(_)
+        | Request::Feed(_)
+        | Request::Explain(_)
+        | Request::Ring
+        | Request::Status => "read".to_owned(),
+    }
+}
+
+/// An action in progress. It is logged when it is dropped, so a client cannot hide it by leaving.
+pub(crate) struct AuditEntry {
+    who: Principal,
+    address: Option<SocketAddr>,
+    action: String,
+    outcome: Option<String>,
+}
+
+impl AuditEntry {
+    pub(crate) fn begin(who: &Principal, action: String) -> Self {
+        Self {
+            who: who.clone(),
+            address: address(),
+            action,
+            outcome: None,
+        }
+    }
+
+    /// Begins the entry of an admin request. Logs a refusal instead if `access` does not allow the request.
+    pub(crate) fn of_request(
+        access: &AccessTable,
+        who: &Principal,
+        request: &Request,
+    ) -> Option<Box<Self>> {
+        let right = Right::of(request);
+        if let Err(error) = access.check(who, right) {
+            refusal(Some(who), &describe(request), &error.message);
+            return None;
+        }
+        (right.role == Role::Admin).then(|| Box::new(Self::begin(who, describe(request))))
+    }
+
+    pub(crate) fn answered(self, response: &Response) {
+        if let Response::Error(error) = response {
+            self.end(Some(&format!("{}: {}", error.code.as_str(), error.message)));
+        } else {
+            self.end(None);
+        }
+    }
+
+    /// Logs the action as done, or with its error.
+    pub(crate) fn end(mut self, error: Option<&str>) {
+        self.outcome = Some(error.unwrap_or("ok").to_owned());
+    }
+}
+
+impl Drop for AuditEntry {
+    fn drop(&mut self) {
+        tracing::info!(
+            target: TARGET,
+            user = self.who.name,
+            credential = self.who.credential.to_string(),
+            address = self.address.map(display),
+            action = cut(&self.action),
+            outcome = self.outcome.as_deref().map_or("unknown: the request was cancelled", cut),
+            "request"
+        );
+    }
+}
+
+/// Logs a refusal. `who` is `None` without an authentic credential.
+pub(crate) fn refusal(who: Option<&Principal>, action: &str, why: &str) {
+    let address = address().map(display);
+    let action = cut(action);
+    let outcome = cut(why);
+    // Two statements have two limits, so that strangers cannot crowd out the refusals of users.
+    if let Some(Principal {
+        name, credential, ..
+    }) = who
+    {
+        tracing::warn!(
+            target: TARGET,
+            user = name,
+            credential = credential.to_string(),
+            address,
+            action,
+            outcome,
+            "refused"
+        );
+    } else {
+        tracing::warn!(target: TARGET, address, action, outcome, "refused");
+    }
+}
+
+/// Logs that a credential has lost so many connections from one host. `address` is that of one of them.
+pub(crate) fn access_ended(who: &Principal, address: SocketAddr, connections: usize, why: &str) {
+    tracing::info!(
+        target: TARGET,
+        user = who.name,
+        credential = who.credential.to_string(),
+        %address,
+        connections,
+        outcome = why,
+        "access ended"
+    );
+}

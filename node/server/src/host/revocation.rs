@@ -1,0 +1,146 @@
+//! Decides whether an authentic credential is still valid, and ends what is open for those that are not.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_core::runtime::api::RequestId;
+use quorate_wire::{CredentialId, CredentialUse};
+use tokio::time::sleep;
+
+use super::{Host, Recipient};
+use crate::{
+    audit,
+    lane::Lane,
+    user::{BadCredential, Proof, User},
+};
+
+/// The time between two sweeps. It leaves most of the promised two seconds to a busy node.
+const SWEEP_EVERY: Duration = Duration::from_millis(500);
+/// The most credentials that a node reports as in use.
+const IN_USE_MAX: usize = 1_024;
+
+impl Host {
+    /// Returns the user of a token that is valid now.
+    pub(crate) fn user_of_token(&self, token: &str) -> Result<Arc<User>, BadCredential> {
+        let user = self.token_owner(token).ok_or(BadCredential::Foreign)?;
+        self.check_user(&user)?;
+        Ok(user)
+    }
+
+    fn token_owner(&self, token: &str) -> Option<Arc<User>> {
+        self.tokens.load().user(token.trim())
+    }
+
+    /// Writes a refusal to the audit log. Names the token's user also if it is revoked or has expired.
+    pub(crate) fn audit_refusal(&self, token: &str, action: &str, why: &str) {
+        let owner = self.token_owner(token);
+        audit::refusal(owner.as_ref().map(|user| &user.principal), action, why);
+    }
+
+    /// Fails if a credential is no longer valid.
+    pub(crate) fn check_user(&self, user: &User) -> Result<(), BadCredential> {
+        if user
+            .expires
+            .is_some_and(|end| end <= self.clock.now().wall_ms / 1_000)
+        {
+            return Err(BadCredential::Expired(user.to_string()));
+        }
+        let access = self.access();
+        let id = &user.principal.credential;
+        let is_revoked = match &user.proof {
+            Proof::Token { signer } if !self.tokens.load().trusts(signer) => {
+                return Err(BadCredential::Foreign);
+            }
+            Proof::Token { .. } => {
+                access.is_revoked(&user.principal) || self.revoked_tokens.load().contains(id)
+            }
+            Proof::ClientCertificate => access.is_revoked(&user.principal),
+            // A revoked user may have the name of a node.
+            Proof::NodeCertificate => access.rules().revoked_credentials.contains(id),
+        };
+        if is_revoked {
+            return Err(BadCredential::Revoked(user.to_string()));
+        }
+        Ok(())
+    }
+
+    /// Replaces the tokens that this node refuses besides those that the cluster has revoked.
+    pub(crate) fn set_revoked_tokens(&self, ids: BTreeSet<CredentialId>) {
+        let new = Arc::new(ids);
+        let old = self.revoked_tokens.swap(new.clone());
+        for id in new.symmetric_difference(&old) {
+            let action = if new.contains(id) {
+                "revoke"
+            } else {
+                "reinstate"
+            };
+            tracing::info!(target: audit::TARGET, credential = id.to_string(), action, "revoked_tokens");
+        }
+    }
+
+    /// Ends the access of all whose credentials are no longer valid. Never returns.
+    pub(crate) async fn sweep(self: Arc<Self>) {
+        loop {
+            sleep(SWEEP_EVERY).await;
+            // A line for each of thousands of connections would overflow the log's queue.
+            let mut lines = BTreeMap::new();
+            for (user, address, why) in self.connections.sweep(|user| self.check_user(user)) {
+                let key = (user.principal.credential, address.ip());
+                let (.., count) = lines.entry(key).or_insert((user, address, why, 0));
+                *count += 1;
+            }
+            for (user, address, why, count) in lines.into_values() {
+                audit::access_ended(&user.principal, address, count, &why.to_string());
+            }
+            let links: Vec<_> = self.inner().links.values().cloned().collect();
+            for link in links {
+                link.check_again();
+            }
+        }
+    }
+
+    /// Cancels the requests on all streams of the QUIC connection that `lane` belongs to.
+    pub(crate) fn cancel_connection(&self, lane: &Lane) {
+        self.input(|inner, now| {
+            let mut ids = BTreeSet::new();
+            for (id, open) in &mut inner.waiting {
+                // The lanes of one connection share their pool.
+                if let Recipient::Lane { batch, .. } = &open.asker
+                    && Arc::ptr_eq(&batch.lane.pool, &lane.pool)
+                {
+                    open.asker = Recipient::Nobody;
+                    ids.insert(RequestId(*id));
+                }
+            }
+            inner.node.handle_cancel(now, &ids);
+        });
+    }
+
+    /// Returns the credentials of clients that have open connections.
+    pub(super) fn credentials_in_use(&self) -> Vec<CredentialUse> {
+        let mut all = BTreeMap::new();
+        let users = self.connections.users();
+        for user in users
+            .iter()
+            .filter(|user| user.proof != Proof::NodeCertificate)
+        {
+            let principal = &user.principal;
+            let used = all
+                .entry(principal.credential)
+                .or_insert_with(|| CredentialUse {
+                    user: principal.name.clone(),
+                    id: principal.credential,
+                    node: self.name.clone(),
+                    role: principal.role.as_str().to_owned(),
+                    scoped: principal.scoped,
+                    expires: user.expires,
+                    connections: 0,
+                });
+            used.connections += 1;
+        }
+        all.into_values().take(IN_USE_MAX).collect()
+    }
+}

@@ -1,0 +1,91 @@
+//! A user whose token or certificate is authentic, and the reasons why it may still be refused.
+
+use std::fmt;
+
+use quinn::Connection;
+use quorate_client::tls::{Identity, Role as CertificateRole, TlsError};
+use quorate_core::message::{Principal, Role};
+use quorate_wire::CredentialId;
+use rustls::{pki_types::CertificateDer, server::ParsedCertificate};
+
+/// Who has authenticated, with what, and until when.
+#[derive(Debug)]
+pub struct User {
+    pub(crate) principal: Principal,
+    pub(crate) proof: Proof,
+    /// The end of the credential, in Unix seconds.
+    pub(crate) expires: Option<u64>,
+}
+
+/// What a user has authenticated with.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Proof {
+    /// A bearer token, which this public key has verified.
+    Token {
+        signer: [u8; 32],
+    },
+    ClientCertificate,
+    NodeCertificate,
+}
+
+/// Why a credential is refused. Reveals no more than its holder may know.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum BadCredential {
+    /// The token is malformed, forged, or signed with a key that this node does not trust.
+    #[error("that is no token of this cluster")]
+    Foreign,
+    #[error("the {0} has expired")]
+    Expired(String),
+    #[error("the {0} has been revoked")]
+    Revoked(String),
+}
+
+impl User {
+    /// Returns the other side of a QUIC connection, whose certificate the handshake has verified.
+    pub(crate) fn of_connection(connection: &Connection) -> Result<Self, TlsError> {
+        let chain = connection.peer_identity().ok_or(TlsError::Nobody)?;
+        let chain = chain.downcast_ref::<Vec<CertificateDer<'static>>>();
+        let certificate = chain
+            .and_then(|chain| chain.first())
+            .ok_or(TlsError::Nobody)?;
+        let identity = Identity::of(certificate)?;
+        let (role, proof) = match identity.role {
+            CertificateRole::Read => (Role::Read, Proof::ClientCertificate),
+            CertificateRole::Write => (Role::Write, Proof::ClientCertificate),
+            CertificateRole::Admin => (Role::Admin, Proof::ClientCertificate),
+            // A node's role is never used: the handshake refuses it for the protocol of clients.
+            CertificateRole::Node => (Role::Read, Proof::NodeCertificate),
+        };
+        Ok(Self {
+            principal: Principal {
+                name: identity.name,
+                role,
+                scoped: identity.scoped,
+                credential: certificate_id(certificate).ok_or(TlsError::Nobody)?,
+            },
+            proof,
+            expires: Some(Identity::expiry(certificate)?),
+        })
+    }
+}
+
+/// Returns the id of a certificate: a hash of its public key, which renewals keep. `None` if it is malformed.
+pub fn certificate_id(certificate: &CertificateDer<'_>) -> Option<CredentialId> {
+    let key = ParsedCertificate::try_from(certificate)
+        .ok()?
+        .subject_public_key_info();
+    let hash = blake3::hash(key.as_ref());
+    Some(CredentialId::Certificate(u128::from_be_bytes(
+        *hash.as_bytes().first_chunk()?,
+    )))
+}
+
+impl fmt::Display for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = match self.proof {
+            Proof::Token { .. } => "token",
+            Proof::ClientCertificate | Proof::NodeCertificate => "certificate",
+        };
+        write!(f, "{kind} of {}", self.principal.name)
+    }
+}

@@ -1,0 +1,239 @@
+//! Revocation and expiry end what is open on every port, and the audit log tells of it.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpStream,
+};
+
+use quorate_client::{Client, ErrorCode};
+use quorate_harness::{Dev, PATIENCE, signal, wait_until, words};
+
+use crate::http::ask::{HttpClient, read_response};
+
+type Socket = BufReader<TcpStream>;
+
+/// Returns a new write token and its id.
+fn token(dev: &Dev, options: &str) -> [String; 2] {
+    let made = dev.ok(&words(&format!(
+        "tls token --ca quorate-dev/ca --role write {options}"
+    )));
+    ["token", "id"].map(|field| made.json[field].as_str().unwrap().to_owned())
+}
+
+fn log(dev: &Dev) -> String {
+    fs::read_to_string(dev.path("node1/node.log")).unwrap()
+}
+
+fn wait_for_audit(dev: &Dev, parts: &[&str]) {
+    let has_all =
+        |line: &str| line.contains(" audit: ") && parts.iter().all(|part| line.contains(part));
+    wait_until(&format!("the audit log has {parts:?}"), || {
+        log(dev).lines().any(has_all)
+    });
+}
+
+fn read_until(socket: &mut Socket, part: &str) {
+    assert!(
+        socket.lines().any(|line| line.unwrap().contains(part)),
+        "{part}"
+    );
+}
+
+/// Reads until the node closes the connection.
+fn rest(mut socket: Socket) -> String {
+    let mut text = String::new();
+    socket.read_to_string(&mut text).unwrap();
+    text
+}
+
+fn redis(dev: &Dev, token: &str, command: &str) -> Socket {
+    let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream
+        .write_all(format!("AUTH {token}\r\n{command}\r\n").as_bytes())
+        .unwrap();
+    BufReader::new(stream)
+}
+
+fn as_admin(dev: &Dev, command: &str) -> String {
+    rest(redis(dev, &dev.token(), &format!("{command}\r\nQUIT")))
+}
+
+fn send_get(socket: &mut Socket, user: &HttpClient, path: &str, headers: &[(&str, &str)]) {
+    let head = user.head("GET", path, headers, None);
+    socket.get_mut().write_all(head.as_bytes()).unwrap();
+}
+
+/// Opens everything that lasts with a token, and checks that `revoke` ends it.
+fn assert_all_ends(dev: &Dev, token: &str, revoke: impl FnOnce()) {
+    let admin = HttpClient::of(dev, 1);
+    let user = admin.with_token(token);
+    let [mut proxy, mut events, mut feed] = [(); 3].map(|()| BufReader::new(admin.connect()));
+    send_get(&mut proxy, &admin, "/kv/default/k", &[]);
+    let before = read_response(&mut proxy);
+    let unchanged = [("If-None-Match", before.header("etag").unwrap())];
+    send_get(&mut proxy, &user, "/kv/default/k?wait=5m", &unchanged);
+    send_get(&mut events, &user, "/events", &[("Connection", "close")]);
+    read_until(&mut events, "retry:");
+    let path = format!("/feed/default?token={token}");
+    send_get(
+        &mut feed,
+        &admin.without_token(),
+        &path,
+        &[("Accept", "text/event-stream")],
+    );
+    read_until(&mut feed, "event: page");
+    let mut subscriber = redis(dev, token, "SUBSCRIBE chat");
+    read_until(&mut subscriber, ":1");
+    let popper = redis(dev, token, "BLPOP jobs 0");
+    wait_until("the pop waits", || {
+        as_admin(dev, "INFO").contains("blocked_clients:1")
+    });
+
+    revoke();
+    assert_eq!(rest(subscriber), "");
+    assert_eq!(rest(popper), "+OK\r\n");
+    assert!(as_admin(dev, "INFO").contains("blocked_clients:0"));
+    assert!(as_admin(dev, "RPUSH jobs kept\r\nLPOP jobs").contains("kept"));
+    assert!(rest(events).ends_with("0\r\n\r\n"));
+    assert!(rest(feed).contains("denied"));
+    assert_eq!(read_response(&mut proxy).status, 401);
+    for (next, status) in [(&user, 401), (&admin, 200)] {
+        send_get(&mut proxy, next, "/kv/default/k", &[]);
+        assert_eq!(read_response(&mut proxy).status, status);
+    }
+    assert!(rest(redis(dev, token, "QUIT")).starts_with("-WRONGPASS"));
+}
+
+#[test]
+fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
+    let dev = Dev::of(1);
+    dev.ok(&words("put default k v"));
+    as_admin(&dev, "FLUSHALL");
+    dev.refused(
+        2,
+        "invalid_argument",
+        &words("tls token --ca quorate-dev/node1/tls --role read"),
+    );
+    let [brief, _] = token(&dev, "--name brief --expires 5s");
+    let expiring = redis(&dev, &brief, "SUBSCRIBE news");
+
+    let [first, id] = token(&dev, "--name shop");
+    assert_all_ends(&dev, &first, || {
+        drop(dev.ok(&["access", "revoke", "--id", &id]))
+    });
+    wait_for_audit(&dev, &["dev-admin", "127.0.0.1:", &id, "outcome=\"ok\""]);
+    wait_for_audit(&dev, &["refused", "shop", &id, "127.0.0.1:"]);
+
+    // Neither a bad id, nor an unknown setting, nor broken syntax holds back a revocation.
+    let [second, id] = token(&dev, "--name shop");
+    assert_all_ends(&dev, &second, || {
+        let file = dev.path("node1/node.toml");
+        let text = fs::read_to_string(&file).unwrap();
+        fs::write(
+            file,
+            format!("odd = \nrevoked_tokens = [\"x\", \"{id}\"]\n{text}"),
+        )
+        .unwrap();
+        signal(dev.pid(1).unwrap(), "HUP");
+    });
+    wait_until("the node says so", || {
+        log(&dev).contains("the reload failed")
+    });
+
+    let [third, _] = token(&dev, "--name shop");
+    assert_all_ends(&dev, &third, || drop(dev.ok(&words("access revoke shop"))));
+
+    rest(expiring);
+    wait_for_audit(&dev, &["brief", "expired"]);
+    wait_for_audit(
+        &dev,
+        &["dev-admin", "127.0.0.1:", "flush redis", "outcome=\"ok\""],
+    );
+    assert!(!log(&dev).contains("quorate1."));
+}
+
+#[test]
+fn refusals_neither_flood_nor_forge_the_audit_log() {
+    let dev = Dev::of(1);
+    let admin = HttpClient::of(&dev, 1);
+    let [writer, _] = token(&dev, "--name shop");
+    rest(redis(
+        &dev,
+        &writer,
+        &("AUTH hunter2\r\n".repeat(1_000) + "QUIT"),
+    ));
+    assert_eq!(
+        admin
+            .with_token(&writer)
+            .put("/v1/buckets/mine", b"{}", &[])
+            .status,
+        403
+    );
+    admin.put("/v1/buckets/x%0Aforged", b"{}", &[]);
+    admin.put("/v1/buckets/orders", b"{}", &[]);
+    wait_for_audit(
+        &dev,
+        &["dev-admin", "127.0.0.1:", "orders", "outcome=\"ok\""],
+    );
+    wait_for_audit(&dev, &["refused", "shop", "mine"]);
+    let log = log(&dev);
+    assert!((1..500).contains(&log.matches("action=\"AUTH\"").count()));
+    assert!(!log.contains("hunter2") && !log.contains("\nforged"));
+}
+
+#[tokio::test]
+async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
+    let dev = Dev::start();
+    dev.ok(&words(
+        "tls client --ca quorate-dev/ca --role write --name app --scoped --out quorate-dev/app",
+    ));
+    fs::copy(dev.path("app/client.pem"), dev.path("first.pem")).unwrap();
+    dev.ok(&words("tls renew --ca quorate-dev/ca quorate-dev/app"));
+    dev.ok(&words("access grant app --read default"));
+    let profile = fs::read_to_string(dev.path("client.toml")).unwrap();
+    fs::write(dev.path("app.toml"), profile.replace("client/", "app/")).unwrap();
+    dev.refused(
+        7,
+        "denied",
+        &words("put default k v --profile quorate-dev/app.toml"),
+    );
+    let profile = quorate_client::Profile::load(dev.path("app.toml")).unwrap();
+    let bucket = Client::connect(&profile).await.unwrap().bucket("default");
+    bucket.get("k").await.unwrap();
+
+    dev.ok(&words("access revoke --cert quorate-dev/first.pem"));
+    let closed = async {
+        loop {
+            match bucket.get("k").await {
+                Err(error) if error.to_string().contains("quorate tls client") => {
+                    return error.code();
+                }
+                _ => tokio::time::sleep(std::time::Duration::from_millis(50)).await,
+            }
+        }
+    };
+    assert_eq!(
+        tokio::time::timeout(PATIENCE, closed).await,
+        Ok(ErrorCode::Denied)
+    );
+    let refused = dev.refused(
+        7,
+        "denied",
+        &words("get default k --profile quorate-dev/app.toml"),
+    );
+    assert!(refused.json.to_string().contains("revoked"));
+
+    // A member's connections end in both directions.
+    dev.ok(&words(
+        "tls renew --ca quorate-dev/ca quorate-dev/node3/tls --expires 8s",
+    ));
+    dev.node("kill", 3);
+    dev.run(&words("dev node start 3"));
+    wait_until("node 1 no longer sends to node 3", || {
+        log(&dev)
+            .lines()
+            .any(|line| line.contains("peer=\"n3\"") && line.contains("expired"))
+    });
+}
