@@ -39,6 +39,7 @@
 use quorate_sim::{Options, story::Story};
 use quorate_wire::{Condition, ErrorCode};
 
+mod admission;
 mod anti_entropy;
 mod availability;
 mod buckets;

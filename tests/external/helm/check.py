@@ -198,8 +198,8 @@ def check_pods(cluster):
     print("a pod is added", flush=True)
     follow(1, cluster)
     cluster.apply(render(ZONES, *SMALL, "replicas=4"))
-    cluster.reconcile()
-    wait_until("the join is staged", lambda: quorate("ring stage join orders-a-1"))
+    stage = "ring stage join orders-a-1"
+    cluster.reconcile(meanwhile=lambda: wait_until("the join is staged", lambda: quorate(stage)))
     quorate(f"--timeout 3m ring commit {quorate('ring plan')['digest']}")
     quorate("ring wait")
     check_all_serve(cluster, "first")

@@ -84,7 +84,7 @@ class Cluster:
     def all(self, kind):
         return [each for (its_kind, _), each in self.objects.items() if its_kind == kind]
 
-    def reconcile(self):
+    def reconcile(self, meanwhile=lambda: None):
         """Starts all missing pods, each with an address that no pod has had, and waits for their probes."""
         new = []
         for stateful_set in self.all("StatefulSet"):
@@ -97,6 +97,7 @@ class Cluster:
                     # As in a real cluster, the first pod starts before the others have names.
                     self.publish(ready=[])
                     self.start(new[-1])
+        meanwhile()
         for pod, kind in itertools.product(new, ["startupProbe", "livenessProbe", "readinessProbe"]):
             wait_until(f"{pod.name} passes its {kind}", lambda: pod.probe(kind))
         self.publish(ready=self.pods.values())

@@ -227,6 +227,41 @@ fn the_authority_and_the_secret_of_tokens_are_replaced_under_load() {
 }
 
 #[test]
+fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
+    let cluster = Founded::start();
+    let step_without_n3 = |step: &str| {
+        cluster.ok(&format!("tls rotate {step} {HOLDERS}"));
+        cluster.reload(1);
+        cluster.reload(2);
+    };
+    let status = || {
+        let line = words("--profile cluster/client.toml cluster status");
+        let output = quorate_in(cluster.dir.path()).args(line).output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let check = format!(
+        "--node {} --pin cluster check --down n3",
+        cluster.ports.quic(1)
+    );
+    step_without_n3("trust");
+    wait_until("the status names n3", || {
+        status().contains("authorities: n3 | n1, n2.")
+    });
+    step_without_n3("sign");
+    wait_until("n3 may not stop", || {
+        let refused = cluster.ask("cluster", &check);
+        refused.exit == 6
+            && refused
+                .json
+                .to_string()
+                .contains("n3 could not connect to n1, n2")
+    });
+    cluster.reload(3);
+    wait_until("n3 may stop", || cluster.ask("cluster", &check).result());
+    wait_until("the warning is gone", || !status().contains("authorities"));
+}
+
+#[test]
 fn the_steps_of_a_replacement_keep_their_order_and_can_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let run = |line: &str| run_in(dir.path(), &words(line));

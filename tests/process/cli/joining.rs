@@ -35,7 +35,13 @@ fn a_node_added_to_a_running_cluster_takes_its_share_and_comes_back_after_a_kill
     let added = dev.ok(&["dev", "add"]);
     assert_eq!(added.json["node"], "n4");
     let waiting = pairs(&[("n1", "up"), ("n2", "up"), ("n3", "up"), ("n4", "joining")]);
-    for number in 1..=4 {
+    let refused = dev.through(4, &["get", "default", "k0", "--timeout", "2s"]);
+    assert!(
+        refused.json.to_string().contains("ring stage join n4"),
+        "{}",
+        refused.json
+    );
+    for number in 1..=3 {
         let node = ["--node", &dev.address(number), "--pin"];
         let status = dev.ok(&[&node[..], &["cluster", "status"]].concat());
         assert_eq!(states(&status.json), waiting, "as n{number} sees it");

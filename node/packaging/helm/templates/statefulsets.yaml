@@ -97,7 +97,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: { path: /health/ready, port: http }
+            httpGet: { path: "/health/ready?admitted", port: http }
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2

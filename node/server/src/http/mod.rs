@@ -145,8 +145,12 @@ async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpErro
     }
 }
 
-async fn ready(State(web): WebState) -> (StatusCode, &'static str) {
-    if web.host.is_ready() {
+/// A node that waits to be staged has finished starting, but serves nobody. So a load balancer adds
+/// `?admitted`.
+async fn ready(State(web): WebState, uri: axum::http::Uri) -> (StatusCode, &'static str) {
+    if uri.query() == Some("admitted") && web.host.is_barred() {
+        (StatusCode::SERVICE_UNAVAILABLE, "waits to be staged\n")
+    } else if web.host.is_ready() {
         let rebuilding = web.host.is_rebuilding();
         let said = if rebuilding {
             "ready, rebuilding\n"
@@ -162,7 +166,7 @@ async fn ready(State(web): WebState) -> (StatusCode, &'static str) {
 /// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if
 /// that can work alone.
 async fn quorum(State(web): WebState) -> (StatusCode, String) {
-    if !web.host.is_ready() {
+    if !web.host.is_ready() || web.host.is_barred() {
         return (StatusCode::SERVICE_UNAVAILABLE, "not ready\n".to_owned());
     }
     let (members, lost) = web.host.reach();

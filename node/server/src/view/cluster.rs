@@ -144,6 +144,10 @@ struct NodeView<'a> {
     quarantine: u64,
     unreachable: BTreeMap<&'a str, &'a str>,
     certificate_expires: Option<String>,
+    /// The CA that has signed the node's certificate.
+    issuer: &'a str,
+    /// The CAs that the node trusts.
+    trusted_issuers: &'a [String],
     scrubbed_seconds_ago: Option<u64>,
     oldest_pair: Option<OldestPair<'a>>,
 }
@@ -190,6 +194,8 @@ impl<'a> NodeView<'a> {
                 .map(|(peer, why)| (peer.as_str(), why.as_str()))
                 .collect(),
             certificate_expires: expires.map(|seconds| rfc3339(seconds * 1_000)),
+            issuer: &node.issuer,
+            trusted_issuers: &node.trusted_issuers,
             scrubbed_seconds_ago: node.scrubbed_seconds_ago,
             oldest_pair: oldest_pair.map(|(peer, seconds)| OldestPair {
                 peer,

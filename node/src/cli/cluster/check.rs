@@ -14,6 +14,7 @@ use quorate_server::{text::duration, view::cluster::SiteView};
 use quorate_wire::{BucketInfo, ClusterStatus, ErrorCode, Mode, NodeStatus};
 use serde_json::{Value, json};
 
+use super::rotation::lockout;
 use crate::cli::{failure::Failure, terminal::output::Out};
 
 /// Ask whether nodes may stop now; exit code 6 if not.
@@ -217,6 +218,9 @@ fn reasons(
     }
     for node in &status.nodes {
         let (name, stops) = (&node.name, down.contains(&node.name));
+        if stops {
+            reasons.extend(lockout(node, &status.nodes));
+        }
         if stops && node.hints_held > 0 {
             let hints = node.hints_held;
             reasons.push(format!(
@@ -352,7 +356,11 @@ impl CheckArgs {
         // A node that has not answered counts as gone, even if gossip says that it is up: gossip
         // needs seconds to notice a crash, and the node may return without its data.
         let is_absent = |node: &&NodeStatus| !node.has_answered() || !node.state.is_alive();
-        let absent = status.nodes.iter().filter(is_absent);
+        let absent = status
+            .nodes
+            .iter()
+            .filter(|node| !node.applicant)
+            .filter(is_absent);
         gone.extend(absent.map(|node| node.name.clone()));
         let rebuilding = status.nodes.iter().filter(|node| node.rebuilding);
         let rebuilding = rebuilding.map(|node| node.name.clone()).collect();

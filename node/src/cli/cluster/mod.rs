@@ -5,6 +5,7 @@ mod check;
 mod index;
 mod ring;
 mod ring_show;
+mod rotation;
 mod status;
 
 use std::time::Duration;

@@ -12,6 +12,7 @@ use quorate_server::{
 };
 use quorate_wire::{ClusterStatus, IndexBuild, NodeState, NodeStatus, SiteLag};
 
+use super::rotation::unfinished_step;
 use crate::cli::{
     failure::Failure,
     terminal::{
@@ -161,6 +162,7 @@ fn status_lines(status: &ClusterStatus) -> Vec<String> {
                  each, and quorate ring plan";
     let remarks = remarks.chain(most.then(|| alone.to_owned()));
     let remarks = remarks.chain(unreachable(nodes)).chain(stuck(nodes));
+    let remarks = remarks.chain(unfinished_step(nodes));
     let remarks = remarks.chain(status.under_replicated.iter().map(ToString::to_string));
     lines.extend(remarks.map(|text| format!("! {text}")));
     lines
@@ -202,6 +204,9 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
         NodeState::Down if is_told => {}
         NodeState::Down => remarks.push(format!(
             "{name} is down. If it will not come back: quorate ring stage remove {name} --dead"
+        )),
+        NodeState::Joining if node.applicant => remarks.push(format!(
+            "{name} asks to join. If it is yours, give it access to all data: quorate ring stage join {name}"
         )),
         NodeState::Up | NodeState::Joining | NodeState::Leaving if !node.has_answered() => {
             remarks.push(format!(

@@ -33,8 +33,8 @@ use crate::cli::{
 };
 
 const NEXT_KEY: &str = "next.key";
-const SPREAD: &str =
-    "copy the files to all nodes and clients, send SIGHUP to the nodes, restart the clients";
+const SPREAD: &str = "copy the files to all nodes and clients, send SIGHUP to the nodes, restart the \
+                      clients, check that `quorate cluster status` shows all nodes up and none missed";
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Rotate {

@@ -253,11 +253,13 @@ impl Manifest {
         check_names(manifest.chosen.iter())?;
         check_names(names)?;
         check_names(files.clone().map(|pair| &pair.name))?;
-        let mut shown = [&manifest.cluster, &manifest.began]
+        let shown = [&manifest.cluster, &manifest.began]
             .into_iter()
             .chain(&manifest.ended)
             .chain(&manifest.recipients);
-        shown.try_for_each(|text| check_printable(text))?;
+        for text in shown {
+            check_printable(text)?;
+        }
         for BucketBackup { settings, .. } in &manifest.buckets {
             check_names(settings.indexes.iter().map(|index| &index.name))?;
             if let Some(rule) = settings.named_placement() {

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use super::{
     manifest::BucketBackup,
     read::{BackupChain, BackupDamage, ChainArgs, StoredRecord},
-    totals::BackupTotals,
+    totals::{BackupTotals, NAMES_MAX},
 };
 use crate::cli::{
     bulk::{
@@ -80,6 +80,8 @@ struct RestoreCounts {
     same: u64,
     kept: u64,
     expired: u64,
+    failures: usize,
+    /// The first [`NAMES_MAX`] failures.
     failed: Vec<(Name, Failure)>,
 }
 
@@ -402,7 +404,7 @@ impl RestoreArgs {
         began: Instant,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let failed: usize = rows.iter().map(|(_, counts)| counts.failed.len()).sum();
+        let failed: usize = rows.iter().map(|(_, counts)| counts.failures).sum();
         let exit = sum.exit() | u8::from(failed != 0);
         let mut json = sum.json(began);
         json["dry_run"] = json!(self.dry_run);
@@ -424,8 +426,8 @@ impl RestoreArgs {
                 lines.extend(failed.map(|(key, failure)| {
                     format!("not restored: {name} {}: {failure}", show_name(key))
                 }));
-                if counts.failed.len() > FAILURES_SHOWN {
-                    let more = counts.failed.len() - FAILURES_SHOWN;
+                if counts.failures > FAILURES_SHOWN {
+                    let more = counts.failures - FAILURES_SHOWN;
                     lines.push(format!("not restored: {more} more keys of {name}"));
                 }
             }
@@ -484,7 +486,10 @@ impl RestoreCounts {
             Err(failure) if failure.code == ErrorCode::Denied => return Err(failure),
             Err(failure) => {
                 let bytes = record.bytes();
-                self.failed.push((record.key, failure));
+                self.failures += 1;
+                if self.failed.len() < NAMES_MAX {
+                    self.failed.push((record.key, failure));
+                }
                 return Ok(bytes);
             }
         }

@@ -15,7 +15,7 @@ use crate::cli::{bulk::record::BulkRecord, terminal::quoting::show_name};
 /// The maximum number of damaged keys that the text output lists.
 const KEYS_SHOWN: usize = 20;
 /// Damaged keys are named up to this number, and up to this size of their names. Further ones are counted.
-const NAMES_MAX: usize = 100_000;
+pub(super) const NAMES_MAX: usize = 100_000;
 const NAME_BYTES_MAX: usize = 16 << 20;
 
 /// The totals of a backup, a verification or a restore.

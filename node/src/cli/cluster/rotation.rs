@@ -1,0 +1,45 @@
+//! Finds the nodes that a rotation of the CA has missed, from the certificates that they have loaded.
+//!
+//! Open connections outlive their certificates, so such a node looks healthy until it restarts.
+
+use std::collections::BTreeMap;
+
+use quorate_wire::NodeStatus;
+
+/// Returns a warning if the nodes are not all at the same step of a rotation.
+pub(super) fn unfinished_step(nodes: &[NodeStatus]) -> Option<String> {
+    let mut steps: BTreeMap<_, Vec<&str>> = BTreeMap::new();
+    for node in nodes.iter().filter(|node| !node.issuer.is_empty()) {
+        let step = (&node.issuer, &node.trusted_issuers);
+        steps.entry(step).or_default().push(&node.name);
+    }
+    let groups: Vec<String> = steps.values().map(|names| names.join(", ")).collect();
+    (groups.len() > 1).then(|| {
+        format!(
+            "these groups of nodes have loaded different certificate authorities: {}. Before the next step \
+             of quorate tls rotate, run quorate tls renew for the nodes that were missed, copy their files, \
+             and send them SIGHUP",
+            groups.join(" | ")
+        )
+    })
+}
+
+/// Returns a warning if `node` could not connect to all others after a restart.
+pub(super) fn lockout(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String> {
+    let refuses =
+        |one: &NodeStatus, other: &NodeStatus| !one.trusted_issuers.contains(&other.issuer);
+    let peers: Vec<&str> = nodes
+        .iter()
+        .filter(|peer| !peer.issuer.is_empty() && !node.issuer.is_empty())
+        .filter(|peer| refuses(node, peer) || refuses(peer, node))
+        .map(|peer| peer.name.as_str())
+        .collect();
+    (!peers.is_empty()).then(|| {
+        format!(
+            "{} could not connect to {} again, because a certificate is of an authority that the other side \
+             does not trust: see quorate cluster status",
+            node.name,
+            peers.join(", ")
+        )
+    })
+}

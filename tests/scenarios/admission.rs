@@ -1,0 +1,155 @@
+//! Nodes that no admin has staged, and nodes that were removed, may only ask to join.
+
+use quorate_core::{
+    cluster::pending::Welcome,
+    message::{Message, RpcId, ring::RingMessage},
+    runtime::api::Output,
+};
+use quorate_ring::{NodeId, Ring};
+use quorate_sim::{
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
+    world::layout::Layout,
+};
+use quorate_wire::{Request, Response, RingRequest};
+
+fn ask_to_join(story: &mut Story, through: usize, name: &str) -> Welcome {
+    let process = &mut story.world.processes[through];
+    let moment = process.clock.moment(story.world.now);
+    let machine = process.machine.as_mut().expect("it runs");
+    let welcome = machine.welcome(moment, &Layout::member(name));
+    story.world.handle_outputs(through);
+    welcome.expect("anybody may ask")
+}
+
+fn hear_welcome(story: &mut Story, node: usize, from: &str, welcome: &Welcome) {
+    let process = &mut story.world.processes[node];
+    let moment = process.clock.moment(story.world.now);
+    let machine = process.machine.as_mut().expect("it runs");
+    machine.handle_welcome(moment, NodeId::of_name(from), welcome);
+    story.world.handle_outputs(node);
+    story.wait(1_000);
+}
+
+/// Returns what a node does about a message.
+fn effects(story: &mut Story, node: usize, from: &str, message: RingMessage) -> Vec<Output> {
+    let process = &mut story.world.processes[node];
+    let moment = process.clock.moment(story.world.now);
+    let machine = process.machine.as_mut().expect("it runs");
+    let message = Message::Ring {
+        id: RpcId(0),
+        message,
+    };
+    machine.handle_message(moment, NodeId::of_name(from), message);
+    std::iter::from_fn(|| machine.poll_output()).collect()
+}
+
+/// Asserts that n1 to n4 have no link to `name`, and neither answer it nor take its configuration.
+fn assert_barred(story: &mut Story, name: &str) {
+    let forged = story.config().naming(&[], "forged".to_owned()).to_bytes();
+    for node in 0..4 {
+        assert!(
+            !story.world.processes[node]
+                .links
+                .contains_key(&NodeId::of_name(name))
+        );
+        for message in [
+            RingMessage::Want,
+            RingMessage::ClusterConfig(forged.clone().into()),
+        ] {
+            let effects = effects(story, node, name, message);
+            assert!(effects.is_empty(), "{effects:?}");
+        }
+    }
+}
+
+fn restart(story: &mut Story, node: usize) {
+    story.world.crash(node, None);
+    story.world.start(node);
+    story.wait(5_000);
+}
+
+#[test]
+fn a_new_node_is_heard_only_while_its_join_is_staged() {
+    let mut story = Story::begin(590);
+    ask_to_join(&mut story, 0, "n6");
+    story.wait(1_000);
+    restart(&mut story, 1);
+    assert_barred(&mut story, "n6");
+
+    story.stage(2, &[(Stage::Join, 5)]);
+    restart(&mut story, 1);
+    for node in 0..5 {
+        assert_eq!(effects(&mut story, node, "n6", RingMessage::Want).len(), 1);
+    }
+
+    story
+        .ring(3, RingRequest::Unstage)
+        .expect("it is withdrawn");
+    assert_barred(&mut story, "n6");
+}
+
+#[test]
+fn a_removed_node_stays_out_until_it_is_staged_and_then_delivers_its_records() {
+    const KEYS: usize = 40;
+    let mut story = Story::begin(591);
+    story.fill_bucket(0, "b0", 1, KEYS as u128);
+    let held_by_others = |story: &Story| -> usize {
+        let others = story.world.processes[..4].iter();
+        others
+            .map(|process| process.disk.objects().expect("it is readable").len())
+            .sum()
+    };
+
+    // The node goes on running, as a stolen one does.
+    let digest = story.stage(0, &[(Stage::Remove, 4)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    let Some(Response::Ring(reply)) = story.ask(0, Request::Ring, 1_000) else {
+        panic!("no ring");
+    };
+    let ring = Ring::from_bytes(&reply.ring).expect("a ring");
+    let listed = ring
+        .member(NodeId::of_name("n5"))
+        .expect("its data still moves");
+    assert_ne!(listed.address, story.world.processes[4].address);
+    story.wait(20_000);
+    assert_barred(&mut story, "n5");
+
+    // After one more change, neither ring names it.
+    let digest = story.stage(0, &[(Stage::Weight, 0)]);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    story.wait(20_000);
+    let mut welcome = ask_to_join(&mut story, 0, "n5");
+    hear_welcome(&mut story, 4, "n1", &welcome);
+    restart(&mut story, 1);
+    assert_barred(&mut story, "n5");
+    let agreed = story.config();
+    welcome.config = agreed.naming(&[], "forged".to_owned()).to_bytes().into();
+    hear_welcome(&mut story, 1, "n5", &welcome);
+    assert_eq!(story.config(), agreed);
+    assert!(held_by_others(&story) < KEYS);
+
+    let digest = story.stage(0, &[(Stage::Join, 4)]);
+    story.wait(30_000);
+    assert_eq!(held_by_others(&story), KEYS);
+    story.ring(0, commit(&digest)).expect("it is agreed on");
+    story.wait_until_settled();
+    assert!(story.config().removed.is_empty());
+}
+
+#[test]
+fn a_member_that_hears_none_of_its_peers_catches_up_by_asking_to_join() {
+    let mut story = Story::begin(592);
+    for peer in 0..4 {
+        story.world.network.set_cut(peer, 4, true);
+        story.world.network.set_cut(4, peer, true);
+    }
+    story.wait(20_000);
+    story.fill_bucket(0, "b0", 3, 0);
+    let welcome = ask_to_join(&mut story, 0, "n5");
+    hear_welcome(&mut story, 4, "n9", &welcome);
+    let machine = story.world.processes[4].machine.as_ref().expect("it runs");
+    assert_eq!(*machine.view().config(), story.config());
+}
