@@ -114,7 +114,8 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
 async fn rate(clients: &[Arc<Http>], duration: Duration) -> Result<f64, ErrorBody> {
     let began = Instant::now();
     let mut tasks = JoinSet::new();
-    for client in clients.iter().cloned() {
+    for client in clients {
+        let client = client.clone();
         tasks.spawn(async move {
             let mut gets = 0_u32;
             while began.elapsed() < duration {

@@ -387,7 +387,9 @@ mod tests {
         let cli = BenchCli::try_parse_from([&["quorate-bench", "run"], args].concat()).unwrap();
         match cli.verb {
             BenchCommand::Run(run) => run.checked(),
-            BenchCommand::Compare(_) | BenchCommand::Peers(_) => panic!("a run was asked for"),
+            BenchCommand::Compare(_) | BenchCommand::Peers(_) | BenchCommand::Connections(_) => {
+                panic!("a run was asked for")
+            }
         }
     }
 

@@ -169,7 +169,7 @@ impl Feed {
         loop {
             match self.next().await {
                 Err(error) if error.retry() == Retry::AfterPause => {
-                    tokio::time::sleep(PAUSE + backoff.pause()).await
+                    tokio::time::sleep(PAUSE + backoff.pause()).await;
                 }
                 page => return page,
             }

@@ -31,6 +31,8 @@ resources:
 
 # Serve Redis clients on port 6379.
 redis: false
+# Let Redis clients run Lua scripts, as libraries for locks and rate limits do.
+redisScripts: true
 # Take tokens without TLS, for a service mesh or an Ingress that ends TLS.
 plaintext: false
 networkPolicy:

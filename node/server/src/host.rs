@@ -382,7 +382,7 @@ impl Host {
             Recipient::Nobody => self.metrics.cancelled(op, took),
             Recipient::Lane { batch, frame } => {
                 self.buffers.check(&mut response, batch.room(), |limit| {
-                    self.metrics.limit_reached(limit)
+                    self.metrics.limit_reached(limit);
                 });
                 self.metrics.served(op, &response, took);
                 answer(&batch.lane, frame, &response);

@@ -12,6 +12,7 @@ mod moving;
 mod operator;
 mod programs;
 mod redis;
+mod redis_bounds;
 mod redis_client;
 mod redis_failover;
 mod redis_promises;

@@ -69,7 +69,7 @@ fn the_libraries_pass_all_cases() {
 
 /// Runs a case, and returns the steps that have failed.
 fn run(case: &Case, dev: &Dev, libraries: &mut [Library<'_>]) -> Vec<String> {
-    println!("{}", case.title);
+    eprintln!("{}", case.title);
     let first_line = case.steps[0].0;
     let prelude =
         ["faults", "connect proxy discover=false"].map(|step| (first_line, step.to_owned()));
@@ -78,7 +78,7 @@ fn run(case: &Case, dev: &Dev, libraries: &mut [Library<'_>]) -> Vec<String> {
         match step.split_once(' ') {
             Some(("quorate", command)) => drop(dev.insist(&words(command))),
             Some(("sleep", seconds)) => {
-                thread::sleep(Duration::from_secs(seconds.parse().unwrap()))
+                thread::sleep(Duration::from_secs(seconds.parse().unwrap()));
             }
             _ => thread::scope(|scope| {
                 let mut threads = Vec::new();
@@ -92,7 +92,7 @@ fn run(case: &Case, dev: &Dev, libraries: &mut [Library<'_>]) -> Vec<String> {
                 for (name, thread) in threads {
                     if let Err(answer) = thread.join().unwrap() {
                         let failure = format!("cases.txt:{line}: {name}: {step}");
-                        println!("{failure}\n    got {answer:.600}");
+                        eprintln!("{failure}\n    got {answer:.600}");
                         failures.push(failure);
                     }
                 }

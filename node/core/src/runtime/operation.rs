@@ -374,7 +374,7 @@ impl Operations {
 
     /// The ring has changed: makes every operation plan its work again.
     pub(crate) fn replan(&mut self, cx: &mut Cx<'_>) {
-        self.each(cx, |operation, cx| operation.replan(cx));
+        self.each(cx, Operation::replan);
     }
 
     /// Makes every operation reread its records in a slot (1/256 of the key space) whose write
@@ -386,7 +386,7 @@ impl Operations {
     fn each(
         &mut self,
         cx: &mut Cx<'_>,
-        mut act: impl FnMut(&mut dyn Operation, &mut Cx<'_>) -> Flow,
+        mut act: impl FnMut(&mut (dyn Operation + 'static), &mut Cx<'_>) -> Flow,
     ) {
         let keys: Vec<OpKey> = self.running.keys().copied().collect();
         for key in keys {

@@ -19,6 +19,9 @@ data:
     http = "{{ $.Values.listenAddress }}:8400"
     {{- if $.Values.redis }}
     redis = "{{ $.Values.listenAddress }}:6379"
+    {{- if not $.Values.redisScripts }}
+    redis_scripts = false
+    {{- end }}
     {{- end }}
     {{- if $.Values.plaintext }}
     plaintext = true

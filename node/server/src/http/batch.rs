@@ -219,7 +219,7 @@ impl Results {
         let (mut answer, op_id) =
             answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
         web.host.buffers.check(&mut answer, usize::MAX, |limit| {
-            web.host.metrics.refused(limit)
+            web.host.metrics.refused(limit);
         });
         let (bucket, key) = (&begun.bucket, &begun.key);
         let (status, mut json) = match answer {

@@ -226,7 +226,7 @@ fn watch(setup: &Setup, command: &mut Command) -> io::Result<Report> {
             Ok(Event::Renewed(later)) => deadline = later,
             // nix cannot send real-time signals. By default they end a process, as SIGTERM does.
             Ok(Event::Signal(number)) => {
-                deliver(command, Signal::try_from(number).unwrap_or(Signal::SIGTERM))
+                deliver(command, Signal::try_from(number).unwrap_or(Signal::SIGTERM));
             }
             Ok(Event::Ended(code)) => return Ok(Report::Ended(code)),
             Ok(Event::Stop) | Err(_) => break,
