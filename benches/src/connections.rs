@@ -1,4 +1,5 @@
 //! Measures what many HTTP connections cost a node: memory when idle, CPU time when waiting, and throughput.
+//! Also measures what a flood of them takes from another user.
 
 use std::{
     fs,
@@ -11,6 +12,8 @@ use bytesize::ByteSize;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorate_wire::ErrorBody;
 use tokio::{
+    io::{AsyncWriteExt as _, copy, sink},
+    net::TcpStream,
     task::JoinSet,
     time::{Instant, sleep},
 };
@@ -51,6 +54,10 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
     writer
         .write(KEY, vec![b'x'; 100].into(), context.as_ref())
         .await?;
+
+    if let Some(token) = &options.flood {
+        return floods(options, &servers, token).await;
+    }
 
     usage();
     sleep(step).await;
@@ -108,6 +115,87 @@ pub(crate) async fn run(options: &ConnectionsOptions) -> Result<bool, ErrorBody>
         bytes_each(waiting),
     ))?;
     Ok(true)
+}
+
+/// What each connection of a flood does after it has sent its bytes.
+#[derive(Clone, Copy)]
+enum FloodManner {
+    /// Reads until the node closes it, and then connects again.
+    Returns,
+    NeverReads,
+}
+
+/// Prints the rate of one user before and during each flood of another.
+async fn floods(
+    options: &ConnectionsOptions,
+    servers: &Servers,
+    token: &str,
+) -> Result<bool, ErrorBody> {
+    use FloodManner::{NeverReads, Returns};
+    let victims: Vec<_> = (0..FEW)
+        .map(|_| Arc::new(Http::new(servers, BUCKET)))
+        .collect();
+
+    let context = victims[0].read("large").await?.context;
+    victims[0]
+        .write("large", vec![b'x'; 1_000_000].into(), context.as_ref())
+        .await?;
+    let head = |method: &str, key: &str, length: usize| {
+        format!(
+            "{method} /kv/{BUCKET}/{key} HTTP/1.1\r\nhost: localhost\r\nauthorization: Bearer {token}\r\n\
+             content-length: {length}\r\n\r\n"
+        )
+    };
+    let all = options.connections;
+    let step = options.duration / 12;
+    for (name, count, bytes, manner) in [
+        ("strangers", all, "GET /".to_owned(), Returns),
+        ("waiters", all, head("GET", "never?wait=1h", 0), Returns),
+        (
+            "busy readers",
+            all / 10,
+            head("GET", KEY, 0).repeat(200) + "end\r\n",
+            Returns,
+        ),
+        (
+            "slow senders",
+            all / 10,
+            head("PUT", "slow", 1 << 20) + &"x".repeat(100_000),
+            Returns,
+        ),
+        (
+            "slow readers",
+            all / 10,
+            head("GET", "large", 0).repeat(20),
+            NeverReads,
+        ),
+    ] {
+        let alone = rate(&victims, step).await?;
+        let bytes: Arc<str> = bytes.into();
+        let mut flood = JoinSet::new();
+        for _ in 0..count {
+            flood.spawn(attack(options.http.clone(), bytes.clone(), manner));
+        }
+        sleep(step / 2).await;
+        let left = rate(&victims, step).await?;
+        flood.shutdown().await;
+        let ratio = left / alone;
+        let line = format!("gets/s: {alone:.0} alone, {left:.0} beside {count} {name}: {ratio:.2}");
+        writeln!(io::stdout(), "{line}").map_err(internal)?;
+        sleep(step / 2).await;
+    }
+    Ok(true)
+}
+
+/// Runs one connection of a flood. The node is expected to close it, so errors are ignored.
+async fn attack(address: String, bytes: Arc<str>, manner: FloodManner) {
+    while let Ok(mut stream) = TcpStream::connect(&address).await {
+        let _ = stream.write_all(bytes.as_bytes()).await;
+        match manner {
+            FloodManner::Returns => drop(copy(&mut stream, &mut sink()).await),
+            FloodManner::NeverReads => std::future::pending().await,
+        }
+    }
 }
 
 /// Returns the gets a second of clients that each have one in progress.

@@ -47,6 +47,9 @@ pub(crate) struct ConnectionsOptions {
     /// How long the waiters are measured. Each rate takes a twelfth of this.
     #[arg(long, default_value = "60s", value_parser = parse_duration)]
     pub(crate) duration: Duration,
+    /// Measure instead the rate that is left while the user of this token, with the role write, floods.
+    #[arg(long, value_name = "TOKEN")]
+    pub(crate) flood: Option<String>,
 }
 
 /// The mix of operations. The letters are those of YCSB.

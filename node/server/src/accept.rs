@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    access::{Port, Registration},
+    access::{Port, PortFull, Registration},
     audit,
     budget::MemoryBudget,
     codec::ANSWER_PARTS,
@@ -83,6 +83,8 @@ enum AcceptError {
     Handshake(#[from] HandshakeError),
     #[error(transparent)]
     Credential(#[from] BadCredential),
+    #[error(transparent)]
+    Full(#[from] PortFull),
     #[error("no hello within {HANDSHAKE_TIMEOUT:?}")]
     Silent,
 }
@@ -101,18 +103,20 @@ impl QuicAcceptor {
                 return;
             };
             let connections = &self.host.connections;
-            let registration = connections.admit(Port::Quic, incoming.remote_address());
-            if registration.is_excess {
-                self.host.metrics.refused(Limit::Connections);
-                incoming.refuse();
-                continue;
-            }
+            // This comes first, so that forged addresses neither fill the port nor evict anybody.
             let many = HANDSHAKES_BEFORE_RETRY < connections.unauthenticated(Port::Quic);
             if many && incoming.may_retry() {
                 // Ignore the result: `retry` cannot fail after `may_retry` returned true.
                 let _ = incoming.retry();
                 continue;
             }
+            if !connections.make_handshake(incoming.remote_address()) {
+                self.host.metrics.limit_reached(Limit::Connections);
+                // A refusal would be final. After silence, a client sends its packet again.
+                incoming.ignore();
+                continue;
+            }
+            let registration = connections.admit(Port::Quic, incoming.remote_address());
             let acceptor = self.clone();
             self.tasks
                 .spawn(audit::from_address(incoming.remote_address(), async move {
@@ -123,7 +127,14 @@ impl QuicAcceptor {
 
     async fn handle(self, incoming: Incoming, registration: &Registration) {
         let address = incoming.remote_address();
-        let connected = timeout(HANDSHAKE_TIMEOUT, self.handshake(incoming)).await;
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.handshake(incoming));
+        let Some(connected) = registration
+            .closing
+            .run_until_cancelled(Box::pin(handshake))
+            .await
+        else {
+            return;
+        };
         let (user, outcome) = match connected {
             Ok(Ok((connection, user, alpn))) => {
                 let outcome = self.serve(&connection, &user, alpn, registration).await;
@@ -176,7 +187,10 @@ impl QuicAcceptor {
             .run_until_cancelled(Box::pin(served))
             .await;
         if outcome.is_none() && check().is_ok() {
-            connection.close(code(close::ROLE), b"the node has closed this connection");
+            connection.close(
+                code(close::REPLACED),
+                b"the node needs this connection for another user",
+            );
         }
         outcome.unwrap_or(Ok(()))
     }
@@ -245,7 +259,7 @@ impl QuicAcceptor {
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
         link.note_back();
-        registration.authenticate(user.clone());
+        registration.authenticate(user.clone())?;
         let peers = self.host.connections.members();
         set_window(connection, self.host.buffers.budget.peer_window(peers));
         self.spawn_peer_lane(connection, id, control);
@@ -304,11 +318,21 @@ impl QuicAcceptor {
         registration: &Registration,
     ) -> Result<(), AcceptError> {
         let principal = Arc::new(user.principal.clone());
-        registration.authenticate(user.clone());
+        registration
+            .authenticate(user.clone())
+            .inspect_err(|full| {
+                self.host.metrics.refused(Limit::Connections);
+                connection.close(code(close::HELLO), full.to_string().as_bytes());
+            })?;
         let (_, (send, frames)) = self.hello(connection).await?;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
-        let pool = self.host.buffers.answers.part(ANSWER_PARTS);
+        let pool = self
+            .host
+            .buffers
+            .answers
+            .of(&principal.name)
+            .part(ANSWER_PARTS);
         let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
         let spawn = |send, frames| {
             self.spawn_client_lane(connection, &principal, &pool, &arriving, send, frames)
@@ -356,6 +380,7 @@ impl QuicAcceptor {
             connection: connection.clone(),
             principal: principal.clone(),
             answers: lane.clone(),
+            requests: self.host.buffers.requests.of(&principal.name),
             arriving: arriving.clone(),
         };
         let budget = self.host.buffers.budget;

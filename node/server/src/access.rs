@@ -1,10 +1,12 @@
 //! Who is connected to this node, on any of its ports, and how many may be.
 
+mod admission;
 mod connections;
 mod limits;
 pub(crate) mod transport;
 
 pub(crate) use self::{
+    admission::PortFull,
     connections::{Busy, Connections, Registration},
     limits::{ConnectionLimits, Port},
 };

@@ -47,11 +47,16 @@ impl Buffers {
         }
     }
 
-    /// Replaces the answer to a get or query by a refusal if the node has no room for it, or if it would
+    /// Replaces the answer to a get or query by a refusal if `pool` has no room for it, or if it would
     /// exceed the `room` of its connection. Then calls `count`.
-    pub(super) fn check(&self, response: &mut Response, room: usize, count: impl FnOnce(Limit)) {
+    pub(super) fn check(
+        pool: &BytePool,
+        response: &mut Response,
+        room: usize,
+        count: impl FnOnce(Limit),
+    ) {
         if let bytes @ TINY_BYTES.. = read_bytes(response)
-            && (room < bytes || self.answers.is_exhausted())
+            && (room < bytes || pool.is_exhausted())
         {
             count(Limit::AnswerBytes);
             *response = Response::Error(overloaded(Limit::AnswerBytes));
@@ -59,29 +64,33 @@ impl Buffers {
     }
 
     /// Counts a large part of an answer for HTTP or Redis, until its last slice is dropped.
-    pub(super) fn hold(&self, data: Bytes) -> Bytes {
+    pub(super) fn hold(&self, user: &str, data: Bytes) -> Bytes {
         if data.len() <= TINY_BYTES {
             return data;
         }
-        self.answers.charge(data.len()).attach(data)
+        self.answers.of(user).charge(data.len()).attach(data)
     }
 
     /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `ask`, and counts the
     /// answer.
     pub(super) async fn get<E, F: Future<Output = Result<Response, E>>>(
         &self,
+        user: &str,
         expected: usize,
         metrics: &Metrics,
         ask: impl FnOnce() -> F,
     ) -> Result<Response, E> {
-        let Some(_expected) = reserve_in_time(&self.answers, expected).await else {
+        let pool = self.answers.of(user);
+        let Some(_expected) = reserve_in_time(&pool, expected).await else {
             return Ok(Response::Error(no_memory(Limit::AnswerBytes, metrics)));
         };
         let mut response = ask().await?;
-        self.check(&mut response, usize::MAX, |limit| metrics.refused(limit));
+        Self::check(&pool, &mut response, usize::MAX, |limit| {
+            metrics.refused(limit)
+        });
         if let Response::Got(got) = &mut response {
             for sibling in &mut got.siblings {
-                sibling.value = sibling.value.take().map(|value| self.hold(value));
+                sibling.value = sibling.value.take().map(|value| self.hold(user, value));
             }
         }
         Ok(response)

@@ -103,29 +103,25 @@ impl Frames {
             if let Some(length) = self.reader.awaited().filter(|length| bytes < *length) {
                 return Ok(Arrived::Header(length));
             }
-            if !self.read().await? {
+            if self.read().await?.is_none() {
                 return Ok(Arrived::End);
             }
         }
         Ok(Arrived::Frames)
     }
 
-    /// Waits for the frame whose header has arrived. Appends it, and every complete frame behind it.
-    pub(super) async fn receive_body(
+    /// Waits for more of the frame whose header has arrived, and returns how many bytes came. Once the frame
+    /// is complete, appends it, and every complete frame behind it.
+    pub(super) async fn receive_more(
         &mut self,
         frames: &mut Vec<Frame>,
-    ) -> Result<(), ReceiveError> {
-        let body = async {
-            while !self.complete(frames)? {
-                let read = timeout(STALL_TIMEOUT, self.read()).await;
-                read.map_err(|_| ReceiveError::Stalled)??;
-            }
-            Ok(())
-        };
-        // The body's memory is reserved, so a client that sends a byte now and then must not keep it.
-        timeout(ARRIVAL_TIMEOUT, body)
-            .await
-            .unwrap_or(Err(ReceiveError::Stalled))
+    ) -> Result<usize, ReceiveError> {
+        let read = timeout(STALL_TIMEOUT, self.read()).await;
+        let bytes = read
+            .map_err(|_| ReceiveError::Stalled)??
+            .ok_or(ReceiveError::Torn)?;
+        self.complete(frames)?;
+        Ok(bytes)
     }
 
     /// Discards the frame whose header has arrived, and returns its id.
@@ -141,16 +137,17 @@ impl Frames {
         Ok(!frames.is_empty())
     }
 
-    /// Waits for further bytes. Returns false if the stream ends between two frames.
-    async fn read(&mut self) -> Result<bool, ReceiveError> {
+    /// Waits for further bytes, and counts them. `None` if the stream ends between two frames.
+    async fn read(&mut self) -> Result<Option<usize>, ReceiveError> {
         match self.stream.read_chunks(&mut self.chunks).await? {
             Some(count) => {
+                let bytes = self.chunks[..count].iter().map(Bytes::len).sum();
                 for chunk in &mut self.chunks[..count] {
                     self.reader.feed(std::mem::take(chunk));
                 }
-                Ok(true)
+                Ok(Some(bytes))
             }
-            None if self.reader.is_at_boundary() => Ok(false),
+            None if self.reader.is_at_boundary() => Ok(None),
             None => Err(ReceiveError::Torn),
         }
     }

@@ -15,6 +15,7 @@ mod op_ids;
 mod relay;
 mod revocation;
 pub(crate) mod service;
+mod shares;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +44,7 @@ use quorate_core::{
 };
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
-use quorate_wire::{CredentialId, Frame, Hello, Request, Response};
+use quorate_wire::{CredentialId, Frame, Hello, Limit, Request, Response};
 use rustc_hash::FxHashMap;
 use tokio::{
     sync::{Notify, mpsc, oneshot},
@@ -61,6 +62,7 @@ use super::{
     estimates::BucketSlot,
     link::Link,
     metrics::{Metrics, Op},
+    pool::Permit,
     readers::{ReadResult, Readers},
     recent_events::{Names, RecentEvents},
     report::report,
@@ -119,28 +121,10 @@ struct HostState {
     busy: Duration,
     waiting: FxHashMap<u64, OpenRequest>,
     next_request: u64,
+    shares: shares::RequestShares,
     /// The instant at which the timer task will next wake up.
     armed: Option<Instant>,
     failure: Option<String>,
-}
-
-impl HostState {
-    /// Passes a request to the node, remembers who gets the answer, and returns the request's id.
-    fn begin(&mut self, now: Moment, asker: Recipient, from: &Principal, request: Request) -> u64 {
-        self.next_request += 1;
-        let id = self.next_request;
-        let open = OpenRequest {
-            asker,
-            op: Op::of(&request),
-            bucket: BucketSlot::of(&request),
-            since: now.mono,
-            audit: AuditEntry::of_request(self.node.view().access(), from, &request),
-            scope: grants::Scope::of(from, &request),
-        };
-        self.waiting.insert(id, open);
-        self.node.handle_request(now, RequestId(id), from, request);
-        id
-    }
 }
 
 /// A message or answer from the node's state machine, to be encoded and sent after the node's lock is
@@ -152,6 +136,8 @@ enum Outgoing {
 
 /// A request that has no answer yet.
 struct OpenRequest {
+    /// Its part of the user's share, or the limit that has refused it.
+    permit: Result<Permit, Limit>,
     asker: Recipient,
     op: Op,
     bucket: Option<BucketSlot>,
@@ -301,6 +287,7 @@ impl Host {
                 busy: Duration::ZERO,
                 waiting: FxHashMap::default(),
                 next_request: 0,
+                shares: shares::RequestShares::new(&parts.buffers.budget.limits()),
                 armed: None,
                 failure: None,
             }),
@@ -375,13 +362,16 @@ impl Host {
         if let Some(entry) = request.audit {
             entry.answered(&response);
         }
+        if let Err(limit) = request.permit {
+            self.metrics.limit_reached(limit);
+        }
         if let Some(bucket) = request.bucket {
             self.buffers.sizes.learn(bucket, &response);
         }
         match request.asker {
             Recipient::Nobody => self.metrics.cancelled(op, took),
             Recipient::Lane { batch, frame } => {
-                self.buffers.check(&mut response, batch.room(), |limit| {
+                Buffers::check(&batch.lane.pool, &mut response, batch.room(), |limit| {
                     self.metrics.limit_reached(limit);
                 });
                 self.metrics.served(op, &response, took);
@@ -454,7 +444,10 @@ impl Host {
         let expected = self.buffers.sizes.expect(&request);
         if let Request::Get(_) | Request::Query(_) | Request::Wait(_) | Request::Feed(_) = request {
             let ask = || self.ask(request, from);
-            return self.buffers.get(expected, &self.metrics, ask).await;
+            return self
+                .buffers
+                .get(&from.name, expected, &self.metrics, ask)
+                .await;
         }
         self.ask(request, from).await
     }

@@ -13,7 +13,7 @@ use super::{
     buffers::{MEMORY_WAIT, no_memory},
     codec::{ClientBatch, answer, cancelled, decode_request, remove_cancelled},
     estimates::BucketSlot,
-    frames::{Arrived, Frames, ReceiveError},
+    frames::{ARRIVAL_TIMEOUT, Arrived, Frames, ReceiveError},
     host::Host,
     lane::Lane,
     pool::{ByteLease, BytePool, SMALL_BYTES},
@@ -29,6 +29,8 @@ pub(super) struct Intake {
     pub(super) connection: Connection,
     pub(super) principal: Arc<Principal>,
     pub(super) answers: Arc<Lane>,
+    /// The user's share of the memory for requests.
+    pub(super) requests: Arc<BytePool>,
     /// The large frames that are arriving on all streams of the connection. So a client that sends slowly
     /// keeps only a part of the memory for requests.
     pub(super) arriving: Arc<BytePool>,
@@ -53,14 +55,20 @@ impl Intake {
                 Arrived::End => return Ok(()),
                 Arrived::Frames => None,
                 Arrived::Header(length) => {
-                    let Some((turn, lease)) = self.reserve_large(length).await else {
+                    // A client that sends a byte now and then must not keep its memory.
+                    let received = timeout(
+                        ARRIVAL_TIMEOUT,
+                        self.receive_large(&mut stream, length, &mut frames),
+                    );
+                    let Some((turn, lease)) =
+                        received.await.map_err(|_| ReceiveError::Stalled)??
+                    else {
                         if let Some(id) = stream.skip_body() {
                             self.refuse(id, Limit::RequestBytesInFlight);
                         }
                         continue;
                     };
                     large = Some(lease);
-                    stream.receive_body(&mut frames).await?;
                     Some(turn)
                 }
             };
@@ -79,7 +87,7 @@ impl Intake {
     }
 
     /// Waits for the memory of the first requests in `frames`, and starts them. Refuses them at the
-    /// `deadline`. `large` is the memory of the first frame, if that was reserved before its arrival.
+    /// `deadline`. `large` is the memory of the first frame, if that was reserved during its arrival.
     async fn start_some(
         &self,
         frames: &mut Vec<Frame>,
@@ -113,8 +121,12 @@ impl Intake {
             limit = Limit::RequestBytesInFlight;
             let requests = match large {
                 Some(lease) => lease,
-                None if written <= SMALL_BYTES => buffers.requests.charge(written),
-                None => buffers.requests.reserve(written).await,
+                None if written == 0
+                    || (written <= SMALL_BYTES && !self.requests.is_exhausted()) =>
+                {
+                    self.requests.charge(written)
+                }
+                None => self.requests.reserve(written).await,
             };
             [answers, requests]
         };
@@ -133,13 +145,31 @@ impl Intake {
             .requests(requests, &cancelled, &batch, &self.principal);
     }
 
-    /// Waits for the connection's turn, and for the memory of a large frame. `None` after `MEMORY_WAIT`.
-    async fn reserve_large(&self, length: usize) -> Option<(ByteLease, ByteLease)> {
-        let reserve = async {
-            let turn = self.arriving.reserve(length).await;
-            (turn, self.host.buffers.requests.reserve(length).await)
+    /// Receives a large frame. Returns the connection's turn and the frame's memory, or `None` if one of them
+    /// takes longer than `MEMORY_WAIT`.
+    async fn receive_large(
+        &self,
+        stream: &mut Frames,
+        length: usize,
+        frames: &mut Vec<Frame>,
+    ) -> Result<Option<(ByteLease, ByteLease)>, ReceiveError> {
+        let Ok(turn) = timeout(MEMORY_WAIT, self.arriving.reserve(length)).await else {
+            return Ok(None);
         };
-        timeout(MEMORY_WAIT, reserve).await.ok()
+        let mut lease = self.requests.charge(0);
+        // This stands for the bytes that came with the header.
+        let mut arrived = SMALL_BYTES;
+        while frames.is_empty() {
+            if timeout(MEMORY_WAIT, lease.cover(arrived.min(length), length))
+                .await
+                .is_err()
+            {
+                return Ok(None);
+            }
+            arrived += stream.receive_more(frames).await?;
+        }
+        lease.grow(length - lease.bytes());
+        Ok(Some((turn, lease)))
     }
 
     fn refuse(&self, id: u64, limit: Limit) {

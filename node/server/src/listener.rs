@@ -39,8 +39,6 @@ pub(super) async fn accept(
             Err(error) if is_the_clients(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "no connection can be accepted");
-                // The whole system may have run out of files.
-                connections.evict(port);
                 // Trying again at once would be a busy loop.
                 sleep(Duration::from_millis(100)).await;
             }

@@ -197,7 +197,9 @@ def uploads_that_stall(polite):
     with contextlib.ExitStack() as stack:
         clients = [stack.enter_context(Redis()) for _ in range(6)]
         for client in clients:
-            client.socket.sendall(encode("SET", "stalled", MIB * 4)[:100_000])
+            # Only bytes that have arrived count, and the node may refuse the last ones.
+            with contextlib.suppress(ConnectionError):
+                client.socket.sendall(encode("SET", "stalled", MIB * 4)[:3_500_000])
         # One of them must go, because the others wait for its memory.
         ended, _, _ = select.select([client.socket for client in clients], [], [], PATIENCE_SECONDS)
         expect(polite("SET", "large", MIB), "OK")

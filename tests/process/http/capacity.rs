@@ -12,15 +12,17 @@ use super::ask::{HttpClient, HttpResponse, read_response};
 
 /// The limits of a node with 1,024 files.
 pub(super) const CONNECTIONS_MAX: usize = 294;
-const WAITERS_MAX: usize = 276;
+pub(super) const WAITERS_MAX: usize = 276;
 
 /// Starts one node that may open only 1,024 files.
 pub(super) fn with_few_files() -> Dev {
     allow_many_files();
     let dev = Dev::idle();
     let [quic, http] = [dev.ports.quic(1), dev.ports.http(1)].map(|address| address.port());
+    let redis = dev.ports.redis(1).port();
     let line = format!(
-        "ulimit -n 1024; quorate dev --detach --nodes 1 --base-port {quic} --base-http {http}"
+        "ulimit -n 1024; quorate dev --detach --nodes 1 --base-port {quic} --base-http {http} \
+         --base-redis {redis}"
     );
     let output = bash(dev.dir.path(), &line).output().unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -35,24 +37,24 @@ fn allow_many_files() -> u64 {
 }
 
 /// A connection that stays open.
-struct KeepAlive(BufReader<TcpStream>);
+pub(super) struct KeepAlive(BufReader<TcpStream>);
 
 impl KeepAlive {
-    fn asking(web: &HttpClient, path: &str, headers: &[(&str, &str)]) -> Self {
+    pub(super) fn asking(web: &HttpClient, path: &str, headers: &[(&str, &str)]) -> Self {
         let mut connection = Self(BufReader::with_capacity(1_024, web.connect()));
         connection.send(&web.head("GET", path, headers, None));
         connection
     }
 
-    fn send(&mut self, request: &str) {
+    pub(super) fn send(&mut self, request: &str) {
         self.0.get_mut().write_all(request.as_bytes()).unwrap();
     }
 
-    fn answer(&mut self) -> HttpResponse {
+    pub(super) fn answer(&mut self) -> HttpResponse {
         read_response(&mut self.0)
     }
 
-    fn skip_to(&mut self, wanted: &str) {
+    pub(super) fn skip_to(&mut self, wanted: &str) {
         assert!(
             (&mut self.0).lines().any(|line| line.unwrap() == wanted),
             "the stream ended"
@@ -75,7 +77,7 @@ pub(super) fn assert_refused(answer: &HttpResponse, limit: &str) {
     );
 }
 
-fn until_waiting(web: &HttpClient, count: usize) {
+pub(super) fn until_waiting(web: &HttpClient, count: usize) {
     let count = f64::from(u32::try_from(count).unwrap());
     wait_until("all requests wait", || {
         web.metrics()["quorate_waiters"] >= count
@@ -141,7 +143,7 @@ fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
 
     let upload = web.head("PUT", "/kv/default/k", &[("Content-Length", "9")], None);
     for unfinished in ["", "PUT /kv/def", &upload] {
-        let mut connection = KeepAlive::asking(&web, "/health/live", &[]);
+        let mut connection = KeepAlive::asking(&web, "/v1/nodes", &[]);
         assert_eq!(connection.answer().status, 200);
         connection.send(unfinished);
         open.push(connection);
@@ -156,9 +158,15 @@ fn a_refused_waiter_shows_in_the_load_and_a_stop_answers_all_others() {
 fn idle_connections_give_way_and_a_request_that_crosses_the_close_is_refused() {
     let dev = with_few_files();
     let web = HttpClient::of(&dev, 1);
-    let mut oldest = KeepAlive::asking(&web, "/health/live", &[]);
+    let mut oldest = KeepAlive::asking(&web, "/v1/nodes", &[]);
     assert_eq!(oldest.answer().status, 200);
-    let _idle: Vec<_> = (0..2 * CONNECTIONS_MAX).map(|_| web.connect()).collect();
+    let mut idle = Vec::new();
+    while idle.len() < CONNECTIONS_MAX {
+        idle.push(wait_until("a connection is served", || {
+            let mut connection = KeepAlive::asking(&web, "/v1/nodes", &[]);
+            (connection.answer().status == 200).then_some(connection)
+        }));
+    }
     for path in ["/health/live", "/health/ready", "/metrics"] {
         assert_eq!(web.get(path, &[]).status, 200, "{path}");
     }

@@ -6,6 +6,7 @@ mod busy;
 mod capacity;
 mod deletes;
 mod feed;
+mod floods;
 mod hanging_reads;
 mod items;
 mod routing;

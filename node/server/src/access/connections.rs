@@ -1,77 +1,56 @@
 //! The register of all connections to this node: where each comes from, whose it is, and a way to close it.
 //!
-//! At the limit of its port, a new connection evicts another one, or else is *excess*.
-//!
-//! | port | who is evicted | an excess connection gets |
-//! |---|---|---|
-//! | HTTP | the longest idle, after a second | one answer: health, metrics, or a refusal |
-//! | Redis | the oldest that has not authenticated | an error |
-//! | QUIC | nobody | a refusal of its handshake |
+//! `admission.rs` decides which of them stay when there are too many.
 //!
 //! The register only asks a connection to close. The connection's task does that in the way of its protocol,
 //! and then drops its [`Registration`].
 
 use std::{
-    collections::BTreeSet,
     net::SocketAddr,
-    sync::{
-        Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
-    },
+    sync::{Arc, Mutex, MutexGuard},
     time::Duration,
 };
 
 use rustc_hash::FxHashMap;
-use tokio::{sync::Notify, time::Instant};
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
 use tokio_util::sync::CancellationToken;
 
-use super::limits::{ConnectionLimits, Port};
+use super::{
+    admission::{Admission, ConnectionId, PortFull},
+    limits::{ConnectionLimits, Port},
+};
 use crate::user::{BadCredential, Proof, User};
 
-/// An HTTP connection that was used within this time is not evicted: its client would only come back.
-const IDLE_MIN: Duration = Duration::from_secs(1);
-/// So many idle HTTP connections, and as many waiters, are admitted even while memory is short.
-const ALWAYS_ADMITTED: usize = 1_024;
+/// How often a port without sockets looks for a connection whose grace has ended.
+const EVICT_EVERY: Duration = Duration::from_millis(10);
 
 /// All open connections.
 #[derive(Debug)]
 pub(crate) struct Connections {
     pub(crate) limits: ConnectionLimits,
-    ports: [PortState; 3],
-    is_short_of_memory: AtomicBool,
-}
-
-#[derive(Debug, Default)]
-struct PortState {
     table: Mutex<ConnectionTable>,
-    /// The number of entries that are served. It changes only under the lock of `table`.
-    served: AtomicUsize,
-    /// Wakes the port's acceptor when a connection has ended.
+    /// Wakes the acceptors when a connection has ended.
     ended: Notify,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ConnectionTable {
-    last_id: u64,
-    entries: FxHashMap<u64, ConnectionEntry>,
-    /// The entries that may be evicted, in that order.
-    evictable: BTreeSet<(Instant, u64)>,
-    authenticated: usize,
+    entries: FxHashMap<ConnectionId, ConnectionEntry>,
+    admission: Admission,
 }
 
 #[derive(Debug)]
 struct ConnectionEntry {
+    port: Port,
     address: SocketAddr,
     /// On the HTTP port: the user of the latest request.
     user: Option<Arc<User>>,
     /// Cancelled when the credential of `user` is no longer valid. A new one replaces it then.
     access_ended: CancellationToken,
-    /// False if the connection is excess, or has been evicted.
-    is_served: bool,
-    /// The number of its [`Busy`] guards.
-    busy: usize,
-    /// Its position in `evictable`, if it is there.
-    evictable_from: Option<Instant>,
+
     closing: CancellationToken,
 }
 
@@ -79,15 +58,14 @@ struct ConnectionEntry {
 #[derive(Debug)]
 pub(crate) struct Registration {
     all: Arc<Connections>,
-    port: Port,
-    id: u64,
-    /// True if the connection is beyond the limit, and is to be refused.
-    pub(crate) is_excess: bool,
+    id: ConnectionId,
+    /// Cancelled when the connection must give up its socket at once. That also cancels `closing`.
+    pub(crate) aborted: CancellationToken,
     /// Cancelled when the connection is to close.
     pub(crate) closing: CancellationToken,
 }
 
-/// Protects a connection from eviction while a request or an answer is in progress.
+/// Marks a connection on which a request or an answer is in progress.
 #[derive(Debug)]
 pub(crate) struct Busy(Arc<Registration>);
 
@@ -95,36 +73,31 @@ impl Connections {
     pub(crate) fn new(limits: ConnectionLimits) -> Arc<Self> {
         Arc::new(Self {
             limits,
-            ports: Default::default(),
-            is_short_of_memory: AtomicBool::new(false),
+            table: Mutex::new(ConnectionTable {
+                entries: FxHashMap::default(),
+                admission: Admission::new(limits),
+            }),
+            ended: Notify::new(),
         })
     }
 
-    const fn state(&self, port: Port) -> &PortState {
-        &self.ports[port as usize]
+    fn table(&self) -> MutexGuard<'_, ConnectionTable> {
+        self.table.lock().expect("a panic ends the process")
     }
 
-    fn table(&self, port: Port) -> MutexGuard<'_, ConnectionTable> {
-        self.state(port)
-            .table
-            .lock()
-            .expect("a panic ends the process")
-    }
-
-    /// The number of connections that count against the limit of a port.
+    /// The number of connections that count against the limit of a port: those of users.
     pub(crate) fn served(&self, port: Port) -> usize {
-        self.state(port).served.load(Relaxed)
+        self.table().admission.served(port)
     }
 
     /// The number of connections on a port that have no user yet.
     pub(crate) fn unauthenticated(&self, port: Port) -> usize {
-        let table = self.table(port);
-        table.entries.len() - table.authenticated
+        self.table().admission.unauthenticated(port)
     }
 
-    /// The number of connections from other members. Looks at every QUIC connection.
+    /// The number of connections from other members. Looks at every connection.
     pub(crate) fn members(&self) -> usize {
-        let table = self.table(Port::Quic);
+        let table = self.table();
         let users = table
             .entries
             .values()
@@ -136,40 +109,33 @@ impl Connections {
 
     /// Returns the user of each connection that has one.
     pub(crate) fn users(&self) -> Vec<Arc<User>> {
-        let mut users = Vec::new();
-        for port in [Port::Quic, Port::Http, Port::Redis] {
-            users.extend(
-                self.table(port)
-                    .entries
-                    .values()
-                    .filter_map(|entry| entry.user.clone()),
-            );
-        }
-        users
+        self.table()
+            .entries
+            .values()
+            .filter_map(|entry| entry.user.clone())
+            .collect()
     }
 
     /// Ends the access of the users that `check` refuses, and returns them. Their connections close, except
     /// on the HTTP port: a proxy sends the requests of many users over one, so that only loses its user.
+    /// Also closes the connections that have not authenticated in time.
     pub(crate) fn sweep(
         &self,
         check: impl Fn(&User) -> Result<(), BadCredential>,
     ) -> Vec<(Arc<User>, SocketAddr, BadCredential)> {
+        let now = Instant::now();
         let mut ended = Vec::new();
-        for port in [Port::Quic, Port::Http, Port::Redis] {
-            let mut table = self.table(port);
-            let refused = |(id, entry): (&u64, &ConnectionEntry)| {
-                Some((*id, check(entry.user.as_ref()?).err()?))
+        let ConnectionTable { entries, admission } = &mut *self.table();
+        admission.expire(now);
+        for (id, entry) in entries {
+            let Some(why) = entry.user.as_ref().and_then(|user| check(user).err()) else {
+                continue;
             };
-            let refused: Vec<_> = table.entries.iter().filter_map(refused).collect();
-            table.authenticated -= refused.len();
-            for (id, why) in refused {
-                table.update(port, id, |entry| {
-                    ended.extend(entry.user.take().map(|user| (user, entry.address, why)));
-                    std::mem::take(&mut entry.access_ended).cancel();
-                    if port != Port::Http {
-                        entry.closing.cancel();
-                    }
-                });
+            ended.extend(entry.user.take().map(|user| (user, entry.address, why)));
+            admission.release(*id, now);
+            std::mem::take(&mut entry.access_ended).cancel();
+            if entry.port != Port::Http {
+                entry.closing.cancel();
             }
         }
         ended
@@ -178,125 +144,85 @@ impl Connections {
     /// True if there is no memory for more idle HTTP connections, or more waiters, than these `present` ones.
     /// The two are judged apart, so that waiters cannot keep out the write that would wake them.
     pub(crate) fn lacks_memory(&self, present: usize) -> bool {
-        present >= ALWAYS_ADMITTED && self.is_short_of_memory.load(Relaxed)
+        self.table().admission.lacks_memory(present)
     }
 
     /// Records whether the process has nearly reached its `memory`.
     pub(crate) fn set_short_of_memory(&self, is_short: bool) {
-        self.is_short_of_memory.store(is_short, Relaxed);
+        self.table().admission.is_short_of_memory = is_short;
     }
 
     /// Waits until a port has a socket with which to serve or refuse one more connection. Meanwhile new
     /// clients wait in the listener's backlog. Cancel-safe; for one task on each port.
     pub(crate) async fn socket_available(&self, port: Port) {
-        let spare_in_use = || {
-            let table = self.table(port);
-            table.entries.len() - self.served(port)
-        };
-        while spare_in_use() >= self.limits.spare {
-            self.state(port).ended.notified().await;
+        loop {
+            let ended = self.ended.notified();
+            if self.table().admission.make_socket(port, Instant::now()) {
+                return;
+            }
+            let _ = timeout(EVICT_EVERY, ended).await;
         }
     }
 
-    /// Registers a new connection. At the limit it evicts another one, or else is excess.
+    /// True if a QUIC handshake from this address may begin, if need be in place of another.
+    pub(crate) fn make_handshake(&self, address: SocketAddr) -> bool {
+        self.table()
+            .admission
+            .make_handshake(address.ip(), Instant::now())
+    }
+
+    /// Registers a new connection, for which the caller has made room.
     pub(crate) fn admit(self: &Arc<Self>, port: Port, address: SocketAddr) -> Arc<Registration> {
-        let is_served = !self.is_full(port) || self.evict(port);
-        let closing = CancellationToken::new();
+        let mut table = self.table();
+        let (id, signals) = table.admission.open(port, address.ip(), Instant::now());
         let entry = ConnectionEntry {
+            port,
             address,
             user: None,
             access_ended: CancellationToken::new(),
-            is_served,
-            busy: 0,
-            evictable_from: None,
-            closing: closing.clone(),
+            closing: signals.closing.clone(),
         };
-        let mut table = self.table(port);
-        table.last_id += 1;
-        let id = table.last_id;
         table.entries.insert(id, entry);
-        table.update(port, id, |_| ());
-        self.state(port)
-            .served
-            .fetch_add(usize::from(is_served), Relaxed);
         Arc::new(Registration {
             all: self.clone(),
-            port,
             id,
-            is_excess: !is_served,
-            closing,
+            aborted: signals.aborted,
+            closing: signals.closing,
         })
-    }
-
-    fn is_full(&self, port: Port) -> bool {
-        let served = self.served(port);
-        let lacks_files = self.served(Port::Http) + self.served(Port::Redis) >= self.limits.sockets;
-        let idle = self.table(port).evictable.len();
-        served >= self.limits.of(port)
-            || match port {
-                Port::Http => lacks_files || self.lacks_memory(idle),
-                Port::Redis => lacks_files,
-                Port::Quic => false,
-            }
-    }
-
-    /// Asks the connection that is of least use to close. False if none may be evicted.
-    pub(crate) fn evict(&self, port: Port) -> bool {
-        let mut table = self.table(port);
-        let first = table.evictable.first().copied();
-        let Some((_, id)) = first.filter(|(from, _)| *from <= Instant::now()) else {
-            return false;
-        };
-        table.update(port, id, |entry| {
-            let user = entry.user.as_ref().map(tracing::field::display);
-            tracing::debug!(?port, address = %entry.address, user, "connection evicted");
-            entry.is_served = false;
-            entry.closing.cancel();
-        });
-        self.state(port).served.fetch_sub(1, Relaxed);
-        true
-    }
-}
-
-impl ConnectionTable {
-    /// Changes an entry, and decides anew whether it may be evicted.
-    fn update<T>(
-        &mut self,
-        port: Port,
-        id: u64,
-        change: impl FnOnce(&mut ConnectionEntry) -> T,
-    ) -> T {
-        let entry = self
-            .entries
-            .get_mut(&id)
-            .expect("an entry lives as long as its registration");
-        if let Some(from) = entry.evictable_from {
-            self.evictable.remove(&(from, id));
-        }
-        let result = change(entry);
-        entry.evictable_from = match port {
-            _ if !entry.is_served || entry.busy > 0 => None,
-            Port::Http => Some(Instant::now() + IDLE_MIN),
-            Port::Redis => entry.user.is_none().then(Instant::now),
-            Port::Quic => None,
-        };
-        self.evictable
-            .extend(entry.evictable_from.map(|from| (from, id)));
-        result
     }
 }
 
 impl Registration {
     fn table(&self) -> MutexGuard<'_, ConnectionTable> {
-        self.all.table(self.port)
+        self.all.table()
     }
 
-    /// Records who uses the connection, in place of an earlier user. Returns [`Self::access_ended`].
-    pub(crate) fn authenticate(&self, user: Arc<User>) -> CancellationToken {
+    /// Records who uses the connection, in place of an earlier user. Returns [`Self::access_ended`]. Fails if
+    /// the user has its share of a full port, but never for a member.
+    pub(crate) fn authenticate(&self, user: Arc<User>) -> Result<CancellationToken, PortFull> {
         let mut table = self.table();
-        let earlier = table.update(self.port, self.id, |entry| entry.user.replace(user));
-        table.authenticated += usize::from(earlier.is_none());
-        table.entries[&self.id].access_ended.clone()
+        if user.proof == Proof::NodeCertificate {
+            table.admission.exempt(self.id);
+        } else {
+            table
+                .admission
+                .claim(self.id, &user.principal.name, Instant::now())?;
+        }
+        let entry = table
+            .entries
+            .get_mut(&self.id)
+            .expect("an entry lives as long as its registration");
+        entry.user = Some(user);
+        Ok(entry.access_ended.clone())
+    }
+
+    /// The user whose shares the connection takes. All that have none share the empty name.
+    pub(crate) fn user_name(&self) -> Arc<str> {
+        self.table()
+            .admission
+            .user(self.id)
+            .cloned()
+            .unwrap_or_default()
     }
 
     /// Returns a token that is cancelled when the credential of the connection's user is no longer valid.
@@ -311,12 +237,13 @@ impl Registration {
     /// Marks the connection as busy until the guard is dropped.
     pub(crate) fn busy(self: &Arc<Self>) -> Busy {
         self.table()
-            .update(self.port, self.id, |entry| entry.busy += 1);
+            .admission
+            .count_busy(self.id, 1, Instant::now());
         Busy(self.clone())
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        self.table().entries[&self.id].busy > 0
+        self.table().admission.is_busy(self.id)
     }
 }
 
@@ -324,24 +251,18 @@ impl Drop for Busy {
     fn drop(&mut self) {
         self.0
             .table()
-            .update(self.0.port, self.0.id, |entry| entry.busy -= 1);
+            .admission
+            .count_busy(self.0.id, -1, Instant::now());
     }
 }
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        let state = self.all.state(self.port);
         let mut table = self.table();
-        if let Some(entry) = table.entries.remove(&self.id) {
-            if let Some(from) = entry.evictable_from {
-                table.evictable.remove(&(from, self.id));
-            }
-            table.authenticated -= usize::from(entry.user.is_some());
-            state
-                .served
-                .fetch_sub(usize::from(entry.is_served), Relaxed);
-        }
-        state.ended.notify_one();
+        table.entries.remove(&self.id);
+        table.admission.close(self.id);
+        drop(table);
+        self.all.ended.notify_waiters();
     }
 }
 
@@ -355,72 +276,5 @@ impl Connections {
 
     pub(crate) fn admit_local(self: &Arc<Self>, port: Port) -> Arc<Registration> {
         self.admit(port, ([127, 0, 0, 1], 1).into())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt as _;
-    use quorate_core::message::{Principal, Role};
-
-    use super::*;
-
-    /// Opens busy connections until one is excess.
-    fn fill(all: &Arc<Connections>, port: Port) -> Vec<Busy> {
-        let opened = std::iter::repeat_with(|| all.admit_local(port).busy());
-        opened.take_while(|busy| !busy.0.is_excess).collect()
-    }
-
-    #[test]
-    fn the_longest_idle_http_connection_is_evicted() {
-        let all = Connections::with_files(1_024);
-        let mut busy = fill(&all, Port::Http);
-        let [longest, later] = [5, 7].map(|at| busy.remove(at).0.clone());
-        std::thread::sleep(IDLE_MIN);
-        let new = all.admit_local(Port::Http);
-        assert!(!new.is_excess && longest.closing.is_cancelled() && !later.closing.is_cancelled());
-        drop(longest);
-        assert_eq!(all.served(Port::Http), all.limits.of(Port::Http));
-    }
-
-    #[test]
-    fn the_oldest_redis_connection_without_a_user_is_evicted() {
-        let all = Connections::with_files(1_024);
-        let [known, oldest, newest] = [(); 3].map(|()| all.admit_local(Port::Redis));
-        known.authenticate(Arc::new(User {
-            principal: Principal::internal("shop", Role::Read),
-            proof: Proof::ClientCertificate,
-            expires: None,
-        }));
-        assert_eq!(all.unauthenticated(Port::Redis), 2);
-        assert!(all.evict(Port::Redis));
-        assert!(oldest.closing.is_cancelled() && !newest.closing.is_cancelled());
-        drop(newest);
-        assert!(!all.evict(Port::Redis));
-    }
-
-    #[test]
-    fn the_ports_share_the_files_and_excess_connections_are_bounded() {
-        let all = Connections::with_files(1_024);
-        let [http, redis, quic] =
-            [Port::Http, Port::Redis, Port::Quic].map(|port| fill(&all, port));
-        assert_eq!(http.len() + redis.len(), all.limits.sockets);
-        assert!(!redis.is_empty() && quic.len() > 1_024);
-        let mut excess = Vec::new();
-        while all.socket_available(Port::Http).now_or_never().is_some() {
-            excess.push(all.admit_local(Port::Http));
-        }
-        assert_eq!(excess.len(), all.limits.spare);
-    }
-
-    #[test]
-    fn only_idle_connections_stop_growing_while_memory_is_short() {
-        let all = Connections::with_files(1 << 20);
-        all.set_short_of_memory(true);
-        assert_eq!(fill(&all, Port::Http).len(), all.limits.of(Port::Http));
-        let _idle: Vec<_> = (0..2 * ALWAYS_ADMITTED)
-            .map(|_| all.admit_local(Port::Http))
-            .collect();
-        assert_eq!(all.served(Port::Http), ALWAYS_ADMITTED);
     }
 }

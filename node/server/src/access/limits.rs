@@ -6,6 +6,8 @@ use crate::budget::MemoryBudget;
 
 /// The files for journals, compactions, listeners, certificates and `/proc`.
 const OTHER_FILES: usize = 128;
+/// The most unauthenticated connections on a port that users have filled.
+const SPARE_MAX: usize = 512;
 
 /// A kind of port on which a node accepts connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,6 +18,19 @@ pub(crate) enum Port {
     Quic,
 }
 
+impl Port {
+    /// The ports that share the open files.
+    pub(super) const TCP: &[Self] = &[Self::Http, Self::Redis];
+
+    pub(super) const fn alone(self) -> &'static [Self] {
+        match self {
+            Self::Http => &[Self::Http],
+            Self::Redis => &[Self::Redis],
+            Self::Quic => &[Self::Quic],
+        }
+    }
+}
+
 /// How many connections a node serves.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ConnectionLimits {
@@ -24,8 +39,8 @@ pub(crate) struct ConnectionLimits {
     pub(crate) store_files: usize,
     /// The most connections of HTTP and Redis together.
     pub(super) sockets: usize,
-    /// The further sockets of each of these two ports, for connections that are being refused or closed.
-    pub(super) spare: usize,
+    /// The further sockets of each of these two ports, for connections that have no user.
+    spare: usize,
 }
 
 impl ConnectionLimits {
@@ -33,7 +48,7 @@ impl ConnectionLimits {
     pub(crate) fn new(budget: MemoryBudget, files: usize) -> Self {
         let store_files = budget.store_options().open_files_max.min(files / 2);
         let left = files.saturating_sub(store_files + OTHER_FILES);
-        let spare = (left / 16).min(512);
+        let spare = (left / 16).min(SPARE_MAX);
         Self {
             budget,
             store_files,
@@ -49,6 +64,14 @@ impl ConnectionLimits {
             Port::Http => self.budget.http_connections().min(sockets),
             Port::Redis => self.budget.redis_connections().min(sockets),
             Port::Quic => self.budget.quic_connections(),
+        }
+    }
+
+    /// How many unauthenticated connections a port takes beyond its limit.
+    pub(super) const fn spare(self, port: Port) -> usize {
+        match port {
+            Port::Http | Port::Redis => self.spare,
+            Port::Quic => SPARE_MAX,
         }
     }
 
@@ -70,7 +93,7 @@ mod tests {
             let limits = ConnectionLimits::new(budget, files);
             assert!(limits.store_files >= 512);
             assert!(limits.sockets + 2 * limits.spare + limits.store_files < files);
-            assert!(limits.http_waiters() < budget.limits().waiters_max);
+            assert!(limits.http_waiters() < budget.limits().waiters_max / 3 * 2);
         }
     }
 }

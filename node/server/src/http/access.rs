@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use quorate_core::message::Principal;
-use quorate_wire::{ErrorBody, ErrorCode};
+use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 
 use super::{headers::SITE, refusal::HttpError, web::Web};
@@ -22,7 +22,18 @@ impl Web {
         registration: &Registration,
         headers: &HeaderMap,
     ) -> Result<CancellationToken, HttpError> {
-        Ok(registration.authenticate(self.user(headers)?))
+        self.register(registration, self.user(headers)?)
+    }
+
+    fn register(
+        &self,
+        registration: &Registration,
+        user: Arc<User>,
+    ) -> Result<CancellationToken, HttpError> {
+        registration.authenticate(user).map_err(|_| {
+            self.host.metrics.refused(Limit::HttpConnections);
+            HttpError::overloaded(Limit::HttpConnections).with(header::CONNECTION, "close")
+        })
     }
 
     /// Runs a request until it has an answer, or its token is no longer valid.
@@ -33,9 +44,14 @@ impl Web {
         next: Next,
     ) -> Response {
         // Without a valid token nothing is cancelled: the handlers refuse what needs one.
-        let ended = self
-            .register_user(registration, request.headers())
-            .unwrap_or_default();
+        let user = self.user(request.headers()).ok();
+        let ended = match user
+            .map(|user| self.register(registration, user))
+            .transpose()
+        {
+            Ok(ended) => ended.unwrap_or_default(),
+            Err(refusal) => return refusal.into_response(),
+        };
         let only_reads = request.method().is_safe();
         match ended.run_until_cancelled(next.run(request)).await {
             Some(response) => response,

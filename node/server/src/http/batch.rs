@@ -183,7 +183,7 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
     let mut waiting = FuturesOrdered::new();
     let mut results = Results {
         all: Vec::new(),
-        held: web.host.buffers.answers.charge(0),
+        held: web.host.buffers.answers.of(&principal.name).charge(0),
     };
     // Like a QUIC connection, a batch starts only the operations whose answers fit its part of the memory.
     let room = web.host.buffers.answers.max() / ANSWER_PARTS;
@@ -205,7 +205,7 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
         results.push(&web, begun, answer);
     }
     let all = Map::from_iter([("results".to_owned(), results.all.into())]);
-    Ok(web.json(&all.into()))
+    Ok(web.json(&principal, &all.into()))
 }
 
 struct Results {
@@ -325,7 +325,7 @@ fn begin(
         if let quorate_wire::Request::Delete(delete) = &mut request {
             complete_delete(web, principal, delete, has_context).await?;
         }
-        let _permit = web.admit(&mut request).await?;
+        let _permit = web.admit(&mut request, principal).await?;
         let pending = web.host.ask(request, principal);
         let op_id = pending.op_id();
         // A request remains without an answer only if the node stops.

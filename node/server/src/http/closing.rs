@@ -14,6 +14,7 @@ use tokio::{
 };
 
 use super::{headers::SITE, refusal::HttpError, web::Web};
+use crate::access::Registration;
 
 /// How long a closing connection waits for a request that may be on its way.
 pub(super) const CROSSING_TIME: Duration = Duration::from_millis(100);
@@ -25,12 +26,13 @@ const LINGER: Duration = Duration::from_secs(2);
 pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     refusal: Option<Limit>,
+    registration: &Registration,
     web: &Web,
 ) {
     let closing = async {
         if let Some(limit) = refusal {
             stream
-                .write_all(refusal_text(limit, web).as_bytes())
+                .write_all(refusal_text(limit, registration, web).as_bytes())
                 .await?;
             stream.shutdown().await?;
         }
@@ -44,10 +46,12 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     let _: Result<io::Result<u64>, _> = timeout(LINGER, closing).await;
 }
 
-fn refusal_text(limit: Limit, web: &Web) -> String {
+fn refusal_text(limit: Limit, registration: &Registration, web: &Web) -> String {
     // A browser may read this long after, on a connection that it has opened in advance. After 408 it sends
     // its request again. Any other status would close an `EventSource` for good.
-    let status = if web.settings.origins.is_empty() {
+    // Probes and proxies also expect 408 on a connection that they have left unused.
+    let is_unused = limit == Limit::HttpConnections && !registration.is_authenticated();
+    let status = if web.settings.origins.is_empty() && !is_unused {
         StatusCode::SERVICE_UNAVAILABLE
     } else {
         StatusCode::REQUEST_TIMEOUT

@@ -101,7 +101,7 @@ pub(super) async fn get(
     let wanted = ResponseFormat::of(headers);
     let as_json = |status: StatusCode| {
         let json = view::json(ReadView::new(&target.bucket, &key, &got));
-        (status, web.json(&json)).into_response()
+        (status, web.json(principal, &json)).into_response()
     };
     let mut response = match got.siblings.as_slice() {
         [] => as_json(StatusCode::NOT_FOUND),
@@ -110,7 +110,7 @@ pub(super) async fn get(
         _ if headers.get(EXPECT).is_some_and(|expect| expect == "one") => {
             as_json(StatusCode::PRECONDITION_FAILED)
         }
-        many if wanted == ResponseFormat::Multipart => multipart(web, many),
+        many if wanted == ResponseFormat::Multipart => multipart(web, principal, many),
         _ => as_json(StatusCode::MULTIPLE_CHOICES),
     };
     let headers = response.headers_mut();
@@ -174,7 +174,7 @@ fn single(version: &Version) -> Response {
     response
 }
 
-fn multipart(web: &Web, versions: &[Version]) -> Response {
+fn multipart(web: &Web, to: &Principal, versions: &[Version]) -> Response {
     let mut hash = blake3::Hasher::new();
     for version in versions {
         hash.update(version.value.as_deref().unwrap_or_default());
@@ -200,7 +200,7 @@ fn multipart(web: &Web, versions: &[Version]) -> Response {
     (
         StatusCode::MULTIPLE_CHOICES,
         [(header::CONTENT_TYPE, kind)],
-        web.host.buffers.hold(body.into()),
+        web.host.buffers.hold(&to.name, body.into()),
     )
         .into_response()
 }

@@ -60,8 +60,8 @@ pub(super) async fn stream(
 ) -> Result<Response, HttpError> {
     let ended = web.register_user(&registration, &headers)?;
     permit(&web, &headers).await?;
-    let place = web.streams.clone().try_acquire_owned();
-    let Ok(place) = place else {
+    let place = web.streams.try_acquire(&web.principal(&headers)?.name);
+    let Some(place) = place else {
         web.host.metrics.refused(Limit::HttpEventStreams);
         return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };

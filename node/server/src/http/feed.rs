@@ -128,20 +128,24 @@ pub(super) async fn follow(
         wait_ms: if is_stream { 0 } else { wait_ms },
         timeout_ms: timeout_ms(given.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
     };
+    let principal = web.principal(&headers)?;
     let place = (is_stream || wait_ms > 0)
-        .then(|| web.waiting())
+        .then(|| web.waiting(&principal))
         .transpose()?;
     let first = page(&web, &headers, &request).await;
     if !is_stream {
         let page = first?;
-        return Ok(web.json(&view::json(FeedView {
-            changes: page.changes.iter().map(ItemView::with_key).collect(),
-            cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
-            snapshot_ends: page.snapshot_ends,
-            current: page.current,
-            silent: &page.silent,
-            stalled: page.stalled,
-        })));
+        return Ok(web.json(
+            &principal,
+            &view::json(FeedView {
+                changes: page.changes.iter().map(ItemView::with_key).collect(),
+                cursor: Cursor::from_bytes(page.cursor.clone()).to_text(),
+                snapshot_ends: page.snapshot_ends,
+                current: page.current,
+                silent: &page.silent,
+                stalled: page.stalled,
+            }),
+        ));
     }
     // A browser gives up for good at any status but 200. So only an error that lasts is sent as one.
     let first = match first {
@@ -151,7 +155,14 @@ pub(super) async fn follow(
     request.wait_ms = WAIT_MS_MAX;
     let (mut sender, body) = Channel::<Bytes, Infallible>::new(1);
     web.clone().tasks.spawn(async move {
-        let told = Box::pin(tell(&web, &headers, &mut sender, request, first));
+        let told = Box::pin(tell(
+            &web,
+            &principal.name,
+            &headers,
+            &mut sender,
+            request,
+            first,
+        ));
         let outcome = ended
             .run_until_cancelled(web.stop.run_until_cancelled(told))
             .await;
@@ -219,6 +230,7 @@ async fn page(
 /// The stream ends if this node lacks a majority, so that the client reconnects to another one.
 async fn tell(
     web: &Web,
+    user: &str,
     headers: &HeaderMap,
     sender: &mut Sender<Bytes, Infallible>,
     mut request: FeedRequest,
@@ -263,12 +275,14 @@ async fn tell(
             }
             Err(error) => {
                 write!(text, "event: error\ndata: {}\n\n", error.json()).ok()?;
-                return send(sender, web.host.buffers.hold(text.into())).await;
+                return send(sender, web.host.buffers.hold(user, text.into())).await;
             }
         }
         send(
             sender,
-            web.host.buffers.hold(std::mem::take(&mut text).into()),
+            web.host
+                .buffers
+                .hold(user, std::mem::take(&mut text).into()),
         )
         .await?;
         next = page(web, headers, &request).await;

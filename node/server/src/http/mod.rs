@@ -46,7 +46,7 @@ use axum::{
     routing::{get, post, put},
 };
 use quorate_core::message::ClientProtocol;
-use quorate_wire::{ErrorCode, Limit};
+use quorate_wire::ErrorCode;
 use tokio::{net::TcpListener, sync::watch};
 
 pub(super) use self::web::{HttpSettings, Web};
@@ -214,10 +214,6 @@ async fn guard(
     request: Request,
     next: Next,
 ) -> Response {
-    if registration.is_excess {
-        web.host.metrics.refused(Limit::HttpConnections);
-        return HttpError::overloaded(Limit::HttpConnections).into_response();
-    }
     // The dashboard's files too: the page would send its token in the same way.
     if transport == Transport::Exposed {
         return HttpError::new(StatusCode::FORBIDDEN, "denied", NEEDS_TLS).into_response();

@@ -147,18 +147,21 @@ async fn page(
     let quorate_wire::Response::Found(reply) = answer else {
         return Ok(StatusCode::NOT_MODIFIED.into_response());
     };
-    let mut response = web.json(&view::json(PageView {
-        items: reply
-            .items
-            .iter()
-            .map(|item| ItemView::new(&source, item))
-            .collect(),
-        cursor: reply
-            .cursor
-            .clone()
-            .map(|cursor| Cursor::from_bytes(cursor).to_text()),
-        examined: reply.examined,
-    }));
+    let mut response = web.json(
+        &principal,
+        &view::json(PageView {
+            items: reply
+                .items
+                .iter()
+                .map(|item| ItemView::new(&source, item))
+                .collect(),
+            cursor: reply
+                .cursor
+                .clone()
+                .map(|cursor| Cursor::from_bytes(cursor).to_text()),
+            examined: reply.examined,
+        }),
+    );
     if is_of_items {
         set(
             response.headers_mut(),

@@ -1,7 +1,7 @@
 //! Accepts HTTP connections, and limits their number, their duration and the size of their headers.
 //!
-//! A connection is closed if it sends nothing, sends too slowly, or does not read its answer. If
-//! there are too many connections, a new one replaces an idle one.
+//! A connection is closed if it sends nothing, sends too slowly, or does not read its answer. The
+//! register decides who gives way if there are too many.
 
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -22,7 +22,7 @@ use quorate_wire::Limit;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpStream},
-    sync::{Semaphore, watch},
+    sync::watch,
     task::yield_now,
     time::{sleep, timeout},
 };
@@ -40,6 +40,7 @@ use crate::{
     audit,
     files::PublicTls,
     listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE, accept},
+    pool::Permits,
 };
 
 /// How long a keep-alive connection may wait for the next request's headers. This is longer than load
@@ -52,9 +53,8 @@ const HEADERS_MAX: usize = 64;
 const HEADER_BYTES_MAX: usize = 32 << 10;
 /// A client that accepts no data for this time is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a connection beyond the limit may take to send its one request. A closing connection has as long
-/// to finish its TLS handshake.
-const EXCESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a closing connection may take to finish its TLS handshake.
+const LAST_HANDSHAKE: Duration = Duration::from_secs(2);
 /// The most requests that start before all other tasks have run. Without this limit, a burst on thousands of
 /// connections would delay the heartbeats and answers of peers, until these count as lost.
 const STARTING_MAX: usize = 128;
@@ -66,7 +66,7 @@ struct HttpServer {
     web: Arc<Web>,
     router: TowerToHyperService<Router>,
     tls: watch::Receiver<PublicTls>,
-    starting: Arc<Semaphore>,
+    starting: Permits,
 }
 
 /// Accepts connections until the node stops.
@@ -80,7 +80,7 @@ pub(super) async fn serve(
         web: web.clone(),
         router: TowerToHyperService::new(router),
         tls,
-        starting: Arc::new(Semaphore::new(STARTING_MAX)),
+        starting: Permits::new(STARTING_MAX),
     });
     let next = || accept(&listener, &web.host.connections, Port::Http);
     while let Some((stream, address)) = web.stop.run_until_cancelled(next()).await {
@@ -117,19 +117,28 @@ impl HttpServer {
             .tasks
             .clone()
             .spawn(audit::from_address(address, async move {
-                // Each stage is boxed, so that a connection holds the memory of only one.
-                let greeted = Box::pin(self.greet(stream, &registration)).await;
-                match greeted {
-                    Ok(Either::Left(plain)) => {
-                        let transport = self.web.settings.plaintext.transport(&plain);
-                        Box::pin(self.converse(plain, transport, &registration)).await;
-                    }
-                    Ok(Either::Right(tls)) => {
-                        Box::pin(self.converse(tls, Transport::Tls, &registration)).await;
-                    }
-                    Err(error) => tracing::debug!(%error, "http connection refused"),
+                // Biased: an aborted connection still sends its refusal, if that needs no waiting.
+                tokio::select! {
+                    biased;
+                    () = self.serve_one(stream, &registration) => {}
+                    () = registration.aborted.cancelled() => {}
                 }
             }));
+    }
+
+    async fn serve_one(&self, stream: TcpStream, registration: &Arc<Registration>) {
+        // Each stage is boxed, so that a connection holds the memory of only one.
+        let greeted = Box::pin(self.greet(stream, registration)).await;
+        match greeted {
+            Ok(Either::Left(plain)) => {
+                let transport = self.web.settings.plaintext.transport(&plain);
+                Box::pin(self.converse(plain, transport, registration)).await;
+            }
+            Ok(Either::Right(tls)) => {
+                Box::pin(self.converse(tls, Transport::Tls, registration)).await;
+            }
+            Err(error) => tracing::debug!(%error, "http connection refused"),
+        }
     }
 
     /// Waits until a connection is to close, and returns the reason.
@@ -139,7 +148,6 @@ impl HttpServer {
             biased;
             () = self.web.stop.cancelled() => Limit::Draining,
             () = registration.closing.cancelled() => Limit::HttpConnections,
-            () = sleep(EXCESS_TIMEOUT), if registration.is_excess => Limit::HttpConnections,
         }
     }
 
@@ -151,7 +159,7 @@ impl HttpServer {
     ) -> io::Result<Either<TcpStream, Box<TlsStream<TcpStream>>>> {
         let closed_after = |grace: Duration| async move {
             self.closing(registration).await;
-            sleep(grace).await;
+            registration.aborted.run_until_cancelled(sleep(grace)).await;
         };
         let mut first = [0];
         // Biased, here and below: what the client has sent comes first.
@@ -167,18 +175,18 @@ impl HttpServer {
             return Ok(Either::Left(stream));
         }
         let tls: TlsAcceptor = self.tls.borrow().http.clone();
-        self.pace().await;
+        self.pace(registration).await;
         let handshake = Box::pin(tls.accept(stream));
         tokio::select! {
             biased;
             shaken = timeout(HANDSHAKE_TIMEOUT, handshake) => Ok(Either::Right(Box::new(shaken??))),
-            () = closed_after(EXCESS_TIMEOUT) => Err(io::ErrorKind::TimedOut.into()),
+            () = closed_after(LAST_HANDSHAKE) => Err(io::ErrorKind::TimedOut.into()),
         }
     }
 
-    /// Waits, in the order of arrival, while [`STARTING_MAX`] others have just started.
-    async fn pace(&self) {
-        let permit = self.starting.clone().acquire_owned().await;
+    /// Waits, behind its user's other requests, while [`STARTING_MAX`] others have just started.
+    async fn pace(&self, registration: &Registration) {
+        let permit = self.starting.acquire(&registration.user_name()).await;
         // A task of its own returns the permit, so that a slow request delays nobody.
         self.web.tasks.spawn(async move {
             yield_now().await;
@@ -194,7 +202,7 @@ impl HttpServer {
     ) {
         let mut stream = Impatient::new(stream, WRITE_TIMEOUT, registration.clone());
         let refusal = self.answer(&mut stream, transport, registration).await;
-        close(&mut stream, refusal, &self.web).await;
+        close(&mut stream, refusal, registration, &self.web).await;
     }
 
     /// Answers the requests of a connection. Returns a reason if it ends while the client may send another.
@@ -210,7 +218,7 @@ impl HttpServer {
             request.extensions_mut().insert(registration.clone());
             request.extensions_mut().insert(transport);
             Box::pin(async move {
-                self.pace().await;
+                self.pace(registration).await;
                 let response = self.router.call(request).await?;
                 // The body owns the guard, so a stream is busy until its end.
                 let keep_busy = move |error: axum::Error| {
@@ -229,7 +237,6 @@ impl HttpServer {
             .max_buf_size(HEADER_BYTES_MAX)
             // Otherwise each connection would keep a buffer as large as its largest answer.
             .writev(true)
-            .keep_alive(!registration.is_excess)
             .serve_connection(TokioIo::new(stream), service);
         tokio::pin!(connection);
         // Biased: a request that has arrived is read first, and gets a proper answer.
@@ -237,7 +244,9 @@ impl HttpServer {
             biased;
             ended = connection.as_mut() => ended,
             reason = self.closing(registration) => {
-                if !registration.is_busy() {
+                // Without a user, a request in progress has had no effect.
+                let is_harmless = registration.aborted.is_cancelled() && !registration.is_authenticated();
+                if is_harmless || !registration.is_busy() {
                     return Some(reason);
                 }
                 connection.as_mut().graceful_shutdown();

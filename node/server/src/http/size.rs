@@ -117,7 +117,10 @@ impl BucketReader<'_> {
         let host = &self.web.host;
         let expected = host.buffers.sizes.expect(&request);
         let ask = || host.ask_as_operator(request, self.principal);
-        let answer = host.buffers.get(expected, &host.metrics, ask).await;
+        let answer = host
+            .buffers
+            .get(&self.principal.name, expected, &host.metrics, ask)
+            .await;
         let response = answer.map_err(|_| HttpError::stopping())?;
         if let Response::Error(error) = response {
             return Err(error.into());

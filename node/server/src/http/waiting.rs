@@ -23,8 +23,8 @@ impl Web {
         wait: Duration,
         timeout_ms: u32,
     ) -> Result<Response, HttpError> {
-        let _permit = (!wait.is_zero()).then(|| self.waiting()).transpose()?;
         let from = principal()?;
+        let _permit = (!wait.is_zero()).then(|| self.waiting(&from)).transpose()?;
         let answer = Box::pin(self.until_changed(&from, watched, wait, timeout_ms)).await;
         principal().and(answer)
     }
@@ -67,10 +67,11 @@ impl Web {
                     ) =>
                 {
                     sleep(BACKOFF).await;
-                    let reserve = timeout(left(), self.large_answers.reserve(LARGE_ANSWER_BYTES));
+                    let pool = self.large_answers.of(&from.name);
+                    let reserve = timeout(left(), pool.reserve(LARGE_ANSWER_BYTES));
                     memory = self
                         .stop
-                        .run_until_cancelled(reserve)
+                        .run_until_cancelled(Box::pin(reserve))
                         .await
                         .and_then(Result::ok);
                 }

@@ -7,13 +7,11 @@ use axum::{
     http::header,
     response::{IntoResponse as _, Response},
 };
+use futures_util::FutureExt as _;
 use quorate_core::message::Principal;
 use quorate_wire::{ErrorBody, Limit, Request};
 use serde_json::Value;
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::refusal::HttpError;
@@ -22,7 +20,7 @@ use crate::{
     address::OwnAddress,
     buffers::overloaded,
     host::{Host, PendingResponse},
-    pool::BytePool,
+    pool::{BytePool, Permit, Permits},
 };
 
 /// The maximum number of readers of `/events`.
@@ -48,9 +46,9 @@ pub(crate) struct Web {
     pub(super) settings: HttpSettings,
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
-    pub(super) streams: Arc<Semaphore>,
-    waiting: Arc<Semaphore>,
-    in_flight: Semaphore,
+    pub(super) streams: Permits,
+    waiting: Permits,
+    in_flight: Permits,
     pub(super) large_answers: Arc<BytePool>,
 }
 
@@ -64,35 +62,40 @@ impl Web {
         stop: CancellationToken,
     ) -> Self {
         Self {
-            waiting: Arc::new(Semaphore::new(host.connections.limits.http_waiters())),
-            in_flight: Semaphore::new(host.buffers.budget.limits().requests_max / REQUEST_PARTS),
+            waiting: Permits::new(host.connections.limits.http_waiters()),
+            in_flight: Permits::new(host.buffers.budget.limits().requests_max / REQUEST_PARTS),
             large_answers: host.buffers.answers.part(LARGE_ANSWER_PARTS),
             host,
             settings,
             tasks,
             stop,
-            streams: Arc::new(Semaphore::new(STREAMS_MAX)),
+            streams: Permits::new(STREAMS_MAX),
         }
     }
 
     /// Returns an answer that may contain large values. It counts as memory until it is sent.
-    pub(super) fn json(&self, json: &Value) -> Response {
+    pub(super) fn json(&self, to: &Principal, json: &Value) -> Response {
         let body = serde_json::to_vec(json).expect("a JSON value can be written");
         // A boxed slice has no spare capacity, which would not be counted.
-        let body = self.host.buffers.hold(body.into_boxed_slice().into());
+        let body = self
+            .host
+            .buffers
+            .hold(&to.name, body.into_boxed_slice().into());
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 
     /// Takes a place for a request that waits.
-    pub(super) fn waiting(&self) -> Result<OwnedSemaphorePermit, HttpError> {
-        let connections = &self.host.connections;
-        if connections
-            .lacks_memory(connections.limits.http_waiters() - self.waiting.available_permits())
+    pub(super) fn waiting(&self, from: &Principal) -> Result<Permit, HttpError> {
+        if self
+            .host
+            .connections
+            .lacks_memory(self.waiting.held_by(&from.name))
         {
             return Err(self.refuse(Limit::Waiters).into());
         }
-        let permit = self.waiting.clone().try_acquire_owned();
-        permit.map_err(|_| self.refuse(Limit::Waiters).into())
+        self.waiting
+            .try_acquire(&from.name)
+            .ok_or_else(|| self.refuse(Limit::Waiters).into())
     }
 
     /// Counts a request that a limit refuses, and returns its error.
@@ -106,7 +109,8 @@ impl Web {
     pub(super) async fn admit(
         &self,
         request: &mut Request,
-    ) -> Result<Option<SemaphorePermit<'_>>, ErrorBody> {
+        from: &Principal,
+    ) -> Result<Option<Permit>, ErrorBody> {
         if self.stop.is_cancelled() {
             return Err(self.refuse(Limit::Draining));
         }
@@ -127,16 +131,16 @@ impl Web {
             | Request::Access(_)
             | Request::RingChange(_) => return Ok(None),
         };
-        if let Ok(permit) = self.in_flight.try_acquire() {
+        if let Some(permit) = self.in_flight.acquire(&from.name).now_or_never() {
             return Ok(Some(permit));
         }
         let began = Instant::now();
         let half_ms = *timeout_ms / 2;
         let queued = timeout(
             Duration::from_millis(half_ms.into()),
-            self.in_flight.acquire(),
+            self.in_flight.acquire(&from.name),
         );
-        let Some(Ok(Ok(permit))) = self.stop.run_until_cancelled(Box::pin(queued)).await else {
+        let Some(Ok(permit)) = self.stop.run_until_cancelled(Box::pin(queued)).await else {
             return Err(self.refuse(Limit::RequestsInFlight));
         };
         *timeout_ms -=
@@ -160,7 +164,7 @@ impl Web {
         mut request: Request,
         from: &Principal,
     ) -> Result<quorate_wire::Response, HttpError> {
-        let _permit = self.admit(&mut request).await?;
+        let _permit = self.admit(&mut request, from).await?;
         let waits = matches!(request, Request::Wait(_) | Request::Feed(_));
         let answer = Box::pin(self.host.ask_paced(request, from));
         match self.stop.run_until_cancelled(answer).await {

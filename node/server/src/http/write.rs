@@ -12,7 +12,7 @@ use axum::{
     http::{HeaderMap, HeaderName, Method, StatusCode, header},
     response::{IntoResponse as _, Response},
 };
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use quorate_client::{Context, OpId, tools};
 use quorate_core::message::Principal;
@@ -34,7 +34,7 @@ use super::{
     web::{Web, answered},
 };
 use crate::{
-    buffers::{no_memory, reserve_in_time},
+    buffers::{MEMORY_WAIT, no_memory},
     pool::{ByteLease, SMALL_BYTES},
     text::parse_duration,
     view,
@@ -316,7 +316,15 @@ pub(super) async fn receive(web: &Web, request: Request) -> Result<(Bytes, ByteL
     if length > BODY_BYTES_MAX {
         return Err(too_long());
     }
-    let received = timeout(BODY_TIMEOUT, collect(web, request.into_body(), length));
+    let pool = web
+        .host
+        .buffers
+        .requests
+        .of(&web.principal(request.headers())?.name);
+    let received = timeout(
+        BODY_TIMEOUT,
+        collect(web, pool.charge(0), request.into_body(), length),
+    );
     let Some(received) = web.stop.run_until_cancelled(Box::pin(received)).await else {
         return Err(web.refuse(Limit::Draining).into());
     };
@@ -327,17 +335,15 @@ pub(super) async fn receive(web: &Web, request: Request) -> Result<(Bytes, ByteL
     })
 }
 
-/// Reserves the memory for all of a body at once: bodies that waited for the rest of theirs would block
-/// each other. It does so only when the first bytes have arrived, so an announcement alone costs nothing.
+/// Makes `held` grow as the body arrives, so an announcement alone costs nothing. A small body never waits.
 async fn collect(
     web: &Web,
+    mut held: ByteLease,
     mut body: Body,
     length: usize,
 ) -> Result<(Bytes, ByteLease), HttpError> {
-    let pool = &web.host.buffers.requests;
-    let refuse = || HttpError::from(no_memory(Limit::RequestBytesInFlight, &web.host.metrics));
-    let mut held = None;
-    let mut whole = BytesMut::new();
+    let refuse = |_| HttpError::from(no_memory(Limit::RequestBytesInFlight, &web.host.metrics));
+    let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| HttpError::bad("the body ended early"))?;
         // Ignore trailers.
@@ -347,14 +353,19 @@ async fn collect(
         if BODY_BYTES_MAX < whole.len() + data.len() {
             return Err(too_long());
         }
-        if held.is_none() && SMALL_BYTES < whole.len() + data.len() {
-            held = Some(reserve_in_time(pool, length).await.ok_or_else(refuse)?);
-            whole.reserve(length.saturating_sub(whole.len()));
+        let arrived = whole.len() + data.len();
+        if SMALL_BYTES < arrived {
+            timeout(MEMORY_WAIT, held.cover(arrived, length))
+                .await
+                .map_err(refuse)?;
+        }
+        if whole.capacity() < arrived {
+            whole.reserve_exact((4 * arrived).min(length).max(arrived) - whole.len());
         }
         whole.extend_from_slice(&data);
     }
-    let held = held.unwrap_or_else(|| pool.charge(whole.len()));
-    Ok((whole.freeze(), held))
+    held.grow(whole.len().saturating_sub(held.bytes()));
+    Ok((whole.into(), held))
 }
 
 /// Ends the request here if its client has already disconnected, as far as the node can tell.
@@ -386,7 +397,7 @@ async fn send(
             .is_some_and(|max| max < size)
     };
     let mut request = wrap(write);
-    let _permit = web.admit(&mut request).await?;
+    let _permit = web.admit(&mut request, principal).await?;
     client_is_there(web).await;
     let pending = web.host.ask(request, principal);
     let op_id = pending.op_id().unwrap_or_default();

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_core::message::{Principal, Role};
 use quorate_wire::{ErrorBody, ErrorCode};
 use tokio_util::sync::CancellationToken;
 
@@ -30,6 +31,12 @@ impl RedisCaller {
             left: ended.child_token(),
             ended,
         }
+    }
+
+    /// The identity under which the node sees the caller's requests. It takes the user's shares, and may write
+    /// everything: one request may combine the commands of several users, whose sessions have checked them.
+    pub(super) fn principal(&self) -> Principal {
+        Principal::internal(&self.user, Role::Write)
     }
 }
 

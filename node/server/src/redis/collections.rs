@@ -39,7 +39,7 @@ impl Pages<'_> {
             .session
             .front
             .keys
-            .ask(Request::Query(self.request.clone()))
+            .ask(&self.session.caller, Request::Query(self.request.clone()))
             .await;
         let Response::Found(QueryReply { items, cursor, .. }) =
             answer.map_err(|error| reply_of(&error))?
@@ -265,7 +265,14 @@ async fn all<T>(
     shown: impl Fn(&FoundItem) -> Result<T, Reply>,
 ) -> Result<Vec<T>, Reply> {
     let mut all = Vec::new();
-    let mut held = pages.session.front.host.buffers.answers.charge(0);
+    let mut held = pages
+        .session
+        .front
+        .host
+        .buffers
+        .answers
+        .of(&pages.session.caller.user)
+        .charge(0);
     while let Some(items) = pages.next().await? {
         for item in &items {
             all.push(shown(item)?);

@@ -69,6 +69,7 @@ pub(super) async fn converse<S>(
     );
     let writer = ReplyWriter {
         stream: writer,
+        registration: registration.clone(),
         answers: front.host.buffers.answers.clone(),
         large_replies: front.keys.rations.replies.clone(),
         answer_bytes: Arc::new(AtomicUsize::new(ANSWER_BYTES)),
@@ -119,13 +120,10 @@ pub(super) async fn converse<S>(
     // Let the writer task send the replies to the last commands.
     let _ = input.during(writing).await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
-    if registration.is_authenticated() {
-        let _ = timeout(
-            LINGER,
-            copy(&mut input.stream.take(LINGER_BYTES), &mut sink()),
-        )
-        .await;
-    }
+    let mut rest = input.stream.take(LINGER_BYTES);
+    let mut nowhere = sink();
+    let linger = timeout(LINGER, copy(&mut rest, &mut nowhere));
+    let _ = registration.aborted.run_until_cancelled(linger).await;
 }
 
 /// The state of the task that reads a connection.
@@ -158,6 +156,7 @@ impl Conversation {
                     // Nobody can fill the memory for pipelines without a token.
                     Ok(Some(words)) if !self.has_authenticated => {
                         self.command(words).await.ok()?;
+                        input.pool = front.ahead.of(&self.session.caller.user);
                     }
                     Ok(Some(words)) => input.during(self.command(words)).await.ok()?,
                     Ok(None) => break,
@@ -166,6 +165,7 @@ impl Conversation {
             }
             match make_room(
                 &front,
+                &self.session.caller.user,
                 &mut self.parser,
                 self.session.held(),
                 &mut self.large,
@@ -188,14 +188,14 @@ impl Conversation {
                     Err(InputEnd::Overflowed) => return Some(overflow(&front)),
                 },
                 message = self.session.subscriber.message() => self.session.answer(message).await.ok()?,
-                farewell = stalled(&front, self.since) => return farewell,
+                farewell = stalled(&front, &self.session.caller.user, self.since) => return farewell,
             }
         }
     }
 
     async fn command(&mut self, mut words: Words) -> Result<(), Over> {
         let session = &mut self.session;
-        self.ahead += hold(&session.front, &mut words) + COMMAND_BYTES;
+        self.ahead += hold(&session.front, &session.caller.user, &mut words) + COMMAND_BYTES;
         self.large = None;
         let answers = session.outbox.waiting() * self.answer_bytes.load(Ordering::Relaxed);
         if self.ahead.max(answers) > session.front.window() {
@@ -221,12 +221,12 @@ fn overflow(front: &Front) -> Reply {
 }
 
 /// Counts a large command as memory until it has run. Returns its size.
-fn hold(front: &Front, words: &mut Words) -> usize {
+fn hold(front: &Front, user: &str, words: &mut Words) -> usize {
     let bytes = held_by(words);
     if SMALL_BYTES < bytes
         && let Some(largest) = words.iter_mut().max_by_key(|word| word.len())
     {
-        let lease = front.host.buffers.requests.charge(bytes);
+        let lease = front.host.buffers.requests.of(user).charge(bytes);
         *largest = lease.attach(std::mem::take(largest));
     }
     bytes
@@ -236,11 +236,11 @@ fn hold(front: &Front, words: &mut Words) -> usize {
 /// transaction. Returns true if the connection holds much memory.
 async fn make_room(
     front: &Front,
+    user: &str,
     parser: &mut Parser,
     queued: QueuedBytes,
     held: &mut Option<ByteLease>,
 ) -> Result<bool, Reply> {
-    let (pool, missing) = (&front.host.buffers.requests, parser.missing());
     // An announced length alone reserves nothing.
     if parser.held() + queued.all <= SMALL_BYTES {
         return Ok(false);
@@ -250,6 +250,8 @@ async fn make_room(
             "Protocol error: unauthenticated request is too big",
         ));
     }
+    let pool = &front.host.buffers.requests.of(user);
+    let missing = parser.missing();
     // One connection leaves room for others, but may always send a value of the largest size.
     let room = (pool.max() / 2).max(BODY_BYTES_MAX);
     let room = room.saturating_sub(queued.all - queued.small);
@@ -259,7 +261,10 @@ async fn make_room(
             "the command or transaction is too large for the node's memory",
         ));
     }
-    if held.as_ref().is_some_and(|held| needed <= held.bytes()) {
+    if held
+        .get_or_insert_with(|| pool.charge(0))
+        .try_cover(parser.held() + queued.small)
+    {
         return Ok(true);
     }
     // Connections that kept their memory while they wait for more would block each other.
@@ -277,11 +282,11 @@ async fn make_room(
 
 /// Waits until a client that has held much memory `since` then is silent or slow for too long. Never
 /// returns for other clients. A silent client must go before others are refused; it gets an error.
-async fn stalled(front: &Front, since: Option<Instant>) -> Option<Reply> {
+async fn stalled(front: &Front, user: &str, since: Option<Instant>) -> Option<Reply> {
     let Some(since) = since else {
         return pending().await;
     };
-    let pool = &front.host.buffers.requests;
+    let pool = front.host.buffers.requests.of(user);
     let wanted = async {
         sleep(MEMORY_WAIT / 2).await;
         while !(pool.is_full() && pool.is_awaited()) {
@@ -356,6 +361,7 @@ async fn write<S: AsyncWrite>(
 /// The sending side of a connection.
 struct ReplyWriter<S> {
     stream: WriteHalf<S>,
+    registration: Arc<Registration>,
     answers: Arc<BytePool>,
     /// The part of `answers` for scripts, transactions and `KEYS`.
     large_replies: Arc<BytePool>,
@@ -381,13 +387,14 @@ impl<S: AsyncWrite> ReplyWriter<S> {
             let mut unwanted = since;
             while since.elapsed() < WRITE_TIMEOUT {
                 sleep(MEMORY_WAIT / 8).await;
-                if !self.large_replies.is_awaited() {
+                let user = self.registration.user_name();
+                if !self.large_replies.of(&user).is_awaited() {
                     unwanted = Instant::now();
                 }
                 let is_large = SMALL_BYTES < self.answer_bytes.load(Ordering::Relaxed);
                 if is_large
                     && (unwanted.elapsed() > MEMORY_WAIT / 2
-                        || timeout(MEMORY_WAIT / 2, self.answers.reserve(0))
+                        || timeout(MEMORY_WAIT / 2, self.answers.of(&user).reserve(0))
                             .await
                             .is_err())
                 {

@@ -95,7 +95,7 @@ impl RedisSession {
             }
             "flushdb" => self.flush(&database).await,
             "flushall" => {
-                for number in self.front.keys.used().await? {
+                for number in self.front.keys.used(&self.caller).await? {
                     let database = self.numbered(number).await?;
                     self.flush(&database).await?;
                 }
@@ -115,7 +115,11 @@ impl RedisSession {
     async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<ScanPage, Reply> {
         self.in_time()?;
         let limit = limit.clamp(PAGE_MIN, PAGE);
-        let expected = reserve_in_time(&self.front.pages, limit as usize * KEY_BYTES_MAX).await;
+        let expected = reserve_in_time(
+            &self.front.pages.of(&self.caller.user),
+            limit as usize * KEY_BYTES_MAX,
+        )
+        .await;
         let _expected = expected.ok_or_else(|| self.front.no_room())?;
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
@@ -124,7 +128,7 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
-        let answer = self.front.keys.ask(request).await;
+        let answer = self.front.keys.ask(&self.caller, request).await;
         let Response::Keys(mut reply) = answer.map_err(|error| reply_of(&error))? else {
             return Err(unexpected());
         };
@@ -146,7 +150,13 @@ impl RedisSession {
         }
         keys.dedup();
         Ok(ScanPage {
-            _held: self.front.host.buffers.answers.charge(held_by(&keys)),
+            _held: self
+                .front
+                .host
+                .buffers
+                .answers
+                .of(&self.caller.user)
+                .charge(held_by(&keys)),
             next: reply.cursor.as_ref().and_then(next).unwrap_or(0),
             keys,
             last: reply
@@ -248,7 +258,7 @@ impl RedisSession {
         let given = number(&rest[0])
             .filter(|given| (given / CURSOR_MODULUS).leading_zeros() >= CURSOR_SHIFT);
         let given = given.ok_or_else(|| Reply::error("invalid cursor"))?;
-        let remainder = self.front.keys.bucket_id(database).await? % CURSOR_MODULUS;
+        let remainder = self.front.keys.bucket_id(&self.caller, database).await? % CURSOR_MODULUS;
         if given != 0 && given % CURSOR_MODULUS != remainder {
             let message =
                 "invalid cursor: it is of another or an earlier database; begin again with 0";
@@ -286,7 +296,10 @@ impl RedisSession {
             keys.retain(|_| kinds.next() == Some(true));
         }
         let buffers = &self.front.host.buffers;
-        let keys: Vec<_> = keys.into_iter().map(|key| buffers.hold(key)).collect();
+        let keys: Vec<_> = keys
+            .into_iter()
+            .map(|key| buffers.hold(&self.caller.user, key))
+            .collect();
         let next = if next == 0 {
             0
         } else {
@@ -378,7 +391,7 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let answer = self.front.keys.ask(get).await;
+        let answer = self.front.keys.ask(&self.caller, get).await;
         let Response::Got(reply) = answer.map_err(|error| reply_of(&error))? else {
             return Err(unexpected());
         };
@@ -392,7 +405,7 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..write
         };
-        match self.front.keys.ask(Request::Put(write)).await {
+        match self.front.keys.ask(&self.caller, Request::Put(write)).await {
             Ok(_) => Ok(Reply::Integer(1)),
             Err(error) if error.code == ErrorCode::Conflict => Ok(Reply::Integer(0)),
             Err(error) => Err(reply_of(&error)),

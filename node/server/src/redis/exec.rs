@@ -47,7 +47,7 @@ impl RedisSession {
             Watch::Nothing => {
                 let bucket = self.database().await?;
                 bucket.kind.check_plain("watch")?;
-                let bucket_id = self.front.keys.bucket_id(&bucket).await?;
+                let bucket_id = self.front.keys.bucket_id(&self.caller, &bucket).await?;
                 let version = self.read(&bucket, key.clone()).await?.version;
                 let version =
                     version.ok_or_else(|| Reply::error("WATCH needs a bucket in strong mode"))?;
@@ -80,7 +80,7 @@ impl RedisSession {
                 ..
             } => {
                 let database = self.database().await?;
-                if self.front.keys.bucket_id(&database).await? != bucket_id {
+                if self.front.keys.bucket_id(&self.caller, &database).await? != bucket_id {
                     return Ok(PendingReply::Ready(Reply::NilArray));
                 }
                 (Some(key), Some(version))
@@ -130,7 +130,13 @@ impl RedisSession {
         }
         let (count, mut left) = (queued.len(), queued.into_iter().peekable());
         let (mut all, mut room) = (Vec::new(), self.front.reply_bytes_max());
-        let mut held = self.front.host.buffers.answers.charge(0);
+        let mut held = self
+            .front
+            .host
+            .buffers
+            .answers
+            .of(&self.caller.user)
+            .charge(0);
         while let Some(first) = left.next() {
             let before = all.len();
             if let Some(key) = first.key.clone() {
@@ -205,7 +211,7 @@ impl RedisSession {
                 "not run, because the earlier replies of the transaction are too large",
             ));
         }
-        self.front.await_room(held).await?;
+        self.front.await_room(&self.caller, held).await?;
         self.in_time()
     }
 

@@ -17,8 +17,8 @@ use tokio_util::{
 };
 
 use super::{
-    channels::Channels, cursors::ScanCursors, keys::KeyQueues, scripts::Scripts,
-    standing::Standing, stats::Stats, waiting::Lines,
+    caller::RedisCaller, channels::Channels, cursors::ScanCursors, keys::KeyQueues,
+    scripts::Scripts, standing::Standing, stats::Stats, waiting::Lines,
 };
 use crate::access::transport::Plaintext;
 use crate::{
@@ -139,8 +139,12 @@ impl Front {
 
     /// Lets a reply that is put together from many requests grow further. A large one waits while the memory
     /// for answers is full, and then fails.
-    pub(super) async fn await_room(&self, held: &ByteLease) -> Result<(), Reply> {
-        let answers = &self.host.buffers.answers;
+    pub(super) async fn await_room(
+        &self,
+        caller: &RedisCaller,
+        held: &ByteLease,
+    ) -> Result<(), Reply> {
+        let answers = &self.host.buffers.answers.of(&caller.user);
         if SMALL_BYTES < held.bytes() && answers.is_full() {
             let room = reserve_in_time(answers, held.bytes()).await;
             room.ok_or_else(|| self.no_room())?;
@@ -151,10 +155,10 @@ impl Front {
     /// Completes once some time has passed, the memory for answers is full, and the caller `holds` some.
     /// Commands that keep values while they wait for more block each other, and every other request. So they
     /// give up before those others are refused.
-    pub(super) async fn jammed(&self, holds: impl Fn() -> bool) {
+    pub(super) async fn jammed(&self, caller: &RedisCaller, holds: impl Fn() -> bool) {
         loop {
             sleep(MEMORY_WAIT / 4).await;
-            if self.host.buffers.answers.is_full() && holds() {
+            if self.host.buffers.answers.of(&caller.user).is_full() && holds() {
                 return;
             }
         }

@@ -36,7 +36,7 @@ pub(super) enum InputEnd {
 /// The bytes that a client has sent.
 pub(super) struct Input<R> {
     pub(super) stream: R,
-    pool: Arc<BytePool>,
+    pub(super) pool: Arc<BytePool>,
     stalls: watch::Receiver<usize>,
     /// Cancelled when reading ahead finds the end.
     left: CancellationToken,

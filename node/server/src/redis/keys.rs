@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::message::{Principal, Role};
+use quorate_core::message::Principal;
 use quorate_redis::{
     Env,
     command::KeyCommand,
@@ -22,7 +22,7 @@ use quorate_wire::{
     Name, Request, Response, frame::VALUE_BYTES_MAX,
 };
 use tokio::{
-    sync::{Semaphore, oneshot},
+    sync::oneshot,
     time::{Instant, timeout},
 };
 use tokio_util::task::TaskTracker;
@@ -33,7 +33,11 @@ use super::{
     rations::{Rations, SlowPermit, deadline, hold},
     turns::{Attempt, Turns},
 };
-use crate::{buffers::no_memory, host::Host, pool::ByteLease};
+use crate::{
+    buffers::no_memory,
+    host::Host,
+    pool::{ByteLease, Permits},
+};
 
 /// How long a bucket's settings are cached.
 const FRESH: Duration = Duration::from_secs(5);
@@ -84,13 +88,10 @@ pub(super) struct KeyQueues {
     names: Vec<String>,
     pub(super) rations: Rations,
     /// A permit for each request in progress. Redis clients wait for one, because they do not retry a
-    /// refusal. They get half of the node's requests, so other clients are not refused because of them.
-    requests: Semaphore,
+    /// refusal. They get a third of the node's requests, so the user's other clients are not refused.
+    requests: Permits,
     pub(super) turns: Turns,
     inner: Mutex<QueueTable>,
-    /// The user as which the key queues send requests to the node. One request may combine the
-    /// commands of several clients, so each connection checks its own client's role beforehand.
-    principal: Principal,
 }
 
 struct QueueTable {
@@ -104,7 +105,7 @@ impl KeyQueues {
     pub(super) fn new(host: Arc<Host>, tasks: TaskTracker, names: Vec<String>, seed: u64) -> Self {
         let relay = host.clone();
         Self {
-            requests: Semaphore::new(host.buffers.budget.limits().requests_max / 2),
+            requests: Permits::new(host.buffers.budget.limits().requests_max / 3),
             turns: Turns::new(move |note| relay.tell_peers(note.encode())),
             rations: Rations::new(host.clone()),
             host,
@@ -115,7 +116,6 @@ impl KeyQueues {
                 databases: BTreeMap::new(),
                 env: Env::new(seed),
             }),
-            principal: Principal::internal("redis", Role::Write),
         }
     }
 
@@ -123,20 +123,28 @@ impl KeyQueues {
         self.inner.lock().expect("a panic ends the process")
     }
 
-    /// Sends a request to the node under the identity that all queues share. The caller checks the role.
-    pub(super) async fn ask(&self, request: Request) -> Result<Response, ErrorBody> {
+    /// Sends a request to the node within the shares of the caller, whose session has checked its rights.
+    pub(super) async fn ask(
+        &self,
+        caller: &RedisCaller,
+        request: Request,
+    ) -> Result<Response, ErrorBody> {
         let permit = timeout(
             Duration::from_millis(TIMEOUT_MS.into()),
-            self.requests.acquire(),
+            self.requests.acquire(&caller.user),
         );
         let refused = |_| no_memory(Limit::RequestsInFlight, &self.host.metrics);
         let _permit = permit.await.map_err(refused)?;
-        self.ask_as(&self.principal, request).await
+        self.ask_as(&caller.principal(), request).await
     }
 
     /// Like [`ask`](Self::ask), for a request that waits for a change. The node limits those by itself.
-    pub(super) async fn wait(&self, request: Request) -> Result<Response, ErrorBody> {
-        self.ask_as(&self.principal, request).await
+    pub(super) async fn wait(
+        &self,
+        caller: &RedisCaller,
+        request: Request,
+    ) -> Result<Response, ErrorBody> {
+        self.ask_as(&caller.principal(), request).await
     }
 
     /// True if the database is known to keep each key in one record.
@@ -195,7 +203,8 @@ impl KeyQueues {
                 let queue = KeyQueue::new(bucket, place.1.clone(), database.kind.mode)
                     .holding(|waiter: &mut ReplySender, bytes| hold(&mut waiter.held, bytes));
                 vacant.insert(vec![job]);
-                self.tasks.spawn(self.clone().carry_out(place, queue));
+                self.tasks
+                    .spawn(self.clone().carry_out(place, queue, caller.clone()));
             }
         }
         answers
@@ -233,7 +242,12 @@ impl KeyQueues {
     }
 
     /// Runs the queued Redis commands of one key until none is left.
-    async fn carry_out(self: Arc<Self>, place: BucketAndKey, mut queue: KeyQueue<ReplySender>) {
+    async fn carry_out(
+        self: Arc<Self>,
+        place: BucketAndKey,
+        mut queue: KeyQueue<ReplySender>,
+        opener: Arc<RedisCaller>,
+    ) {
         let (mut env, mut answer) = (Env::new(self.random()), None);
         let mut line = self.turns.line(&place.0, &place.1, env.random());
         let mut slow: Option<SlowPermit> = None;
@@ -288,7 +302,12 @@ impl KeyQueues {
                     if line.wait(Attempt::of(&request, queue.losses())).await {
                         request = queue.read_again().unwrap_or(request);
                     }
-                    Some(self.ask(request).await.unwrap_or_else(Response::Error))
+                    let caller = queue.first().map_or(&opener, |first| &first.caller).clone();
+                    Some(
+                        self.ask(&caller, request)
+                            .await
+                            .unwrap_or_else(Response::Error),
+                    )
                 }
                 None => None,
             };
@@ -366,10 +385,17 @@ impl KeyQueues {
     }
 
     /// Returns the present id of a database's bucket. A bucket that is created again has another.
-    pub(super) async fn bucket_id(&self, database: &Database) -> Result<u64, Reply> {
+    pub(super) async fn bucket_id(
+        &self,
+        caller: &RedisCaller,
+        database: &Database,
+    ) -> Result<u64, Reply> {
         let name = database.bucket.clone();
         let request = BucketRequest::Show { name }.within(TIMEOUT_MS);
-        let answer = self.ask(request).await.map_err(|error| reply_of(&error))?;
+        let answer = self
+            .ask(caller, request)
+            .await
+            .map_err(|error| reply_of(&error))?;
         let Response::Bucket(info) = answer else {
             return Err(unexpected());
         };
@@ -377,9 +403,12 @@ impl KeyQueues {
     }
 
     /// Returns the numbers of the databases whose buckets exist.
-    pub(super) async fn used(&self) -> Result<Vec<u32>, Reply> {
+    pub(super) async fn used(&self, caller: &RedisCaller) -> Result<Vec<u32>, Reply> {
         let request = BucketRequest::List.within(TIMEOUT_MS);
-        let answer = self.ask(request).await.map_err(|error| reply_of(&error))?;
+        let answer = self
+            .ask(caller, request)
+            .await
+            .map_err(|error| reply_of(&error))?;
         let Response::Buckets(buckets) = answer else {
             return Err(unexpected());
         };

@@ -64,9 +64,8 @@ mod transaction;
 mod turns;
 mod waiting;
 
-use std::{io::Write as _, sync::Arc};
+use std::sync::Arc;
 
-use quorate_wire::Limit;
 use tokio::{
     net::{TcpListener, TcpStream},
     time::timeout,
@@ -91,16 +90,6 @@ pub(super) async fn serve(front: Arc<Front>, listener: TcpListener) {
     let mut listener = Some(listener);
     while let Some((stream, address)) = front.standing.accept(&mut listener).await {
         let registration = front.host.connections.admit(Port::Redis, address);
-        if registration.is_excess {
-            front.host.metrics.refused(Limit::RedisConnections);
-            front.stats.count_rejected();
-            // Not `try_write`, which writes nothing until the runtime has polled the new socket.
-            let refusal = b"-ERR max number of clients reached\r\n";
-            let _ = stream
-                .into_std()
-                .and_then(|mut socket| socket.write_all(refusal));
-            continue;
-        }
         front.stats.count_connection();
         let one = front.clone();
         front.tasks.spawn(audit::from_address(address, async move {

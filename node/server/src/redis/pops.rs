@@ -129,7 +129,7 @@ impl RedisSession {
                     name.starts_with("bz"),
                 )
                 .ok_or_else(too_many)?;
-            places.push(place.ready(&front.keys, &front.standing, false));
+            places.push(place.ready(&front.keys, &self.caller, &front.standing, false));
         }
         let mut over = pin!(async {
             match wait {
@@ -154,7 +154,7 @@ impl RedisSession {
                 Some(reply) => return Ok(reply),
                 None => false,
             };
-            places.push(place.ready(&front.keys, &front.standing, is_stuck));
+            places.push(place.ready(&front.keys, &self.caller, &front.standing, is_stuck));
         }
     }
 }

@@ -180,7 +180,7 @@ impl RedisSession {
             .inspect_err(|error| self.audit_refusal(&words, error))
             .unwrap_or_else(PendingReply::Ready);
         self.outbox.send(self.who.version, reply).await?;
-        if command.name == "quit" {
+        if command.name == "quit" || self.caller.ended.is_cancelled() {
             return Err(Over);
         }
         Ok(())
@@ -376,7 +376,13 @@ impl RedisSession {
         let (mut bytes, mut has_failed, mut permits) = (0, false, Vec::new());
         let mut writes = false;
         // The memory of the tiny values. Larger ones are counted one by one.
-        let mut held = self.front.host.buffers.answers.charge(0);
+        let mut held = self
+            .front
+            .host
+            .buffers
+            .answers
+            .of(&self.caller.user)
+            .charge(0);
         loop {
             let width = (self.front.window() / COMMAND_BYTES).min(STEPS_MAX);
             while !has_failed && receivers.len() < width && steps.len() > 0 {
@@ -410,7 +416,7 @@ impl RedisSession {
             let reply = tokio::select! {
                 biased;
                 reply = one(oldest) => reply,
-                () = self.front.jammed(holds), if !writes => self.front.no_room(),
+                () = self.front.jammed(&self.caller, holds), if !writes => self.front.no_room(),
             };
             // The reply's own size is bounded by that of the command, which is counted already.
             bytes += reply.bytes() - size_of::<Reply>();
@@ -421,7 +427,7 @@ impl RedisSession {
                 && value.len() <= TINY_BYTES
             {
                 held.grow(value.len());
-                go_on = go_on.and(self.front.await_room(&held).await);
+                go_on = go_on.and(self.front.await_room(&self.caller, &held).await);
             }
             let go_on = go_on.and_then(|()| {
                 if steps.len() == 0 {
@@ -563,7 +569,15 @@ impl RedisSession {
         {
             self.subscriber.reset();
         }
-        self.registration.authenticate(user);
+        if self.registration.authenticate(user).is_err() {
+            self.front
+                .host
+                .metrics
+                .refused(quorate_wire::Limit::RedisConnections);
+            self.front.stats.count_rejected();
+            self.caller.ended.cancel();
+            return Err(Reply::error("max number of clients reached"));
+        }
         self.subscriber.user.clone_from(&principal.name);
         let caller = Arc::make_mut(&mut self.caller);
         caller.user.clone_from(&principal.name);

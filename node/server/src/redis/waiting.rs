@@ -18,6 +18,7 @@ use quorate_wire::{ErrorCode, GetRequest, Limit, Request, Response, WaitRequest,
 use tokio::{sync::OwnedMutexGuard, time::sleep};
 
 use super::{
+    caller::RedisCaller,
     keys::{KeyQueues, unexpected},
     standing::Standing,
 };
@@ -113,6 +114,7 @@ impl Place<'_> {
     pub(super) async fn ready(
         mut self,
         keys: &KeyQueues,
+        caller: &RedisCaller,
         standing: &Standing,
         is_stuck: bool,
     ) -> Result<Self, Reply> {
@@ -135,7 +137,7 @@ impl Place<'_> {
                 wait_ms: WAIT_MS,
                 timeout_ms: WAIT_MS + TIMEOUT_MS,
             }));
-            match keys.wait(wait).await {
+            match keys.wait(caller, wait).await {
                 Ok(Response::Got(got)) if got.siblings.iter().any(|one| one.value.is_some()) => {
                     self.seen = got.context;
                     return Ok(self);

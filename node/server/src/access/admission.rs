@@ -1,0 +1,593 @@
+//! Decides which connections a node keeps when there are too many.
+//!
+//! A connection begins *unauthenticated*, and counts for its address. Such connections may use all sockets
+//! that users leave free, and some spare ones. So a burst from one address passes, and a full port still
+//! learns who is asking. When no socket is left, the address with the most gives up its oldest.
+//!
+//! Then the connection *claims* a slot for its user. On a full port it evicts a connection of the user who has
+//! the most, until both have the same number. Unlike memory (`pool.rs`), files cannot be overdrawn, so here a
+//! fair share takes eviction. Members of the cluster need no slot.
+//!
+//! This module reads no clock and closes no socket. It only signals the connection's task.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, Ipv6Addr},
+    sync::Arc,
+    time::Duration,
+};
+
+use rustc_hash::FxHashMap;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::limits::{ConnectionLimits, Port};
+
+/// An unauthenticated connection is asked to close after this time.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// It is aborted if it has not closed after this further time.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// An address with up to this many unauthenticated connections is not suspected of a flood.
+const ADDRESS_ALLOWANCE: usize = 8;
+/// The time to authenticate that a connection has even on a full port. Without it, the connections of a burst
+/// would only evict each other.
+const GRACE: Duration = Duration::from_secs(1);
+/// The same for a TCP connection beyond the allowance of its address. Others wait behind it in the backlog.
+const SHORT_GRACE: Duration = Duration::from_millis(100);
+/// A user's new HTTP connection does not replace one that was used within this time: that would come back.
+const IDLE_MIN: Duration = Duration::from_secs(1);
+/// So many idle connections, unauthenticated ones, and waiters are admitted even while memory is short.
+const ALWAYS_ADMITTED: usize = 1_024;
+
+/// A port has no slot for another connection of this user.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "this node has no room for another connection of this user: close some, or use another node"
+)]
+pub(crate) struct PortFull;
+
+/// Identifies a connection for as long as the process runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct ConnectionId(u64);
+
+/// How a connection's task learns that it has to end.
+#[derive(Clone, Debug)]
+pub(super) struct CloseSignals {
+    /// Asks for an orderly close.
+    pub(super) closing: CancellationToken,
+    /// Demands the socket at once. Also cancels `closing`.
+    pub(super) aborted: CancellationToken,
+}
+
+/// For whom a connection counts.
+#[derive(Debug)]
+enum Account {
+    Address,
+    User(Arc<str>),
+    /// The connection is a member's, or has been aborted.
+    Nobody,
+}
+
+#[derive(Debug)]
+struct Admitted {
+    port: Port,
+    network: IpAddr,
+    account: Account,
+    /// The number of requests and answers in progress.
+    busy: usize,
+    /// When it began to count for its address, or was last used by its user.
+    since: Instant,
+    signals: CloseSignals,
+}
+
+/// The order in which the connections of one account are evicted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct EvictionRank {
+    is_busy: bool,
+    since: Instant,
+    id: ConnectionId,
+}
+
+/// Connections by their address, or by their user.
+#[derive(Debug)]
+struct Accounts<K> {
+    ranks: BTreeMap<K, BTreeSet<EvictionRank>>,
+    total: usize,
+    idle: usize,
+}
+
+#[derive(Debug, Default)]
+struct PortAccounts {
+    open: usize,
+    addresses: Accounts<IpAddr>,
+    users: Accounts<Arc<str>>,
+}
+
+/// The connections of all ports, by their accounts.
+#[derive(Debug)]
+pub(super) struct Admission {
+    limits: ConnectionLimits,
+    last_id: u64,
+    admitted: FxHashMap<ConnectionId, Admitted>,
+    ports: [PortAccounts; 3],
+    /// True while the process has nearly reached its `memory`.
+    pub(super) is_short_of_memory: bool,
+}
+
+impl Admission {
+    pub(super) fn new(limits: ConnectionLimits) -> Self {
+        Self {
+            limits,
+            last_id: 0,
+            admitted: FxHashMap::default(),
+            ports: Default::default(),
+            is_short_of_memory: false,
+        }
+    }
+
+    const fn port(&self, port: Port) -> &PortAccounts {
+        &self.ports[port as usize]
+    }
+
+    pub(super) const fn served(&self, port: Port) -> usize {
+        self.port(port).users.total
+    }
+
+    pub(super) const fn unauthenticated(&self, port: Port) -> usize {
+        self.port(port).addresses.total
+    }
+
+    pub(super) const fn lacks_memory(&self, present: usize) -> bool {
+        present >= ALWAYS_ADMITTED && self.is_short_of_memory
+    }
+
+    /// The user whose slot a connection has.
+    pub(super) fn user(&self, id: ConnectionId) -> Option<&Arc<str>> {
+        match &self.admitted[&id].account {
+            Account::User(name) => Some(name),
+            Account::Address | Account::Nobody => None,
+        }
+    }
+
+    pub(super) fn is_busy(&self, id: ConnectionId) -> bool {
+        self.admitted[&id].busy > 0
+    }
+
+    /// True if a TCP port may accept a connection now. Otherwise tries to free a socket.
+    pub(super) fn make_socket(&mut self, port: Port, now: Instant) -> bool {
+        let crowded = self.crowded(port);
+        if let Some((count, oldest)) = self.heaviest(crowded, |port| &port.addresses) {
+            let grace = if count > ADDRESS_ALLOWANCE {
+                SHORT_GRACE
+            } else {
+                GRACE
+            };
+            if oldest.since + grace <= now {
+                self.abort(oldest.id);
+            }
+        }
+        crowded.is_empty()
+    }
+
+    /// True if a QUIC handshake may begin, if need be in place of another.
+    pub(super) fn make_handshake(&mut self, address: IpAddr, now: Instant) -> bool {
+        let crowded = self.crowded(Port::Quic);
+        let Some((count, oldest)) = self.heaviest(crowded, |port| &port.addresses) else {
+            return true;
+        };
+        let own = self
+            .port(Port::Quic)
+            .addresses
+            .ranks
+            .get(&network(address))
+            .map_or(0, BTreeSet::len);
+        let replaces = own < count.min(ADDRESS_ALLOWANCE) || oldest.since + GRACE <= now;
+        if replaces {
+            self.abort(oldest.id);
+        }
+        replaces
+    }
+
+    /// The ports of which one must close a connection before `port` accepts another.
+    fn crowded(&self, port: Port) -> &'static [Port] {
+        let spare = self.limits.spare(port);
+        let sockets = self.port(Port::Http).open + self.port(Port::Redis).open;
+        if self.port(port).open >= self.limits.of(port) + spare
+            || self.lacks_memory(self.unauthenticated(port))
+        {
+            port.alone()
+        } else if port != Port::Quic && sockets >= self.limits.sockets + 2 * spare {
+            Port::TCP
+        } else {
+            &[]
+        }
+    }
+
+    /// The ports of which one must give up a slot before a user gets one on `port`.
+    fn full(&self, port: Port) -> &'static [Port] {
+        let users = &self.port(port).users;
+        let sockets = self.served(Port::Http) + self.served(Port::Redis);
+        if users.total >= self.limits.of(port)
+            || (port == Port::Http && self.lacks_memory(users.idle))
+        {
+            port.alone()
+        } else if port != Port::Quic && sockets >= self.limits.sockets {
+            Port::TCP
+        } else {
+            &[]
+        }
+    }
+
+    /// Of the account with the most connections on one of `ports`: their number, and the first to evict.
+    fn heaviest<K: Ord>(
+        &self,
+        ports: &[Port],
+        accounts: impl Fn(&PortAccounts) -> &Accounts<K>,
+    ) -> Option<(usize, EvictionRank)> {
+        let all = ports
+            .iter()
+            .flat_map(|port| accounts(self.port(*port)).firsts());
+        all.max_by_key(|(count, first)| (*count, std::cmp::Reverse(*first)))
+    }
+
+    /// Adds an unauthenticated connection.
+    pub(super) fn open(
+        &mut self,
+        port: Port,
+        address: IpAddr,
+        now: Instant,
+    ) -> (ConnectionId, CloseSignals) {
+        self.last_id += 1;
+        let id = ConnectionId(self.last_id);
+        let aborted = CancellationToken::new();
+        let signals = CloseSignals {
+            closing: aborted.child_token(),
+            aborted,
+        };
+        let admitted = Admitted {
+            port,
+            network: network(address),
+            account: Account::Address,
+            busy: 0,
+            since: now,
+            signals: signals.clone(),
+        };
+        self.ports[port as usize].insert(id, &admitted);
+        self.admitted.insert(id, admitted);
+        (id, signals)
+    }
+
+    pub(super) fn close(&mut self, id: ConnectionId) {
+        if let Some(admitted) = self.admitted.remove(&id) {
+            self.ports[admitted.port as usize].remove(id, &admitted);
+        }
+    }
+
+    /// Gives a connection a slot of `user`. One that has a slot of another user keeps that slot.
+    pub(super) fn claim(
+        &mut self,
+        id: ConnectionId,
+        user: &str,
+        now: Instant,
+    ) -> Result<(), PortFull> {
+        let admitted = &self.admitted[&id];
+        match &admitted.account {
+            Account::User(name) if **name == *user => return Ok(()),
+            Account::User(_) => {}
+            Account::Address => self.make_slot(admitted.port, user, now)?,
+            Account::Nobody => return Err(PortFull),
+        }
+        self.update(id, |admitted| {
+            admitted.account = Account::User(user.into());
+            admitted.since = now;
+        });
+        Ok(())
+    }
+
+    fn make_slot(&mut self, port: Port, user: &str, now: Instant) -> Result<(), PortFull> {
+        let full = self.full(port);
+        let Some((most, first)) = self.heaviest(full, |port| &port.users) else {
+            return Ok(());
+        };
+        let held = full
+            .iter()
+            .filter_map(|port| self.port(*port).users.ranks.get(user));
+        let own: usize = held.map(BTreeSet::len).sum();
+        let evicted = if most > own + 1 {
+            first
+        } else {
+            // Only HTTP clients expect that an idle connection closes.
+            let firsts = self.port(port).users.firsts();
+            let own = self
+                .port(port)
+                .users
+                .ranks
+                .get(user)
+                .map_or(0, BTreeSet::len);
+            let longest = firsts
+                .filter(|(count, _)| *count >= own)
+                .map(|(_, first)| first)
+                .min();
+            longest
+                .filter(|first| {
+                    port == Port::Http && !first.is_busy && first.since + IDLE_MIN <= now
+                })
+                .ok_or(PortFull)?
+        };
+        if evicted.is_busy {
+            self.abort(evicted.id);
+        } else {
+            self.release(evicted.id, now);
+            self.admitted[&evicted.id].signals.closing.cancel();
+        }
+        Ok(())
+    }
+
+    /// Takes a connection's slot away. If it is slow to close, it is aborted like any unauthenticated one.
+    pub(super) fn release(&mut self, id: ConnectionId, now: Instant) {
+        self.update(id, |admitted| {
+            admitted.account = Account::Address;
+            admitted.since = now;
+        });
+    }
+
+    /// Takes a member's connection out of all limits.
+    pub(super) fn exempt(&mut self, id: ConnectionId) {
+        self.update(id, |admitted| admitted.account = Account::Nobody);
+    }
+
+    /// Adds `change` to the requests and answers in progress on a connection.
+    pub(super) fn count_busy(&mut self, id: ConnectionId, change: isize, now: Instant) {
+        self.update(id, |admitted| {
+            admitted.busy = admitted.busy.saturating_add_signed(change);
+            // Requests without a token must not extend the time to authenticate.
+            if let Account::User(_) = admitted.account {
+                admitted.since = now;
+            }
+        });
+    }
+
+    /// Closes the connections that have not authenticated in time.
+    pub(super) fn expire(&self, now: Instant) {
+        let unauthenticated = self
+            .ports
+            .iter()
+            .flat_map(|port| port.addresses.ranks.values().flatten());
+        for rank in unauthenticated.filter(|rank| rank.since + LOGIN_TIMEOUT <= now) {
+            let signals = &self.admitted[&rank.id].signals;
+            // After a pause of the process, a connection first gets to read the request that it has received.
+            if signals.closing.is_cancelled() && rank.since + LOGIN_TIMEOUT + CLOSE_TIMEOUT <= now {
+                signals.aborted.cancel();
+            }
+            signals.closing.cancel();
+        }
+    }
+
+    fn abort(&mut self, id: ConnectionId) {
+        self.update(id, |admitted| {
+            let Admitted {
+                port,
+                network,
+                account,
+                ..
+            } = &*admitted;
+            tracing::debug!(?port, %network, ?account, "connection aborted");
+            admitted.account = Account::Nobody;
+            admitted.signals.aborted.cancel();
+        });
+    }
+
+    fn update(&mut self, id: ConnectionId, change: impl FnOnce(&mut Admitted)) {
+        let admitted = self
+            .admitted
+            .get_mut(&id)
+            .expect("an id is not used after its close");
+        let port = &mut self.ports[admitted.port as usize];
+        port.remove(id, admitted);
+        change(admitted);
+        port.insert(id, admitted);
+    }
+}
+
+impl Admitted {
+    const fn rank(&self, id: ConnectionId) -> EvictionRank {
+        EvictionRank {
+            is_busy: self.busy > 0 && matches!(self.account, Account::User(_)),
+            since: self.since,
+            id,
+        }
+    }
+}
+
+impl PortAccounts {
+    fn insert(&mut self, id: ConnectionId, admitted: &Admitted) {
+        self.open += 1;
+        match &admitted.account {
+            Account::Address => self.addresses.insert(admitted.network, admitted.rank(id)),
+            Account::User(name) => self.users.insert(name.clone(), admitted.rank(id)),
+            Account::Nobody => {}
+        }
+    }
+
+    fn remove(&mut self, id: ConnectionId, admitted: &Admitted) {
+        self.open -= 1;
+        match &admitted.account {
+            Account::Address => self.addresses.remove(&admitted.network, admitted.rank(id)),
+            Account::User(name) => self.users.remove(name, admitted.rank(id)),
+            Account::Nobody => {}
+        }
+    }
+}
+
+impl<K> Default for Accounts<K> {
+    fn default() -> Self {
+        Self {
+            ranks: BTreeMap::new(),
+            total: 0,
+            idle: 0,
+        }
+    }
+}
+
+impl<K: Ord> Accounts<K> {
+    fn insert(&mut self, key: K, rank: EvictionRank) {
+        self.ranks.entry(key).or_default().insert(rank);
+        self.total += 1;
+        self.idle += usize::from(!rank.is_busy);
+    }
+
+    fn remove(&mut self, key: &K, rank: EvictionRank) {
+        let ranks = self
+            .ranks
+            .get_mut(key)
+            .expect("a connection is in its account");
+        ranks.remove(&rank);
+        if ranks.is_empty() {
+            self.ranks.remove(key);
+        }
+        self.total -= 1;
+        self.idle -= usize::from(!rank.is_busy);
+    }
+
+    /// For each account: the number of its connections, and the first to evict.
+    fn firsts(&self) -> impl Iterator<Item = (usize, EvictionRank)> {
+        self.ranks
+            .values()
+            .filter_map(|ranks| Some((ranks.len(), *ranks.first()?)))
+    }
+}
+
+/// Returns what counts as one address. A host with IPv6 can choose among all addresses of its /64.
+const fn network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)),
+        address @ IpAddr::V4(_) => address,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+    use crate::budget::MemoryBudget;
+
+    const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+    const THERE: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+
+    fn with_files(files: usize) -> (Admission, Instant) {
+        let budget = MemoryBudget::new(None, None).unwrap();
+        (
+            Admission::new(ConnectionLimits::new(budget, files)),
+            Instant::now(),
+        )
+    }
+
+    /// Opens connections of a user until one is refused.
+    fn fill(
+        all: &mut Admission,
+        port: Port,
+        user: &str,
+        now: Instant,
+    ) -> Vec<(ConnectionId, CloseSignals)> {
+        let open = || {
+            let (id, signals) = all.open(port, HERE, now);
+            all.claim(id, user, now)
+                .inspect_err(|_| all.close(id))
+                .ok()?;
+            Some((id, signals))
+        };
+        std::iter::from_fn(open).collect()
+    }
+
+    #[test]
+    fn a_user_alone_fills_a_port_and_gives_half_to_another() {
+        for port in [Port::Http, Port::Redis, Port::Quic] {
+            let (mut all, now) = with_files(1_024);
+            let limit = all.limits.of(port);
+            let first = fill(&mut all, port, "first", now);
+            assert_eq!(first.len(), limit);
+            assert_eq!(fill(&mut all, port, "second", now).len(), limit / 2);
+            assert!(fill(&mut all, port, "first", now).is_empty());
+            let closed = first
+                .iter()
+                .filter(|(_, signals)| signals.closing.is_cancelled());
+            assert_eq!((closed.count(), all.served(port)), (limit / 2, limit));
+        }
+    }
+
+    #[test]
+    fn a_user_replaces_only_its_idle_http_connections() {
+        let (mut all, now) = with_files(1_024);
+        let open = fill(&mut all, Port::Http, "user", now);
+        all.count_busy(open[0].0, 1, now);
+        assert_eq!(
+            fill(&mut all, Port::Http, "user", now + IDLE_MIN).len(),
+            open.len() - 1
+        );
+        assert!(!open[0].1.closing.is_cancelled());
+        assert!(open[1].1.closing.is_cancelled() && !open[1].1.aborted.is_cancelled());
+    }
+
+    #[test]
+    fn the_ports_share_the_files_and_the_address_with_the_most_gives_way() {
+        let (mut all, now) = with_files(1_024);
+        let (_, modest) = all.open(Port::Http, THERE, now);
+        let (id, oldest) = all.open(Port::Redis, HERE, now);
+        for port in [Port::Redis, Port::Http] {
+            while all.make_socket(port, now) {
+                all.open(port, HERE, now);
+            }
+        }
+        assert_eq!(
+            all.admitted.len(),
+            all.limits.sockets + 2 * all.limits.spare(Port::Http)
+        );
+        assert!(!oldest.closing.is_cancelled());
+        assert!(!all.make_socket(Port::Http, now + GRACE));
+        assert!(oldest.aborted.is_cancelled() && !modest.closing.is_cancelled());
+        all.close(id);
+        assert!(all.make_socket(Port::Http, now + GRACE));
+    }
+
+    #[test]
+    fn unfinished_handshakes_keep_out_no_other_address_and_their_own_only_briefly() {
+        let (mut all, now) = with_files(1_024);
+        fill(&mut all, Port::Quic, "user", now);
+        while all.make_handshake(HERE, now) {
+            all.open(Port::Quic, HERE, now);
+        }
+        assert_eq!(
+            all.unauthenticated(Port::Quic),
+            all.limits.spare(Port::Quic)
+        );
+        assert!(all.make_handshake(THERE, now) && all.make_handshake(HERE, now + GRACE));
+    }
+
+    #[test]
+    fn requests_do_not_extend_the_time_to_authenticate() {
+        let (mut all, now) = with_files(1_024);
+        let [stranger, user, member] = [(); 3].map(|()| all.open(Port::Quic, HERE, now));
+        all.claim(user.0, "user", now).unwrap();
+        all.exempt(member.0);
+        all.count_busy(stranger.0, 1, now + LOGIN_TIMEOUT);
+        all.expire(now + LOGIN_TIMEOUT);
+        assert!(stranger.1.closing.is_cancelled() && !stranger.1.aborted.is_cancelled());
+        all.expire(now + LOGIN_TIMEOUT + CLOSE_TIMEOUT);
+        assert!(stranger.1.aborted.is_cancelled());
+        assert!(!user.1.closing.is_cancelled() && !member.1.closing.is_cancelled());
+    }
+
+    #[test]
+    fn only_idle_connections_stop_growing_while_memory_is_short() {
+        let (mut all, now) = with_files(1 << 20);
+        all.is_short_of_memory = true;
+        for _ in 0..2 {
+            let idle = fill(&mut all, Port::Http, "user", now);
+            assert_eq!(idle.len(), ALWAYS_ADMITTED);
+            for (id, _) in idle {
+                all.count_busy(id, 1, now);
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Shares the node's requests and waiters among users, on all ports together.
+//!
+//! The core has one limit for each, whoever asks. These shares keep a single user from reaching it.
+
+use quorate_core::{
+    message::Principal,
+    runtime::{
+        api::{Moment, RequestId},
+        limits::Limits,
+    },
+};
+use quorate_wire::{Limit, Request, Response};
+
+use super::{HostState, OpenRequest, Outgoing, Recipient, grants};
+use crate::{
+    audit::AuditEntry,
+    buffers::overloaded,
+    estimates::BucketSlot,
+    metrics::Op,
+    pool::{Permit, Permits},
+};
+
+/// A permit for each request that has no answer yet.
+pub(super) struct RequestShares {
+    running: Permits,
+    waiting: Permits,
+}
+
+impl RequestShares {
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self {
+            running: Permits::never_above(limits.requests_max),
+            waiting: Permits::never_above(limits.waiters_max),
+        }
+    }
+
+    fn admit(&self, user: &str, request: &Request) -> Result<Permit, Limit> {
+        if let Request::Wait(_) | Request::Feed(_) = request {
+            self.waiting.try_acquire(user).ok_or(Limit::Waiters)
+        } else {
+            self.running
+                .try_acquire(user)
+                .ok_or(Limit::RequestsInFlight)
+        }
+    }
+}
+
+impl HostState {
+    /// Passes a request to the node, remembers who gets the answer, and returns the request's id.
+    pub(super) fn begin(
+        &mut self,
+        now: Moment,
+        asker: Recipient,
+        from: &Principal,
+        request: Request,
+    ) -> u64 {
+        self.next_request += 1;
+        let id = self.next_request;
+        let open = OpenRequest {
+            asker,
+            permit: self.shares.admit(&from.name, &request),
+            op: Op::of(&request),
+            bucket: BucketSlot::of(&request),
+            since: now.mono,
+            audit: AuditEntry::of_request(self.node.view().access(), from, &request),
+            scope: grants::Scope::of(from, &request),
+        };
+        if let Err(limit) = open.permit {
+            self.outgoing
+                .push(Outgoing::Answer(open, Response::Error(overloaded(limit))));
+            return id;
+        }
+        self.waiting.insert(id, open);
+        self.node.handle_request(now, RequestId(id), from, request);
+        id
+    }
+}

@@ -1,0 +1,142 @@
+//! Strangers and single users flood a node from the address of their victim, who is still served.
+
+use std::{
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpStream,
+};
+
+use quorate_harness::{Dev, PATIENCE, wait_until};
+
+use super::{
+    ask::HttpClient,
+    capacity::{
+        CONNECTIONS_MAX, KeepAlive, WAITERS_MAX, assert_refused, until_waiting, with_few_files,
+    },
+};
+
+fn attacker(dev: &Dev) -> HttpClient {
+    let made = dev.ok(&["tls", "token", "--ca", "quorate-dev/ca", "--role", "write"]);
+    HttpClient::of(dev, 1).with_token(made.json["token"].as_str().unwrap())
+}
+
+/// Returns a Redis connection, or `None` if the node refuses it.
+fn log_in(dev: &Dev, token: &str) -> Option<TcpStream> {
+    let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream
+        .write_all(format!("AUTH {token}\r\n").as_bytes())
+        .unwrap();
+    let reply = BufReader::new(&stream).lines().next().unwrap().unwrap();
+    assert!(
+        reply == "+OK" || reply == "-ERR max number of clients reached",
+        "{reply}"
+    );
+    (reply == "+OK").then_some(stream)
+}
+
+#[test]
+fn strangers_give_way_and_are_closed_in_the_end() {
+    let dev = with_few_files();
+    let web = HttpClient::of(&dev, 1);
+    let probe = web.without_token().head("GET", "/health/live", &[], None);
+    let mut strangers = Vec::new();
+    for _ in 0..600 {
+        for (address, bytes) in [
+            (dev.ports.redis(1), ""),
+            (dev.ports.http(1), &probe),
+            (dev.ports.http(1), "\x16"),
+        ] {
+            let mut stream = TcpStream::connect(address).unwrap();
+            stream.write_all(bytes.as_bytes()).unwrap();
+            strangers.push(stream);
+        }
+    }
+    assert_eq!(web.put("/kv/default/k?timeout=1m", b"v", &[]).status, 200);
+    assert_eq!(web.without_token().get("/health/ready", &[]).status, 200);
+    assert!(log_in(&dev, &web.token).is_some());
+    for mut stranger in strangers {
+        stranger.set_read_timeout(Some(PATIENCE)).unwrap();
+        if let Err(error) = stranger.read_to_end(&mut Vec::new()) {
+            assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
+        }
+    }
+}
+
+#[test]
+fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
+    let dev = with_few_files();
+    let victim = HttpClient::of(&dev, 1);
+    let attacker = attacker(&dev);
+    let fill = |web: &HttpClient| Vec::from_iter(std::iter::from_fn(|| log_in(&dev, &web.token)));
+    let taken = fill(&attacker);
+    assert_eq!(taken.len(), CONNECTIONS_MAX);
+    assert_eq!(fill(&victim).len(), CONNECTIONS_MAX / 2);
+    drop(taken);
+    wait_until("the Redis port is free", || {
+        victim.metrics()["quorate_connections{port=\"redis\"}"] < 1.0
+    });
+
+    let open = |web: &HttpClient, count, path| {
+        Vec::from_iter((0..count).map(|_| KeepAlive::asking(web, path, &[])))
+    };
+    let mut streams = open(&attacker, 32, "/events");
+    for stream in &mut streams {
+        stream.skip_to("retry: 1000");
+    }
+    assert_refused(&attacker.get("/events", &[]), "http_event_streams");
+    KeepAlive::asking(&victim, "/events", &[]).skip_to("retry: 1000");
+    drop(streams);
+    wait_until("the HTTP port is free", || {
+        victim.metrics()["quorate_connections{port=\"http\"}"] < 3.0
+    });
+
+    let _waiting = open(&attacker, WAITERS_MAX, "/kv/default/never?wait=10m");
+    until_waiting(&victim, WAITERS_MAX);
+    let mut waiters = Vec::new();
+    for _ in 0..WAITERS_MAX / 2 {
+        let mut waiter = KeepAlive::asking(&victim, "/v1/nodes", &[]);
+        assert_eq!(waiter.answer().status, 200);
+        waiter.send(&victim.head("GET", "/kv/default/flag?wait=10m&timeout=1m", &[], None));
+        waiters.push(waiter);
+    }
+    assert_eq!(
+        victim.put("/kv/default/flag?timeout=1m", b"on", &[]).status,
+        200
+    );
+    for mut waiter in waiters {
+        assert_eq!(waiter.answer().body, b"on");
+    }
+}
+
+#[test]
+fn slow_senders_and_readers_hold_up_only_their_own_user() {
+    let dev = with_few_files();
+    let victim = HttpClient::of(&dev, 1);
+    let attacker = attacker(&dev);
+    let value = vec![b'x'; 1_000_000];
+    let path = "/kv/default/large?timeout=1m";
+    let mut slow = Vec::new();
+    let mut begin = |request: &[u8]| {
+        let mut stream = attacker.connect();
+        // The node may refuse a request before it has read all of it.
+        let _ = stream.write_all(request);
+        slow.push(stream);
+    };
+    let upload = [
+        attacker.head("PUT", path, &[], Some(4 << 20)).as_bytes(),
+        &value,
+    ]
+    .concat();
+    wait_until("the attacker has filled the memory for requests", || {
+        begin(&upload);
+        attacker.put("/kv/missing/k", &value[..20_000], &[]).status == 503
+    });
+    assert_eq!(victim.put(path, &value, &[]).status, 200);
+
+    let reads = attacker.head("GET", path, &[], None).repeat(20);
+    wait_until("the attacker has filled the memory for answers", || {
+        (0..4).for_each(|_| begin(reads.as_bytes()));
+        attacker.get(path, &[]).status == 503
+    });
+    assert!(victim.get(path, &[]).body == value);
+}
