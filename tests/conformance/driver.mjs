@@ -58,7 +58,7 @@ async function call(verb, terms) {
     case "items":
       return db.items(bucket, key, options).toArray();
     case "find":
-      return db.find(bucket, key, { eq: last, ...options }).toArray();
+      return db.find(bucket, key, last === undefined ? options : { eq: last, ...options }).toArray();
     case "increment":
       return db.increment(bucket, key, 1, options);
     case "renew":

@@ -45,10 +45,7 @@ export function put(target: Target, value: unknown, options: T.PutOptions): Call
 }
 
 export function remove(target: Target, options: T.DeleteOptions): Call {
-  const call = write("delete", target, options);
-  if ((options.ifMatch ?? options.ifVersion) !== undefined) return call;
-  // Even an empty context is sent, so that the node does not read again.
-  return { ...call, headers: { "x-quorate-context": options.context ?? "" } };
+  return write("delete", target, options);
 }
 
 /** The client reads before the delete, not the node: a retry that read again could delete a newer value. */
@@ -58,10 +55,10 @@ export function needsRead({ context, ifMatch, ifVersion }: T.DeleteOptions): boo
 
 export function removeSeen(target: Target, options: T.DeleteOptions, seen: KeyJson): Call {
   // A strong key is deleted whatever it holds; a context would be a condition there.
-  if (seen.version !== undefined) return remove(target, options);
+  if (seen.version !== undefined) return write("delete", target, { ...options, blind: true });
   if (options.opId !== undefined)
     throw invalid("a delete with an opId needs the context of its first attempt");
-  return { ...remove(target, { ...options, context: seen.context }), unrepeatable: true };
+  return { ...remove(target, { ...options, context: seen.context ?? "" }), unrepeatable: true };
 }
 
 /** Returns the put of an update. It keeps the newest sibling's type, and the latest expiry. */
@@ -82,19 +79,22 @@ export function manage(method: "PUT" | "DELETE", path: string, json?: string): C
 export function write(
   op: string | undefined,
   { bucket, key }: Target,
-  options: T.PutOptions & { by?: number | bigint },
+  options: T.PutOptions & { by?: number | bigint; blind?: true },
 ): Call {
-  const { by, sort, w, pw, sites, sloppy, opId, context, ifMatch, ifAbsent, ifVersion } = options;
+  const { by, blind, sort, w, pw, sites, sloppy, opId, context, ifMatch, ifAbsent, ifVersion } = options;
   if ([context, ifAbsent, ifMatch !== undefined, ifVersion !== undefined].filter(Boolean).length > 1) {
     throw invalid("give only one of context, ifMatch, ifAbsent and ifVersion");
   }
+  const ttl = duration(options.ttl);
+  const hasCondition = ifAbsent || (ifMatch ?? ifVersion) !== undefined;
   return {
     method: "POST",
     path: `/kv/${bucket}`,
-    query: { key, op, by, sort, w, pw, sites, sloppy, ttl: duration(options.ttl), if_version: ifVersion },
+    query: { key, op, by, blind, sort, w, pw, sites, sloppy, ttl, if_version: ifVersion },
     headers: {
       "content-type": options.contentType || undefined,
-      "x-quorate-context": context || undefined,
+      // Even an empty context is sent: it has seen nothing, which is not the same as giving none.
+      "x-quorate-context": hasCondition ? undefined : context,
       "if-match": ifMatch ? `"${ifMatch}"` : undefined,
       "if-none-match": ifAbsent || ifMatch === "" ? "*" : undefined,
     },

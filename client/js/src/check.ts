@@ -120,8 +120,9 @@ const opId = optional(text("the opId of an error", /^(-?[0-9a-f]){32}$/i));
 const contentType = optional(text("up to 255 printable characters of ASCII", /^[ -~]{0,255}$/));
 const QUORUM = { ...CALL, sites, w: replicas, pw: replicas, sloppy: optional(flag) };
 const CONDITIONS = { ifMatch: opaque, ifVersion: whole(0) };
-// Without a context, a put replaces nothing, but a delete removes everything.
-const OF_PUT = { ...CONDITIONS, sort, opId, context: optional(opaque), ifAbsent: flag };
+/** The first put of a loop has no context yet. It has seen nothing, so it must not replace a strong key. */
+const contextOrEmpty: Rule = (given = "", name) => opaque(given, name);
+const OF_PUT = { ...CONDITIONS, sort, opId, context: contextOrEmpty, ifAbsent: flag };
 const OF_DELETE = { ...CONDITIONS, opId, context: opaque };
 
 export const GET_MANY: Rules<T.GetManyOptions> = { ...CALL, sites, r: replicas, pr: replicas };

@@ -101,6 +101,8 @@ export class Client {
    * Reads a key, and replaces its values by what `merge` makes of them. `merge` gets no value if the key
    * is missing, and several after concurrent writes. It is called again if another writer was faster.
    * Without the options `ttl` and `contentType`, it keeps the latest expiry, and the newest value's type.
+   * The expiry is the one that was read: in a bucket with siblings, a `renew` between the read and the
+   * write is lost. Give a `ttl` then, or use a strong bucket.
    */
   async update(
     bucket: string,
@@ -206,7 +208,7 @@ export class Client {
     return this.#items(calls.target(bucket, key), options, (call) => call);
   }
 
-  /** Finds keys in an index, in the order of their terms. */
+  /** Finds keys in an index, in the order of their terms. `{ from: "" }` finds the whole index. */
   find(bucket: string, index: string, ...last: [options: T.FindOptions]): Listing<T.Item> {
     const options = check.options(last, check.FIND);
     const { eq, prefix, from, to, skipped } = options;

@@ -171,7 +171,10 @@ export class Lock {
     return !this.#loss() && !this.#release;
   }
 
-  /** Releases the lock, and wakes those who wait. Fails with `LockLostError` if it was lost before. */
+  /**
+   * Releases the lock, and wakes those who wait. Fails with `LockLostError` if it was lost before, or if no
+   * node confirms the release; the lock then ends with its lease.
+   */
   async release(): Promise<void> {
     this.#loss();
     this.#release ??= this.#giveBack();

@@ -20,6 +20,10 @@ export interface How extends CallOptions {
 interface Run {
   pending: Operation[];
   isBatch: boolean;
+  /** Once the batch is split: how many operations an attempt carries. */
+  partSize?: number;
+  /** The caller has chosen the timeout. Otherwise, it begins anew when a batch gets further or is split. */
+  isFixed: boolean;
   lane: Lane;
   signals: Signals;
   timeout: number;
@@ -41,6 +45,8 @@ const PROBE_TIMEOUT = 2_000;
 const OPERATIONS_PER_PLACE = 16;
 /** A batch takes at most a quarter of the pool, so one call of many keys leaves room for others. */
 const BATCHES_AT_ONCE = 3;
+/** A batch that times out is split into so many parts: the size of its answer is not known beforehand. */
+const PARTS = 8;
 
 export class Sender {
   readonly nodes: Nodes;
@@ -108,7 +114,8 @@ export class Sender {
       throwIfAborted(signals);
       let deadline = await pool.enter({ began, timeout, isFixed, places, isFollowUp }, signals);
       if (lane === "wait" && !isFixed) deadline = began + OUTAGE;
-      const run: Run = { pending, isBatch, lane, signals, timeout, deadline, tried: new Set(), round: 0 };
+      const tried = new Set<Node>();
+      const run: Run = { pending, isBatch, isFixed, lane, signals, timeout, deadline, tried, round: 0 };
       await this.#retry(run).finally(() => pool.leave(places));
     } catch (error) {
       for (const operation of pending) operation.fail(error);
@@ -121,23 +128,31 @@ export class Sender {
       const node = await this.#choose(run);
       if (!node) break;
       const began = now();
-      const results = await this.#attempt(run, node);
-      results.forEach((result, at) => run.pending[at]?.record(result, node, this.nodes.ids));
+      const part = run.pending.slice(0, run.partSize);
+      const results = await this.#attempt(run, part, node);
+      results.forEach((result, at) => part[at]?.record(result, node, this.nodes.ids));
       run.deadline += Math.min(now() - began, run.pending[0]?.call.waits ?? 0);
-      run.pending = run.pending.filter((operation) => !operation.outcome);
-      if (run.pending.length < results.length) {
+      const failed = part.filter((operation) => !operation.outcome);
+      run.pending = [...run.pending.slice(part.length), ...failed];
+      if (failed.length < part.length) {
+        extend(run);
         node.avoidUntil = undefined;
         this.#budget.earn();
         this.#pools[run.lane].answered(now() - began);
       }
       throwIfAborted(run.signals);
-      const failures = run.pending.map((operation) => operation.failures.get(node.url) as Failure);
+      const failures = failed.map((operation) => operation.failures.get(node.url) as Failure);
       // Values that did not fit into the answer are no fault of the node.
       const isFull = (failure: Failure) => failure.limit === "batch_answer_bytes";
       run.last = failures.length < results.length && failures.every(isFull) ? undefined : failures[0];
       if (!run.last) continue;
       this.nodes.failed(node, run.lane, run.last);
       run.tried.add(node);
+      if (part.length > 1 && now() - began > run.timeout / FEW / 2) {
+        run.partSize = Math.max(Math.floor(part.length / PARTS), 1);
+        for (const operation of failed) operation.few = 0;
+        extend(run);
+      }
       const fewMax = Math.max(FEW, this.nodes.usable().filter(({ isGiven }) => isGiven).length);
       giveUp(run, ({ few }) => few >= fewMax);
     }
@@ -155,7 +170,7 @@ export class Sender {
       if (!this.nodes.usable().some(isOpen) && left() > 0) {
         await this.nodes.probe(Math.min(PROBE_TIMEOUT, left() / 4), signals, tried);
       }
-      if (run.last && left() < 0) return undefined;
+      if ((run.last || run.partSize) && left() < 0) return undefined;
       const usable = this.nodes.usable();
       const node = usable.find(isOpen);
       if (node && this.#mayAsk(run, node)) return node;
@@ -186,8 +201,8 @@ export class Sender {
     return isFree || this.#budget.spend();
   }
 
-  async #attempt(run: Run, node: Node): Promise<(Answer | Failure)[]> {
-    const { pending, signals } = run;
+  async #attempt(run: Run, pending: Operation[], node: Node): Promise<(Answer | Failure)[]> {
+    const { signals } = run;
     const first = pending[0] as Operation;
     // One call finds out whether a node has recovered, while the others keep away.
     if (node.avoidUntil !== undefined) this.nodes.avoid(node);
@@ -205,6 +220,10 @@ export class Sender {
     const reply = await this.nodes.exchange(node, request, time + (first.call.waits ?? 0), signals);
     return "error" in reply ? pending.map(() => reply) : decode(reply);
   }
+}
+
+function extend(run: Run): void {
+  if (!run.isFixed) run.deadline = now() + run.timeout;
 }
 
 function giveUp(run: Run, isHopeless: (operation: Operation) => boolean): void {

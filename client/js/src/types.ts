@@ -60,7 +60,10 @@ export interface WriteOptions extends KeyOptions {
 
 /** What a write replaces, or requires. Conditions are exact only in strong buckets. */
 export interface Conditions {
-  /** The context of a read or write. The write replaces the values that it has seen, and keeps others. */
+  /**
+   * The context of a read or write. The write replaces the values that it has seen, and keeps others.
+   * In mode strong, it is a condition, and an empty one requires a missing key. In lww, it protects nothing.
+   */
   context?: string;
   /** As `context`, but fails with `ConflictError` if the key has changed since. */
   ifMatch?: string;
@@ -198,7 +201,7 @@ export interface Name {
 export interface Item extends Name, Got {}
 
 export interface Written {
-  /** For the next write of the key. Empty if there are `others`: it replaces nothing then, so read first. */
+  /** For the next write of the key. Empty if there are `others`: it has seen nothing then, so read first. */
   context: string;
   /** The values of other writers that stand beside this write. */
   others: Buffer[];

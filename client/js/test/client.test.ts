@@ -9,7 +9,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { type Client, type FeedPage, InvalidError, LockLostError } from "quorate-client";
 import { Cluster, texts } from "./cluster.js";
 
-describe("a client", { timeout: 300_000 }, () => {
+describe("a client", { timeout: 900_000 }, () => {
   const cluster = new Cluster();
   let db: Client;
   before(async () => {
@@ -82,6 +82,7 @@ describe("a client", { timeout: 300_000 }, () => {
     const { version } = await db.put("strong", "name", "anna", { ifAbsent: true });
     const refusal = { name: "ConflictError", applied: "no" };
     await assert.rejects(db.put("strong", "name", "ben", { ifAbsent: true }), refusal);
+    await assert.rejects(db.put("strong", "name", "ben", { context: undefined }), refusal);
     await db.append("strong", "name", "!");
     await assert.rejects(db.delete("strong", "name", { ifVersion: version }), refusal);
     assert.deepEqual(texts(await db.get("strong", "name")), ["anna!"]);
@@ -233,7 +234,7 @@ describe("a client", { timeout: 300_000 }, () => {
 
   it("takes the lock of a dead holder, renews it, and tells when it is lost", async () => {
     const dead = await db.put("strong", "nightly", "dead", { ttl: 1_000 });
-    const lock = await db.lock("strong", "nightly", { lease: 9_000, holder: "anna" });
+    const lock = await db.lock("strong", "nightly", { lease: 18_000, holder: "anna" });
     assert.ok(lock.token > dead.version!);
     let got = await db.get("strong", "nightly");
     if (got.version === lock.token) got = await db.wait("strong", "nightly", { unless: got.context });

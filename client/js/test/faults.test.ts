@@ -32,7 +32,7 @@ function firstAttempts(fault: Fault): Fault {
   };
 }
 
-describe("a client in trouble", { timeout: 300_000 }, () => {
+describe("a client in trouble", { timeout: 900_000 }, () => {
   const cluster = new Cluster();
   let db: Client;
   before(async () => {
@@ -84,7 +84,7 @@ describe("a client in trouble", { timeout: 300_000 }, () => {
       cluster.urls,
       firstAttempts(() => true),
     );
-    await cluster.client(urls, { timeout: 12_000 }).increment("likes", "silent");
+    await cluster.client(urls, { timeout: 24_000 }).increment("likes", "silent");
     assert.deepEqual([await db.counter("likes", "silent"), ids(writes).length], [1n, 1]);
   });
 

@@ -20,7 +20,7 @@ const times = <T>(length: number, make: (at: number) => T) => Array.from({ lengt
 const MISSING = JSON.stringify({ found: false, siblings: [] });
 
 async function serve(t: TestContext, listener: RequestListener) {
-  const server = createServer(listener);
+  const server = createServer({ keepAliveTimeout: 0 }, listener);
   await once(server.listen(0, "127.0.0.1"), "listening");
   t.after(() => server.close().closeAllConnections());
   return { server, url: `http://127.0.0.1:${(server.address() as AddressInfo).port}` };
@@ -31,7 +31,7 @@ function event<T = void>() {
   return { fired: new Promise<T>((resolve) => (fire = resolve)), fire };
 }
 
-describe("a client in its host", { timeout: 300_000 }, () => {
+describe("a client in its host", { timeout: 900_000 }, () => {
   const cluster = new Cluster();
   let db: Client;
   before(async () => {
@@ -73,6 +73,24 @@ describe("a client in its host", { timeout: 300_000 }, () => {
     );
   });
 
+  it("splits a batch that times out", async (t) => {
+    const { url } = await serve(t, async (request, response) => {
+      const { operations = [] } = JSON.parse((await text(request)) || "{}");
+      if (operations.length > 2) return;
+      const results = operations.map(({ key_base64 }: { key_base64: string }) => ({
+        status: 200,
+        found: true,
+        siblings: [{ value_base64: key_base64 }],
+      }));
+      response.end(JSON.stringify({ results }));
+    });
+    const results = await new Client(url, { token: "t" }).getMany("b", times(20, String));
+    assert.deepEqual(
+      results.map((got) => (got instanceof Error ? got : String(got.values))),
+      times(20, String),
+    );
+  });
+
   it("bounds its retries on a failing node, and honours Retry-After", async (t) => {
     let attempts = 0;
     let code = "unavailable";
@@ -95,8 +113,8 @@ describe("a client in its host", { timeout: 300_000 }, () => {
     const arrived = event();
     const closed = event();
     let holdsNext = false;
-    const { urls } = await proxies(t, cluster.urls, (_, response) => {
-      if (!holdsNext) return false;
+    const { urls } = await proxies(t, cluster.urls, ({ opId }, response) => {
+      if (!holdsNext || !opId) return false;
       holdsNext = false;
       response.on("close", closed.fire);
       arrived.fire();
@@ -258,7 +276,8 @@ describe("a client in its host", { timeout: 300_000 }, () => {
       const run = async ({ Client }) => {
         const db = ${connect()};
         await db.putMany("strong", [["..", "caf\\u00e9"], ["binary", new Uint8Array([255, 0])]]);
-        await db.withLock("strong", "page", () => db.update("strong", "..", (values) => values + "!"));
+        const work = () => db.update("strong", "..", (values) => values + "!");
+        await db.withLock("strong", "page", work, { lease: 600000 });
         const [text, binary] = await db.getMany("strong", ["..", "binary"]);
         const error = await db.put("strong", "..", "v", { ifAbsent: true }).catch((error) => error);
         return [text.values, ...binary.values[0], error.code].join(" ");

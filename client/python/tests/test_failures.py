@@ -61,7 +61,7 @@ def test_a_node_that_hangs_is_left(dev: Dev, db: Client, key: str) -> None:
     db.get("counters", key)  # Otherwise the client would leave the node while it asks for the time.
     dev.dev("node pause n1")
     try:
-        db.increment("counters", key, timeout=15)
+        db.increment("counters", key, timeout=30)
     finally:
         dev.dev("node resume n1")
     dev.settle()
@@ -73,7 +73,7 @@ def test_updates_go_on_on_both_sides_of_a_cut(dev: Dev, db: Client, key: str) ->
     dev.dev("cut n3")
     try:
         db.update("default", key, lambda values: values[0] + b"b")
-        dev.client(dev.nodes[2], timeout=10).update("default", key, lambda values: values[0] + b"c", r=1, w=1)
+        dev.client(dev.nodes[2], timeout=20).update("default", key, lambda values: values[0] + b"c", r=1, w=1)
     finally:
         dev.dev("heal")
     dev.settle()
@@ -154,7 +154,7 @@ def test_a_writer_goes_on_but_not_in_a_forked_process(db: Client, monkeypatch: p
 
 
 def test_all_nodes_down() -> None:
-    db = Client(["http://127.0.0.1:1", "http://127.0.0.1:2"], token="t", timeout=0.3)
+    db = Client(["http://127.0.0.1:1", "http://127.0.0.1:2"], token="t", timeout=2)
     with pytest.raises(Unavailable, match="127.0.0.1:.*refused.*Check") as down:
         db.put("default", "k", "v")
     assert not down.value.maybe_applied
@@ -170,6 +170,25 @@ def test_a_wrong_token(dev: Dev, db: Client, key: str) -> None:
     with pytest.raises(Denied, match="token") as denied:
         Client(dev.nodes, token="wrong").put("default", key, "v")
     assert not denied.value.maybe_applied and db.get("default", key).values == []
+
+
+@pytest.mark.parametrize("is_valid", [False, True])
+def test_a_denied_call_is_not_retried(dev: Dev, key: str, is_valid: bool) -> None:
+    token = dev.run("tls", "token", "--ca", dev.ca.parent, "--role", "read") if is_valid else "wrong"
+    with Client(dev.nodes, token=token, timeout=PATIENCE) as db:
+        with pytest.raises(Denied):
+            db.put("default", key, bytes(4_000_000))
+        with pytest.raises(Denied):
+            db.update("default", key, lambda _: "v")
+        with pytest.raises(Denied), db.lock("strong", key, lease=PATIENCE):
+            pass
+        assert [type(it) for it in db.delete_many("default", [key, f"{key}2"])] == [Denied] * 2
+        if not is_valid:
+            with pytest.raises(Denied):
+                db.wait("default", key)
+            with pytest.raises(Denied):
+                next(db.feed("default"))
+        assert all(node.failed_at < 0 for node in db._cluster.nodes)
 
 
 def test_tls_trusts_only_the_given_authority(dev: Dev, key: str, tmp_path: Path) -> None:

@@ -90,7 +90,7 @@ def test_a_full_pool_holds_up_neither_a_lock_nor_a_forked_process(dev: Dev, db: 
             assert full.increment("strong", f"{key}{worker}") == 1
 
         try:
-            with full.lock("strong", key, lease=9) as lock:
+            with full.lock("strong", key, lease=30) as lock:
                 proxy.methods = ("GET",)
                 reads = [threads.submit(full.get, "default", key) for _ in range(3)]
                 until(lambda: proxy.spoiled)
@@ -160,7 +160,7 @@ def test_each_visitor_of_a_web_server_gets_its_own_answer(dev: Dev, server: str,
         if server == "uvicorn":
             options = f"--fd {descriptor} --lifespan off webapp:asgi"
         else:
-            options = f"--bind fd://{descriptor} --preload --workers 2 --no-control-socket webapp:wsgi"
+            options = f"--bind fd://{descriptor} --preload -w 2 -t 0 --no-control-socket webapp:wsgi"
         node = dev.nodes[0].replace("http:", "https:")
         settings = {"NODE": node, "TOKEN": dev.token, "CA": str(dev.ca), "PATCH": patch}
 

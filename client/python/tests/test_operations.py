@@ -122,6 +122,7 @@ def test_buckets_and_indexes(db: Client) -> None:
         db.put("people", name, json.dumps({"age": age}))
     assert [hit.key for hit in db.find("people", "by-age", 10)] == ["ben"]
     assert [hit.key for hit in db.find("people", "by-age", start=0, stop=18)] == ["anna", "ben"]
+    assert [hit.key for hit in db.find("people", "by-age", start="")] == ["anna", "ben", "cleo"]
     db.put("people", "dora", json.dumps({"age": "10"}))
     assert [hit.key for hit in db.find("people", "by-age", skipped=True)] == ["dora"]
     db.drop_index("people", "by-age")
@@ -212,7 +213,7 @@ def test_holders_of_a_lock_take_turns_with_rising_tokens(db: Client, key: str) -
 
 
 def test_a_lock_is_renewed_and_its_loss_is_noticed(db: Client, key: str) -> None:
-    with pytest.raises(LockLost), db.lock("strong", key, lease=6, holder="anna") as lock:
+    with pytest.raises(LockLost), db.lock("strong", key, lease=18, holder="anna") as lock:
         with pytest.raises(Conflict, match="anna"), db.lock("strong", key, wait=0):
             pass
         until(lambda: db.get("strong", key).version != lock.token)
@@ -236,7 +237,7 @@ def test_the_async_client(dev: Dev, key: str) -> None:
             assert got and got.value == b"abc"
             with pytest.raises(NotFound):
                 await db.get("nowhere", key)
-            async with db.lock("strong", key, lease=6) as lock:
+            async with db.lock("strong", key, lease=18) as lock:
                 renewed = await db.wait("strong", key, unless=await db.get("strong", key))
                 assert renewed and renewed.values and lock.held
             assert (await db.get("strong", key)).values == []

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from quorate_client import Client, Unavailable, UnknownOutcome, _drivers
+from quorate_client import Client, Got, Unavailable, UnknownOutcome, _drivers
 from quorate_client._errors import coded
 from quorate_client._http import Address, Deadline, Reply
 from quorate_client._pool import Pool
@@ -21,6 +21,7 @@ class World:
     overloaded_until: float = 0
     retry_after: bytes = b"0"
     others: int = 0
+    seconds_per_key: float = 0
     attempts: list[float] = field(default_factory=list)
 
     def wait(self, step: Step) -> None:
@@ -34,6 +35,15 @@ class World:
             nodes = [{"site": "eu", "http": f"other{number}:1"} for number in range(self.others)]
             return Reply(200, {b"x-quorate-site": b"eu"}, json.dumps({"nodes": nodes}).encode())
         self.attempts.append(self.now)
+        if request.startswith(b"POST /kv/_batch"):
+            operations = json.loads(request.partition(b"\r\n\r\n")[2])["operations"]
+            needed = len(operations) * self.seconds_per_key
+            if needed > deadline.left():
+                yield Pause(deadline.left())
+                raise coded(UnknownOutcome("timed out"), "no_answer")
+            yield Pause(needed)
+            results = [{"key_base64": it["key_base64"], "siblings": []} for it in operations]
+            return Reply(200, {}, json.dumps({"results": results}).encode())
         if self.now >= self.overloaded_until:
             return Reply(404, {}, b'{"key": "k", "siblings": []}')
         refusal = b'{"error": {"code": "overloaded", "message": "busy"}}'
@@ -65,6 +75,21 @@ def test_a_retry_waits_as_long_as_the_node_asks(world: World) -> None:
     world.retry_after = b"3"
     Client("http://given", token="t").get("b", "k")
     assert [int(at) for at in world.attempts] == [0, 3, 6]
+
+
+def test_a_batch_that_times_out_is_split(world: World) -> None:
+    world.seconds_per_key = 6
+    keys = [str(number) for number in range(200)]
+    results = Client("http://given", token="t").get_many("b", keys)
+    assert [isinstance(got, Got) and got.key for got in results] == keys
+
+
+@pytest.mark.parametrize(("timeout", "seconds_max"), [(None, 41), (10, 11)])
+def test_splitting_ends_if_no_node_answers(world: World, timeout: int | None, seconds_max: int) -> None:
+    world.seconds_per_key = 1000
+    results = Client("http://given", token="t").get_many("b", ["k"] * 1000, timeout=timeout)
+    assert [type(error) for error in results] == [Unavailable] * 1000
+    assert world.now < seconds_max
 
 
 def test_discovered_nodes_out_of_reach_fail_no_call(world: World) -> None:

@@ -20,6 +20,9 @@ use crate::{
 /// A read, a merge and a write of one key, from [`Bucket::update`](crate::Bucket::update). The result
 /// keeps the expiry and the media type of the old value, unless new ones are set. Of siblings, it gets the
 /// latest expiry and the type of the newest. A new key gets the bucket's ttl.
+///
+/// The expiry is the one that was read. In a bucket with siblings, a renewal between the read and the write
+/// is therefore lost. For keys that are also renewed, set a [`ttl`](Self::ttl), or use a strong bucket.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is updated until it is sent"]
 pub struct Update<Merge> {

@@ -203,8 +203,9 @@ impl<Kind> Write<Kind> {
     }
 
     /// Replaces exactly the values that this context covers. It takes `&got.context` as it is: `None`
-    /// means that the read saw nothing. In buckets that keep one value for each key, a write replaces
-    /// that value whatever its context; use [`if_match`](Self::if_match) there.
+    /// means that the read saw nothing. Where the last write wins, a write replaces the value whatever its
+    /// context. In a strong bucket, a context is a condition, and every read returns one; `None` sets no
+    /// condition. In both, use [`if_match`](Self::if_match), for which `None` requires a missing key.
     pub fn context<'a>(mut self, context: impl Into<Option<&'a Context>>) -> Self {
         self.is_contradictory |= self.request.condition == Condition::IfMatch;
         self.request.context = context.into().map(|context| context.as_bytes().clone());

@@ -188,6 +188,7 @@ class Client(_Base):
 
         Waits until the lock is free; after `wait` seconds, raises `Conflict` or `Unavailable`. The lock
         outlasts a dead holder by `lease` seconds. If it was lost, the end of the block raises `LockLost`.
+        So does a release that no node confirms; the lock then ends with its lease.
         """
         _LOCK.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
         lock = Lock(self._cluster, bucket, key, lease, holder)

@@ -82,7 +82,7 @@ def put(
     key: Data,
     value: Data,
     *,
-    context: str | None = None,
+    context: str | Omitted | None = ...,
     if_match: Got | Omitted = ...,
     if_absent: bool = False,
     if_version: int | Omitted = ...,
@@ -95,6 +95,8 @@ def put(
 
     `if_match` takes an earlier read, and raises `Conflict` if the key has changed since. Conditions are exact
     only in strong buckets. A `ttl` of 0 means for ever. `again` takes the `op_id` of an `UnknownOutcome`.
+
+    In mode strong, `context` is a condition, and None requires a missing key. In lww, it protects nothing.
     """
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request(
@@ -128,7 +130,8 @@ def delete(
 ) -> Steps[Written]:
     """Deletes the values that `context` has seen. Without a context or a condition, it reads first.
 
-    A `context` of None, as answers give it, has seen nothing. With siblings, it deletes nothing.
+    A `context` of None, as answers give it, has seen nothing. With siblings, it deletes nothing. A strong
+    key that has a value raises `Conflict`. In mode lww, the value is deleted whatever the context.
     """
     timer = cluster.timer(options.pop("timeout", None))
     request = write_request(
@@ -167,7 +170,8 @@ def update(
     update could apply the change twice.
 
     The value keeps its expiry and its content type, unless `ttl` or `content_type` is given. Of siblings, it
-    takes the latest expiry, and the type of the newest.
+    takes the latest expiry, and the type of the newest. The expiry is the one that was read: in a bucket with
+    siblings, a `renew` between the read and the write is lost. Give a `ttl` then, or use a strong bucket.
     """
 
     def write(got: Got, value: Data, condition: Json, timer: Timer) -> Steps[Written]:
@@ -327,7 +331,7 @@ def write_request(
         headers["If-Match"] = _tag(if_match.context)
     elif if_match is not ... or if_absent:
         headers["If-None-Match"] = "*"
-    elif context is not ... and (context or method == "DELETE"):
+    elif context is not ...:
         headers["X-Quorate-Context"] = context or ""
     body = to_body(value)
     return Request(
@@ -351,12 +355,14 @@ def read_before(write: Request, r: int | None) -> Request:
 
 def limit_delete(delete: Request, got: Got) -> None:
     """Limits a delete to what was read. If the node read for each attempt, a retry could delete more."""
-    # For a strong key, a context would be a condition.
-    is_strong = got.version is not None
-    if delete.op_id and not is_strong:
+    if got.version is not None:
+        # For a strong key, a context would be a condition.
+        delete.query["blind"] = True
+        return
+    if delete.op_id:
         raise InvalidArgument("a delete with `again` needs the context of its first attempt")
-    delete.headers["X-Quorate-Context"] = "" if is_strong else got.context or ""
-    delete.has_read = not is_strong
+    delete.headers["X-Quorate-Context"] = got.context or ""
+    delete.has_read = True
 
 
 def _read(cluster: Cluster, request: Request, timer: Timer) -> Steps[Got]:

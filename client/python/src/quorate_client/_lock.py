@@ -35,6 +35,8 @@ class Lock:
         """The put whose outcome is not known. It may have given this holder a newer version."""
         self._ending = Signal()
         self._was_lost = False
+        self._failure: QuorateError | None = None
+        """Why a renewal or the release has failed."""
 
     @property
     def held(self) -> bool:
@@ -96,7 +98,8 @@ class Lock:
             try:
                 timer = Timer(self._until() - time.monotonic(), is_strict=True)
                 sent = yield from self._put(self._version, "lock", timer)
-            except QuorateError:
+            except QuorateError as error:
+                self._failure = error
                 sent = -math.inf
             # A lock that has once looked lost stays so, even if the nodes have renewed it.
             self._sent = sent if self.held else -math.inf
@@ -137,18 +140,19 @@ class Lock:
 
     def _release(self) -> Steps[None]:
         self._sent = -math.inf
-        if not (yield from self._give_back()):
+        if failure := (yield from self._give_back()):
+            self._failure = self._failure or failure
             self._was_lost = True
 
-    def _give_back(self) -> Steps[bool]:
-        """Deletes what this holder has written, if anything. False if somebody else has changed the key."""
+    def _give_back(self) -> Steps[QuorateError | None]:
+        """Deletes what this holder has written, if anything. Returns the error of that delete."""
         timer = Timer(min(self._lease, self._cluster.timer().timeout), is_strict=False)
         if self._unsettled and self._unsettled.op_id:
             # The put may still be on its way. Its repetition is applied once, and tells the version.
             with suppress(QuorateError):
                 yield from self._settle(replace(self._unsettled, lane="lock", is_unknown=True), timer)
         self._unsettled = None
-        is_unchanged = True
+        failure = None
         if self._version:
             # Only this holder's version: after the lease, another one may have the lock.
             request = write_request("DELETE", self._bucket, self._key, if_version=self._version)
@@ -156,13 +160,14 @@ class Lock:
             try:
                 yield from send(self._cluster, request, timer)
             except QuorateError as error:
-                # After any other error, the lease ends by itself.
-                is_unchanged = not isinstance(error, Conflict)
+                failure = error
             self._version = 0
-        return is_unchanged
+        return failure
 
     def _raise_if_lost(self) -> None:
         if self._was_lost:
+            why = self._failure or "its lease was over"
             raise LockLost(
-                f"the lock {self._key!r} was lost before its block ended; check what the block did"
-            )
+                f"the lock {self._key!r} may have been lost, because it was not renewed or released ({why}); "
+                "check what its block did"
+            ) from self._failure

@@ -5,6 +5,7 @@ import math
 from base64 import b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import KW_ONLY, dataclass
+from itertools import islice
 from typing import Any, Generic, TypeVar, Unpack
 
 from . import _keys
@@ -13,7 +14,7 @@ from ._arguments import Data, Omitted, Parameters, duration, invalid, to_bytes
 from ._call import Request, call, node_timeout
 from ._cluster import Cluster, Message, Node
 from ._errors import QuorateError, Unavailable, UnknownOutcome
-from ._http import Deadline, Reply
+from ._http import Deadline
 from ._keys import ReadOptions, WriteOptions
 from ._results import Got, Json, Written, got_of, written_of
 from ._retry import Attempts, is_retried
@@ -26,6 +27,8 @@ _WAVE = 32
 _OPERATIONS_MAX = 4 * _WAVE
 # nginx takes 1 MiB by default. The rest is for the operation ids.
 _BYTES_MAX = 1_000_000
+# A batch that times out is split into so many parts: the size of its answer is not known beforehand.
+_PARTS = 8
 
 
 @dataclass(frozen=True)
@@ -147,7 +150,7 @@ def _run(
 ) -> Steps[list[T | QuorateError]]:
     results: list[T | QuorateError] = []
     for chunk in _chunks(requests):
-        answers = yield from _Batch(cluster, chunk, parse).run(timer)
+        answers = yield from _Batch(cluster, chunk, parse, timer).run()
         results += answers
         if not timer.is_strict and not all(isinstance(it, Unavailable | UnknownOutcome) for it in answers):
             timer.reset(timer.timeout)
@@ -195,14 +198,21 @@ def _operation_of(request: Request) -> _Operation:
 class _Batch(Generic[T]):
     """Each attempt sends only the operations that have no final result yet, under their first ids."""
 
-    def __init__(self, cluster: Cluster, operations: list[_Operation], parse: Callable[[Json], T]) -> None:
+    def __init__(
+        self, cluster: Cluster, operations: list[_Operation], parse: Callable[[Json], T], timer: Timer
+    ) -> None:
+        self._timer = timer
+        # After an earlier batch has used up the time without an answer, this one gets no more.
+        self._may_extend = not timer.is_strict and timer.left() > timer.timeout / 2
+        self._size = len(operations)
         self._cluster = cluster
         self._parse = parse
         self._pending = dict(enumerate(operations))
         self._failures: dict[int, QuorateError] = {}
         self._results: dict[int, T | QuorateError] = {}
 
-    def run(self, timer: Timer) -> Steps[list[T | QuorateError]]:
+    def run(self) -> Steps[list[T | QuorateError]]:
+        timer = self._timer
         first = self._pending[0]
         if first.size > _BYTES_MAX:
             # Without base64, the value may still fit.
@@ -214,6 +224,10 @@ class _Batch(Generic[T]):
             while self._pending:
                 attempts = Attempts(self._cluster, timer, "plain", needs_time=self._needs_ids)
                 yield from attempts.run(self._attempt)
+                if self._may_extend:
+                    timer.reset(timer.timeout)
+                elif self._pending and timer.left() < timer.timeout / 10:
+                    raise Unavailable("the call timed out; raise `timeout`, or give fewer keys")
         except QuorateError as error:
             for at, operation in self._pending.items():
                 self._results[at] = operation.request.verdict(self._failures.get(at, error))
@@ -223,12 +237,24 @@ class _Batch(Generic[T]):
         return any(operation.request.needs_id() for operation in self._pending.values())
 
     def _attempt(self, node: Node, deadline: Deadline) -> Steps[None]:
+        """Returns if the batch has got further, or was split."""
+        part = dict(islice(self._pending.items(), self._size))
+        seconds = deadline.left()
+        try:
+            yield from self._send(part, node, deadline)
+        except QuorateError as error:
+            if len(part) == 1 or not is_retried(error) or deadline.left() > seconds / 2:
+                raise
+            node.avoid()
+            self._size = max(len(part) // _PARTS, 1)
+
+    def _send(self, part: dict[int, _Operation], node: Node, deadline: Deadline) -> Steps[None]:
         self._failures = {}
         try:
-            reply = yield from self._cluster.exchange(node, self._encode(deadline.left()), deadline)
-            answers = result_of(node.address, reply, self._decode)
+            reply = yield from self._cluster.exchange(node, self._encode(part, deadline.left()), deadline)
+            answers = result_of(node.address, reply, lambda body, _: self._decode(part, body))
         except QuorateError as error:
-            for operation in self._pending.values():
+            for operation in part.values():
                 operation.request.failed(self._cluster, error)
             raise
         for at, result, was_resent in answers:
@@ -237,6 +263,8 @@ class _Batch(Generic[T]):
                 request.failed(self._cluster, result)
                 if is_retried(result):
                     self._failures[at] = result
+                    # It goes to the end, so that it does not hold up the other parts.
+                    self._pending[at] = self._pending.pop(at)
                     continue
                 result = request.verdict(result)
             else:
@@ -245,12 +273,12 @@ class _Batch(Generic[T]):
             del self._pending[at]
         for failure in self._failures.values():
             # A full answer is no failure of the node, as long as each batch gets further.
-            if failure.limit != "batch_answer_bytes" or len(self._pending) == len(answers):
+            if failure.limit != "batch_answer_bytes" or len(self._failures) == len(answers):
                 raise failure
 
-    def _encode(self, seconds: float) -> Message:
+    def _encode(self, part: dict[int, _Operation], seconds: float) -> Message:
         operations = []
-        for operation in self._pending.values():
+        for operation in part.values():
             request = operation.request
             request.begin(self._cluster)
             identity = {"op_id": request.op_id, "retry": request.is_unknown} if request.op_id else {}
@@ -259,8 +287,8 @@ class _Batch(Generic[T]):
         body = json.dumps({"operations": operations, "timeout": timeout}).encode()
         return Message("POST", "/kv/_batch", {"Content-Type": "application/json"}, body)
 
-    def _decode(self, body: Json, _: Reply) -> list[tuple[int, T | QuorateError, bool]]:
+    def _decode(self, part: dict[int, _Operation], body: Json) -> list[tuple[int, T | QuorateError, bool]]:
         return [
             (at, error_of(it["error"]) if "error" in it else self._parse(it), it.get("resent", False))
-            for at, it in zip(self._pending, body["results"], strict=True)
+            for at, it in zip(part, body["results"], strict=True)
         ]

@@ -55,10 +55,10 @@ def find(
 
     Numbers are compared exactly; give one that a float would round as `int` or `str`. With `skipped`, yields
     instead the keys that such a query may miss: a value is no JSON or has over 256 KiB, or its field has
-    another type or over 64 elements.
+    another type or over 64 elements. For the whole index, give `start=""`.
     """
-    if term is not ... and (prefix, start, stop) != (..., ..., ...):
-        raise invalid("give a term or a range, not both")
+    if sum([term is not ..., (prefix, start, stop) != (..., ..., ...), skipped]) != 1:
+        raise invalid('give either a term, or a range, or `skipped`; start="" finds the whole index')
     query = {"eq": term, "prefix": prefix, "from": start, "to": stop, "reverse": reverse, "r": r}
     query["skipped"] = skipped
     return _pages(cluster, Request("GET", f"/index/{bucket}/{index}", query), limit, got_of)

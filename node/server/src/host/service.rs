@@ -70,6 +70,13 @@ impl Host {
         Some(known.next()? || known.any(|has_quorum| has_quorum))
     }
 
+    /// False only if this node knows the bucket, and it has another mode.
+    pub(crate) fn may_be_strong(&self, bucket: &str) -> bool {
+        let buckets = self.known_buckets();
+        let info = buckets.iter().find(|info| info.name == bucket);
+        info.is_none_or(|info| info.mode == quorate_wire::Mode::Strong)
+    }
+
     /// The buckets that this node knows.
     pub(crate) fn known_buckets(&self) -> Vec<BucketInfo> {
         self.inner().node.view().buckets()

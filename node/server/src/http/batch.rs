@@ -25,7 +25,7 @@ use super::{
     refusal::{HttpError, status},
     target, unused,
     web::{Web, WebState},
-    write::{client_is_there, complete_delete, parse_op_id, receive},
+    write::{client_is_there, complete_delete, guard_empty_context, parse_op_id, receive},
 };
 use crate::{
     codec::ANSWER_PARTS,
@@ -322,6 +322,11 @@ fn begin(
     };
     let answer = async move {
         let mut request = request?;
+        if let quorate_wire::Request::Put(write) | quorate_wire::Request::Delete(write) =
+            &mut request
+        {
+            guard_empty_context(web, write, has_context);
+        }
         if let quorate_wire::Request::Delete(delete) = &mut request {
             complete_delete(web, principal, delete, has_context).await?;
         }

@@ -120,6 +120,7 @@ pub(super) async fn put(
         ));
     }
     let mut write = prepare(&target, &query, request.headers())?;
+    guard_empty_context(web, &mut write, request.headers().contains_key(CONTEXT));
     if query.op.is_none() {
         let given = text(request.headers(), &header::CONTENT_TYPE)?.filter(|text| !text.is_empty());
         let parsed = given
@@ -167,8 +168,19 @@ pub(super) async fn delete(
     unused::refuse("a delete", &given)?;
     let headers = request.headers();
     let mut write = prepare(&target, &query, headers)?;
+    guard_empty_context(web, &mut write, headers.contains_key(CONTEXT));
     complete_delete(web, principal, &mut write, headers.contains_key(CONTEXT)).await?;
     send(web, principal, quorate_wire::Request::Delete, write).await
+}
+
+/// In a strong bucket, a context is a condition. The empty one has seen no value, so it requires that there
+/// is none. Otherwise, a caller that has lost its context would write unconditionally.
+pub(super) fn guard_empty_context(web: &Web, write: &mut WriteRequest, has_context: bool) {
+    let is_empty = has_context && write.context.is_none();
+    let is_unconditional = write.condition == Condition::None && write.if_version.is_none();
+    if is_empty && is_unconditional && web.host.may_be_strong(&write.bucket) {
+        write.condition = Condition::IfAbsent;
+    }
 }
 
 /// Reads the key of a delete that does not say what to remove, and gives it the context of that read. The
