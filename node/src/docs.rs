@@ -28,6 +28,11 @@ pub mod reference {
     #![doc = include_str!("../docs/reference.md")]
 }
 
+/// Whom a cluster trusts, and what to do after a theft.
+pub mod security {
+    #![doc = include_str!("../docs/security.md")]
+}
+
 /// What reads and writes guarantee.
 pub mod consistency {
     #![doc = include_str!("../docs/consistency.md")]

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::BytesMut;
 use quinn::SendStream;
 use quorate_client::{
-    tls::{Alpn, Credentials, peer_identity},
+    tls::{Alpn, Credentials},
     transport::{ConnectFailure, close, connect, dialler},
 };
 use quorate_core::{
@@ -29,6 +29,7 @@ use super::{
     error::ServeError,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
     host::Host,
+    user::User,
 };
 
 /// How long a joining node looks for a member that answers.
@@ -148,14 +149,14 @@ impl Joiner {
     }
 
     /// Returns who has answered at `address`, and its answer.
-    async fn ask(&self, address: &str) -> Result<(NodeId, Welcome), AskError> {
+    async fn ask(&self, address: &str) -> Result<(User, Welcome), AskError> {
         let asked = Box::pin(self.converse(address));
         timeout(HANDSHAKE_TIMEOUT, asked)
             .await
             .unwrap_or(Err(AskError::Silent))
     }
 
-    async fn converse(&self, address: &str) -> Result<(NodeId, Welcome), AskError> {
+    async fn converse(&self, address: &str) -> Result<(User, Welcome), AskError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
             && cut.separates(address)
@@ -165,7 +166,7 @@ impl Joiner {
         let endpoint = dialler()?;
         let dial = self.credentials.client_config(Alpn::Peer, None)?;
         let connection = connect(&endpoint, &dial, address).await?;
-        let (identity, _) = peer_identity(&connection)?;
+        let member = User::of_connection(&connection)?;
         let (mut send, recv) = connection.open_bi().await?;
         let mut frames = Frames::new(recv);
         let cluster = self.credentials.identity().cluster;
@@ -177,7 +178,7 @@ impl Joiner {
         connection.close(code(close::SHUTDOWN), b"answered");
         endpoint.wait_idle().await;
         match answer.kind {
-            kind::WELCOME => Ok((NodeId::of_name(&identity.name), decode_body(&answer.body)?)),
+            kind::WELCOME => Ok((member, decode_body(&answer.body)?)),
             frame::kind::ERROR => Err(AskError::Refused(decode_body(&answer.body)?)),
             _ => Err(AskError::Handshake(HandshakeError::NoHello)),
         }
@@ -203,7 +204,12 @@ impl Joiner {
             // The certificates may have been reloaded since the start.
             self.credentials = host.credentials();
             match self.ask(address).await {
-                Ok((from, welcome)) => host.receive_welcome(from, &welcome),
+                Ok((from, welcome)) => match host.check_user(&from) {
+                    Ok(()) => host.receive_welcome(NodeId::of_name(&from.principal.name), &welcome),
+                    Err(error) => {
+                        tracing::warn!(%address, %error, "the answer to a join is ignored")
+                    }
+                },
                 Err(error) => {
                     tracing::info!(%address, %error, "this node cannot be announced to the member");
                 }

@@ -18,6 +18,7 @@ mod process;
 mod readme;
 mod redis;
 mod refusals;
+mod stolen;
 
 use std::{ffi::OsStr, fs, os::unix::ffi::OsStrExt as _};
 

@@ -299,7 +299,12 @@ fn cluster(api: &mut Api) {
         .answer(200, "Server-sent events", EVENTS, json!({}));
     for (path, id, summary, kind) in [
         ("/health/live", "live", "The process runs", TEXT),
-        ("/health/ready", "ready", "The node serves requests", TEXT),
+        (
+            "/health/ready",
+            "ready",
+            "The node is ready; with `?admitted`, it is also staged or in the ring",
+            TEXT,
+        ),
         (
             "/health/quorum",
             "quorum",

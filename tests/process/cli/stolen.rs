@@ -1,0 +1,74 @@
+//! The runbook of `security.md` for a stolen node, which goes on running with all its files.
+
+use std::fs;
+
+use quorate_harness::{Dev, wait_until, words};
+use serde_json::Value;
+
+/// Runs a command through n1 until it succeeds.
+fn admin(dev: &Dev, line: &str) -> Value {
+    wait_until(line, || dev.through(1, &words(line)).result())
+}
+
+fn change_ring(dev: &Dev, change: &str) {
+    admin(dev, &format!("ring stage {change}"));
+    wait_until("the plan is committed", || {
+        let plan = admin(dev, "ring plan");
+        dev.through(1, &["ring", "commit", plan["digest"].as_str().unwrap()])
+            .result()
+    });
+    admin(dev, "ring wait");
+}
+
+/// Asserts that n3 can neither read nor change anything.
+fn assert_powerless(dev: &Dev) {
+    for line in [
+        "get accounts anna",
+        "put accounts anna 0",
+        "bucket create loot",
+    ] {
+        let tried = dev.through(3, &words(&format!("{line} --timeout 1s")));
+        // Exit code 2 would be a mistake in the command.
+        assert!(![0, 2].contains(&tried.exit), "{line}: {}", tried.json);
+    }
+    assert!(!admin(dev, "bucket list").to_string().contains("loot"));
+    assert_eq!(
+        dev.through(1, &words("get accounts anna")).values(),
+        ["100"]
+    );
+}
+
+#[test]
+fn a_stolen_node_is_ended_and_its_name_is_used_again() {
+    let dev = Dev::start();
+    dev.wait_until_settled();
+    admin(&dev, "bucket create accounts --mode strong");
+    admin(&dev, "put accounts anna 100");
+
+    admin(&dev, "access revoke --cert quorate-dev/node3/tls/node.pem");
+    wait_until("the connections of n3 have ended", || {
+        admin(&dev, "cluster status")["nodes"][2]["state"] == "down"
+    });
+    assert_powerless(&dev);
+    change_ring(&dev, "remove n3 --dead");
+    // Staging the name does not bring the old key back.
+    admin(&dev, "ring stage join n3");
+    assert_powerless(&dev);
+
+    dev.node("kill", 3);
+    fs::remove_dir_all(dev.path("node3/data")).unwrap();
+    fs::remove_dir_all(dev.path("node3/tls")).unwrap();
+    dev.ok(&words(
+        "tls node --ca quorate-dev/ca --name n3 --host 127.0.0.1 --out quorate-dev/node3/tls",
+    ));
+    dev.node("start", 3);
+    change_ring(&dev, "join n3");
+    assert_eq!(
+        dev.through(3, &words("get accounts anna")).values(),
+        ["100"]
+    );
+
+    // A removal alone ends a running node too.
+    change_ring(&dev, "remove n3 --dead");
+    assert_powerless(&dev);
+}
