@@ -33,6 +33,11 @@ pub mod security {
     #![doc = include_str!("../docs/security.md")]
 }
 
+/// Grants, tokens and revocation.
+pub mod access {
+    #![doc = include_str!("../docs/access.md")]
+}
+
 /// What reads and writes guarantee.
 pub mod consistency {
     #![doc = include_str!("../docs/consistency.md")]

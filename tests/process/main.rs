@@ -10,6 +10,7 @@
 mod cli;
 mod cluster;
 mod conformance;
+mod grants;
 mod http;
 mod load;
 mod packaging;

@@ -14,6 +14,7 @@
 //! | readers behind | `sessions` |
 //! | who answers when some do not | `availability` |
 //! | both sides of a cut | `cuts` |
+//! | grants and revocations | `access` |
 //! | several sites | `sites` |
 //! | paths that few seeds reach | `rare_paths` |
 //! | large values | `reads` |
@@ -39,6 +40,7 @@
 use quorate_sim::{Options, story::Story};
 use quorate_wire::{Condition, ErrorCode};
 
+mod access;
 mod admission;
 mod anti_entropy;
 mod availability;

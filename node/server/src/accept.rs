@@ -346,7 +346,14 @@ impl QuicAcceptor {
                 host.cancel_connection(&lane);
             }
         });
+        // A lane lasts as long as its connection, and so does its permit.
+        let mut permits = Vec::new();
         while let Ok((send, recv)) = connection.accept_bi().await {
+            tokio::select! {
+                biased;
+                _ = connection.closed() => break,
+                permit = self.host.buffers.streams.acquire(&principal.name) => permits.push(permit),
+            }
             spawn(send, Frames::new(recv));
         }
         Ok(())

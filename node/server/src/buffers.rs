@@ -14,7 +14,7 @@ use super::{
     budget::MemoryBudget,
     estimates::{AnswerSizes, read_bytes},
     metrics::Metrics,
-    pool::{ByteLease, BytePool, SMALL_BYTES},
+    pool::{ByteLease, BytePool, Permits, SMALL_BYTES},
 };
 
 /// The longest time for which a request waits for memory before it is refused.
@@ -31,6 +31,8 @@ pub(super) struct Buffers {
     pub(super) peers: Arc<BytePool>,
     pub(super) relay: Arc<BytePool>,
     pub(super) reads: Arc<BytePool>,
+    /// The streams of QUIC clients beyond the first of each. Each may buffer a small frame.
+    pub(super) streams: Permits,
     pub(super) sizes: AnswerSizes,
 }
 
@@ -43,6 +45,7 @@ impl Buffers {
             peers: BytePool::new(budget.peer_bytes()),
             relay: BytePool::new(budget.relay_bytes()),
             reads: BytePool::new(budget.read_bytes()),
+            streams: Permits::new(budget.quic_connections()),
             sizes: AnswerSizes::new(),
         }
     }

@@ -47,7 +47,7 @@ use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
 use quorate_wire::{CredentialId, Frame, Hello, Limit, Request, Response};
 use rustc_hash::FxHashMap;
 use tokio::{
-    sync::{Notify, mpsc, oneshot},
+    sync::{Notify, mpsc, oneshot, watch},
     time::sleep_until,
 };
 use tokio_util::sync::CancellationToken;
@@ -80,6 +80,8 @@ pub(super) struct Host {
     inner: Mutex<HostState>,
     /// The node's table of access, for those who do not hold the lock.
     access: ArcSwap<AccessTable>,
+    /// Tells those who wait outside the node that `access` has changed.
+    pub(super) access_changed: watch::Sender<()>,
     pub(super) tokens: ArcSwap<TokenVerifier>,
     /// The setting `revoked_tokens`.
     pub(super) revoked_tokens: ArcSwap<BTreeSet<CredentialId>>,
@@ -275,6 +277,7 @@ impl Host {
             access: ArcSwap::new(parts.node.view().access().clone()),
             tokens: ArcSwap::from_pointee(parts.tokens),
             revoked_tokens: ArcSwap::default(),
+            access_changed: watch::Sender::default(),
             op_ids: op_ids::OpIds::default(),
             inner: Mutex::new(HostState {
                 node: parts.node,

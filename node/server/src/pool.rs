@@ -255,6 +255,10 @@ impl BytePool {
 }
 
 impl ByteLease {
+    pub(super) fn pool(&self) -> &BytePool {
+        &self.pool
+    }
+
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }

@@ -4,8 +4,8 @@
 //! new entry replaces the old one, and `times` counts the repetitions. So one busy key does not
 //! displace everything else. Readers read the remaining entries at their own pace.
 //!
-//! Unlike the logs, the entries name keys: their readers have a bearer token with which they may list
-//! keys anyway. Events that happen with every request are left out; metrics count those.
+//! Unlike the logs, the entries name keys: a reader gets only those of the buckets that it may
+//! list anyway. Events that happen with every request are left out; metrics count those.
 
 use std::{collections::VecDeque, sync::Mutex};
 

@@ -248,3 +248,24 @@ fn hostile_keys_and_values_are_only_text_and_fit_a_phone() {
     assert_eq!(browser.eval(&harm), json!([0, 0, 360]));
     assert_eq!(browser.faults(), Vec::<String>::new());
 }
+
+#[test]
+fn a_scoped_reader_sees_the_cluster_and_only_its_buckets() {
+    let mut browser = Browser::start();
+    let dev = Dev::of(1);
+    dev.ok(&words("bucket create shop"));
+    dev.ok(&words("bucket create secret"));
+    dev.ok(&words("access grant ann --read shop"));
+    let made = dev.ok(&words(
+        "tls token --ca quorate-dev/ca --role read --scoped --name ann",
+    ));
+    let token = made.json["token"].as_str().expect("a token");
+    browser.open(&format!("{}#token={token}", page(&dev, 1)));
+    browser.until("document.getElementById('bucket').value === 'shop'");
+    browser.until("document.body.textContent.includes('No change is running')");
+    assert_eq!(
+        browser.eval("document.body.textContent.includes('secret')"),
+        json!(false)
+    );
+    assert_eq!(browser.faults(), Vec::<String>::new());
+}

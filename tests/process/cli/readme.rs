@@ -9,6 +9,7 @@ use quorate_harness::{Dev, Ports, bash};
 
 const README: &str = include_str!("../../../README.md");
 const OPERATIONS: &str = include_str!("../../../node/docs/operations.md");
+const ACCESS: &str = include_str!("../../../node/docs/access.md");
 const DATA: &str = include_str!("../../../node/docs/data.md");
 const FEED: &str = include_str!("../../../node/docs/feed.md");
 const SITES: &str = include_str!("../../../node/docs/sites.md");
@@ -121,6 +122,14 @@ fn the_story_in_the_readme_is_true() {
 #[test]
 fn the_story_of_waiting_feeds_and_locks_is_true() {
     act_on(&Dev::start(), &story(FEED, "Try it"));
+}
+
+#[test]
+fn the_story_of_two_applications_is_true() {
+    act_on(
+        &Dev::start(),
+        &story(ACCESS, "Two applications on one cluster"),
+    );
 }
 
 #[test]

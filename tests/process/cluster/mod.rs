@@ -13,7 +13,7 @@ mod operator;
 mod programs;
 mod redis;
 mod redis_bounds;
-mod redis_client;
+pub(crate) mod redis_client;
 mod redis_failover;
 mod redis_promises;
 mod redis_recursion;

@@ -12,23 +12,23 @@ use std::{
 use quorate_harness::{Dev, PATIENCE, wait_until};
 use serde_json::Value;
 
-pub(super) struct Redis(BufReader<TcpStream>);
+pub(crate) struct Redis(BufReader<TcpStream>);
 
 /// Returns the bytes of a command with these words.
-pub(super) fn encode<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn encode<'a>(words: impl IntoIterator<Item = &'a str>) -> String {
     let bulk = |word: &str| format!("${}\r\n{word}\r\n", word.len());
     let words: Vec<_> = words.into_iter().map(bulk).collect();
     format!("*{}\r\n{}", words.len(), words.concat())
 }
 
 /// True if the reply is a string or an error that begins with `prefix`.
-pub(super) fn begins(reply: &Value, prefix: &str) -> bool {
+pub(crate) fn begins(reply: &Value, prefix: &str) -> bool {
     reply.as_str().is_some_and(|text| text.starts_with(prefix))
 }
 
 impl Redis {
     /// Connects and authenticates. Returns `None` if the node does not answer within `timeout`.
-    pub(super) fn connect(address: SocketAddr, token: &str, timeout: Duration) -> Option<Self> {
+    pub(crate) fn connect(address: SocketAddr, token: &str, timeout: Duration) -> Option<Self> {
         let stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(timeout)).ok()?;
         stream.set_write_timeout(Some(timeout)).ok()?;
@@ -37,32 +37,32 @@ impl Redis {
     }
 
     /// Waits until the node accepts a connection.
-    pub(super) fn open(dev: &Dev, number: u16) -> Self {
+    pub(crate) fn open(dev: &Dev, number: u16) -> Self {
         wait_until("the node accepts a connection", || {
             Self::connect(dev.ports.redis(number), &dev.token(), PATIENCE)
         })
     }
 
     /// Waits until the node also serves database 0.
-    pub(super) fn ready(dev: &Dev, number: u16) -> Self {
+    pub(crate) fn ready(dev: &Dev, number: u16) -> Self {
         wait_until("the node serves database 0", || {
             let mut redis = Self::open(dev, number);
             (redis.try_ask("EXISTS nothing")? == 0).then_some(redis)
         })
     }
 
-    pub(super) fn write(&mut self, bytes: &str) -> io::Result<()> {
+    pub(crate) fn write(&mut self, bytes: &str) -> io::Result<()> {
         self.0.get_mut().write_all(bytes.as_bytes())
     }
 
     /// Sends a command whose words are separated by spaces.
-    pub(super) fn send(&mut self, command: &str) {
+    pub(crate) fn send(&mut self, command: &str) {
         self.write(&encode(command.split(' ')))
             .expect("the connection is open");
     }
 
     /// Returns `None` if the connection has ended or timed out.
-    pub(super) fn try_read(&mut self) -> Option<Value> {
+    pub(crate) fn try_read(&mut self) -> Option<Value> {
         let mut line = String::new();
         self.0.read_line(&mut line).ok()?;
         let line = line.strip_suffix("\r\n")?;
@@ -84,29 +84,29 @@ impl Redis {
         })
     }
 
-    pub(super) fn read(&mut self) -> Value {
+    pub(crate) fn read(&mut self) -> Value {
         self.try_read().expect("the connection is open")
     }
 
     /// Returns `None` if the outcome is unknown.
-    pub(super) fn try_ask(&mut self, command: &str) -> Option<Value> {
+    pub(crate) fn try_ask(&mut self, command: &str) -> Option<Value> {
         self.write(&encode(command.split(' '))).ok()?;
         self.try_read()
     }
 
-    pub(super) fn ask(&mut self, command: &str) -> Value {
+    pub(crate) fn ask(&mut self, command: &str) -> Value {
         self.try_ask(command).expect("the connection is open")
     }
 
     /// Waits until the node closes the connection. Returns the number of bytes that were still unread.
-    pub(super) fn read_to_end(mut self) -> usize {
+    pub(crate) fn read_to_end(mut self) -> usize {
         self.0
             .read_to_end(&mut Vec::new())
             .expect("the node closes the connection")
     }
 
     /// Returns a field of `INFO`.
-    pub(super) fn field(&mut self, name: &str) -> String {
+    pub(crate) fn field(&mut self, name: &str) -> String {
         let (info, prefix) = (self.ask("INFO"), format!("{name}:"));
         let mut lines = info.as_str().unwrap().lines();
         let value = lines.find_map(|line| line.strip_prefix(&prefix));

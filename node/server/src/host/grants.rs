@@ -61,6 +61,7 @@ impl Host {
         }
         let access = access.clone();
         self.access.store(access.clone());
+        self.access_changed.send_replace(());
         let refused: Vec<_> = inner
             .waiting
             .iter()

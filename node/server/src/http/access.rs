@@ -8,7 +8,7 @@ use axum::{
     middleware::Next,
     response::{IntoResponse as _, Response},
 };
-use quorate_core::message::Principal;
+use quorate_core::{cluster::access::Right, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 
@@ -87,6 +87,11 @@ impl Web {
     /// Returns the user and role of a request's bearer token. The node checks the role later.
     pub(super) fn principal(&self, headers: &HeaderMap) -> Result<Principal, HttpError> {
         Ok(self.user(headers)?.principal.clone())
+    }
+
+    /// Refuses a request before its body is read. The node checks the same right again.
+    pub(super) fn require(&self, principal: &Principal, right: Right<'_>) -> Result<(), HttpError> {
+        Ok(self.host.access().check(principal, right)?)
     }
 
     fn user(&self, headers: &HeaderMap) -> Result<Arc<User>, HttpError> {

@@ -28,6 +28,7 @@ use super::{
     write::{client_is_there, complete_delete, guard_empty_context, parse_op_id, receive},
 };
 use crate::{
+    buffers::Buffers,
     codec::ANSWER_PARTS,
     estimates::bytes_of,
     pool::ByteLease,
@@ -218,7 +219,7 @@ impl Results {
     fn push(&mut self, web: &Web, begun: Begun, answer: Answer) {
         let (mut answer, op_id) =
             answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
-        web.host.buffers.check(&mut answer, usize::MAX, |limit| {
+        Buffers::check(self.held.pool(), &mut answer, usize::MAX, |limit| {
             web.host.metrics.refused(limit);
         });
         let (bucket, key) = (&begun.bucket, &begun.key);

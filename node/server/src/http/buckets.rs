@@ -8,7 +8,7 @@ use axum::{
     http::{HeaderMap, StatusCode},
     response::{IntoResponse as _, Response},
 };
-use quorate_core::message::Principal;
+use quorate_core::{cluster::access::Right, message::Principal};
 use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, IndexInfo, TermKind};
 use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
@@ -52,6 +52,7 @@ pub(super) async fn put(
     request: Request,
 ) -> Result<Response, HttpError> {
     let (principal, name) = (web.principal(request.headers())?, names(name)?);
+    web.require(&principal, Right::ADMIN)?;
     let options: BucketOptions = body(&web, request).await?;
     let create = BucketChange::Create(options.clone()).of(&name);
     let error = match ask(&web, &principal, create).await {
@@ -89,6 +90,7 @@ pub(super) async fn put_index(
     request: Request,
 ) -> Result<Response, HttpError> {
     let (principal, (bucket, name)) = (web.principal(request.headers())?, names(path)?);
+    web.require(&principal, Right::ADMIN)?;
     let IndexBody { pointer, kind } = body(&web, request).await?;
     let index = IndexInfo {
         name,

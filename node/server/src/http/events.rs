@@ -14,6 +14,7 @@ use axum::{
 };
 use bytes::Bytes;
 use http_body_util::channel::{Channel, Sender};
+use quorate_core::{cluster::access::Right, message::Principal};
 use quorate_wire::Limit;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -22,10 +23,11 @@ use super::{
     refusal::HttpError,
     web::{Web, WebState},
 };
-use crate::{access::Registration, recent_events::RecentEvents};
+use crate::{access::Registration, host::Host};
 
 /// The number of events that may wait to be sent to one HTTP client.
 const QUEUE: usize = 16;
+const KEEP_ALIVE: &str = ": still here\n\n";
 /// The interval between keep-alive comments in the event stream.
 const BEAT: Duration = Duration::from_secs(5);
 /// How long the stream pauses before it fetches new events, so that rapid repeats arrive as one entry.
@@ -34,11 +36,21 @@ const PAUSE: Duration = Duration::from_millis(200);
 const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Checks that the client may read, by sending a harmless request to the node.
-pub(super) async fn permit(web: &Web, headers: &HeaderMap) -> Result<(), HttpError> {
+pub(super) async fn permit(web: &Web, headers: &HeaderMap) -> Result<Principal, HttpError> {
     let principal = web.principal(headers)?;
     web.ask(quorate_wire::Request::Ring, &principal)
         .await
-        .map(|_| ())
+        .map(|_| principal)
+}
+
+/// True if the user may see an event. A note is free text, which may name any bucket.
+fn may_see(host: &Host, principal: &Principal, event: &Value) -> bool {
+    let right = match event["bucket"].as_str() {
+        Some(bucket) => Right::read(bucket),
+        None if event["note"].is_string() => Right::READ_ALL,
+        None => Right::PUBLIC,
+    };
+    host.access().allows(principal, right)
 }
 
 /// `/v1/events`: the latest events.
@@ -46,9 +58,12 @@ pub(super) async fn recent(
     State(web): WebState,
     headers: HeaderMap,
 ) -> Result<Json<Value>, HttpError> {
-    permit(&web, &headers).await?;
+    let principal = permit(&web, &headers).await?;
     let kept = web.host.recent_events.since(0).into_iter();
-    let entries: Vec<Value> = kept.map(|entry| entry.json).collect();
+    let entries: Vec<Value> = kept
+        .map(|entry| entry.json)
+        .filter(|event| may_see(&web.host, &principal, event))
+        .collect();
     Ok(Json(json!({ "events": entries })))
 }
 
@@ -59,9 +74,8 @@ pub(super) async fn stream(
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
     let ended = web.register_user(&registration, &headers)?;
-    permit(&web, &headers).await?;
-    let place = web.streams.try_acquire(&web.principal(&headers)?.name);
-    let Some(place) = place else {
+    let principal = permit(&web, &headers).await?;
+    let Some(place) = web.streams.try_acquire(&principal.name) else {
         web.host.metrics.refused(Limit::HttpEventStreams);
         return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };
@@ -70,7 +84,7 @@ pub(super) async fn stream(
     let (sender, body) = Channel::<Bytes, Infallible>::new(QUEUE);
     let (host, stop) = (web.host.clone(), web.stop.clone());
     web.tasks.spawn(async move {
-        let told = Box::pin(tell(sender, &host.recent_events, after.unwrap_or(0)));
+        let told = Box::pin(tell(sender, &host, &principal, after.unwrap_or(0)));
         let _ = stop
             .run_until_cancelled(ended.run_until_cancelled(told))
             .await;
@@ -83,21 +97,27 @@ pub(super) async fn stream(
 /// Sends the node's events to one HTTP client until it disconnects.
 async fn tell(
     mut sender: Sender<Bytes, Infallible>,
-    recent_events: &RecentEvents,
+    host: &Host,
+    principal: &Principal,
     mut after: u64,
 ) -> Option<()> {
-    let mut news = recent_events.watch();
+    let mut news = host.recent_events.watch();
     send(&mut sender, "retry: 1000\n\n".to_owned()).await?;
     loop {
         news.mark_unchanged();
-        for entry in recent_events.since(after) {
+        for entry in host.recent_events.since(after) {
             after = entry.number;
-            let text = format!("id: {after}\ndata: {}\n\n", entry.json);
+            // A comment stands for a hidden event, so that the stream does not fall silent.
+            let text = if may_see(host, principal, &entry.json) {
+                format!("id: {after}\ndata: {}\n\n", entry.json)
+            } else {
+                KEEP_ALIVE.to_owned()
+            };
             send(&mut sender, text).await?;
         }
         sleep(PAUSE).await;
         while timeout(BEAT, news.changed()).await.is_err() {
-            send(&mut sender, ": still here\n\n".to_owned()).await?;
+            send(&mut sender, KEEP_ALIVE).await?;
         }
     }
 }

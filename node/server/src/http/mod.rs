@@ -45,7 +45,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post, put},
 };
-use quorate_core::message::ClientProtocol;
+use quorate_core::{cluster::access::Right, message::ClientProtocol};
 use quorate_wire::ErrorCode;
 use tokio::{net::TcpListener, sync::watch};
 
@@ -133,6 +133,9 @@ fn router(web: Arc<Web>) -> Router {
 async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let target = KeyPath::of(request.uri(), "/kv/")?;
+    if !request.method().is_safe() {
+        web.require(&principal, Right::write(&target.bucket))?;
+    }
     // Writes are boxed, so that thousands of waiting reads do not each hold the memory for one.
     match *request.method() {
         Method::GET | Method::HEAD if target.key.is_none() => {

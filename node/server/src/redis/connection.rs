@@ -177,6 +177,7 @@ impl Conversation {
                 }
                 Err(error) => return Some(error),
             }
+            let caller = self.session.caller.clone();
             // Biased: stopping comes first. Reading is cancel-safe.
             tokio::select! {
                 biased;
@@ -187,8 +188,11 @@ impl Conversation {
                     Err(InputEnd::Closed) => return None,
                     Err(InputEnd::Overflowed) => return Some(overflow(&front)),
                 },
-                message = self.session.subscriber.message() => self.session.answer(message).await.ok()?,
-                farewell = stalled(&front, &self.session.caller.user, self.since) => return farewell,
+                message = self.session.message() => match message {
+                    Ok(message) => self.session.answer(message).await.ok()?,
+                    Err(refusal) => return Some(refusal),
+                },
+                farewell = stalled(&front, &caller.user, self.since) => return farewell,
             }
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_client::Context;
-use quorate_core::request::listing_position;
+use quorate_core::{message::Role, request::listing_position};
 use quorate_redis::{
     command::{self, Joined, KeyCommand, join},
     glob::Glob,
@@ -96,7 +96,7 @@ impl RedisSession {
             "flushdb" => self.flush(&database).await,
             "flushall" => {
                 for number in self.front.keys.used(&self.caller).await? {
-                    let database = self.numbered(number).await?;
+                    let database = self.numbered(number, Role::Write).await?;
                     self.flush(&database).await?;
                 }
                 Ok(Reply::OK)
@@ -415,7 +415,8 @@ impl RedisSession {
     /// `COPY FROM TO [DB N] [REPLACE]`: one atomic step on each of the two keys.
     async fn copy(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
         database.kind.check_plain("copy")?;
-        let (mut target, mut replaces) = (database.clone(), false);
+        let mut target = self.who.database;
+        let mut replaces = false;
         let mut options = rest[2..].iter();
         while let Some(option) = options.next() {
             if is(option, "replace") {
@@ -428,11 +429,12 @@ impl RedisSession {
                 if number >= REDIS_DATABASES {
                     return Err(Reply::error("DB index is out of range"));
                 }
-                target = self.numbered(number).await?;
+                target = number;
             } else {
                 return Err(syntax());
             }
         }
+        let target = self.numbered(target, Role::Write).await?;
         target.kind.check_plain("copy")?;
         if rest[0] == rest[1] && target.bucket == database.bucket {
             return Err(Reply::error("source and destination objects are the same"));

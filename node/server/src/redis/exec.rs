@@ -14,6 +14,7 @@ use quorate_wire::Name;
 use super::{
     keys::Database,
     outbox::{PendingReply, replies},
+    rights::database_role,
     session::RedisSession,
     transaction::{Queued, Transaction, Watch, several_keys},
 };
@@ -93,6 +94,11 @@ impl RedisSession {
             is_batch,
             ..
         } = transaction;
+        // The grant may have been narrowed since the commands were queued.
+        for Queued { command, words, .. } in &queued {
+            self.permitted(command, words)?;
+            self.database_role = self.database_role.max(database_role(command, words));
+        }
         let Some(key) = key.or(watched).filter(|_| !is_batch) else {
             return self.batch(queued).await;
         };

@@ -326,6 +326,11 @@ impl KeyQueues {
         Some(jobs)
     }
 
+    /// Returns the name of a database's bucket, which need not exist.
+    pub(super) fn bucket_name(&self, number: u32) -> &str {
+        &self.names[number as usize]
+    }
+
     /// Returns the bucket of a Redis database. Creates a missing bucket in strong mode, if the user has
     /// the role admin.
     pub(super) async fn database(

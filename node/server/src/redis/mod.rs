@@ -55,6 +55,7 @@ mod outbox;
 mod pops;
 mod pubsub;
 mod rations;
+mod rights;
 mod scripts;
 mod session;
 mod standing;

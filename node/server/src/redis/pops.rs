@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
+use quorate_core::message::Role;
 use quorate_redis::{
     blocking::BlockingPop,
     command::KeyCommand,
@@ -137,7 +138,9 @@ impl RedisSession {
                 None => pending().await,
             }
         });
+        let mut access_changes = front.host.access_changed.subscribe();
         loop {
+            self.check_database(self.who.database, Role::Write)?;
             // Only the waiting is ever cancelled. A cancelled pop would lose its element.
             let place = tokio::select! {
                 biased;
@@ -145,6 +148,7 @@ impl RedisSession {
                     let message = "UNBLOCKED the connection closes; nothing was taken";
                     return Err(Reply::Error(message.to_owned()));
                 }
+                Ok(()) = access_changes.changed() => continue,
                 () = &mut over => return Ok(Reply::NilArray),
                 Some(place) = places.next() => place?,
             };

@@ -52,6 +52,11 @@ impl Subscriber {
         COMMANDS.iter().any(|(known, ..)| *known == name)
     }
 
+    /// Returns the subscribed channels and patterns.
+    pub(super) fn names(&self) -> impl Iterator<Item = &Bytes> {
+        self.names.iter().flatten()
+    }
+
     pub(super) const fn is_subscribed(&self) -> bool {
         self.weight > 0
     }

@@ -4,7 +4,10 @@
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_core::message::{Principal, Role};
+use quorate_core::{
+    cluster::access::{Resource, Right},
+    message::{Principal, Role},
+};
 use quorate_redis::{
     blocking::BlockingPop,
     command::{CommandSpec, Joined, KeyCommand, Scope, find, join},
@@ -13,7 +16,7 @@ use quorate_redis::{
     resp::{Reply, Words, detached, held_by},
 };
 use quorate_wire::Name;
-use tokio::time::Instant;
+use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -25,6 +28,7 @@ use super::{
     order::Footprint,
     outbox::{Outbox, Over, PendingReply, Stalls, one},
     pubsub::Subscriber,
+    rights,
     scripts::{Scripts, SlowTime},
     transaction::{QueuedBytes, Transaction, Watch, several_keys},
 };
@@ -63,6 +67,10 @@ pub(super) struct RedisSession {
     pub(super) watch: Watch,
     registration: Arc<Registration>,
     user: Option<Principal>,
+    /// Marks the changes of access against which the subscriptions have not been checked.
+    access_changes: watch::Receiver<()>,
+    /// The role that the current command needs on the selected database while it runs.
+    pub(super) database_role: Option<Role>,
     /// When the current command began.
     began: Instant,
     /// True if the current command has no effect but its reply.
@@ -90,6 +98,8 @@ impl RedisSession {
     ) -> Self {
         Self {
             who: Who::new(front.next_session()),
+            access_changes: front.host.access_changed.subscribe(),
+            database_role: None,
             subscriber: Subscriber::new(front.channels.clone()),
             closing: front.standing.closing(),
             caller: Arc::new(RedisCaller::new(
@@ -133,8 +143,12 @@ impl RedisSession {
 
     /// Checks and runs one Redis command, and queues its reply.
     pub(super) async fn handle(&mut self, mut words: Words) -> Result<(), Over> {
+        if let Err(refusal) = self.check_subscriptions() {
+            self.answer(refusal).await?;
+            return Err(Over);
+        }
         self.front.stats.count_command();
-        let command = match find(&words).and_then(|command| self.permitted(command)) {
+        let command = match find(&words).and_then(|command| self.permitted(command, &words)) {
             Ok(command) => command,
             Err(refusal) => {
                 self.audit_refusal(&words, &refusal);
@@ -170,6 +184,7 @@ impl RedisSession {
             return Err(Over);
         }
         self.is_query = !command.writes && command.name != "exec";
+        self.database_role = rights::database_role(command, &words);
         self.began = Instant::now();
         // Boxed, so that an idle connection does not hold the state of every command.
         let begun = match command.name {
@@ -186,7 +201,71 @@ impl RedisSession {
         Ok(())
     }
 
-    fn permitted(&self, command: &'static CommandSpec) -> Result<&'static CommandSpec, Reply> {
+    /// Fails if the user has lost the right to a subscription. The connection must then close, because its
+    /// client would not notice that messages are missing.
+    fn check_subscriptions(&mut self) -> Result<(), Reply> {
+        if !self.subscriber.is_subscribed()
+            || !self.access_changes.borrow_and_update().has_changed()
+        {
+            return Ok(());
+        }
+        self.subscriber
+            .names()
+            .try_for_each(|name| self.check_channel(name))
+    }
+
+    fn check_channel(&self, name: &[u8]) -> Result<(), Reply> {
+        let user = self.user.as_ref().ok_or_else(unknown_user)?;
+        rights::check_channel(&self.front.host.access(), user, Role::Read, name)
+            .map_err(|why| reply_of(&why))
+    }
+
+    /// Waits for the next published message. After an error the connection must close. Cancel-safe.
+    pub(super) async fn message(&mut self) -> Result<Reply, Reply> {
+        let depends_on_grant =
+            self.subscriber.is_subscribed() && self.user.as_ref().is_some_and(|user| user.scoped);
+        loop {
+            // Biased: no message passes after its grant has gone.
+            tokio::select! {
+                biased;
+                Ok(()) = self.access_changes.changed(), if depends_on_grant => self.access_changes.mark_changed(),
+                message = self.subscriber.message() => return Ok(message),
+            }
+            self.check_subscriptions()?;
+        }
+    }
+
+    /// Fails if the user may not act on this database with `role`.
+    pub(super) fn check_database(&self, number: u32, role: Role) -> Result<(), Reply> {
+        let user = self.user.as_ref().ok_or_else(unknown_user)?;
+        let right = Right::new(role, Resource::Bucket(self.front.keys.bucket_name(number)));
+        self.front
+            .host
+            .access()
+            .check(user, right)
+            .map_err(|why| reply_of(&why))
+    }
+
+    /// Runs `PUBSUB`, and leaves out the channels that the user may not read.
+    async fn describe_channels(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let mut reply = self
+            .front
+            .channels
+            .describe(&self.caller.user, rest)
+            .await?;
+        if let Reply::Array(parts) = &mut reply {
+            parts.retain(
+                |part| !matches!(part, Reply::Bulk(name) if self.check_channel(name).is_err()),
+            );
+        }
+        Ok(reply)
+    }
+
+    pub(super) fn permitted(
+        &self,
+        command: &'static CommandSpec,
+        words: &[Bytes],
+    ) -> Result<&'static CommandSpec, Reply> {
         // A transaction must fail as a whole, so its scripts are refused when they are queued.
         if self.user.is_some() && Scripts::runs(command.name) {
             self.front.scripts()?;
@@ -198,13 +277,13 @@ impl RedisSession {
             return Err(refusal);
         }
         match &self.user {
-            None if needs_nothing => Ok(command),
+            _ if needs_nothing => Ok(command),
             None => Err(unknown_user()),
-            Some(user) if command.writes && user.role == Role::Read => Err(Reply::Error(format!(
-                "NOPERM User {} has no permissions to run the '{}' command",
-                user.name, command.name
-            ))),
-            Some(_) => Ok(command),
+            Some(user) => {
+                let bucket = self.front.keys.bucket_name(self.who.database);
+                rights::check_command(&self.front.host.access(), user, bucket, command, words)
+                    .map(|()| command)
+            }
         }
     }
 
@@ -352,8 +431,11 @@ impl RedisSession {
         Ok(PendingReply::One(receiver, None))
     }
 
-    /// Fails if the current command has used up its time, nobody waits for it, or the node stops.
+    /// Fails if the current command has lost its grant, has used up its time, nobody waits for it, or the node stops.
     pub(super) fn in_time(&self) -> Result<(), Reply> {
+        if let Some(role) = self.database_role {
+            self.check_database(self.who.database, role)?;
+        }
         if self.front.stop.is_cancelled() {
             return Err(error("TRYAGAIN the node stops"));
         }
@@ -464,11 +546,13 @@ impl RedisSession {
 
     /// Returns the bucket of the selected database.
     pub(super) async fn database(&self) -> Result<Arc<Database>, Reply> {
-        self.numbered(self.who.database).await
+        self.numbered(self.who.database, self.database_role.unwrap_or(Role::Read))
+            .await
     }
 
-    /// Returns the bucket of the database with this number.
-    pub(super) async fn numbered(&self, number: u32) -> Result<Arc<Database>, Reply> {
+    /// Returns the bucket of the database with this number, if the user may act on it with `role`.
+    pub(super) async fn numbered(&self, number: u32, role: Role) -> Result<Arc<Database>, Reply> {
+        self.check_database(number, role)?;
         self.check_ready()?;
         let user = self.user.as_ref().ok_or_else(unknown_user)?;
         self.front.keys.database(user, number).await
@@ -516,7 +600,7 @@ impl RedisSession {
                     .publish(&front.host, &self.caller.user, name, rest)
                     .await
             }
-            "pubsub" => front.channels.describe(&self.caller.user, rest).await,
+            "pubsub" => self.describe_channels(rest).await,
             "script" => {
                 let role = self.user.as_ref().ok_or_else(unknown_user)?.role;
                 front

@@ -1,5 +1,6 @@
 //! The commands that show and change buckets, the cluster and its ring.
 
+mod access;
 mod bucket;
 mod check;
 mod index;
@@ -25,6 +26,9 @@ pub(crate) enum ClusterCommand {
     /// Create, list and drop secondary indexes.
     #[command(subcommand)]
     Index(index::IndexCommand),
+    /// Grant buckets to users, and revoke tokens and certificates.
+    #[command(subcommand)]
+    Access(access::AccessCommand),
     /// Show the state of the nodes, and check whether some may stop.
     #[command(subcommand)]
     Cluster(HealthCommand),
@@ -96,6 +100,7 @@ impl ClusterCommand {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let ended = match self {
+            Self::Access(access) => access.run(client, out).await,
             Self::Bucket(bucket) => bucket.run(client, out).await,
             Self::Index(index) => index.run(client, timeout, out).await,
             Self::Status(status) | Self::Cluster(HealthCommand::Status(status)) => {

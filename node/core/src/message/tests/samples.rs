@@ -611,6 +611,8 @@ fn maintenance() -> Vec<Message> {
             failure: Some("f".to_owned()),
             ..CompactionStatus::default()
         })),
+        MaintenanceMessage::ListCredentials,
+        MaintenanceMessage::Credentials(vec![quorate_wire::CredentialUse::default()]),
     ];
     let id = ID;
     bodies

@@ -88,7 +88,7 @@ async function ask(path, body) {
   const headers = { Authorization: `Bearer ${view.token}`, "Content-Type": "application/json" };
   const response = await fetch(path, { headers, method: body ? "POST" : "GET", body: JSON.stringify(body) });
   const json = await response.json();
-  if (response.status === 401 || response.status === 403) throw new Denied(json.error?.message);
+  if (response.status === 401) throw new Denied(json.error?.message);
   if (!response.ok)
     throw Object.assign(new Error(json.error?.message ?? response.statusText), { answered: true });
   return json;
@@ -126,6 +126,7 @@ async function look() {
     view.ring = ofOwnSite(await ask("v1/ring"), status);
   view.status = status;
   view.buckets = buckets;
+  offerBuckets(buckets);
   const known = [...status.nodes, ...view.ring.nodes].map(({ name }) => name);
   view.order = [...new Set(known)].sort((a, b) => a.localeCompare(b, "en", { numeric: true }));
   status.nodes.sort((a, b) => view.order.indexOf(a.name) - view.order.indexOf(b.name));
@@ -238,18 +239,16 @@ $("explain").addEventListener("submit", (event) => {
   explain($("bucket").value, utf8($("key").value), utf8($("sort").hidden ? "" : $("sort").value));
 });
 
-$("bucket").addEventListener("focus", async () => {
-  try {
-    const { buckets } = await ask("v1/buckets");
-    const [chosen, names] = [$("bucket").value, buckets.map(({ name }) => name)];
-    show($("bucket"), names, () => names.map((name) => el("option", {}, name)));
-    if (names.includes(chosen)) $("bucket").value = chosen;
-    const isSorted = () => buckets.some(({ name, sorted }) => sorted && name === $("bucket").value);
-    $("bucket").onchange = () => ($("sort").hidden = !isSorted());
-  } catch {
-    /* Keep the names that are already known. */
-  }
-});
+/** Offers the buckets that the token may read. */
+function offerBuckets(buckets) {
+  const chosen = $("bucket").value;
+  const names = buckets.map(({ name }) => name);
+  show($("bucket"), names, () => names.map((name) => el("option", {}, name)));
+  if (names.includes(chosen)) $("bucket").value = chosen;
+  const isSorted = () => buckets.some(({ name, sorted }) => sorted && name === $("bucket").value);
+  $("bucket").onchange = () => ($("sort").hidden = !isSorted());
+  $("bucket").onchange();
+}
 
 document.addEventListener("keydown", (event) => {
   if (

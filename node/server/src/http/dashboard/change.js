@@ -17,8 +17,13 @@ export function change(view, transfers, plan) {
       ? underWay(view, transfers)
       : transfers.staged.length
         ? staged(view, transfers, plan)
-        : el("p", { class: "empty" }, `Nothing is staged. The last change: ${transfers.note}.`),
+        : el("p", { class: "empty" }, atRest(transfers)),
   );
+}
+
+/** A scoped token gets neither the note nor the staged changes. */
+function atRest({ note }) {
+  return note ? `Nothing is staged. The last change: ${note}.` : "No change is running.";
 }
 
 function underWay(view, { note, state, epoch, transfers }) {

@@ -1,0 +1,448 @@
+//! Every request of every port, by every kind of credential. A request without a row fails this test.
+//!
+//! All requests are about the bucket `redis`. Those that would change the cluster have arguments that fail
+//! after the check of access.
+
+use std::collections::BTreeSet;
+
+use quorate_client::tls::{Alpn, Credentials};
+use quorate_harness::{Dev, embedded::FrameClient, words};
+use quorate_wire::{
+    AccessChange, AccessRequest, BucketChange, BucketOptions, BucketRequest, ErrorCode,
+    ExplainRequest, FeedRequest, GetRequest, KeysRequest, MaintenanceRequest, QueryRequest, Range,
+    Request, Response, RingRequest, Source, StagedChange, Subject, Timed, WaitRequest, Watched,
+    WriteRequest,
+};
+
+use self::Need::{Admin, Login, Nothing, Read, ReadAll, Write, WriteAll};
+use super::{connect, token};
+use crate::{
+    cluster::redis_client::{Redis, begins},
+    http::ask::HttpClient,
+};
+
+/// What a request needs. `Read` and `Write` are about the bucket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Need {
+    Nothing,
+    Login,
+    Read,
+    Write,
+    ReadAll,
+    WriteAll,
+    Admin,
+}
+
+/// Each user's name, role, grant, and what it may do.
+const USERS: [(&str, &str, &str, &[Need]); 9] = [
+    (
+        "root",
+        "admin",
+        "",
+        &[Nothing, Login, Read, Write, ReadAll, WriteAll, Admin],
+    ),
+    (
+        "writer",
+        "write",
+        "--read other",
+        &[Nothing, Login, Read, Write, ReadAll, WriteAll],
+    ),
+    (
+        "reader",
+        "read",
+        "--write *",
+        &[Nothing, Login, Read, ReadAll],
+    ),
+    (
+        "owner",
+        "write --scoped",
+        "--write red*",
+        &[Nothing, Login, Read, Write],
+    ),
+    (
+        "guest",
+        "write --scoped",
+        "--read redis --write other",
+        &[Nothing, Login, Read],
+    ),
+    (
+        "viewer",
+        "read --scoped",
+        "--write *",
+        &[Nothing, Login, Read],
+    ),
+    (
+        "neighbour",
+        "write --scoped",
+        "--write red redis-* REDIS",
+        &[Nothing, Login],
+    ),
+    ("newcomer", "write --scoped", "", &[Nothing, Login]),
+    ("revoked", "admin", "", &[Nothing]),
+];
+
+const MS: u32 = 30_000;
+
+/// Makes the rows for one type of request. The compiler refuses them unless they cover all variants.
+macro_rules! rows {
+    ($type:ty: $($pattern:pat => $rows:expr,)+) => {{
+        let _: fn(&$type) = |request| match request { $($pattern)|+ => {} };
+        let mut all = Vec::<(Need, $type)>::new();
+        $(for row in $rows {
+            assert!(matches!(row.1, $pattern));
+            all.push(row);
+        })+
+        all
+    }};
+}
+
+fn timed<T>(
+    rows: Vec<(Need, T)>,
+    wrap: fn(Timed<T>) -> Request,
+) -> impl Iterator<Item = (Need, Request)> {
+    rows.into_iter().map(move |(need, action)| {
+        (
+            need,
+            wrap(Timed {
+                action,
+                timeout_ms: MS,
+            }),
+        )
+    })
+}
+
+fn operator_rows() -> [Vec<(Need, Request)>; 4] {
+    use MaintenanceRequest::{Compact, Discard, Drain, Hints, Quarantine, Repair, Scrub, Verify};
+
+    let name = || "redis".to_owned();
+    let bucket = rows! { BucketRequest:
+        BucketRequest::List => [(Login, BucketRequest::List)],
+        BucketRequest::Show { .. } => [(Read, BucketRequest::Show { name: name() })],
+        BucketRequest::Change { .. } => [(Admin, BucketChange::Create(BucketOptions::default()).of(name()))],
+    };
+    let ring = rows! { RingRequest:
+        RingRequest::Stage(_) => [(Admin, RingRequest::Stage(StagedChange::Leave { node: name() }))],
+        RingRequest::Unstage => [(Admin, RingRequest::Unstage)],
+        RingRequest::Plan => [(ReadAll, RingRequest::Plan)],
+        RingRequest::Commit { .. } => [(Admin, RingRequest::Commit { digest: name(), force: None })],
+        RingRequest::Abort => [(Admin, RingRequest::Abort)],
+        RingRequest::Transfers => [(Login, RingRequest::Transfers)],
+    };
+    let maintenance = rows! { MaintenanceRequest:
+        Repair { .. } => [
+            (Login, Repair { bucket: None, start: false }),
+            (Read, Repair { bucket: Some(name()), start: false }),
+            (Admin, Repair { bucket: Some(name()), start: true }),
+        ],
+        Scrub { .. } => [(Login, Scrub { start: false }), (Admin, Scrub { start: true })],
+        Compact { .. } => [(Login, Compact { start: false }), (Admin, Compact { start: true })],
+        Verify { .. } => [(Admin, Verify { after: None })],
+        Hints => [(Login, Hints)],
+        Quarantine { .. } => [(Admin, Quarantine { node: name(), after: None })],
+        Discard { .. } => [(Admin, Discard { node: name(), ids: Vec::new() })],
+        Drain { .. } => [(Admin, Drain { node: name(), on: false })],
+    };
+    let reinstate = AccessChange::Reinstate(Subject::User(name()));
+    let access = rows! { AccessRequest:
+        AccessRequest::List => [(Admin, AccessRequest::List)],
+        AccessRequest::Change(_) => [(Admin, AccessRequest::Change(reinstate))],
+    };
+    [
+        timed(bucket, Request::Bucket).collect(),
+        timed(ring, Request::RingChange).collect(),
+        timed(maintenance, Request::Maintenance).collect(),
+        timed(access, Request::Access).collect(),
+    ]
+}
+
+fn quic_rows() -> Vec<(Need, Request)> {
+    let name = || "redis".to_owned();
+    let get = GetRequest {
+        bucket: name(),
+        ..GetRequest::default()
+    };
+    let write = WriteRequest {
+        bucket: name(),
+        ..WriteRequest::default()
+    };
+    let keys = KeysRequest {
+        bucket: name(),
+        ..KeysRequest::default()
+    };
+    let feed = FeedRequest {
+        bucket: name(),
+        ..FeedRequest::default()
+    };
+    let explain = ExplainRequest {
+        bucket: name(),
+        ..ExplainRequest::default()
+    };
+    let query = |source| QueryRequest {
+        bucket: name(),
+        source,
+        range: Range::default(),
+        reverse: false,
+        cursor: "".into(),
+        limit: 1,
+        r: None,
+        timeout_ms: MS,
+    };
+    let items = query(Source::Items("k".into()));
+    let index = query(Source::Index(name()));
+    let waits = [
+        Watched::Key {
+            get: get.clone(),
+            unless: None,
+        },
+        Watched::Items {
+            query: items.clone(),
+            unless: 0,
+        },
+    ];
+    let wait = |watched| {
+        Request::Wait(Box::new(WaitRequest {
+            watched,
+            wait_ms: 0,
+            timeout_ms: MS,
+        }))
+    };
+    let [bucket, ring, maintenance, access] = operator_rows();
+    rows! { Request:
+        Request::Get(_) => [(Read, Request::Get(get))],
+        Request::Put(_) => [(Write, Request::Put(write.clone()))],
+        Request::Delete(_) => [(Write, Request::Delete(write))],
+        Request::Keys(_) => [(Read, Request::Keys(keys))],
+        Request::Query(_) => [(Read, Request::Query(items)), (Read, Request::Query(index))],
+        Request::Wait(_) => waits.map(|watched| (Read, wait(watched))),
+        Request::Feed(_) => [(Read, Request::Feed(feed))],
+        Request::Explain(_) => [(Read, Request::Explain(explain))],
+        Request::Ring => [(Login, Request::Ring)],
+        Request::Status => [(Login, Request::Status)],
+        Request::Bucket(_) => bucket,
+        Request::RingChange(_) => ring,
+        Request::Maintenance(_) => maintenance,
+        Request::Access(_) => access,
+    }
+}
+
+const ROUTER: &str = include_str!("../../../node/server/src/http/mod.rs");
+
+/// Each route of the router, its methods, and the text that stands for its parameters.
+const HTTP_ROWS: &[(Need, &str, &str, &str)] = &[
+    (Nothing, "/health/live", "GET", ""),
+    (Nothing, "/health/ready", "GET", ""),
+    (Nothing, "/health/quorum", "GET", ""),
+    (Nothing, "/metrics", "GET", ""),
+    (Nothing, "/openapi.json", "GET", ""),
+    (Login, "/v1/status", "GET", ""),
+    (Login, "/v1/nodes", "GET", ""),
+    (Login, "/v1/ring", "GET", ""),
+    (ReadAll, "/v1/plan", "GET", ""),
+    (Login, "/v1/transfers", "GET", ""),
+    (Login, "/v1/repair", "GET", ""),
+    (Login, "/v1/buckets", "GET", ""),
+    (Read, "/v1/buckets/{bucket}", "GET", "redis"),
+    (Admin, "/v1/buckets/{bucket}", "PUT DELETE", "red-2"),
+    (
+        Admin,
+        "/v1/buckets/{bucket}/indexes/{index}",
+        "PUT DELETE",
+        "redis/indexes/i",
+    ),
+    (Read, "/v1/buckets/{bucket}/size", "GET", "redis/size"),
+    (Login, "/v1/load", "GET", ""),
+    (Login, "/v1/events", "GET", ""),
+    (Login, "/events", "GET", ""),
+    (Login, "/kv/_batch", "POST", ""),
+    (Read, "/kv/{*path}", "GET HEAD", "redis"),
+    (Read, "/kv/{*path}", "GET HEAD", "%72edis/k"),
+    (Read, "/kv/{*path}", "GET", "redis/k?wait=1ms"),
+    (Write, "/kv/{*path}", "PUT POST DELETE", "redis/k"),
+    (Write, "/kv/{*path}", "POST", "redis/k?op=delete"),
+    (Read, "/items/{*path}", "GET", "redis/k"),
+    (Read, "/index/{*path}", "GET", "redis/i"),
+    (Read, "/feed/{*path}", "GET", "redis"),
+    (Read, "/v1/explain/{*path}", "GET", "redis/k"),
+];
+
+const REDIS_ROWS: [(Need, &str); 5] = [
+    (Nothing, "auth quit reset"),
+    (
+        Login,
+        "asking client cluster command config discard echo exec function hello info multi ping \
+         pubsub punsubscribe readonly readwrite role script select sentinel sunsubscribe time \
+         unsubscribe unwatch",
+    ),
+    (
+        Read,
+        "bitcount dbsize eval_ro evalsha_ro exists expiretime get getbit getrange hexists hget \
+         hgetall hkeys hlen hmget hrandfield hscan hstrlen hvals keys lindex llen lpos lrange \
+         memory mget object pexpiretime psubscribe pttl quorate.get randomkey scan scard sdiff \
+         sinter sintercard sismember smembers smismember srandmember sscan ssubscribe strlen \
+         subscribe substr sunion touch ttl type wait watch zcard zcount zlexcount zmscore \
+         zrandmember zrange zrangebylex zrangebyscore zrank zrevrange zrevrangebylex \
+         zrevrangebyscore zrevrank zscan zscore",
+    ),
+    (
+        Write,
+        "append blmove blpop brpop brpoplpush bzpopmax bzpopmin copy decr decrby del delifeq eval \
+         evalsha expire expireat flushdb getdel getex getset hdel hincrby hincrbyfloat hmset hset \
+         hsetnx incr incrby incrbyfloat linsert lmove lpop lpush lpushx lrem lset ltrim mset \
+         msetnx persist pexpire pexpireat psetex publish quorate.put rename renamenx rpop \
+         rpoplpush rpush rpushx sadd sdiffstore set setbit setex setnx setrange sinterstore smove \
+         spop spublish srem sunionstore unlink zadd zincrby zpopmax zpopmin zrem zremrangebylex \
+         zremrangebyrank zremrangebyscore",
+    ),
+    (WriteAll, "flushall"),
+];
+
+fn path(route: &str, parameters: &str) -> String {
+    format!("{}{parameters}", route.split('{').next().unwrap())
+}
+
+fn check_all_routes_have_rows(admin: &HttpClient) {
+    let routes = ROUTER
+        .split(".route(")
+        .skip(1)
+        .map(|call| call.split('"').nth(1).unwrap());
+    let routes: BTreeSet<_> = routes.collect();
+    assert_eq!(routes, HTTP_ROWS.iter().map(|row| row.1).collect());
+    // The other methods of the batch's path belong to the route of keys.
+    for (_, route, _, parameters) in HTTP_ROWS.iter().filter(|row| row.1 != "/kv/_batch") {
+        for method in words("GET PUT POST PATCH DELETE") {
+            let has_row = HTTP_ROWS
+                .iter()
+                .any(|row| row.1 == *route && row.2.contains(method));
+            assert!(
+                has_row || super::status(admin, method, &path(route, parameters), 0) == 405,
+                "{method} {route} has no row"
+            );
+        }
+    }
+}
+
+fn check_http(client: &HttpClient, user: &str, rights: &[Need]) {
+    let refusal = if rights.contains(&Login) { 403 } else { 401 };
+    for (need, route, methods, parameters) in HTTP_ROWS {
+        for method in words(methods) {
+            let is_allowed = rights.contains(need);
+            // This body never arrives, so a refusal must come without it.
+            let length = if !is_allowed && method.starts_with('P') {
+                100_000
+            } else {
+                0
+            };
+            let status = super::status(client, method, &path(route, parameters), length);
+            let refused = matches!(status, 401 | 403).then_some(status);
+            assert_eq!(
+                refused,
+                (!is_allowed).then_some(refusal),
+                "{user}: {method} {route} {parameters}: {status}"
+            );
+        }
+    }
+    if rights.contains(&Login) {
+        for (need, op) in [(Read, "get"), (Write, "put"), (Write, "delete")] {
+            let mut operation = serde_json::json!({ "op": op, "bucket": "redis", "key": "k" });
+            if op == "put" {
+                operation["value"] = "v".into();
+            }
+            let result = client.in_batch(&operation);
+            assert_eq!(
+                result["status"] != 403,
+                rights.contains(&need),
+                "{user}: {op}: {result}"
+            );
+        }
+    }
+}
+
+/// Returns each command that the node knows, with the fewest arguments.
+fn redis_rows(admin: &mut Redis) -> Vec<(Need, String)> {
+    let row = |command: &serde_json::Value| {
+        let name = command[0].as_str().unwrap();
+        let count = usize::try_from(command[1].as_i64().unwrap().abs()).unwrap();
+        let row = REDIS_ROWS
+            .iter()
+            .find(|(_, names)| words(names).contains(&name));
+        let (need, _) = row.unwrap_or_else(|| panic!("{name} has no row"));
+        (*need, name.to_owned() + &" redis".repeat(count - 1))
+    };
+    admin
+        .ask("COMMAND")
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(row)
+        .collect()
+}
+
+fn check_redis(dev: &Dev, token: &str, user: &str, rights: &[Need], rows: &[(Need, String)]) {
+    let refusal = if rights.contains(&Login) {
+        format!("-NOPERM User {user} ")
+    } else {
+        "-NOAUTH".to_owned()
+    };
+    let admin = dev.token();
+    for (need, command) in rows {
+        // Nothing of the connection's earlier user may stay.
+        let mut redis = connect(dev, &admin);
+        redis.ask("RESET");
+        redis.ask(&format!("AUTH {token}"));
+        let reply = redis.ask(command);
+        let is_right = if rights.contains(need) {
+            !begins(&reply, "-NOPERM") && !begins(&reply, "-NOAUTH")
+        } else {
+            begins(&reply, &refusal)
+        };
+        assert!(is_right, "{user}: {command}: {reply}");
+    }
+}
+
+async fn check_quic(dev: &Dev, user: &str, rights: &[Need]) {
+    let [ca, certificate, key] =
+        ["ca.pem", "client.pem", "client.key"].map(|file| dev.dir.path().join(user).join(file));
+    let credentials = Credentials::load(&ca, &certificate, &key).unwrap();
+    let mut client = FrameClient::try_connect(dev.ports.quic(1), &credentials, Alpn::Client).await;
+    for (need, request) in quic_rows() {
+        let answer = match &mut client {
+            Ok(client) => client.try_ask(&request).await.ok(),
+            Err(_) => None,
+        };
+        let is_allowed = match &answer {
+            Some(Response::Error(error)) if error.code == ErrorCode::Denied => {
+                assert!(error.message.contains(user), "{error}");
+                false
+            }
+            answer => answer.is_some(),
+        };
+        assert_eq!(
+            is_allowed,
+            rights.contains(&need),
+            "{user}: {request:?}: {answer:?}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_credential_may_send_exactly_its_requests() {
+    let dev = Dev::of(1);
+    let admin = HttpClient::of(&dev, 1);
+    let commands = redis_rows(&mut Redis::ready(&dev, 1));
+    check_all_routes_have_rows(&admin);
+    check_http(&admin.without_token(), "nobody", &[Nothing]);
+    dev.ok(&words("access revoke revoked"));
+    for (user, role, grant, rights) in USERS {
+        if !grant.is_empty() {
+            dev.ok(&words(&format!("access grant {user} {grant}")));
+        }
+        let options = format!("--name {user} --role {role}");
+        let token = token(&dev, &options);
+        dev.ok(&words(&format!(
+            "tls client --ca quorate-dev/ca --out {user} {options}"
+        )));
+        check_quic(&dev, user, rights).await;
+        check_http(&admin.with_token(&token), user, rights);
+        check_redis(&dev, &token, user, rights, &commands);
+    }
+}

@@ -1,0 +1,163 @@
+//! Revocations while nodes are down, cut off or joining, and across a forced commit.
+
+use quorate_core::{
+    cluster::access::{AccessTable, GRANT_PATTERNS_MAX, PATTERNS_MAX},
+    storage::Table,
+};
+use quorate_ring::Phase;
+use quorate_sim::{
+    Options,
+    story::{
+        Story,
+        admin::{Stage, commit},
+    },
+};
+use quorate_wire::{
+    AccessChange, AccessRequest, ErrorCode, Grant, Request, Response, RingRequest, Subject,
+};
+
+const TIMEOUT_MS: u32 = 5_000;
+
+fn revocation(user: &str) -> AccessChange {
+    AccessChange::Revoke {
+        subject: Subject::User(user.to_owned()),
+        even_own: false,
+    }
+}
+
+fn request(user: &str) -> Request {
+    AccessRequest::Change(revocation(user)).within(TIMEOUT_MS)
+}
+
+/// Returns the nodes that have not confirmed.
+fn revoke(story: &mut Story, node: usize, user: &str) -> Result<Vec<String>, ErrorCode> {
+    match story.ask(node, request(user), TIMEOUT_MS) {
+        Some(Response::Access(reply)) => Ok(reply.unconfirmed),
+        Some(Response::Error(error)) => Err(error.code),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn wait_for(story: &mut Story, is_reached: impl Fn(&Story) -> bool) {
+    let reached = (0..600_000).any(|_| {
+        story.wait(1);
+        is_reached(story)
+    });
+    assert!(reached);
+}
+
+fn revoked(story: &Story, node: usize) -> Vec<String> {
+    let machine = story.world.processes[node]
+        .machine
+        .as_ref()
+        .expect("the node runs");
+    machine
+        .view()
+        .access()
+        .rules()
+        .revoked_users
+        .iter()
+        .cloned()
+        .collect()
+}
+
+#[test]
+fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
+    let mut story = Story::begin(590);
+    story.world.crash(3, None);
+    story.world.isolate(4);
+    assert_eq!(revoke(&mut story, 0, "ann").unwrap(), ["n4", "n5"]);
+    assert_eq!(revoked(&story, 2), ["ann"]);
+    story.wait(60_000);
+    assert_eq!(revoke(&mut story, 4, "bob"), Err(ErrorCode::Unavailable));
+    story.world.crash(2, None);
+    story.world.start(2);
+    assert_eq!(
+        revoked(&story, 2),
+        ["ann"],
+        "it is known before any message arrives"
+    );
+    story.world.network.mend();
+    story.world.start(3);
+    story.wait(20_000);
+    for node in 0..5 {
+        assert_eq!(revoked(&story, node), ["ann"]);
+    }
+    story.end();
+}
+
+#[test]
+fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
+    for (seed, phase) in (591..597).zip([Phase::Moving, Phase::Switched].into_iter().cycle()) {
+        let mut options = Options::calm(seed);
+        options.spare = 1;
+        let mut story = Story::with(options);
+        let (written, _) = story.put(0, 0, None);
+        let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Leave, 4)]);
+        story.start_ring(0, commit(&digest));
+        wait_for(&mut story, |story| story.config().phase == phase);
+        // The ring change cannot go on without this node.
+        story.world.isolate(5);
+        let first = story.send_operator(1, request("ann"), TIMEOUT_MS);
+        assert_eq!(revoke(&mut story, 2, "bob").unwrap(), ["n6"]);
+        story.hear(first);
+        assert_eq!(story.config().phase, phase);
+        story.world.network.mend();
+        story.wait_until_settled();
+        for node in 0..6 {
+            assert_eq!(revoked(&story, node), ["ann", "bob"]);
+        }
+        assert_eq!(story.get(5, 0, 3).ops(), [written]);
+        story.end();
+    }
+}
+
+/// The survivor has voted for the second revocation, and has not heard that it was chosen.
+#[test]
+fn a_forced_commit_keeps_the_revocations() {
+    let mut story = Story::begin(597);
+    story.wait(20_000);
+    revoke(&mut story, 0, "ann").unwrap();
+    story.world.crash(3, None);
+    story.world.crash(4, None);
+    // On slow links, the votes are on their way for longer than one step of `wait_for`.
+    story.world.network.slow(Some(2), 50);
+    story.send_operator(0, request("bob"), TIMEOUT_MS);
+    wait_for(&mut story, |story| has_accepted(story, 2, b"bob"));
+    story.world.crash(0, None);
+    story.world.crash(1, None);
+    story.world.network.slow(None, 1);
+    story.wait(60_000);
+    assert_eq!(revoked(&story, 2), ["ann"]);
+    let digest = story.stage(2, &[0, 1, 3, 4].map(|node| (Stage::Remove, node)));
+    let force = Some("simulated".to_owned());
+    story
+        .ring(2, RingRequest::Commit { digest, force })
+        .expect("it needs no majority");
+    assert_eq!(revoked(&story, 2), ["ann", "bob"]);
+}
+
+fn has_accepted(story: &Story, node: usize, user: &[u8]) -> bool {
+    let vote = story.world.processes[node]
+        .disk
+        .synced(Table::Meta, b"decree-vote");
+    vote.is_some_and(|vote| vote.windows(user.len()).any(|part| part == user))
+}
+
+#[test]
+fn grants_are_bounded_and_leave_room_for_revocations() {
+    let grant = |user: usize, patterns| AccessChange::Grant {
+        user: user.to_string(),
+        grant: Grant {
+            read: vec!["b".to_owned(); patterns],
+            write: Vec::new(),
+        },
+    };
+    let mut table = AccessTable::default();
+    assert!(table.changed(&grant(0, GRANT_PATTERNS_MAX + 1)).is_err());
+    for user in 1..=PATTERNS_MAX / GRANT_PATTERNS_MAX {
+        table = table.changed(&grant(user, GRANT_PATTERNS_MAX)).unwrap();
+    }
+    assert!(table.changed(&grant(0, 1)).is_err());
+    assert!(table.changed(&revocation("ann")).is_ok());
+}
