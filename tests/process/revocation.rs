@@ -109,6 +109,7 @@ fn assert_all_ends(dev: &Dev, token: &str, revoke: impl FnOnce()) {
 #[test]
 fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
     let dev = Dev::of(1);
+    dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k v"));
     as_admin(&dev, "FLUSHALL");
     dev.refused(
@@ -201,12 +202,12 @@ async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
     );
     let profile = quorate_client::Profile::load(dev.path("app.toml")).unwrap();
     let bucket = Client::connect(&profile).await.unwrap().bucket("default");
-    bucket.get("k").await.unwrap();
+    bucket.get("k").send().await.unwrap();
 
     dev.ok(&words("access revoke --cert quorate-dev/first.pem"));
     let closed = async {
         loop {
-            match bucket.get("k").await {
+            match bucket.get("k").send().await {
                 Err(error) if error.to_string().contains("quorate tls client") => {
                     return error.code();
                 }

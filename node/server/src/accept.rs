@@ -152,6 +152,8 @@ impl QuicAcceptor {
             {
                 tracing::debug!(%address, %why, "connection lost");
             }
+            Err(AcceptError::Silent) => tracing::debug!(%address, "connection silent"),
+            Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
             Err(refusal) => {
                 audit::refusal(
                     user.as_ref().map(|user| &user.principal),

@@ -145,7 +145,7 @@ struct OpenRequest {
     bucket: Option<BucketSlot>,
     since: Instant,
     audit: Option<Box<AuditEntry>>,
-    scope: Option<Box<grants::Scope>>,
+    scope: Option<Box<grants::ScopedRequest>>,
 }
 
 /// The receiver of an answer.

@@ -366,7 +366,8 @@ fn redis_rows(admin: &mut Redis) -> Vec<(Need, String)> {
             .iter()
             .find(|(_, names)| words(names).contains(&name));
         let (need, _) = row.unwrap_or_else(|| panic!("{name} has no row"));
-        (*need, name.to_owned() + &" redis".repeat(count - 1))
+        let arguments = ["redis", "a", "b", "c", "d"][..count - 1].join(" ");
+        (*need, format!("{name} {arguments}").trim_end().to_owned())
     };
     admin
         .ask("COMMAND")

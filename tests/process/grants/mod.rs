@@ -52,7 +52,7 @@ fn a_scoped_user_learns_nothing_of_other_buckets_and_loses_what_is_taken_away() 
         admin.ask(&format!("SELECT {database}"));
         assert_eq!(admin.ask("SET k v"), "+OK");
     }
-    dev.ok(&words("bucket create shop"));
+    dev.ok(&words("bucket create shop --feed 1h"));
     dev.ok(&words(
         "access grant shop --write redis redis-4 shop* --read redis-1",
     ));
@@ -81,7 +81,8 @@ fn a_scoped_user_learns_nothing_of_other_buckets_and_loses_what_is_taken_away() 
             .to_string()
             .contains("shop")
     });
-    dev.ok(&words("access revoke dev-admin --yes"));
+    // The node may close the connection before it has answered.
+    dev.run(&words("access revoke dev-admin --yes"));
     assert_eq!(dev.run(&words("access list")).exit, 7);
 }
 

@@ -279,9 +279,11 @@ impl FrameClient {
             return Err(format!("{:?}", Response::decode(reply.kind, &reply.body)));
         }
         let reply: HelloReply = decode_body(&reply.body).unwrap();
-        // A new cluster is at epoch 1, or at epoch 2 once it has recorded the ids of the members' data
+        // An embedded cluster is at epoch 1, or at epoch 2 once it has recorded the ids of the members' data
         // directories. The first Redis write creates a bucket, which is one more.
-        assert!((1..=3).contains(&reply.ring_epoch));
+        if credentials.identity().cluster == CLUSTER {
+            assert!((1..=3).contains(&reply.ring_epoch));
+        }
         Ok(client)
     }
 

@@ -50,7 +50,6 @@ struct ConnectionEntry {
     user: Option<Arc<User>>,
     /// Cancelled when the credential of `user` is no longer valid. A new one replaces it then.
     access_ended: CancellationToken,
-
     closing: CancellationToken,
 }
 
@@ -127,8 +126,16 @@ impl Connections {
         let mut ended = Vec::new();
         let ConnectionTable { entries, admission } = &mut *self.table();
         admission.expire(now);
+        // Thousands of connections share one token, which is checked once.
+        let mut verdicts = FxHashMap::default();
+        let mut refusal = |user: &Arc<User>| {
+            verdicts
+                .entry(Arc::as_ptr(user))
+                .or_insert_with(|| check(user).err())
+                .clone()
+        };
         for (id, entry) in entries {
-            let Some(why) = entry.user.as_ref().and_then(|user| check(user).err()) else {
+            let Some(why) = entry.user.as_ref().and_then(&mut refusal) else {
                 continue;
             };
             ended.extend(entry.user.take().map(|user| (user, entry.address, why)));

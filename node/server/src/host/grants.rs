@@ -13,13 +13,13 @@ use quorate_wire::{ErrorBody, Request, Response};
 use super::{Host, HostState, Outgoing};
 
 /// What is kept of a scoped user's request that waits, or whose answer may name other buckets.
-pub(super) struct Scope {
+pub(super) struct ScopedRequest {
     principal: Principal,
     /// The bucket that the request waits on.
     watched: Option<String>,
 }
 
-impl Scope {
+impl ScopedRequest {
     /// Returns `None` if the check at the request's start is enough.
     pub(super) fn of(principal: &Principal, request: &Request) -> Option<Box<Self>> {
         if !principal.scoped {

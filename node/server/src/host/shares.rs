@@ -63,7 +63,7 @@ impl HostState {
             bucket: BucketSlot::of(&request),
             since: now.mono,
             audit: AuditEntry::of_request(self.node.view().access(), from, &request),
-            scope: grants::Scope::of(from, &request),
+            scope: grants::ScopedRequest::of(from, &request),
         };
         if let Err(limit) = open.permit {
             self.outgoing

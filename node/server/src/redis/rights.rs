@@ -20,7 +20,7 @@ use quorate_redis::{
 use quorate_wire::ErrorBody;
 
 /// What a command reaches.
-enum Reach<'a> {
+enum CommandReach<'a> {
     /// No data and no messages.
     Connection,
     /// The selected database, with this role.
@@ -39,31 +39,35 @@ const fn role_of(command: &CommandSpec) -> Role {
 }
 
 /// A command that is not named here counts as one on the database, so a new one is not open by mistake.
-fn reach<'a>(command: &CommandSpec, words: &'a [Bytes]) -> Reach<'a> {
+fn reach<'a>(command: &CommandSpec, words: &'a [Bytes]) -> CommandReach<'a> {
     if !matches!(command.scope, Scope::Server) {
-        return Reach::Database(role_of(command));
+        return CommandReach::Database(role_of(command));
     }
     let is_verb = |verb: &str| words[1].eq_ignore_ascii_case(verb.as_bytes());
     match command.name {
-        "flushall" => Reach::AllDatabases,
+        "flushall" => CommandReach::AllDatabases,
         // The destination is checked when its number has been parsed.
-        "copy" if words.len() > 3 => Reach::Database(Role::Read),
-        "publish" | "spublish" => Reach::Channels(&words[1..2]),
-        "subscribe" | "psubscribe" | "ssubscribe" => Reach::Channels(&words[1..]),
-        "pubsub" if is_verb("numsub") || is_verb("shardnumsub") => Reach::Channels(&words[2..]),
+        "copy" if words.len() > 3 => CommandReach::Database(Role::Read),
+        "publish" | "spublish" => CommandReach::Channels(&words[1..2]),
+        "subscribe" | "psubscribe" | "ssubscribe" => CommandReach::Channels(&words[1..]),
+        "pubsub" if is_verb("numsub") || is_verb("shardnumsub") => {
+            CommandReach::Channels(&words[2..])
+        }
         "asking" | "auth" | "client" | "cluster" | "command" | "config" | "discard" | "echo"
         | "exec" | "function" | "hello" | "info" | "multi" | "ping" | "pubsub" | "punsubscribe"
         | "quit" | "readonly" | "readwrite" | "reset" | "role" | "script" | "select"
-        | "sentinel" | "sunsubscribe" | "time" | "unsubscribe" | "unwatch" => Reach::Connection,
-        _ => Reach::Database(role_of(command)),
+        | "sentinel" | "sunsubscribe" | "time" | "unsubscribe" | "unwatch" => {
+            CommandReach::Connection
+        }
+        _ => CommandReach::Database(role_of(command)),
     }
 }
 
 /// Returns the role that a command needs on the selected database, if it uses that.
 pub(super) fn database_role(command: &CommandSpec, words: &[Bytes]) -> Option<Role> {
     match reach(command, words) {
-        Reach::Database(role) => Some(role),
-        Reach::Connection | Reach::AllDatabases | Reach::Channels(_) => None,
+        CommandReach::Database(role) => Some(role),
+        CommandReach::Connection | CommandReach::AllDatabases | CommandReach::Channels(_) => None,
     }
 }
 
@@ -77,10 +81,12 @@ pub(super) fn check_command(
 ) -> Result<(), Reply> {
     let role = role_of(command);
     let checked = match reach(command, words) {
-        Reach::Connection => access.check(user, Right::new(role, Resource::Public)),
-        Reach::Database(role) => access.check(user, Right::new(role, Resource::Bucket(bucket))),
-        Reach::AllDatabases => access.check(user, Right::new(role, Resource::Cluster)),
-        Reach::Channels(names) => names
+        CommandReach::Connection => access.check(user, Right::new(role, Resource::Public)),
+        CommandReach::Database(role) => {
+            access.check(user, Right::new(role, Resource::Bucket(bucket)))
+        }
+        CommandReach::AllDatabases => access.check(user, Right::new(role, Resource::Cluster)),
+        CommandReach::Channels(names) => names
             .iter()
             .try_for_each(|name| check_channel(access, user, role, name)),
     };

@@ -228,7 +228,9 @@ impl RedisSession {
             // Biased: no message passes after its grant has gone.
             tokio::select! {
                 biased;
-                Ok(()) = self.access_changes.changed(), if depends_on_grant => self.access_changes.mark_changed(),
+                Ok(()) = self.access_changes.changed(), if depends_on_grant => {
+                    self.access_changes.mark_changed();
+                }
                 message = self.subscriber.message() => return Ok(message),
             }
             self.check_subscriptions()?;
@@ -431,7 +433,8 @@ impl RedisSession {
         Ok(PendingReply::One(receiver, None))
     }
 
-    /// Fails if the current command has lost its grant, has used up its time, nobody waits for it, or the node stops.
+    /// Fails if the current command has lost its grant, has used up its time, nobody waits for it, or the
+    /// node stops.
     pub(super) fn in_time(&self) -> Result<(), Reply> {
         if let Some(role) = self.database_role {
             self.check_database(self.who.database, role)?;
