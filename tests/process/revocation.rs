@@ -92,8 +92,13 @@ fn assert_all_ends(dev: &Dev, token: &str, revoke: impl FnOnce()) {
     });
 
     revoke();
-    assert_eq!(rest(subscriber), "");
-    assert_eq!(rest(popper), "+OK\r\n");
+    // A refusal may come before the close.
+    let said = rest(subscriber) + &rest(popper);
+    assert!(
+        said.lines()
+            .all(|line| line == "+OK" || line.starts_with("-NOPERM")),
+        "{said}"
+    );
     assert!(as_admin(dev, "INFO").contains("blocked_clients:0"));
     assert!(as_admin(dev, "RPUSH jobs kept\r\nLPOP jobs").contains("kept"));
     assert!(rest(events).ends_with("0\r\n\r\n"));

@@ -5,7 +5,7 @@
 //! pass, the number of connections and handshakes and their duration are bounded. The node decides what
 //! a client may do, from the [`Principal`] made here.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quinn::{Connection, Endpoint, Incoming, ServerConfig, VarInt};
@@ -43,6 +43,9 @@ const ARRIVING_PARTS: usize = 4;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
+/// An admin who has revoked itself keeps its connection so long, to learn which nodes have confirmed. The
+/// node refuses its new requests meanwhile.
+const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the QUIC settings for accepted connections. Each begins with the smallest window, because a
 /// window cannot be taken back once it is granted.
@@ -188,6 +191,9 @@ impl QuicAcceptor {
             .closing
             .run_until_cancelled(Box::pin(served))
             .await;
+        if outcome.is_none() && self.host.awaits_own_revocation(connection.remote_address()) {
+            let _ = timeout(LAST_ANSWER_TIMEOUT, connection.closed()).await;
+        }
         if outcome.is_none() && check().is_ok() {
             connection.close(
                 code(close::REPLACED),

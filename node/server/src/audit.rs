@@ -86,6 +86,8 @@ pub(crate) struct AuditEntry {
     address: Option<SocketAddr>,
     action: String,
     outcome: Option<String>,
+    /// True for a revocation whose sender accepts that it locks itself out.
+    may_lock_out: bool,
 }
 
 impl AuditEntry {
@@ -95,6 +97,7 @@ impl AuditEntry {
             address: address(),
             action,
             outcome: None,
+            may_lock_out: false,
         }
     }
 
@@ -109,7 +112,20 @@ impl AuditEntry {
             refusal(Some(who), &describe(request), &error.message);
             return None;
         }
-        (right.role == Role::Admin).then(|| Box::new(Self::begin(who, describe(request))))
+        (right.role == Role::Admin).then(|| {
+            let mut entry = Box::new(Self::begin(who, describe(request)));
+            if let Request::Access(request) = request
+                && let AccessRequest::Change(AccessChange::Revoke { even_own, .. }) = request.action
+            {
+                entry.may_lock_out = even_own;
+            }
+            entry
+        })
+    }
+
+    /// True if this request has come from `address`, and may revoke its own sender.
+    pub(crate) fn may_lock_out(&self, address: SocketAddr) -> bool {
+        self.may_lock_out && self.address == Some(address)
     }
 
     pub(crate) fn answered(self, response: &Response) {

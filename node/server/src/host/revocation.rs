@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -100,6 +101,16 @@ impl Host {
                 link.check_again();
             }
         }
+    }
+
+    /// True if the admin at `address` waits for the answer to a revocation that may be its own.
+    pub(crate) fn awaits_own_revocation(&self, address: SocketAddr) -> bool {
+        let inner = self.inner();
+        let mut entries = inner
+            .waiting
+            .values()
+            .filter_map(|open| open.audit.as_ref());
+        entries.any(|entry| entry.may_lock_out(address))
     }
 
     /// Cancels the requests on all streams of the QUIC connection that `lane` belongs to.
