@@ -10,13 +10,13 @@
 //! pool holds up to one and a half times its size. That spares us from taking back what is in use.
 
 use std::sync::{
-    Arc, Weak,
+    Arc, Mutex, Weak,
     atomic::{AtomicIsize, AtomicUsize, Ordering},
 };
 
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
-use tokio::sync::{Mutex, Notify};
+use tokio::sync::{Notify, Semaphore};
 
 /// A connection may hold this many bytes even if the node's pool is full. So clients with large values
 /// do not hold up those with small ones.
@@ -25,6 +25,10 @@ pub(super) const SMALL_BYTES: usize = 16 << 10;
 /// A part does not count as full below this many bytes, even if the node's pool is. So one slow peer does
 /// not make the lanes to the others drop their messages.
 const FLOOR_BYTES: usize = 512 << 10;
+
+/// If there are many permits, this many tasks of a user may take theirs in one round of the scheduler.
+/// Otherwise a long queue would move by only one task a round, however many permits are free.
+const PERMIT_TURNS: usize = 64;
 
 /// A number of bytes that buffers share.
 #[derive(Debug)]
@@ -35,9 +39,10 @@ pub(super) struct BytePool {
     borrowed: AtomicIsize,
     parent: Parent,
     /// The shares that are in use, by the name of their user.
-    shares: std::sync::Mutex<FxHashMap<Box<str>, Weak<Self>>>,
-    /// Held by the first waiting task. The lock is fair, so tasks get their bytes in order.
-    turn: Mutex<()>,
+    shares: Mutex<FxHashMap<Box<str>, Weak<Self>>>,
+    /// Held by the first `turns` waiting tasks. The semaphore is fair, so tasks get their bytes in order.
+    turn: Semaphore,
+    turns: usize,
     freed: Notify,
 }
 
@@ -61,7 +66,12 @@ pub(super) struct Permit {
 
 impl Permits {
     pub(super) fn new(count: usize) -> Self {
-        Self(BytePool::new(count))
+        let turns = if count > PERMIT_TURNS {
+            PERMIT_TURNS
+        } else {
+            1
+        };
+        Self(BytePool::within(count, Parent::None, turns))
     }
 
     /// Returns as many permits as never exceed `limit`, even while a user holds more than its half.
@@ -98,12 +108,12 @@ pub(super) struct ByteLease {
 
 impl BytePool {
     pub(super) fn new(max: usize) -> Arc<Self> {
-        Self::within(max, Parent::None)
+        Self::within(max, Parent::None, 1)
     }
 
     /// Returns a pool for one connection or purpose, which may use one of this many `parts` of this pool.
     pub(super) fn part(self: &Arc<Self>, parts: usize) -> Arc<Self> {
-        Self::within(self.max / parts, Parent::PartOf(self.clone()))
+        Self::within(self.max / parts, Parent::PartOf(self.clone()), self.turns)
     }
 
     /// Returns a user's share of this pool. Of a part, each user has one of its own, within its share.
@@ -120,19 +130,20 @@ impl BytePool {
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
         }
-        let share = Self::within(self.max, parent);
+        let share = Self::within(self.max, parent, self.turns);
         shares.insert(user.into(), Arc::downgrade(&share));
         share
     }
 
-    fn within(max: usize, parent: Parent) -> Arc<Self> {
+    fn within(max: usize, parent: Parent, turns: usize) -> Arc<Self> {
         Arc::new(Self {
             max,
             used: AtomicUsize::new(0),
             borrowed: AtomicIsize::new(0),
             parent,
-            shares: std::sync::Mutex::default(),
-            turn: Mutex::new(()),
+            shares: Mutex::default(),
+            turn: Semaphore::new(turns),
+            turns,
             freed: Notify::new(),
         })
     }
@@ -189,7 +200,7 @@ impl BytePool {
 
     /// True if a task waits for bytes.
     pub(super) fn is_awaited(&self) -> bool {
-        self.turn.try_lock().is_err()
+        self.turn.available_permits() < self.turns
     }
 
     /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
@@ -203,7 +214,7 @@ impl BytePool {
     }
 
     async fn await_turn(&self) -> impl Send + Sized {
-        let turn = self.turn.lock().await;
+        let turn = self.turn.acquire().await;
         loop {
             // Made before the check, so that it misses no release.
             let freed = self.shared().freed.notified();
@@ -248,7 +259,7 @@ impl BytePool {
             }
         }
         if change < 0 && self.max <= before {
-            // At most one task of each user waits here.
+            // Only the first tasks of each user wait here.
             self.freed.notify_waiters();
         }
     }

@@ -27,6 +27,8 @@ use super::limits::{ConnectionLimits, Port};
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// It is aborted if it has not closed after this further time.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// So many waits for a busy node do not count towards those times: for the handshake, and the first request.
+const EXCUSED_WAITS: u8 = 2;
 /// An address with up to this many unauthenticated connections is not suspected of a flood.
 const ADDRESS_ALLOWANCE: usize = 8;
 /// The time to authenticate that a connection has even on a full port. Without it, the connections of a burst
@@ -77,6 +79,9 @@ struct Admitted {
     busy: usize,
     /// When it began to count for its address, or was last used by its user.
     since: Instant,
+    excused_waits: u8,
+    /// When an excused wait began, while it lasts.
+    waits_since: Option<Instant>,
     signals: CloseSignals,
 }
 
@@ -250,6 +255,8 @@ impl Admission {
             account: Account::Address,
             busy: 0,
             since: now,
+            excused_waits: 0,
+            waits_since: None,
             signals: signals.clone(),
         };
         self.ports[port as usize].insert(id, &admitted);
@@ -347,6 +354,24 @@ impl Admission {
         });
     }
 
+    /// Stops the time of an unauthenticated connection, because the node makes it wait.
+    pub(super) fn pause(&mut self, id: ConnectionId, now: Instant) {
+        self.update(id, |admitted| {
+            if admitted.excused_waits < EXCUSED_WAITS {
+                admitted.excused_waits += 1;
+                admitted.waits_since = Some(now);
+            }
+        });
+    }
+
+    pub(super) fn resume(&mut self, id: ConnectionId, now: Instant) {
+        self.update(id, |admitted| {
+            if let Some(began) = admitted.waits_since.take() {
+                admitted.since += now - began;
+            }
+        });
+    }
+
     /// Closes the connections that have not authenticated in time.
     pub(super) fn expire(&self, now: Instant) {
         let unauthenticated = self
@@ -354,7 +379,14 @@ impl Admission {
             .iter()
             .flat_map(|port| port.addresses.ranks.values().flatten());
         for rank in unauthenticated.filter(|rank| rank.since + LOGIN_TIMEOUT <= now) {
-            let signals = &self.admitted[&rank.id].signals;
+            let Admitted {
+                signals,
+                waits_since: None,
+                ..
+            } = &self.admitted[&rank.id]
+            else {
+                continue;
+            };
             // After a pause of the process, a connection first gets to read the request that it has received.
             if signals.closing.is_cancelled() && rank.since + LOGIN_TIMEOUT + CLOSE_TIMEOUT <= now {
                 signals.aborted.cancel();
@@ -576,6 +608,20 @@ mod tests {
         all.expire(now + LOGIN_TIMEOUT + CLOSE_TIMEOUT);
         assert!(stranger.1.aborted.is_cancelled());
         assert!(!user.1.closing.is_cancelled() && !member.1.closing.is_cancelled());
+    }
+
+    #[test]
+    fn only_the_first_waits_for_a_busy_node_are_excused() {
+        let (mut all, mut now) = with_files(1_024);
+        let (id, signals) = all.open(Port::Http, HERE, now);
+        for is_closed in [false, false, true] {
+            all.pause(id, now);
+            now += LOGIN_TIMEOUT;
+            all.expire(now);
+            all.resume(id, now);
+            all.expire(now);
+            assert_eq!(signals.closing.is_cancelled(), is_closed);
+        }
     }
 
     #[test]

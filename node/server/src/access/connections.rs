@@ -223,6 +223,14 @@ impl Registration {
         Ok(entry.access_ended.clone())
     }
 
+    /// Awaits the connection's turn, without counting that towards its time to authenticate.
+    pub(crate) async fn excused<T>(&self, turn: impl Future<Output = T>) -> T {
+        self.table().admission.pause(self.id, Instant::now());
+        let outcome = turn.await;
+        self.table().admission.resume(self.id, Instant::now());
+        outcome
+    }
+
     /// The user whose shares the connection takes. All that have none share the empty name.
     pub(crate) fn user_name(&self) -> Arc<str> {
         self.table()

@@ -186,7 +186,12 @@ impl HttpServer {
 
     /// Waits, behind its user's other requests, while [`STARTING_MAX`] others have just started.
     async fn pace(&self, registration: &Registration) {
-        let permit = self.starting.acquire(&registration.user_name()).await;
+        let user = registration.user_name();
+        let permit = if user.is_empty() {
+            Box::pin(registration.excused(self.starting.acquire(&user))).await
+        } else {
+            self.starting.acquire(&user).await
+        };
         // A task of its own returns the permit, so that a slow request delays nobody.
         self.web.tasks.spawn(async move {
             yield_now().await;
