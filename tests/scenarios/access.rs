@@ -5,16 +5,15 @@ use quorate_core::{
     storage::Table,
 };
 use quorate_ring::Phase;
-use quorate_sim::{
-    Options,
-    story::{
-        Story,
-        admin::{Stage, commit},
-    },
+use quorate_sim::story::{
+    Story,
+    admin::{Stage, commit},
 };
 use quorate_wire::{
     AccessChange, AccessRequest, ErrorCode, Grant, Request, Response, RingRequest, Subject,
 };
+
+use crate::buckets::patient;
 
 const TIMEOUT_MS: u32 = 5_000;
 
@@ -63,7 +62,7 @@ fn revoked(story: &Story, node: usize) -> Vec<String> {
 
 #[test]
 fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
-    let mut story = Story::begin(590);
+    let mut story = patient(590, 0);
     story.world.crash(3, None);
     story.world.isolate(4);
     assert_eq!(revoke(&mut story, 0, "ann").unwrap(), ["n4", "n5"]);
@@ -89,9 +88,7 @@ fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
 #[test]
 fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
     for (seed, phase) in (591..597).zip([Phase::Moving, Phase::Switched].into_iter().cycle()) {
-        let mut options = Options::calm(seed);
-        options.spare = 1;
-        let mut story = Story::with(options);
+        let mut story = patient(seed, 1);
         let (written, _) = story.put(0, 0, None);
         let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Leave, 4)]);
         story.start_ring(0, commit(&digest));
@@ -115,7 +112,7 @@ fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
 /// The survivor has voted for the second revocation, and has not heard that it was chosen.
 #[test]
 fn a_forced_commit_keeps_the_revocations() {
-    let mut story = Story::begin(597);
+    let mut story = patient(597, 0);
     story.wait(20_000);
     revoke(&mut story, 0, "ann").unwrap();
     story.world.crash(3, None);

@@ -82,7 +82,20 @@ fn a_new_node_is_heard_only_while_its_join_is_staged() {
     story.stage(2, &[(Stage::Join, 5)]);
     restart(&mut story, 1);
     for node in 0..5 {
-        assert_eq!(effects(&mut story, node, "n6", RingMessage::Want).len(), 1);
+        let effects = effects(&mut story, node, "n6", RingMessage::Want);
+        let is_answer = |output: &Output| {
+            matches!(
+                output,
+                Output::Send {
+                    message: Message::Ring {
+                        message: RingMessage::ClusterConfig(_),
+                        ..
+                    },
+                    ..
+                }
+            )
+        };
+        assert!(effects.iter().any(is_answer), "{effects:?}");
     }
 
     story

@@ -17,7 +17,7 @@ use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, Error
 type BucketResult = Result<BucketInfo, Option<ErrorBody>>;
 
 /// Returns a cluster of five members and `spare` further nodes, whose clients have a long timeout.
-fn patient(seed: u64, spare: usize) -> Story {
+pub(crate) fn patient(seed: u64, spare: usize) -> Story {
     let mut options = Options::calm(seed);
     options.spare = spare;
     options.workload.timeout = Duration::from_secs(10);

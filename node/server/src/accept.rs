@@ -260,6 +260,10 @@ impl QuicAcceptor {
         let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
         else {
             connection.close(code(close::ROLE), b"not a member of the cluster");
+            // An applicant dials every second until it is staged. The audit log has its requests to join.
+            if self.host.is_applicant(id) {
+                return Ok(());
+            }
             return Err(AcceptError::NotAMember(user.principal.name.clone()));
         };
         // Keep the stream open as long as the connection: the peer treats a closed stream as a disconnect.

@@ -201,6 +201,10 @@ impl Joiner {
             if !host.waits_for_place() && host.reaches_anybody() && host.is_reached() {
                 continue;
             }
+            if host.is_barred() {
+                let name = &self.me.name;
+                tracing::info!("this node serves nothing until: quorate ring stage join {name}");
+            }
             // The certificates may have been reloaded since the start.
             self.credentials = host.credentials();
             match self.ask(address).await {

@@ -164,10 +164,10 @@ fn a_site_is_added_and_removed_under_load() {
     let mut lan = Lan::in_sites(&SITES, 3);
     let mut written = work(&lan, EU, "before");
     lan.add(3);
+    insist(&lan, 1, "ring stage join n4 n5 n6");
     for node in US {
         insist(&lan, node, "cluster status");
     }
-    insist(&lan, 1, "ring stage join n4 n5 n6");
     let add = [
         "ring stage placement world eu=3,us=3",
         "bucket set default --placement world",

@@ -57,6 +57,13 @@ impl Host {
             .is_barred(NodeId::of_name(&self.name))
     }
 
+    /// True if `node` waits to be staged, and was never removed.
+    pub(crate) fn is_applicant(&self, node: NodeId) -> bool {
+        let inner = self.inner();
+        let view = inner.node.view();
+        view.is_barred(node) && !view.config().removed.contains(&node)
+    }
+
     /// Waits until `node` is no peer any more. A new address does not end the wait.
     pub(crate) async fn parted(&self, node: NodeId) {
         while let Some(link) = self.link(node) {

@@ -217,7 +217,7 @@ fn plan_lines(plan: &RingPlan) -> Vec<String> {
 }
 
 /// How long `ring commit` retries while a node that has just started has not reported its state yet.
-const REPORTS_WITHIN: Duration = Duration::from_secs(5);
+const REPORTS_WITHIN: Duration = Duration::from_secs(15);
 
 /// Apply the plan with this digest.
 #[derive(Debug, clap::Args)]
@@ -249,7 +249,7 @@ impl CommitArgs {
                     if error.limit() == Some(Limit::NotEmpty)
                         && began.elapsed() < REPORTS_WITHIN =>
                 {
-                    tokio::time::sleep(REPORTS_WITHIN / 50).await;
+                    tokio::time::sleep(REPORTS_WITHIN / 150).await;
                 }
                 answer => break answer?,
             }
