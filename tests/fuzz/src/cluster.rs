@@ -1,4 +1,4 @@
-//! Three nodes of the core in memory, with a bucket of each kind. Each input gets a new cluster.
+//! Three nodes of the core in memory, with a bucket of each kind.
 //!
 //! The simulator does not fit here: its oracles know every request, and would reject the effects of others.
 
@@ -106,10 +106,7 @@ impl MemoryCluster {
     /// Gives an administrator's request to the first node.
     pub(crate) fn begin(&mut self, request: Request) {
         self.request.0 += 1;
-        let principal = Principal {
-            name: "fuzz".to_owned(),
-            role: Role::Admin,
-        };
+        let principal = Principal::internal("fuzz", Role::Admin);
         self.nodes[0]
             .0
             .handle_request(moment(self.elapsed_ms), self.request, &principal, request);

@@ -1,5 +1,7 @@
 //! Forged cursors of feeds, listings and queries.
 
+use std::cell::RefCell;
+
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Catalogue,
@@ -19,17 +21,22 @@ const LISTING: u8 = 1;
 const QUERY: u8 = 2;
 const CHECKSUM_BYTES: usize = 8;
 
+thread_local! {
+    /// All inputs share a cluster, because they only read.
+    static CLUSTER: RefCell<MemoryCluster> = RefCell::new(MemoryCluster::new());
+}
+
 /// Asks for the two pages after a cursor. The input is a byte for its kind, and the cursor without checksum.
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     let (&kind, body) = input.split_first()?;
     let cursor = with_checksum(kind, body)?;
-    let mut cluster = MemoryCluster::new();
-    let response = cluster.ask(request(kind, cursor));
+    let ask = |cursor| CLUSTER.with_borrow_mut(|cluster| cluster.ask(request(kind, cursor)));
+    let response = ask(cursor);
     if matches!(&response, Response::Error(error) if error.code == ErrorCode::InvalidArgument) {
         return None;
     }
     if let Some(cursor) = next_cursor(response) {
-        cluster.ask(request(kind, cursor));
+        ask(cursor);
     }
     Some(())
 }

@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use quorate_wire::{
-    BucketChange, BucketOptions, BucketRequest, ExplainRequest, FeedPart, FeedRequest, GetRequest,
-    IndexInfo, KeysRequest, MaintenanceRequest, Mode, QueryRequest, Range, Request, RingRequest,
-    Source, StagedChange, Update, WaitRequest, Watched, WriteRequest,
+    AccessChange, AccessRequest, BucketChange, BucketOptions, BucketRequest, CredentialId,
+    ExplainRequest, FeedPart, FeedRequest, GetRequest, Grant, IndexInfo, KeysRequest,
+    MaintenanceRequest, Mode, QueryRequest, Range, Request, RingRequest, Source, StagedChange,
+    Subject, Timed, Update, WaitRequest, Watched, WriteRequest,
 };
 
 /// When every input arrives, in Unix milliseconds.
@@ -124,6 +125,7 @@ pub(crate) fn samples() -> Vec<Request> {
         }),
     ]);
     all.extend(administration());
+    all.extend(access());
     all
 }
 
@@ -197,6 +199,31 @@ fn administration() -> Vec<Request> {
     all.extend(maintenance.map(|action| action.within(TIMEOUT_MS)));
     all.extend(ring.map(|action| action.within(TIMEOUT_MS)));
     all
+}
+
+fn access() -> [Request; 3] {
+    let grant = Grant {
+        read: vec!["a*".to_owned()],
+        write: vec!["b".to_owned()],
+    };
+    let subject = Subject::Credential(CredentialId::Token(1));
+    let actions = [
+        AccessRequest::List,
+        AccessRequest::Change(AccessChange::Grant {
+            user: "u".to_owned(),
+            grant,
+        }),
+        AccessRequest::Change(AccessChange::Revoke {
+            subject,
+            even_own: false,
+        }),
+    ];
+    actions.map(|action| {
+        Request::Access(Timed {
+            action,
+            timeout_ms: TIMEOUT_MS,
+        })
+    })
 }
 
 pub(crate) fn keys() -> KeysRequest {
