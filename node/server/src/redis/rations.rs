@@ -4,7 +4,7 @@
 //! memory that is free. One that needs more is undone. It waits for what it lacked, and then runs again.
 //! While it waits, it holds no thread. A slow run that misses its deadline fails.
 //!
-//! Each user has a fair share of both.
+//! Each user has a fair share of the threads and of the memory.
 
 use std::{
     sync::{Arc, Mutex},
@@ -26,7 +26,8 @@ use crate::{
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.
 const THREADS_MAX: usize = 4;
-/// How many of them may run a script or transaction for longer than [`BRIEF`].
+/// How many threads may run a script or transaction for longer than [`BRIEF`]. A user gets one of them, so
+/// it leaves a core to the others even on a small machine.
 const SLOW_THREADS_MAX: usize = 2;
 /// The processor time of a slow run. It is longer than that of a script, which has its own error.
 const SLOW: Duration = Duration::from_secs(5);
@@ -41,6 +42,8 @@ pub(super) struct Rations {
     host: Arc<Host>,
     threads: Permits,
     slow: Permits,
+    /// One permit for each user: half of one is none, so no user counts against another.
+    slow_of_user: Permits,
     /// The memory for the replies of scripts, transactions and `KEYS`.
     pub(super) replies: Arc<BytePool>,
 }
@@ -48,7 +51,7 @@ pub(super) struct Rations {
 /// The right to run for longer than [`BRIEF`].
 pub(super) struct SlowPermit {
     left: CancellationToken,
-    _permit: Permit,
+    _permits: [Permit; 2],
 }
 
 impl Rations {
@@ -56,6 +59,7 @@ impl Rations {
         Self {
             threads: Permits::new(THREADS_MAX),
             slow: Permits::new(SLOW_THREADS_MAX),
+            slow_of_user: Permits::new(1),
             replies: host.buffers.answers.part(REPLY_PARTS),
             host,
         }
@@ -105,15 +109,18 @@ impl Rations {
         if !is_slow {
             return Ok(None);
         }
-        let turn = self.slow.acquire(&caller.user);
-        let Some(permit) = caller.left.run_until_cancelled(turn).await else {
+        let turn = async {
+            let own = self.slow_of_user.acquire(&caller.user).await;
+            [own, self.slow.acquire(&caller.user).await]
+        };
+        let Some(permits) = caller.left.run_until_cancelled(turn).await else {
             // The connection's later writes must not take effect without this one.
             caller.ended.cancel();
             return Err(abandoned());
         };
         Ok(Some(SlowPermit {
             left: caller.left.clone(),
-            _permit: permit,
+            _permits: permits,
         }))
     }
 }
