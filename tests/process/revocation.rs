@@ -138,14 +138,15 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
         let file = dev.path("node1/node.toml");
         let text = fs::read_to_string(&file).unwrap();
         fs::write(
-            file,
+            &file,
             format!("odd = \nrevoked_tokens = [\"x\", \"{id}\"]\n{text}"),
         )
         .unwrap();
         signal(dev.pid(1).unwrap(), "HUP");
-    });
-    wait_until("the node says so", || {
-        log(&dev).contains("the reload failed")
+        wait_until("the node says so", || {
+            log(&dev).contains("the reload failed")
+        });
+        fs::write(file, text).unwrap();
     });
 
     let [third, _] = token(&dev, "--name shop");

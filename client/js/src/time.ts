@@ -13,6 +13,7 @@ const GAP_MAX = 150;
 
 let elapsed = 0;
 let lastRead = 0;
+let tickedAt = 0;
 let waits = 0;
 let ticker: ReturnType<typeof setInterval> | undefined;
 
@@ -21,8 +22,11 @@ export function now(): number {
   const gap = performance.now() - lastRead;
   lastRead += gap;
   // A browser slows the timers of a hidden page, although its loop runs.
-  const isBlocked = gap > GAP_MAX && !(globalThis as { document?: Document }).document?.hidden;
-  elapsed += isBlocked ? TICK : gap;
+  const isHidden = (globalThis as { document?: Document }).document?.hidden;
+  elapsed += gap > GAP_MAX && !isHidden ? TICK : gap;
+  // Code that starts thousands of calls blocks the loop too, although each call reads the clock.
+  if (waits > 0 && !isHidden) elapsed = Math.min(elapsed, tickedAt + GAP_MAX);
+  else tickedAt = elapsed;
   return elapsed;
 }
 
@@ -55,7 +59,7 @@ export function waitFor<Result>(
     const cleanUp = begin((result) => end(() => resolve(result)));
     const listeners = signals.map((one) => one && onAbort(one, () => end(() => reject(one.reason))));
     let timer = setTimeout(expire, Math.max(Math.ceil(deadline() - now()), 0));
-    if (waits++ === 0) ticker = setInterval(now, TICK);
+    if (waits++ === 0) ticker = setInterval(() => (tickedAt = now()), TICK);
     // `begin` may run the caller's own `fetch`, which may abort.
     for (const one of signals) if (one?.aborted) end(() => reject(one.reason));
   });

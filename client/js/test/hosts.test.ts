@@ -173,6 +173,17 @@ describe("a client in its host", { timeout: 900_000 }, () => {
     await assert.rejects(lock.release(), LockLostError);
   });
 
+  it("does not count the time in which its caller starts more calls", async (t) => {
+    const { url } = await serve(t, (_, response) => response.end(MISSING));
+    const client = cluster.client([url], { timeout: 3_500, maxConnections: 1 });
+    const calls = times(50, () => {
+      block(80);
+      return client.get("b", "k");
+    });
+    const [first] = await Promise.allSettled(calls);
+    assert.equal(first?.status, "fulfilled");
+  });
+
   it("sends no write on a socket that was closed while the loop was blocked", async (t) => {
     const { server, url } = await serve(t, ({ method }, response) => {
       response.writeHead(method === "GET" ? 200 : 403, { "x-quorate-time": Date.now() }).end(MISSING);

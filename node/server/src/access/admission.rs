@@ -4,9 +4,9 @@
 //! that users leave free, and some spare ones. So a burst from one address passes, and a full port still
 //! learns who is asking. When no socket is left, the address with the most gives up its oldest.
 //!
-//! Then the connection *claims* a slot for its user. On a full port it evicts a connection of the user who has
-//! the most, until both have the same number. Unlike memory (`pool.rs`), files cannot be overdrawn, so here a
-//! fair share takes eviction. Members of the cluster need no slot.
+//! Then the connection *claims* a slot for its user. On a full port it evicts a connection of the user who
+//! has the most, until both have the same number. Unlike memory (`pool.rs`), files cannot be overdrawn, so
+//! here a fair share takes eviction. Members of the cluster need no slot.
 //!
 //! This module reads no clock and closes no socket. It only signals the connection's task.
 

@@ -33,7 +33,7 @@ impl RedisCaller {
         }
     }
 
-    /// The identity under which the node sees the caller's requests. It takes the user's shares, and may write
+    /// The identity of the caller's requests. It takes the user's shares, and may write
     /// everything: one request may combine the commands of several users, whose sessions have checked them.
     pub(super) fn principal(&self) -> Principal {
         Principal::internal(&self.user, Role::Write)
