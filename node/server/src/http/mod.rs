@@ -80,11 +80,11 @@ pub(super) async fn serve(web: Web, listener: TcpListener, tls: watch::Receiver<
 fn router(web: Arc<Web>) -> Router {
     let open = Router::new()
         .route("/health/live", get(|| async { "live\n" }))
-        .route("/health/ready", get(ready))
         .route("/health/quorum", get(quorum))
         .route("/metrics", get(metrics))
         .route("/openapi.json", get(openapi::document))
         .route_layer(middleware::map_request(unused::parameters))
+        .route("/health/ready", get(ready))
         .route_layer(middleware::map_request(unused::body));
     page::routes(Router::new())
         .route("/v1/status", get(cluster::status))
@@ -150,8 +150,15 @@ async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpErro
 
 /// A node that waits to be staged has finished starting, but serves nobody. So a load balancer adds
 /// `?admitted`.
-async fn ready(State(web): WebState, uri: axum::http::Uri) -> (StatusCode, &'static str) {
-    if uri.query() == Some("admitted") && web.host.is_barred() {
+async fn ready(
+    State(web): WebState,
+    request: Request,
+) -> Result<(StatusCode, &'static str), HttpError> {
+    let must_be_admitted = request.uri().query() == Some("admitted");
+    if !must_be_admitted {
+        unused::parameters(request).await?;
+    }
+    Ok(if must_be_admitted && web.host.is_barred() {
         (StatusCode::SERVICE_UNAVAILABLE, "waits to be staged\n")
     } else if web.host.is_ready() {
         let rebuilding = web.host.is_rebuilding();
@@ -163,7 +170,7 @@ async fn ready(State(web): WebState, uri: axum::http::Uri) -> (StatusCode, &'sta
         (StatusCode::OK, said)
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
-    }
+    })
 }
 
 /// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if

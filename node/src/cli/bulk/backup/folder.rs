@@ -308,7 +308,7 @@ impl Folder {
         let path = PathBuf::from(format!("{parent}/{name}"));
         let leads_away = match self.directory() {
             Some(_) => path.is_symlink(),
-            // In `s3://NAME`, the name would be another bucket. And a URL has more ways to write `..` and `/`.
+            // In `s3://NAME`, the name would be another bucket. URLs can also disguise `..` and `/`.
             None => {
                 parent.ends_with('/') || name.contains(['%', '\\', '?', '#']) || name.trim() != name
             }

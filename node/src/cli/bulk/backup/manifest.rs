@@ -364,7 +364,8 @@ impl Since {
     pub(super) fn open(&self, folder: &Folder) -> Result<(Folder, Manifest), Failure> {
         let missing = |failure: Failure| {
             Failure::usage(format!(
-                "the backup in {} builds on an earlier one: {failure}. If that is elsewhere, name it with --base",
+                "the backup in {} builds on an earlier one: {failure}. If that is elsewhere, \
+                 name it with --base",
                 folder.name()
             ))
         };

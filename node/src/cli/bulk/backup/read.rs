@@ -34,7 +34,7 @@ use crate::cli::{
 
 /// The special hash value that marks a key as deleted in a backup's index file.
 pub(super) const DELETED: u64 = 0;
-/// The most that is read of a record file, and of an index file. Releases up to 0.2.0 wrote files of any size.
+/// The most that is read of a record file, and of an index file. Old releases wrote large ones.
 const RECORD_FILE_BYTES_MAX: u64 = 2 << 30;
 const INDEX_FILE_BYTES_MAX: u64 = 256 << 20;
 /// More than the lines of a block without its last one, and more than the block's line in the index.
