@@ -47,7 +47,7 @@ fn write_seeds() {
     }
 }
 
-/// Replaces one value of MessagePack. libFuzzer alone rarely changes a value's size without breaking the rest.
+/// Replaces one value of MessagePack. libFuzzer alone rarely resizes a value without breaking the rest.
 fn change_value(input: &[u8], random: usize) -> Option<Vec<u8>> {
     let values = values(input)?;
     let range = values[random.checked_rem(values.len())?].clone();
