@@ -143,7 +143,7 @@ impl RingChange {
         }
         if let Some(acceptor) = &mut self.acceptor {
             let vote = acceptor.prepare(ballot);
-            self.round = self.round.max(acceptor.promised().round);
+            self.round = self.round.max(acceptor.promised().round_to_beat());
             self.store_vote(cx, from, epoch, ballot, vote);
         }
     }

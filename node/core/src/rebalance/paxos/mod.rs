@@ -31,3 +31,11 @@ pub struct Ballot {
     /// a ballot.
     pub boot: u64,
 }
+
+impl Ballot {
+    /// Returns the round above which a proposer goes on. Only a forged round reaches the limit, which keeps
+    /// the proposer's own rounds from overflowing.
+    pub(crate) fn round_to_beat(self) -> u64 {
+        self.round.min(u64::MAX / 2)
+    }
+}

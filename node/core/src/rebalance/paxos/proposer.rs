@@ -108,7 +108,7 @@ impl Proposer {
         let quorum = self.quorum;
         match (vote, &mut self.step) {
             (Vote::Refused(other), BallotStep::Preparing(_) | BallotStep::Proposing(..)) => {
-                self.beat = self.beat.max(other.round);
+                self.beat = self.beat.max(other.round_to_beat());
                 self.step = BallotStep::Over;
                 Turn::Beaten
             }
