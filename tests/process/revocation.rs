@@ -127,7 +127,7 @@ fn a_token_that_is_revoked_or_expires_loses_all_that_is_open() {
 
     let [first, id] = token(&dev, "--name shop");
     assert_all_ends(&dev, &first, || {
-        drop(dev.ok(&["access", "revoke", "--id", &id]))
+        drop(dev.ok(&["access", "revoke", "--id", &id]));
     });
     wait_for_audit(&dev, &["dev-admin", "127.0.0.1:", &id, "outcome=\"ok\""]);
     wait_for_audit(&dev, &["refused", "shop", &id, "127.0.0.1:"]);

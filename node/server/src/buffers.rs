@@ -89,7 +89,7 @@ impl Buffers {
         };
         let mut response = ask().await?;
         Self::check(&pool, &mut response, usize::MAX, |limit| {
-            metrics.refused(limit)
+            metrics.refused(limit);
         });
         if let Response::Got(got) = &mut response {
             for sibling in &mut got.siblings {

@@ -211,7 +211,7 @@ impl Joiner {
                 Ok((from, welcome)) => match host.check_user(&from) {
                     Ok(()) => host.receive_welcome(NodeId::of_name(&from.principal.name), &welcome),
                     Err(error) => {
-                        tracing::warn!(%address, %error, "the answer to a join is ignored")
+                        tracing::warn!(%address, %error, "the answer to a join is ignored");
                     }
                 },
                 Err(error) => {

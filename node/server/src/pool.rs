@@ -370,7 +370,7 @@ mod tests {
     #[test]
     fn a_user_alone_fills_a_pool_and_another_still_gets_half() {
         let permits = Permits::never_above(12);
-        let take_all = |user| Vec::from_iter(std::iter::from_fn(|| permits.try_acquire(user)));
+        let take_all = |user| std::iter::from_fn(|| permits.try_acquire(user)).collect::<Vec<_>>();
         let mut first = take_all("first");
         let second = take_all("second");
         assert_eq!(

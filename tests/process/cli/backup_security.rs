@@ -73,7 +73,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
         ("/began", json!("\x1b[2J")),
     ] {
         let forged = forge(&dev, |manifest| {
-            *manifest.pointer_mut(field).unwrap() = value
+            *manifest.pointer_mut(field).unwrap() = value;
         });
         refused(&dev, "backup show forged", "backup.json is damaged");
         fs::rename(forged.join("backup.json"), forged.join("unfinished.json")).unwrap();
@@ -82,7 +82,7 @@ fn a_forged_backup_reaches_nothing_outside_its_directory() {
 
     let since = |target: &str, id: &Value| {
         forge(&dev, |manifest| {
-            manifest["since"] = json!({ "target": target, "id": id })
+            manifest["since"] = json!({ "target": target, "id": id });
         })
     };
     since("forged", &json!("forged"));

@@ -158,8 +158,8 @@ fn narrowing_ends_what_runs(dev: &Dev, http: &HttpClient, admin: &mut Redis) {
     dev.ok(&words("access grant shop --read redis"));
     dev.ok(&words("put shop absent late"));
     assert_eq!(read_response(&mut waiter).status, 403);
-    let last = feed.find(|line| line.contains("denied") || line.contains("late"));
-    assert!(last.unwrap().contains("denied"));
+    let ending = feed.find(|line| line.contains("denied") || line.contains("late"));
+    assert!(ending.unwrap().contains("denied"));
     assert!(begins(&lost.read(), "-NOPERM"));
     assert_eq!(lost.read_to_end(), 0);
     assert!(begins(&popper.read(), "-NOPERM"));

@@ -67,7 +67,8 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
     let dev = with_few_files();
     let victim = HttpClient::of(&dev, 1);
     let attacker = attacker(&dev);
-    let fill = |web: &HttpClient| Vec::from_iter(std::iter::from_fn(|| log_in(&dev, &web.token)));
+    let fill =
+        |web: &HttpClient| std::iter::from_fn(|| log_in(&dev, &web.token)).collect::<Vec<_>>();
     let taken = fill(&attacker);
     assert_eq!(taken.len(), CONNECTIONS_MAX);
     assert_eq!(fill(&victim).len(), CONNECTIONS_MAX / 2);
@@ -77,7 +78,9 @@ fn a_user_with_all_connections_waiters_and_streams_gives_way_to_another() {
     });
 
     let open = |web: &HttpClient, count, path| {
-        Vec::from_iter((0..count).map(|_| KeepAlive::asking(web, path, &[])))
+        (0..count)
+            .map(|_| KeepAlive::asking(web, path, &[]))
+            .collect::<Vec<_>>()
     };
     let mut streams = open(&attacker, 32, "/events");
     for stream in &mut streams {

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use quorate_ring::{NodeId, NodeUuid, Voter};
-use quorate_wire::Limit;
+use quorate_wire::{Limit, RingRequest, StagedChange};
 
 use crate::{
     gc::{GcCandidate, proposal},
@@ -237,9 +237,22 @@ fn a_member_that_is_down_blocks_collection() {
 }
 
 #[test]
+fn a_node_that_only_asks_to_join_does_not_block_collection() {
+    let (mut fixture, key) = deleted();
+    fixture.node.welcome(fixture.now, &member(9)).unwrap();
+    scan(&mut fixture, &key);
+    assert!(!sent(&mut fixture).is_empty());
+}
+
+#[test]
 fn a_node_outside_the_ring_blocks_collection_until_it_is_empty() {
     let (mut fixture, key) = deleted();
     fixture.node.welcome(fixture.now, &member(9)).unwrap();
+    fixture.ring(RingRequest::Stage(StagedChange::Join {
+        nodes: vec![member(9).name],
+        zone: None,
+        weight: None,
+    }));
     scan(&mut fixture, &key);
     assert_eq!(
         (sent(&mut fixture).len(), blocked(&fixture)),

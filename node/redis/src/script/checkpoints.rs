@@ -235,7 +235,8 @@ impl<'a> Unread<'a> {
             3 | 6 => self.varint().map(drop),
             // The keys of a table, without and with values.
             5 => (0..self.varint()?).try_for_each(|_| self.varint().map(drop)),
-            8 => (0..self.varint()?).try_for_each(|_| self.varint().and(self.take(4)).map(drop)),
+            8 => (0..self.varint()?)
+                .try_for_each(|_| self.varint().and_then(|_| self.take(4)).map(drop)),
             _ => None,
         }
     }

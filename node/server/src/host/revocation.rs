@@ -87,13 +87,13 @@ impl Host {
         loop {
             sleep(SWEEP_EVERY).await;
             // A line for each of thousands of connections would overflow the log's queue.
-            let mut lines = BTreeMap::new();
+            let mut entries = BTreeMap::new();
             for (user, address, why) in self.connections.sweep(|user| self.check_user(user)) {
                 let key = (user.principal.credential, address.ip());
-                let (.., count) = lines.entry(key).or_insert((user, address, why, 0));
+                let (.., count) = entries.entry(key).or_insert((user, address, why, 0));
                 *count += 1;
             }
-            for (user, address, why, count) in lines.into_values() {
+            for (user, address, why, count) in entries.into_values() {
                 audit::access_ended(&user.principal, address, count, &why.to_string());
             }
             let links: Vec<_> = self.inner().links.values().cloned().collect();

@@ -41,7 +41,7 @@ type Head = Arc<tokio::sync::Mutex<()>>;
 /// The lines of a node.
 pub(super) struct Lines {
     table: Mutex<LineTable>,
-    lines: Permits,
+    keys: Permits,
     places: Permits,
 }
 
@@ -63,7 +63,7 @@ impl Lines {
     pub(super) fn new() -> Self {
         Self {
             table: Mutex::default(),
-            lines: Permits::never_above(LINES_MAX),
+            keys: Permits::never_above(LINES_MAX),
             places: Permits::never_above(PLACES_MAX),
         }
     }
@@ -87,7 +87,7 @@ impl Lines {
         if !table.contains_key(&name) {
             table.insert(
                 name.clone(),
-                (Head::default(), 0, self.lines.try_acquire(user)?),
+                (Head::default(), 0, self.keys.try_acquire(user)?),
             );
         }
         let (head, length, _) = table.get_mut(&name)?;
