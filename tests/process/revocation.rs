@@ -171,6 +171,8 @@ fn refusals_neither_flood_nor_forge_the_audit_log() {
         &writer,
         &("AUTH hunter2\r\n".repeat(1_000) + "QUIT"),
     ));
+    let [noisy, _] = token(&dev, "--name noisy --scoped");
+    rest(redis(&dev, &noisy, &("GET k\r\n".repeat(300) + "QUIT")));
     assert_eq!(
         admin
             .with_token(&writer)
@@ -185,6 +187,7 @@ fn refusals_neither_flood_nor_forge_the_audit_log() {
         &["dev-admin", "127.0.0.1:", "orders", "outcome=\"ok\""],
     );
     wait_for_audit(&dev, &["refused", "shop", "mine"]);
+    wait_for_audit(&dev, &["refusals suppressed", "noisy", "count="]);
     let log = log(&dev);
     assert!((1..500).contains(&log.matches("action=\"AUTH\"").count()));
     assert!(!log.contains("hunter2") && !log.contains("\nforged"));
@@ -243,4 +246,22 @@ async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
             .lines()
             .any(|line| line.contains("peer=\"n3\"") && line.contains("expired"))
     });
+
+    // Without a majority, the error has the id for `revoked_tokens`.
+    dev.node("kill", 2);
+    let failed = dev.through(
+        1,
+        &words("access revoke --cert quorate-dev/client/client.pem --yes --timeout 2s"),
+    );
+    let said = failed.json.to_string();
+    let (before, _) = said.split_once("\\\" to revoked_tokens").expect(&said);
+    let id = before.rsplit('"').next().unwrap();
+    let file = dev.path("node1/node.toml");
+    let text = fs::read_to_string(&file).unwrap();
+    fs::write(file, format!("revoked_tokens = [\"{id}\"]\n{text}")).unwrap();
+    signal(dev.pid(1).unwrap(), "HUP");
+    wait_until("the file is accepted", || {
+        log(&dev).contains("were reloaded")
+    });
+    assert_eq!(dev.through(1, &words("bucket list")).exit, 7);
 }

@@ -1,10 +1,15 @@
 //! The log target `audit`: who has changed the cluster, and who was refused.
 //!
 //! Every text is cut to a maximum length, and logged as a quoted field, so that nobody can forge a line.
-//! Refusals are warnings, whose rate `telemetry` limits for each logging statement. Callers pass no token,
-//! key or value.
+//! Refusals are warnings, whose rate is limited for each user. Callers pass no token, key or value.
 
-use std::net::SocketAddr;
+use std::{
+    collections::BTreeMap,
+    mem,
+    net::SocketAddr,
+    sync::{Mutex, PoisonError},
+    time::{Duration, Instant},
+};
 
 use quorate_core::{
     cluster::access::{AccessTable, Right},
@@ -13,10 +18,28 @@ use quorate_core::{
 use quorate_wire::{
     AccessChange, AccessRequest, BucketRequest, MaintenanceRequest, Request, Response,
 };
-use tracing::field::display;
 
 pub(crate) const TARGET: &str = "audit";
 const TEXT_BYTES_MAX: usize = 1_024;
+/// How many refusals of one user are logged in a period.
+const REFUSALS_MAX: u32 = 100;
+const REFUSALS_PERIOD: Duration = Duration::from_mins(1);
+/// The most users with an allowance of their own. Further ones share that of strangers.
+const USERS_MAX: usize = 1_024;
+/// The time between two reports of one user's suppressed refusals.
+const REPORT_EVERY: Duration = Duration::from_secs(5);
+
+/// The allowances by user name; `None` stands for all strangers.
+static ALLOWANCES: Mutex<BTreeMap<Option<String>, RefusalAllowance>> = Mutex::new(BTreeMap::new());
+
+/// Counts the refusals of one user in one period.
+struct RefusalAllowance {
+    began: Instant,
+    logged: u32,
+    reported: Instant,
+    /// The refusals without a line since `reported`.
+    suppressed: u64,
+}
 
 tokio::task_local! {
     static ADDRESS: SocketAddr;
@@ -156,27 +179,56 @@ impl Drop for AuditEntry {
     }
 }
 
+/// Counts a refusal. Returns true if it is within its user's allowance.
+fn admits_refusal(who: Option<&Principal>) -> bool {
+    let mut all = ALLOWANCES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut user = who.map(|who| who.name.clone());
+    if USERS_MAX <= all.len() && !all.contains_key(&user) {
+        user = None;
+    }
+    let now = Instant::now();
+    let own = all.entry(user).or_insert(RefusalAllowance {
+        began: now,
+        logged: 0,
+        reported: now,
+        suppressed: 0,
+    });
+    let has_room = own.logged < REFUSALS_MAX;
+    if has_room {
+        own.logged += 1;
+    } else {
+        own.suppressed += 1;
+    }
+    has_room
+}
+
+/// Logs how many refusals got no line, and renews the allowances whose period is over.
+pub(crate) fn report_suppressed() {
+    let now = Instant::now();
+    let mut all = ALLOWANCES.lock().unwrap_or_else(PoisonError::into_inner);
+    all.retain(|user, own| {
+        let is_over = own.began + REFUSALS_PERIOD <= now;
+        if own.suppressed != 0 && (is_over || own.reported + REPORT_EVERY <= now) {
+            own.reported = now;
+            let count = mem::take(&mut own.suppressed);
+            tracing::warn!(target: TARGET, user = user.as_deref(), count, "refusals suppressed");
+        }
+        !is_over
+    });
+}
+
 /// Logs a refusal. `who` is `None` without an authentic credential.
 pub(crate) fn refusal(who: Option<&Principal>, action: &str, why: &str) {
-    let address = address().map(display);
-    let action = cut(action);
-    let outcome = cut(why);
-    // Two statements have two limits, so that strangers cannot crowd out the refusals of users.
-    if let Some(Principal {
-        name, credential, ..
-    }) = who
-    {
+    if admits_refusal(who) {
         tracing::warn!(
             target: TARGET,
-            user = name,
-            credential = credential.to_string(),
-            address,
-            action,
-            outcome,
+            user = who.map(|who| who.name.as_str()),
+            credential = who.map(|who| who.credential.to_string()),
+            address = address().map(display),
+            action = cut(action),
+            outcome = cut(why),
             "refused"
         );
-    } else {
-        tracing::warn!(target: TARGET, address, action, outcome, "refused");
     }
 }
 

@@ -147,7 +147,7 @@ pub struct NodeConfig {
     /// Members through which this node joins the cluster, `HOST:PORT`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<String>,
-    /// The ids of revoked bearer tokens, as shown by `quorate tls token`. Reloaded at SIGHUP.
+    /// The ids of the tokens and certificates that this node refuses. Reloaded at SIGHUP.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub revoked_tokens: Vec<String>,
     /// The file in which `quorate dev cut` names the nodes that cannot reach each other. Only for
@@ -480,8 +480,8 @@ impl NodeConfig {
             ));
         }
         for id in &self.revoked_tokens {
-            if id.len() != 16 || !id.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-                problems.push(format!("revoked_tokens: {id:?} is not 16 hex digits"));
+            if ![16, 32].contains(&id.len()) || !id.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+                problems.push(format!("revoked_tokens: {id:?} is not 16 or 32 hex digits"));
             }
         }
         for host in &self.http_allowed_hosts {

@@ -5,7 +5,7 @@
 //! messages would only delay new ones. The link does not decide whether the peer is alive.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -58,6 +58,7 @@ pub(super) struct Link {
     /// order whatever their size, and take no room from replication.
     published: Lane,
     connection: Mutex<Option<Connection>>,
+    peer: Mutex<Option<Arc<User>>>,
     /// Why the last attempt to connect failed.
     failure: Mutex<Option<String>>,
     back: Notify,
@@ -104,6 +105,7 @@ impl Link {
             bulk: Lane::new(buffers.peers.part(LANE_PARTS)),
             published: Lane::new(buffers.relay.part(LANE_PARTS)),
             connection: Mutex::new(None),
+            peer: Mutex::new(None),
             failure: Mutex::new(None),
             back: Notify::new(),
             swept: Notify::new(),
@@ -258,6 +260,14 @@ impl Link {
         Some((self.name.clone(), failure.clone()?))
     }
 
+    /// The certificate that the peer has shown last, also if it was refused or the connection has ended.
+    pub(super) fn peer(&self) -> Option<Arc<User>> {
+        self.peer
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
     fn set_failure(&self, why: Option<String>) {
         *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
@@ -286,7 +296,8 @@ impl Link {
                 .dial(&endpoint)
                 .await
                 .and_then(|(connection, control)| {
-                    let peer = User::of_connection(&connection)?;
+                    let peer = Arc::new(User::of_connection(&connection)?);
+                    *self.peer.lock().unwrap_or_else(PoisonError::into_inner) = Some(peer.clone());
                     check(&peer)?;
                     Ok((connection, control, peer))
                 });

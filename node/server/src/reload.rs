@@ -94,7 +94,7 @@ impl Reload {
     }
 }
 
-/// Parses the ids of tokens, and skips what is none.
+/// Parses the ids of credentials, and skips what is none.
 pub(super) fn ids(texts: impl IntoIterator<Item = impl AsRef<str>>) -> BTreeSet<CredentialId> {
     texts
         .into_iter()

@@ -90,7 +90,10 @@ impl Period {
 
 impl<S: Subscriber> Layer<S> for Repeats {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        if !matches!(*event.metadata().level(), Level::WARN | Level::ERROR) {
+        // The audit log has a limit for each user instead.
+        if event.metadata().target() == audit::TARGET
+            || !matches!(*event.metadata().level(), Level::WARN | Level::ERROR)
+        {
             return true;
         }
         let now = Instant::now();

@@ -33,7 +33,7 @@ use super::{
 };
 
 /// The prefix of every token, so that people and secret scanners recognise it.
-const PREFIX: &str = "quorate1.";
+pub const PREFIX: &str = "quorate1.";
 const SIGNATURE_BYTES: usize = 64;
 const TOKEN_CHARS_MAX: usize = 256;
 /// The most tokens that a node remembers as checked.

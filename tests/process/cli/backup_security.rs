@@ -196,6 +196,11 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
 
     // A planted manifest does not switch the encryption off.
     dev.ok(&words("backup plain"));
+    let verified = dev
+        .plain(&words("backup verify plain -i anna"))
+        .output()
+        .unwrap();
+    assert!(String::from_utf8_lossy(&verified.stderr).contains("is not encrypted"));
     fs::rename(path("plain/backup.json"), path("plain/unfinished.json")).unwrap();
     refused(&dev, "backup plain -R both", "is not encrypted");
 }

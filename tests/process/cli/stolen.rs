@@ -5,6 +5,8 @@ use std::fs;
 use quorate_harness::{Dev, wait_until, words};
 use serde_json::Value;
 
+use crate::{cluster::redis_client::Redis, http::ask::HttpClient};
+
 /// Runs a command through n1 until it succeeds.
 fn admin(dev: &Dev, line: &str) -> Value {
     wait_until(line, || dev.through(1, &words(line)).result())
@@ -45,7 +47,13 @@ fn a_stolen_node_is_ended_and_its_name_is_used_again() {
     admin(&dev, "bucket create accounts --mode strong");
     admin(&dev, "put accounts anna 100");
 
+    let http = HttpClient::of(&dev, 1);
+    let is_listed = || http.get("/v1/nodes", &[]).json().to_string().contains("n3");
+    wait_until("clients discover n3", is_listed);
     admin(&dev, "access revoke --cert quorate-dev/node3/tls/node.pem");
+    assert!(!is_listed());
+    let topology = Redis::open(&dev, 1).ask("CLUSTER NODES").to_string();
+    assert!(!topology.contains(&format!("{}@", dev.ports.redis(3))));
     wait_until("the connections of n3 have ended", || {
         admin(&dev, "cluster status")["nodes"][2]["state"] == "down"
     });
@@ -67,6 +75,8 @@ fn a_stolen_node_is_ended_and_its_name_is_used_again() {
         dev.through(3, &words("get accounts anna")).values(),
         ["100"]
     );
+
+    wait_until("clients discover the successor", is_listed);
 
     // A removal alone ends a running node too.
     change_ring(&dev, "remove n3 --dead");

@@ -115,6 +115,12 @@ fn a_node_without_a_quorum_sends_away_only_the_clients_that_it_cannot_serve() {
     assert_eq!(kept.ask("SELECT 1"), "+OK");
     assert_eq!(kept.ask("PING"), "+PONG");
     assert_eq!(kept.ask("SET k v"), "+OK");
+    // Outside a grant, the answer does not show that the bucket exists.
+    let made = dev.ok(&words(
+        "tls token --ca quorate-dev/ca --role read --name other --scoped",
+    ));
+    kept.ask(&format!("AUTH {}", made.json["token"].as_str().unwrap()));
+    assert!(is_down(kept.ask("PING")));
 }
 
 #[test]

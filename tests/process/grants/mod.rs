@@ -62,7 +62,22 @@ fn a_scoped_user_learns_nothing_of_other_buckets_and_loses_what_is_taken_away() 
     other_databases_and_channels_are_closed(&dev, &token);
     narrowing_ends_what_runs(&dev, &http, &mut admin);
 
+    let sha = admin.ask("SCRIPT LOAD return(1)");
+    let by_sha = format!("EVALSHA_RO {} 0", sha.as_str().unwrap());
+    assert!(begins(&connect(&dev, &token).ask(&by_sha), "-NOSCRIPT"));
+    assert_eq!(admin.ask(&by_sha), 1);
+
+    for (name, remedy) in [("n1", "--cert"), ("shpo", "shpo")] {
+        let done = dev.ok(&["access", "revoke", name]);
+        assert!(done.json["warning"].as_str().unwrap().contains(remedy));
+    }
+    let two = ["node1/tls/node.pem", "client/client.pem"]
+        .map(|file| std::fs::read(dev.path(file)).unwrap());
+    std::fs::write(dev.path("two.pem"), two.concat()).unwrap();
     for bad in [
+        "revoke 5f0c1e9a7b3d2c48",
+        &format!("revoke {token}"),
+        "revoke --cert quorate-dev/two.pem",
         "grant shop --read a*b",
         "grant a/b",
         "revoke dev-admin",

@@ -55,20 +55,17 @@ impl Host {
             Proof::Token { signer } if !self.tokens.load().trusts(signer) => {
                 return Err(BadCredential::Foreign);
             }
-            Proof::Token { .. } => {
-                access.is_revoked(&user.principal) || self.revoked_tokens.load().contains(id)
-            }
-            Proof::ClientCertificate => access.is_revoked(&user.principal),
+            Proof::Token { .. } | Proof::ClientCertificate => access.is_revoked(&user.principal),
             // A revoked user may have the name of a node.
             Proof::NodeCertificate => access.rules().revoked_credentials.contains(id),
         };
-        if is_revoked {
+        if is_revoked || self.revoked_tokens.load().contains(id) {
             return Err(BadCredential::Revoked(user.to_string()));
         }
         Ok(())
     }
 
-    /// Replaces the tokens that this node refuses besides those that the cluster has revoked.
+    /// Replaces the credentials that this node refuses besides those that the cluster has revoked.
     pub(crate) fn set_revoked_tokens(&self, ids: BTreeSet<CredentialId>) {
         let new = Arc::new(ids);
         let old = self.revoked_tokens.swap(new.clone());
@@ -86,6 +83,7 @@ impl Host {
     pub(crate) async fn sweep(self: Arc<Self>) {
         loop {
             sleep(SWEEP_EVERY).await;
+            audit::report_suppressed();
             // A line for each of thousands of connections would overflow the log's queue.
             let mut entries = BTreeMap::new();
             for (user, address, why) in self.connections.sweep(|user| self.check_user(user)) {

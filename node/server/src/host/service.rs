@@ -1,7 +1,7 @@
 //! Reads what the node can do for clients now, and passes its addresses for clients to its peers.
 
 use quorate_core::message::ClientProtocol;
-use quorate_ring::Member;
+use quorate_ring::{Member, NodeId};
 use quorate_wire::BucketInfo;
 
 use super::Host;
@@ -82,14 +82,31 @@ impl Host {
         self.inner().node.view().buckets()
     }
 
-    /// The name and the address of each other member of this site that serves Redis clients now.
-    pub(crate) fn redis_peers(&self) -> Vec<(String, String)> {
-        self.inner().node.view().redis_peers()
+    /// True if clients may send their tokens to this member: it is not barred, and the certificate that it
+    /// has shown last is still valid.
+    fn vouches_for(&self, name: &str) -> bool {
+        if name == self.name {
+            return !self.is_barred();
+        }
+        // A barred node has no link.
+        let peer = self
+            .link(NodeId::of_name(name))
+            .and_then(|link| link.peer());
+        peer.is_some_and(|peer| self.check_user(&peer).is_ok())
     }
 
-    /// The members of the ring, each with the HTTP address that it has last sent to this node.
+    /// The name and the address of each other trusted member of this site that serves Redis clients now.
+    pub(crate) fn redis_peers(&self) -> Vec<(String, String)> {
+        let mut peers = self.inner().node.view().redis_peers();
+        peers.retain(|(name, _)| self.vouches_for(name));
+        peers
+    }
+
+    /// The trusted members of the ring, each with the HTTP address that it has last sent to this node.
     pub(crate) fn http_addresses(&self) -> Vec<(Member, Option<String>)> {
-        self.inner().node.view().http_addresses()
+        let mut members = self.inner().node.view().http_addresses();
+        members.retain(|(member, _)| self.vouches_for(&member.name));
+        members
     }
 
     /// Tells the peers where this node serves a protocol, or that it does not now.

@@ -77,6 +77,16 @@ const ENCODINGS: [&str; 5] = [
     "lazyfree",
 ];
 
+/// Answers `PING`. `database` is `None` outside the user's grant, so the answer tells nothing of its bucket.
+pub(super) fn ping(front: &Front, database: Option<u32>, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let reply = match rest {
+        [] => Reply::Simple("PONG"),
+        [text] => Reply::Bulk(text.clone()),
+        _ => return Err(Reply::wrong_number("ping")),
+    };
+    front.standing.check(database).map(|()| reply)
+}
+
 /// Returns the reply to a command that needs no keys, or `None` for any other command.
 pub(super) fn answer(
     who: &mut Who,
@@ -85,17 +95,6 @@ pub(super) fn answer(
     rest: &[Bytes],
 ) -> Option<Result<Reply, Reply>> {
     Some(match name {
-        "ping" => match rest {
-            [] => front
-                .standing
-                .check(who.database)
-                .map(|()| Reply::Simple("PONG")),
-            [text] => front
-                .standing
-                .check(who.database)
-                .map(|()| Reply::Bulk(text.clone())),
-            _ => Err(Reply::wrong_number("ping")),
-        },
         "echo" => Ok(Reply::Bulk(rest[0].clone())),
         "time" => front.host.time_ms().ok_or_else(no_time).map(|now_ms| {
             let (seconds, micros) = (now_ms / 1_000, now_ms % 1_000 * 1_000);

@@ -16,7 +16,7 @@ struct UserEntries<K, V> {
     weight: usize,
 }
 
-impl<K: Hash + Eq + Clone, V: Clone> FairCache<K, V> {
+impl<K: Hash + Eq, V: Clone> FairCache<K, V> {
     pub(super) const fn new(weight_max: usize) -> Self {
         Self {
             users: BTreeMap::new(),
@@ -24,22 +24,10 @@ impl<K: Hash + Eq + Clone, V: Clone> FairCache<K, V> {
         }
     }
 
-    /// Returns an entry of any user. From then on it is also one of this user.
+    /// Returns an entry of this user. Those of others stay hidden, because they may hold secrets.
     pub(super) fn get(&mut self, user: &str, key: &K) -> Option<V> {
-        if let Some((value, _)) = self
-            .users
-            .get_mut(user)
-            .and_then(|own| own.entries.get(key))
-        {
-            return Some(value.clone());
-        }
-        let (value, weight) = self
-            .users
-            .values()
-            .find_map(|other| other.entries.peek(key))?
-            .clone();
-        self.put(user, key.clone(), value.clone(), weight);
-        Some(value)
+        let (value, _) = self.users.get_mut(user)?.entries.get(key)?;
+        Some(value.clone())
     }
 
     pub(super) fn put(&mut self, user: &str, key: K, value: V, weight: usize) {
@@ -77,13 +65,13 @@ mod tests {
     #[test]
     fn a_flood_evicts_only_its_own_entries() {
         let mut cache = FairCache::new(10);
-        cache.put("flood", 0, (), 4);
-        assert!(cache.get("shop", &0).is_some());
+        cache.put("shop", 0, (), 4);
+        assert!(cache.get("flood", &0).is_none());
         for key in 1..=100 {
             cache.put("flood", key, (), 1);
         }
         assert!(cache.get("flood", &94).is_none() && cache.get("flood", &95).is_some());
         cache.forget("flood");
-        assert!(cache.get("shop", &0).is_some() && cache.get("shop", &100).is_none());
+        assert!(cache.get("shop", &0).is_some() && cache.get("flood", &100).is_none());
     }
 }

@@ -112,7 +112,7 @@ fn compile(source: Bytes) -> Result<Script, Reply> {
     compiler.join().expect("a panic ends the process")
 }
 
-/// The scripts that this node knows, by their SHA-1. They are not stored, and other nodes do not hear of
+/// The scripts of each user, by their SHA-1. They are not stored, and other nodes do not hear of
 /// them: clients send a script again after `NOSCRIPT`.
 pub(super) struct Scripts(Mutex<ScriptCache>);
 

@@ -614,6 +614,10 @@ impl RedisSession {
             "ping" if self.who.version == 2 && self.subscriber.is_subscribed() => {
                 Subscriber::pong(rest)
             }
+            "ping" => {
+                let is_granted = self.check_database(self.who.database, Role::Read).is_ok();
+                about::ping(front, is_granted.then_some(self.who.database), rest)
+            }
             "auth" => self.authenticate(rest),
             "hello" => self.hello(rest),
             "select" => self.select(&rest[0]),

@@ -88,8 +88,10 @@ impl Standing {
     }
 
     /// Fails with the reason why a client of this database should use another node.
-    pub(super) fn check(&self, database: u32) -> Result<(), Reply> {
-        let buckets = std::slice::from_ref(&self.buckets[database as usize]);
+    /// `None` gets the answer for a database whose bucket does not exist.
+    pub(super) fn check(&self, database: Option<u32>) -> Result<(), Reply> {
+        let bucket = database.map(|number| &self.buckets[number as usize]);
+        let buckets = bucket.map(std::slice::from_ref).unwrap_or_default();
         self.check_buckets(self.host.service(), buckets)
     }
 

@@ -1,12 +1,20 @@
 //! `quorate access`: grants buckets to users, revokes credentials, and lists both.
 
-use std::path::{Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use quorate_client::Client;
-use quorate_server::{text::rfc3339, user::certificate_id};
-use quorate_wire::{AccessChange, AccessReply, CredentialId, Grant, Subject};
-use rustls::pki_types::{CertificateDer, pem::PemObject as _};
+use quorate_server::{text::rfc3339, token, user::certificate_id};
+use quorate_wire::{AccessChange, AccessReply, CredentialId, ErrorCode, Grant, Subject};
+use rustls::pki_types::{
+    CertificateDer,
+    pem::{self, PemObject as _},
+};
 use serde_json::json;
+use tokio::time::timeout;
 
 use crate::cli::{
     failure::Failure,
@@ -16,6 +24,11 @@ use crate::cli::{
         table::{Column::Left, table},
     },
 };
+
+/// Every token is longer: its signature alone has so many bytes.
+const TOKEN_LIKE_BYTES: usize = 64;
+/// The longest time for which the check of a name may delay its revocation.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum AccessCommand {
@@ -40,7 +53,7 @@ pub(crate) enum AccessCommand {
     Revoke {
         #[command(flatten)]
         subject: SubjectArgs,
-        /// Revoke even the credential that this command uses.
+        /// Revoke even the credential that this command uses, or a user whose name looks like an id.
         #[arg(long)]
         yes: bool,
     },
@@ -67,6 +80,13 @@ pub(crate) struct SubjectArgs {
 
 impl SubjectArgs {
     fn subject(&self) -> Result<Subject, Failure> {
+        if self.name.as_ref().is_some_and(|name| {
+            name.trim().starts_with(token::PREFIX) && name.len() > TOKEN_LIKE_BYTES
+        }) {
+            return Err(Failure::usage(
+                "that is a token, not a name; nothing was changed: give its user's name, or its id with --id",
+            ));
+        }
         Ok(match (&self.cert, self.id) {
             (Some(file), _) => Subject::Credential(id_in(file)?),
             (None, Some(id)) => Subject::Credential(id),
@@ -77,13 +97,79 @@ impl SubjectArgs {
 
 fn id_in(file: &Path) -> Result<CredentialId, Failure> {
     let bad = |why: &str| Failure::usage(format!("{}: {why}; nothing was changed", file.display()));
-    let certificate = CertificateDer::from_pem_file(file)
-        .map_err(|error| bad(&format!("no certificate can be read ({error})")))?;
-    // Revoking the CA's certificate by mistake would succeed, and end no access.
-    quorate_client::tls::Identity::of(&certificate)
-        .ok()
-        .and_then(|_| certificate_id(&certificate))
+    let mut ids = BTreeSet::new();
+    let unreadable = |error: pem::Error| bad(&format!("no certificate can be read ({error})"));
+    for certificate in CertificateDer::pem_file_iter(file).map_err(unreadable)? {
+        let certificate = certificate.map_err(unreadable)?;
+        // Revoking the CA's certificate by mistake would succeed, and end no access.
+        if quorate_client::tls::Identity::of(&certificate).is_ok() {
+            ids.extend(certificate_id(&certificate));
+        }
+    }
+    if ids.len() > 1 {
+        let all: Vec<_> = ids.iter().map(ToString::to_string).collect();
+        let all = listed(&all);
+        return Err(bad(&format!(
+            "it has several certificates, so give each with --id: {all}"
+        )));
+    }
+    ids.pop_first()
         .ok_or_else(|| bad("this is not the certificate of a user or a node"))
+}
+
+/// Returns a warning if revoking this name may miss what is meant. Refuses an id, unless `is_sure`.
+///
+/// An unknown name is no error, because the cluster does not know which credentials exist.
+async fn check_name(client: &Client, name: &str, is_sure: bool) -> Result<Option<String>, Failure> {
+    if !is_sure
+        && name
+            .parse::<CredentialId>()
+            .is_ok_and(|id| id != CredentialId::None)
+    {
+        return Err(Failure::usage(format!(
+            "{name} looks like an id; nothing was changed: use --id {name}, or --yes if it is a user's name"
+        )));
+    }
+    let admin = client.admin();
+    let (status, access) = tokio::join!(
+        timeout(LOOKUP_TIMEOUT, admin.status()),
+        timeout(LOOKUP_TIMEOUT, admin.access())
+    );
+    let (Ok(Ok(status)), Ok(Ok(access))) = (status, access) else {
+        return Ok(Some(format!(
+            "could not check that {name} is a user; a node needs --cert"
+        )));
+    };
+    if status.nodes.iter().any(|node| node.name == name) {
+        return Ok(Some(format!(
+            "the node {name} is NOT revoked, only users of that name; revoke its node.pem with --cert"
+        )));
+    }
+    let is_known = access.rules.grants.contains_key(name)
+        || access.rules.revoked_users.contains(name)
+        || access.in_use.iter().any(|used| used.user == name);
+    Ok((!is_known).then(|| {
+        format!(
+            "no grant or connection of {name} was found; if the name is wrong, `access list` shows those \
+             in use, and `access reinstate {name}` undoes this"
+        )
+    }))
+}
+
+/// Adds to the failure of a revocation what still works without a majority.
+fn with_fallback(mut failure: Failure, change: &AccessChange) -> Failure {
+    if let AccessChange::Revoke {
+        subject: Subject::Credential(id),
+        ..
+    } = change
+        && !matches!(failure.code, ErrorCode::Denied | ErrorCode::InvalidArgument)
+    {
+        failure.message = format!(
+            "{}; without a majority, add \"{id}\" to revoked_tokens in each node.toml, and send SIGHUP",
+            failure.message
+        );
+    }
+    failure
 }
 
 impl AccessCommand {
@@ -103,10 +189,20 @@ impl AccessCommand {
             },
             Self::Reinstate(subject) => AccessChange::Reinstate(subject.subject()?),
         };
+        let warning = if let AccessChange::Revoke {
+            subject: Subject::User(name),
+            even_own,
+        } = &change
+        {
+            Box::pin(check_name(client, name, *even_own)).await?
+        } else {
+            None
+        };
         let unconfirmed = client
             .admin()
             .change_access(change.clone())
-            .await?
+            .await
+            .map_err(|error| with_fallback(error.into(), &change))?
             .unconfirmed;
         let (mut json, done) = match change {
             AccessChange::Grant {
@@ -129,6 +225,9 @@ impl AccessCommand {
             ),
         };
         json["unconfirmed"] = json!(unconfirmed);
+        if let Some(warning) = &warning {
+            json["warning"] = json!(warning);
+        }
         out.answer(json, || {
             let spread = if unconfirmed.is_empty() {
                 "all nodes have confirmed".to_owned()
@@ -138,7 +237,9 @@ impl AccessCommand {
                     listed(&unconfirmed)
                 )
             };
-            vec![done, spread]
+            let mut lines = vec![done, spread];
+lines.extend(warning.map(|text| format!("warning: {text}")));
+lines
         })
     }
 }

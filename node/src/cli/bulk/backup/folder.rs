@@ -23,7 +23,7 @@ use super::encryption::BackupKeys;
 use crate::cli::{
     failure::Failure,
     files::{DRAFT_PREFIX, replace_file},
-    terminal::quoting::show_key,
+    terminal::{output::note, quoting::show_key},
 };
 
 #[cfg(feature = "object-store")]
@@ -67,6 +67,13 @@ impl Folder {
         let mut folder = Self::new(target, keys, ENCRYPTED)?;
         if !folder.has_manifest()? {
             folder.suffix = "";
+            if keys.decrypts() && folder.has_manifest()? {
+                note(&format!(
+                    "warning: {} is not encrypted, so --identity is not used for it; if it was made with \
+                     recipients, somebody has replaced it",
+                    folder.name
+                ));
+            }
         }
         Ok(folder)
     }
