@@ -154,7 +154,8 @@ impl MemoryBudget {
         Limits {
             requests_max: self.share(64 * KIB, usual.requests_max),
             // The server paces requests by their expected size. This limit holds if it is mistaken.
-            request_bytes_max: 2 * self.request_bytes() + self.answer_bytes(),
+            // Only writes get the last quarter, and their bytes are in the pool of requests already.
+            request_bytes_max: (2 * self.request_bytes() + self.answer_bytes()) / 3 * 4,
             replica_keys_max: self.share(32 * KIB, usual.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
             // A hit in this cache needs no other thread, so it gets more than the block cache.

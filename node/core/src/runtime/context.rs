@@ -202,8 +202,10 @@ impl Cx<'_> {
         if let Origin::Client { bytes, .. } | Origin::Query { bytes, .. } = origin
             && size > self.limits.full_max as usize
         {
+            // Reads leave a quarter free, so that a flood of large ones refuses no write and no small read.
+            let reads_max = self.limits.request_bytes_max - self.limits.request_bytes_max / 4;
             // A get's own records do not count here, so that one of any size can be read.
-            if self.load.bytes - *bytes >= self.limits.request_bytes_max {
+            if self.load.bytes - *bytes >= reads_max {
                 let limit = Limit::RequestBytesInFlight;
                 self.out.event(Event::Refused { limit });
                 let message = format!("limit {limit} is reached on this node; nothing was applied");

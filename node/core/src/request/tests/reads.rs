@@ -101,6 +101,20 @@ fn a_get_is_refused_while_other_gets_hold_too_many_large_records() {
 }
 
 #[test]
+fn a_flood_of_large_gets_leaves_room_for_other_requests() {
+    let mut fixture = Fixture::new(3);
+    let large = "x".repeat(10_000).leak();
+    let held = put(None, &mut minter(9), 1, &[], Some(large));
+    fixture.plant("cart", record(&fixture.place("cart"), held));
+    fixture.node.shared.cluster.limits.request_bytes_max = 100_000;
+    let [.., refused] = [(); 20].map(|()| fixture.get("cart", 2));
+    assert_eq!(fixture.code(refused), "overloaded");
+    for admitted in [fixture.get("small", 2), fixture.put("small", |_| {})] {
+        assert!(fixture.reply(admitted).is_none(), "it waits for replicas");
+    }
+}
+
+#[test]
 fn a_read_begins_again_only_if_its_own_slot_is_collected() {
     let mut fixture = Fixture::new(3);
     fixture.get("cart", 2);
