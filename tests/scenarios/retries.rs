@@ -212,32 +212,6 @@ fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
 }
 
 #[test]
-fn a_node_whose_clock_is_behind_takes_no_undated_write_for_a_forgotten_one() {
-    let mut key = Key::new(Mode::Siblings, 0);
-    let forgotten = key.foreign(0, 1);
-    key.send(0, &forgotten).unwrap();
-    key.write_often(1);
-    key.story.wait(WRITER_KEPT_MS + 1_000);
-    key.write_often(198);
-    key.story.wait(1_000);
-    assert_ne!(key.record(0).0.forgotten_ms(), 0);
-    for node in 0..key.story.world.processes.len() {
-        key.story.world.crash(node, None);
-    }
-    // Two of five nodes cannot confirm the time.
-    for node in 0..2 {
-        key.story.world.processes[node].clock.set_offset(-3_600_000);
-        key.story.world.start(node);
-    }
-    key.story.wait(15_000);
-    let undated = WriteRequest {
-        w: Some(1),
-        ..key.foreign(600_000, 2)
-    };
-    key.send(0, &undated).unwrap();
-}
-
-#[test]
 fn a_date_in_the_future_is_refused_with_the_time() {
     for mode in MODES {
         let mut key = Key::new(mode, 0);

@@ -40,8 +40,6 @@ pub(crate) struct Timing {
     pub(crate) issued_ms: u64,
     /// No attempt of the write is remembered under an earlier time. `None` if nothing proves such a time.
     pub(crate) sent_ms: Option<u64>,
-    /// A key that has forgotten the writes of this time refuses a retry. `None` if the write counts as new.
-    pub(crate) forgettable_ms: Option<u64>,
     /// True if the write may have been applied before.
     pub(crate) retry: bool,
     /// True if another attempt may have got the timestamp of the same date. This one must not get a higher.
@@ -85,11 +83,7 @@ impl Timing {
             Mode::Counter => write.resent,
             Mode::Siblings | Mode::Lww => false,
         };
-        let known_ms = in_id_ms.or(named_ms);
-        let sent_ms = known_ms.or_else(|| (!may_be_old).then_some(time_ms));
-        // A guessed time may be far behind, and would make a new write look forgotten.
-        let is_assumed_new =
-            known_ms.or(confirmed_ms).is_none() && bucket.info.mode == Mode::Siblings;
+        let sent_ms = in_id_ms.or(named_ms);
 
         // Retrying must not extend a ttl. But that of a strong key is a lease, and begins at its proposer.
         let is_extended = retry && !bucket.is_strong();
@@ -104,8 +98,7 @@ impl Timing {
         };
         Ok(Self {
             issued_ms,
-            sent_ms,
-            forgettable_ms: (!is_assumed_new).then(|| sent_ms.unwrap_or(1)),
+            sent_ms: sent_ms.or_else(|| (!may_be_old).then_some(time_ms)),
             retry,
             keeps_stamp: write.resent || is_late || retry && id_date_ms.is_some(),
             expires_at_ms,

@@ -297,7 +297,7 @@ impl WriteOp {
             value: write.value.clone(),
             content_type: write.content_type.clone(),
             written_at_ms: write.timing.issued_ms.max(least_ms),
-            sent_ms: write.timing.forgettable_ms.filter(|_| write.timing.retry),
+            sent_ms: write.timing.retry.then_some(sent_ms),
             expires_at_ms: write.timing.expires_at_ms,
             stamp,
             // Each retry costs a counter a note, so there only a known attempt makes one.
