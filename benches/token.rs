@@ -4,7 +4,7 @@
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
 use quorate_core::message::Role;
-use quorate_server::token::{Claims, SigningKey, TokenVerifier};
+use quorate_server::access::token::{Claims, SigningKey, TokenVerifier};
 
 fn check(c: &mut Criterion) {
     let [own, foreign] = [(); 2].map(|()| SigningKey::generate().expect("there is randomness"));

@@ -4,8 +4,10 @@
 //! all problems at once. Settings on which all nodes must agree (cluster, members) are repeated in
 //! every node's file. At every start they are compared with the ring in the data directory.
 //!
-//! This module does no IO: the caller reads the file.
+//! Parsing does no IO: `files` reads the file.
 
+pub(crate) mod error;
+pub(crate) mod files;
 mod redis;
 mod units;
 
@@ -493,7 +495,7 @@ impl NodeConfig {
             }
         }
         for origin in &self.http_origins {
-            if let Err(problem) = crate::text::parse_origin(origin) {
+            if let Err(problem) = crate::view::text::parse_origin(origin) {
                 problems.push(format!("http_origins: {problem}"));
             }
         }

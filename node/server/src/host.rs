@@ -13,6 +13,7 @@ mod load;
 mod membership;
 mod op_ids;
 mod relay;
+pub(crate) mod resident;
 mod revocation;
 pub(crate) mod service;
 mod shares;
@@ -52,22 +53,26 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
-    access::Connections,
-    audit::AuditEntry,
-    buffers::Buffers,
-    clients::Clients,
-    clock::Clock,
-    codec::{ClientBatch, answer, decode_message},
-    estimates::BucketSlot,
-    link::Link,
-    metrics::{Metrics, Op},
-    pool::Permit,
-    readers::{ReadResult, Readers},
-    recent_events::{Names, RecentEvents},
-    report::report,
-    store_thread::Store,
-    token::TokenVerifier,
+use crate::{
+    access::{Connections, token::TokenVerifier},
+    disk::{
+        readers::{ReadResult, Readers},
+        store_thread::Store,
+    },
+    memory::{estimates::BucketSlot, pool::Permit},
+    net::{
+        buffers::Buffers,
+        clients::Clients,
+        codec::{ClientBatch, answer, decode_message},
+        link::Link,
+    },
+    observe::{
+        audit::AuditEntry,
+        metrics::{Metrics, Op},
+        recent_events::{Names, RecentEvents},
+        report::report,
+    },
+    os::clock::Clock,
 };
 
 /// The maximum number of group commits whose results are passed to the node's state machine at once.

@@ -5,7 +5,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Parser, Subcommand, builder::FalseyValueParser};
-use quorate_server::text::parse_timeout;
+use quorate_server::view::text::parse_timeout;
 
 use crate::cli::{
     bulk::BulkCommand, cluster::ClusterCommand, data::DataCommand, help::examples::examples,

@@ -25,7 +25,7 @@ mod terminal;
 use std::{env, ffi::OsString};
 
 use clap::FromArgMatches as _;
-use quorate_server::telemetry;
+use quorate_server::observe::telemetry;
 
 #[doc(hidden)]
 pub use self::bulk::files_of_backup;

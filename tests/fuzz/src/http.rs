@@ -12,7 +12,7 @@ use quorate_harness::{
     embedded::{EmbeddedCluster, EmbeddedNode},
     wait_until,
 };
-use quorate_server::token::Claims;
+use quorate_server::access::token::Claims;
 
 /// A request may ask to wait for minutes. A search has no time for that.
 const TIMEOUT: Duration = if cfg!(test) {

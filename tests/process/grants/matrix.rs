@@ -225,7 +225,7 @@ fn quic_rows() -> Vec<(Need, Request)> {
     }
 }
 
-const ROUTER: &str = include_str!("../../../node/server/src/http/mod.rs");
+const ROUTER: &str = include_str!("../../../node/server/src/http.rs");
 
 /// Each route of the router, its methods, and the text that stands for its parameters.
 const HTTP_ROWS: &[(Need, &str, &str, &str)] = &[

@@ -22,8 +22,8 @@ use quorate_client::{
 };
 use quorate_ring::Ring;
 use quorate_server::{
-    ExitReason, ServeError, Stop, config::NodeConfig, load_config, serve_within, text::hex,
-    token::SigningKey,
+    ExitReason, ServeError, Stop, access::token::SigningKey, config::NodeConfig, load_config,
+    serve_within, view::text::hex,
 };
 use quorate_wire::{
     Frame, FrameReader, Hello, HelloReply, Request, Response, RingReply, decode_body, frame,

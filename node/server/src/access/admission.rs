@@ -502,7 +502,7 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
-    use crate::budget::MemoryBudget;
+    use crate::memory::budget::MemoryBudget;
 
     const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
     const THERE: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);

@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 use super::{
     admission::{Admission, ConnectionId, PortFull},
     limits::{ConnectionLimits, Port},
+    user::{BadCredential, Proof, User},
 };
-use crate::user::{BadCredential, Proof, User};
 
 /// How often a port without sockets looks for a connection whose grace has ended.
 const EVICT_EVERY: Duration = Duration::from_millis(10);
@@ -285,7 +285,7 @@ impl Drop for Registration {
 impl Connections {
     /// Returns the register of a node with the least memory, and this many files.
     pub(crate) fn with_files(files: usize) -> Arc<Self> {
-        let budget = crate::budget::MemoryBudget::new(None, None).unwrap();
+        let budget = crate::memory::budget::MemoryBudget::new(None, None).unwrap();
         Self::new(ConnectionLimits::new(budget, files))
     }
 

@@ -2,7 +2,7 @@
 //!
 //! The store's files are set aside first, because it cannot go on if it fails to open one.
 
-use crate::budget::MemoryBudget;
+use crate::memory::budget::MemoryBudget;
 
 /// The files for journals, compactions, listeners, certificates and `/proc`.
 const OTHER_FILES: usize = 128;

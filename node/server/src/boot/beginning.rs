@@ -16,12 +16,11 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, Member, Partitions, Ring};
 use quorate_store::{Engine as _, FjallEngine, Persist};
 
+use super::record::MembershipFile;
 use crate::{
-    boot::record::MembershipFile,
-    config::{MemberConfig, NodeConfig},
-    cut::Cut,
-    error::ServeError,
-    join::Joiner,
+    config::{MemberConfig, NodeConfig, error::ServeError},
+    dev::cut::Cut,
+    quic::join::Joiner,
 };
 
 /// The key in [`Table::Meta`] under which the cluster's first ring is stored.

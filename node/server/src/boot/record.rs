@@ -6,7 +6,7 @@
 
 use std::{fs, path::PathBuf};
 
-use crate::{config::NodeConfig, files::write_durably};
+use crate::config::{NodeConfig, files::write_durably};
 
 /// The file beside the node's configuration that records its cluster and the members' addresses,
 /// outside the data directory.

@@ -5,8 +5,8 @@ use quorate_ring::NodeId;
 
 use super::Host;
 use crate::{
-    metrics::{ClusterState, Snapshot},
-    process,
+    observe::metrics::{ClusterState, Snapshot},
+    os::process,
 };
 
 impl Host {

@@ -1,4 +1,4 @@
-//! Exchanges [load reports](crate::metrics::load) with the peers, past the node's state machine.
+//! Exchanges [load reports](crate::observe::metrics::load) with the peers, past the node's state machine.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use quorate_wire::Request;
 use tokio::{sync::oneshot, time::sleep};
 
 use super::{Host, PendingResponse, Recipient};
-use crate::metrics::Op;
+use crate::observe::metrics::Op;
 
 impl Host {
     /// Reports each second when it has ended, to this node and to the peers that it is connected to.

@@ -9,7 +9,7 @@ use quorate_ring::{Member, NodeId};
 use quorate_wire::ErrorBody;
 
 use super::Host;
-use crate::link::Link;
+use crate::net::link::Link;
 
 impl Host {
     /// Returns the outgoing connection to a peer.

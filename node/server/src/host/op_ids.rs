@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_core::date_in_id;
 use quorate_wire::{Request, Response, Writers};
 
-use crate::random::random;
+use crate::os::random::random;
 
 /// The node's pool of [writers](quorate_wire::op_id). Clones share it.
 #[derive(Clone, Default)]

@@ -13,7 +13,7 @@ use quorate_ring::NodeId;
 use tokio::time::Instant;
 
 use super::Host;
-use crate::link::Link;
+use crate::net::link::Link;
 
 /// How long a publisher waits for peers that take messages more slowly than it sends them.
 const ROOM_WAIT: Duration = Duration::from_secs(1);

@@ -13,9 +13,9 @@ use tokio::time::sleep;
 
 use super::{Host, Recipient};
 use crate::{
-    audit,
-    lane::Lane,
-    user::{BadCredential, Proof, User},
+    access::user::{BadCredential, Proof, User},
+    net::lane::Lane,
+    observe::audit,
 };
 
 /// The time between two sweeps. It leaves most of the promised two seconds to a busy node.

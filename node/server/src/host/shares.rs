@@ -13,11 +13,12 @@ use quorate_wire::{Limit, Request, Response};
 
 use super::{HostState, OpenRequest, Outgoing, Recipient, grants};
 use crate::{
-    audit::AuditEntry,
-    buffers::overloaded,
-    estimates::BucketSlot,
-    metrics::Op,
-    pool::{Permit, Permits},
+    memory::{
+        estimates::BucketSlot,
+        pool::{Permit, Permits},
+    },
+    net::buffers::overloaded,
+    observe::{audit::AuditEntry, metrics::Op},
 };
 
 /// A permit for each request that has no answer yet.

@@ -13,7 +13,10 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 
 use super::{headers::SITE, refusal::HttpError, web::Web};
-use crate::{access::Registration, address::host_of, user::User};
+use crate::{
+    access::{Registration, user::User},
+    net::address::host_of,
+};
 
 impl Web {
     /// Enters the user of a request in the register. The result is cancelled when its access ends.

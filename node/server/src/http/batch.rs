@@ -28,15 +28,13 @@ use super::{
     write::{client_is_there, complete_delete, guard_empty_context, parse_op_id, receive},
 };
 use crate::{
-    buffers::Buffers,
-    codec::ANSWER_PARTS,
-    estimates::bytes_of,
-    pool::ByteLease,
-    text::parse_duration,
-    view,
+    memory::{estimates::bytes_of, pool::ByteLease},
+    net::{buffers::Buffers, codec::ANSWER_PARTS},
     view::{
+        self,
         data::{ReadView, WriteView},
         error::error_json,
+        text::parse_duration,
     },
 };
 

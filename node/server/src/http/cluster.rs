@@ -20,9 +20,9 @@ use super::{
     target::{KeyPath, query},
     web::{Web, WebState},
 };
-use crate::access::transport::{Plaintext, Transport};
 use crate::{
-    address::is_loopback,
+    access::transport::{Plaintext, Transport},
+    net::address::is_loopback,
     view::{
         self,
         cluster::{BucketsView, StatusView, SyncView},

@@ -27,12 +27,10 @@ use super::{
     target::{KeyPath, bytes_of, query, sites_of, timeout_ms, wait_of},
     web::Web,
 };
-use crate::{
+use crate::view::{
+    self,
+    data::{NameView, ReadView},
     text::{hex, rfc3339},
-    view::{
-        self,
-        data::{NameView, ReadView},
-    },
 };
 
 const EXPECT: HeaderName = HeaderName::from_static("x-quorate-expect");

@@ -1,9 +1,11 @@
 //! Answers with the load of the whole cluster, from the reports that this node has received.
 
+pub(super) mod view;
+
 use axum::{Json, extract::State, http::HeaderMap};
 
+use self::view::LoadView;
 use super::{events::permit, refusal::HttpError, web::WebState};
-use crate::view::load::LoadView;
 
 /// `/v1/load`: the requests that all nodes have answered in each second of the last five minutes.
 pub(super) async fn recent(

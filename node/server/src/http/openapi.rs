@@ -17,13 +17,13 @@ use super::{
     cluster::{ExplainQuery, NodesBody, RingBody, StatusBody, TransfersBody},
     data::{GetQuery, KeysPage, KeysQuery},
     feed::{FeedParameters, FeedView},
+    load::view::LoadView,
     query::{PageView, Parameters},
     write::WriteQuery,
 };
 use crate::view::{
     cluster::{BucketView, BucketsView, SyncView},
     data::{ExplainView, ReadView, WriteView},
-    load::LoadView,
     ring::PlanView,
     size::SizeView,
 };
@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn every_route_is_described() {
-        let (document, source) = (describe(), include_str!("mod.rs"));
+        let (document, source) = (describe(), include_str!("../http.rs"));
         let paths = document["paths"].as_object().unwrap();
         let routes = source.split(".route(").skip(1);
         let routes: Vec<_> = routes.filter_map(|rest| rest.split('"').nth(1)).collect();

@@ -11,7 +11,7 @@ use axum::{
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use serde_json::{Value, json};
 
-use crate::{buffers::overloaded, view::error::error_json};
+use crate::{net::buffers::overloaded, view::error::error_json};
 
 /// Marks the answer to a bad request that has not reached the node, and so is not in its load yet.
 #[derive(Clone, Copy)]

@@ -34,13 +34,12 @@ use super::{
     stall::Impatient,
     web::Web,
 };
-use crate::access::transport::Transport;
 use crate::{
-    access::{Port, Registration},
-    audit,
-    files::PublicTls,
-    listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE, accept},
-    pool::Permits,
+    access::{Port, Registration, transport::Transport},
+    config::files::PublicTls,
+    memory::pool::Permits,
+    net::listener::{HANDSHAKE_TIMEOUT, TLS_HANDSHAKE, accept},
+    observe::audit,
 };
 
 /// How long a keep-alive connection may wait for the next request's headers. This is longer than load

@@ -19,7 +19,7 @@ use super::{
     web::{Web, WebState},
 };
 use crate::{
-    estimates::read_bytes,
+    memory::estimates::read_bytes,
     view::size::{BucketSample, SizeView},
 };
 

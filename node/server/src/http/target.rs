@@ -12,7 +12,7 @@ use quorate_wire::{Name, Sites};
 use serde::de::DeserializeOwned;
 
 use super::refusal::HttpError;
-use crate::text::{parse_duration, parse_timeout};
+use crate::view::text::{parse_duration, parse_timeout};
 
 const BROKEN: &str = "a % is followed by two hex digits";
 /// The timeout of a request that does not set one.

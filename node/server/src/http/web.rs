@@ -15,12 +15,11 @@ use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::refusal::HttpError;
-use crate::access::transport::Plaintext;
 use crate::{
-    address::OwnAddress,
-    buffers::overloaded,
+    access::transport::Plaintext,
     host::{Host, PendingResponse},
-    pool::{BytePool, Permit, Permits},
+    memory::pool::{BytePool, Permit, Permits},
+    net::{address::OwnAddress, buffers::overloaded},
 };
 
 /// The maximum number of readers of `/events`.

@@ -34,11 +34,9 @@ use super::{
     web::{Web, answered},
 };
 use crate::{
-    buffers::{MEMORY_WAIT, no_memory},
-    pool::{ByteLease, SMALL_BYTES},
-    text::parse_duration,
-    view,
-    view::data::WriteView,
+    memory::pool::{ByteLease, SMALL_BYTES},
+    net::buffers::{MEMORY_WAIT, no_memory},
+    view::{self, data::WriteView, text::parse_duration},
 };
 
 /// The maximum size of a request body, which equals the maximum size of a value.

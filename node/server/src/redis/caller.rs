@@ -6,7 +6,7 @@ use quorate_core::message::{Principal, Role};
 use quorate_wire::{ErrorBody, ErrorCode};
 use tokio_util::sync::CancellationToken;
 
-use crate::pool::BytePool;
+use crate::memory::pool::BytePool;
 
 /// The user and the connection of a command.
 #[derive(Clone, Debug)]

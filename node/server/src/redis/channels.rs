@@ -23,9 +23,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::notes::{Note, Published};
 use crate::{
-    budget::MemoryBudget,
     host::Host,
-    pool::{ByteLease, BytePool, Permits},
+    memory::{
+        budget::MemoryBudget,
+        pool::{ByteLease, BytePool, Permits},
+    },
 };
 
 const CHANNEL_BYTES_MAX: usize = 1 << 10;

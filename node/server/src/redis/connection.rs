@@ -31,12 +31,13 @@ use super::{
     session::{COMMAND_BYTES, RedisSession},
     transaction::QueuedBytes,
 };
-use crate::access::transport::Transport;
 use crate::{
-    access::Registration,
-    buffers::{MEMORY_WAIT, reserve_in_time},
-    frames::{ARRIVAL_TIMEOUT, STALL_TIMEOUT},
-    pool::{ByteLease, BytePool, SMALL_BYTES},
+    access::{Registration, transport::Transport},
+    memory::pool::{ByteLease, BytePool, SMALL_BYTES},
+    net::{
+        buffers::{MEMORY_WAIT, reserve_in_time},
+        frames::{ARRIVAL_TIMEOUT, STALL_TIMEOUT},
+    },
 };
 
 /// Replies are collected into one write up to this size.

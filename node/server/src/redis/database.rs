@@ -23,9 +23,9 @@ use super::{
     session::RedisSession,
 };
 use crate::{
-    buffers::{MEMORY_WAIT, reserve_in_time},
     config::REDIS_DATABASES,
-    pool::ByteLease,
+    memory::pool::ByteLease,
+    net::buffers::{MEMORY_WAIT, reserve_in_time},
 };
 
 /// The maximum number of keys in one page of a listing.

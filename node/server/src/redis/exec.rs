@@ -18,7 +18,7 @@ use super::{
     session::RedisSession,
     transaction::{Queued, Transaction, Watch, several_keys},
 };
-use crate::pool::ByteLease;
+use crate::memory::pool::ByteLease;
 
 /// True for an error of the cluster, after which the rest of a batch must not run. Redis goes on after the
 /// error of a single command, such as `WRONGTYPE`.

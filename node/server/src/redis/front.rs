@@ -20,15 +20,15 @@ use super::{
     caller::RedisCaller, channels::Channels, cursors::ScanCursors, keys::KeyQueues,
     scripts::Scripts, standing::Standing, stats::Stats, waiting::Lines,
 };
-use crate::access::transport::Plaintext;
 use crate::{
-    access::Port,
-    address::OwnAddress,
-    buffers::{MEMORY_WAIT, no_memory, reserve_in_time},
-    config::{RedisMulti, RedisPipeline},
-    files::PublicTls,
+    access::{Port, transport::Plaintext},
+    config::{RedisMulti, RedisPipeline, files::PublicTls},
     host::Host,
-    pool::{ByteLease, BytePool, SMALL_BYTES},
+    memory::pool::{ByteLease, BytePool, SMALL_BYTES},
+    net::{
+        address::OwnAddress,
+        buffers::{MEMORY_WAIT, no_memory, reserve_in_time},
+    },
 };
 
 /// Pages of keys get one of this many parts of the memory for answers.

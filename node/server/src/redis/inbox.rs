@@ -8,7 +8,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use super::{front::Front, notes::Note};
-use crate::pool::BytePool;
+use crate::memory::pool::BytePool;
 
 /// The memory of a waiting message, in addition to its note.
 const WAITING_BYTES: usize = 128;

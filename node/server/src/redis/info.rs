@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 
 use super::front::Front;
-use crate::{access::Port, host::service::ServiceStage, process};
+use crate::{access::Port, host::service::ServiceStage, os::process};
 
 /// The Redis release that this interface reports. Client libraries choose their commands by this version.
 pub(super) const REDIS_VERSION: &str = "7.2.0";

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::pool::{ByteLease, BytePool, SMALL_BYTES};
+use crate::memory::pool::{ByteLease, BytePool, SMALL_BYTES};
 
 /// The most bytes that are read ahead at once.
 const PIECE_BYTES: usize = 64 << 10;

@@ -34,9 +34,9 @@ use super::{
     turns::{Attempt, Turns},
 };
 use crate::{
-    buffers::no_memory,
     host::Host,
-    pool::{ByteLease, Permits},
+    memory::pool::{ByteLease, Permits},
+    net::buffers::no_memory,
 };
 
 /// How long a bucket's settings are cached.

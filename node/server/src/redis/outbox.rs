@@ -9,7 +9,7 @@ use quorate_redis::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
-use crate::pool::ByteLease;
+use crate::memory::pool::ByteLease;
 
 /// The maximum number of commands of one connection that wait for their replies.
 const PIPELINE_MAX: usize = 256;

@@ -25,7 +25,7 @@ use super::{
     outbox::one,
     session::{BLOCKED_BYTES_MAX, RedisSession},
 };
-use crate::buffers::no_memory;
+use crate::net::buffers::no_memory;
 
 /// The most keys of one blocking pop.
 const KEYS_MAX: usize = 256;

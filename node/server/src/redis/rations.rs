@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::caller::{RedisCaller, abandoned};
 use crate::{
-    buffers::{TINY_BYTES, no_memory, reserve_in_time},
     host::Host,
-    pool::{ByteLease, BytePool, Permit, Permits},
+    memory::pool::{ByteLease, BytePool, Permit, Permits},
+    net::buffers::{TINY_BYTES, no_memory, reserve_in_time},
 };
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.

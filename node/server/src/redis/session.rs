@@ -32,13 +32,15 @@ use super::{
     scripts::{Scripts, SlowTime},
     transaction::{QueuedBytes, Transaction, Watch, several_keys},
 };
-use crate::access::transport::{NEEDS_TLS, Transport};
 use crate::{
-    access::Registration,
-    audit::{self, AuditEntry},
-    buffers::TINY_BYTES,
+    access::{
+        Registration,
+        transport::{NEEDS_TLS, Transport},
+    },
     config::{REDIS_DATABASES, RedisPipeline},
-    pool::SMALL_BYTES,
+    memory::pool::SMALL_BYTES,
+    net::buffers::TINY_BYTES,
+    observe::audit::{self, AuditEntry},
 };
 
 /// The most steps of one command that are in progress at a time.

@@ -29,12 +29,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     access::Port,
-    address::OwnAddress,
     host::{
         Host,
         service::{Service, ServiceStage},
     },
-    listener::{BACKLOG, accept},
+    net::{
+        address::OwnAddress,
+        listener::{BACKLOG, accept},
+    },
 };
 
 /// The time between two looks at the state of the node.

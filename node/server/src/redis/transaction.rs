@@ -11,7 +11,7 @@ use quorate_redis::{
 };
 
 use super::{command_info::keys_of, pubsub::Subscriber, scripts::Scripts};
-use crate::{config::RedisMulti, pool::SMALL_BYTES};
+use crate::{config::RedisMulti, memory::pool::SMALL_BYTES};
 
 /// The memory of a queued command and its step, in addition to its words.
 const QUEUED_BYTES: usize = 256;

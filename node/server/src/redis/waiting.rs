@@ -22,7 +22,7 @@ use super::{
     keys::{KeyQueues, unexpected},
     standing::Standing,
 };
-use crate::pool::{Permit, Permits};
+use crate::memory::pool::{Permit, Permits};
 
 /// The most keys for which clients wait. The other half of the node's waiters is left to other interfaces.
 const LINES_MAX: usize = 8_192;

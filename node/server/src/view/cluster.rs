@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Serialize, Serializer};
 use serde_json::Value;
 
-use crate::text::rfc3339;
+use super::text::rfc3339;
 
 /// The answer to `cluster status`.
 #[derive(Debug, Serialize, JsonSchema)]

@@ -11,7 +11,7 @@ use quorate_wire::{
 use schemars::JsonSchema;
 use serde::Serialize;
 
-use crate::text::{hex, rfc3339};
+use super::text::{hex, rfc3339};
 
 /// A key: the field `key` if it is UTF-8, else `key_base64`.
 #[derive(Debug, Serialize, JsonSchema)]

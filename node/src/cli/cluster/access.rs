@@ -7,7 +7,10 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_server::{text::rfc3339, token, user::certificate_id};
+use quorate_server::{
+    access::{token, user::certificate_id},
+    view::text::rfc3339,
+};
 use quorate_wire::{AccessChange, AccessReply, CredentialId, ErrorCode, Grant, Subject};
 use rustls::pki_types::{
     CertificateDer,

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use quorate_client::{Client, tools};
 use quorate_ring::Target;
-use quorate_server::{
+use quorate_server::view::{
+    self,
+    cluster::{BucketView, BucketsView},
     text::{duration, parse_duration, parse_size, size},
-    view::{
-        self,
-        cluster::{BucketView, BucketsView},
-    },
 };
 use quorate_wire::{BucketInfo, BucketOptions, Mode, StagedChange, UnderReplicated};
 use serde_json::json;

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use quorate_client::{Client, tools};
 use quorate_core::quorum::{Quorum, StandIns, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
-use quorate_server::{text::duration, view::cluster::SiteView};
+use quorate_server::view::{cluster::SiteView, text::duration};
 use quorate_wire::{BucketInfo, ClusterStatus, ErrorCode, Mode, NodeStatus};
 use serde_json::{Value, json};
 

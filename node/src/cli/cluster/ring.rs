@@ -9,9 +9,9 @@ use std::{
 
 use quorate_client::{Client, tools};
 use quorate_ring::{Phase, SiteCounts};
-use quorate_server::{
+use quorate_server::view::{
+    ring::{PlanView, TransfersView, fraction},
     text::{duration, size},
-    view::ring::{PlanView, TransfersView, fraction},
 };
 use quorate_wire::{Limit, RingPlan, RingRequest, RingStatus, StagedChange, TransferRow};
 use serde::Serialize;

@@ -3,12 +3,10 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_client::Client;
-use quorate_server::{
+use quorate_server::view::{
+    self,
+    cluster::{SiteView, StatusView},
     text::{duration, size},
-    view::{
-        self,
-        cluster::{SiteView, StatusView},
-    },
 };
 use quorate_wire::{ClusterStatus, IndexBuild, NodeState, NodeStatus, SiteLag};
 

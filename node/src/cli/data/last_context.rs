@@ -15,7 +15,7 @@ use std::{
 };
 
 use quorate_client::{Client, Context};
-use quorate_server::text::hex;
+use quorate_server::view::text::hex;
 use quorate_wire::{ErrorCode, Name};
 
 use crate::cli::{

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_client::Context;
-use quorate_server::text::{hex, rfc3339, show_value};
+use quorate_server::view::text::{hex, rfc3339, show_value};
 use quorate_wire::{GetReply, Name, Version, WriteReply};
 
 use crate::cli::terminal::quoting::{program, quote};

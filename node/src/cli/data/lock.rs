@@ -7,7 +7,7 @@ pub(crate) mod watchdog;
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use quorate_client::{Client, LockGuard, tools};
-use quorate_server::text::parse_duration;
+use quorate_server::view::text::parse_duration;
 use quorate_wire::ErrorCode;
 use tokio::{
     signal::unix::{SignalKind, signal},

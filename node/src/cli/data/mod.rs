@@ -10,9 +10,9 @@ mod target;
 use std::{ffi::OsString, os::unix::ffi::OsStrExt as _, time::Duration};
 
 use quorate_client::{Client, Context, Error, OpId, Put, Retry, Sites, Write, tools};
-use quorate_server::{
+use quorate_server::view::{
+    data::{NameView, ReadView, WriteView},
     text::parse_duration,
-    view::data::{NameView, ReadView, WriteView},
 };
 use quorate_wire::{ContentType, ErrorCode, GetReply, Name, Version, WriteReply};
 use serde_json::json;

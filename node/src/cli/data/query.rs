@@ -6,10 +6,7 @@ use std::{
 };
 
 use quorate_client::{Client, Cursor, Query, tools};
-use quorate_server::{
-    text::show_value,
-    view::{self, data::ItemView},
-};
+use quorate_server::view::{self, data::ItemView, text::show_value};
 use quorate_wire::{FoundItem, Name, Source};
 use serde_json::json;
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_server::text::size;
+use quorate_server::view::text::size;
 use quorate_wire::{CompactionStatus, ErrorCode};
 use serde_json::{Value, json};
 

@@ -13,12 +13,10 @@ use std::{
 
 use bytes::Bytes;
 use quorate_client::{Client, OpId, tools};
-use quorate_server::{
+use quorate_server::view::{
+    self,
+    data::{BucketKeyView, VersionView},
     text::{rfc3339, show_value, size},
-    view::{
-        self,
-        data::{BucketKeyView, VersionView},
-    },
 };
 use quorate_wire::{
     ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Mode, Name, QuarantinePage,

@@ -6,9 +6,10 @@ use std::{
 };
 
 use quorate_client::{Client, tools};
-use quorate_server::{
+use quorate_server::view::{
+    self,
+    data::BucketKeyView,
     text::{duration, size},
-    view::{self, data::BucketKeyView},
 };
 use quorate_wire::{
     Difference, MaintenanceReply, MaintenanceRequest, Name, UnderReplicated, Verified,

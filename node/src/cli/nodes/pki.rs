@@ -17,8 +17,8 @@ use std::{
 use quorate_client::tls::{Identity, Role};
 use quorate_core::message;
 use quorate_server::{
-    text::{hex, rfc3339},
-    token::{Claims, SigningKey, Token},
+    access::token::{Claims, SigningKey, Token},
+    view::text::{hex, rfc3339},
 };
 use quorate_wire::ErrorCode;
 use rcgen::{

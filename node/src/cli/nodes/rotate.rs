@@ -19,8 +19,8 @@ use std::{
 };
 
 use quorate_server::{
-    text::{hex, parse_duration},
-    token::SigningKey,
+    access::token::SigningKey,
+    view::text::{hex, parse_duration},
 };
 use rcgen::KeyPair;
 

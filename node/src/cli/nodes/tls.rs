@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use quorate_server::text::{parse_duration, rfc3339};
+use quorate_server::view::text::{parse_duration, rfc3339};
 use serde_json::json;
 
 use super::{

@@ -12,7 +12,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use quorate_server::text::hex;
+use quorate_server::view::text::hex;
 use quorate_wire::Name;
 
 /// Splits a line into words. `None` if a quote is not closed.
@@ -215,7 +215,7 @@ mod tests {
             assert_eq!(words(quote(key).as_bytes()), Some(vec![key.to_vec()]));
             let shown = show_key(key);
             let typed = match shown.strip_prefix("--hex ") {
-                Some(hex) => quorate_server::text::unhex(hex).unwrap(),
+                Some(hex) => quorate_server::view::text::unhex(hex).unwrap(),
                 None if shown.starts_with("$'") => words(shown.as_bytes()).unwrap().remove(0),
                 None => shown.into_bytes(),
             };

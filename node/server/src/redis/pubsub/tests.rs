@@ -6,7 +6,7 @@ use std::{
 };
 
 use super::*;
-use crate::{budget::MemoryBudget, redis::notes::Published};
+use crate::{memory::budget::MemoryBudget, redis::notes::Published};
 
 const MIB: usize = 1 << 20;
 

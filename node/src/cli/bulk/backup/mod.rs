@@ -29,7 +29,7 @@ use std::{
 use bytes::Bytes;
 use quorate_client::{Client, tools};
 use quorate_ring::Token;
-use quorate_server::text::{rfc3339, size};
+use quorate_server::view::text::{rfc3339, size};
 use quorate_wire::{ErrorCode, Mode};
 use tokio::{sync::mpsc, task::spawn_blocking};
 

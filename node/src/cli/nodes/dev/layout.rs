@@ -13,7 +13,7 @@ use std::{
 };
 
 use quorate_ring::{MAIN_SITE, Member, SiteCounts};
-use quorate_server::{config::MemberConfig, cut::Sides};
+use quorate_server::{config::MemberConfig, dev::cut::Sides};
 use quorate_wire::ErrorCode;
 
 use super::{

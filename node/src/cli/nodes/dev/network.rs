@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use quorate_server::cut::{READING_AGE_MAX, Sides};
+use quorate_server::dev::cut::{READING_AGE_MAX, Sides};
 
 use super::node::{DevNode, by_site};
 use crate::cli::{failure::Failure, files::replace_file};

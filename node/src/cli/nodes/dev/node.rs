@@ -16,7 +16,7 @@ use nix::{
     unistd::Pid,
 };
 use quorate_ring::MAIN_SITE;
-use quorate_server::text::parse_duration;
+use quorate_server::view::text::parse_duration;
 use quorate_wire::ErrorCode;
 
 use crate::cli::failure::Failure;

@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use quorate_ring::SiteCounts;
-use quorate_server::text::{parse_duration, parse_origin};
+use quorate_server::view::text::{parse_duration, parse_origin};
 
 use super::node;
 use crate::cli::help::examples::examples;

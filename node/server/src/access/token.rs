@@ -1,0 +1,251 @@
+//! Bearer tokens for HTTP and Redis: their format, and the keys that sign and check them.
+//!
+//! The authority signs a token with Ed25519. Nodes have only the public key, so no file of a node makes one.
+//! After its prefix, a token is base64 of these fields, with numbers in little-endian order:
+//!
+//! | role | scoped | random id | expiry | name | signature | tag |
+//! |---|---|---|---|---|---|---|
+//! | 1 byte | 1 | 8 | 8 | up to 64 | 64 | 8 |
+//!
+//! Checking a signature is slow. So a node caches the tokens that it has checked, and looks at the tag
+//! first. That is a hash keyed with the public key, which clients do not know. It proves nothing, but
+//! keeps them from loading a node with forged signatures.
+
+use std::{
+    io,
+    num::NonZeroUsize,
+    path::Path,
+    sync::{Arc, Mutex},
+};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use lru::LruCache;
+use quorate_core::message::{Principal, Role};
+use quorate_wire::CredentialId;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+
+use super::user::{Proof, User};
+use crate::{
+    config::{error::ServeError, files::key_file},
+    os::random::random,
+    view::text::hex,
+};
+
+/// The prefix of every token, so that people and secret scanners recognise it.
+pub const PREFIX: &str = "quorate1.";
+const SIGNATURE_BYTES: usize = 64;
+const TOKEN_CHARS_MAX: usize = 256;
+/// The most tokens that a node remembers as checked.
+const CACHED_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero");
+/// The expiry of a token that has none.
+const NEVER: u64 = u64::MAX;
+
+/// What a new token says about its holder.
+#[derive(Clone, Copy, Debug)]
+pub struct Claims<'a> {
+    /// The user's name.
+    pub name: &'a str,
+    /// The most that the user may do.
+    pub role: Role,
+    /// True if the user may do only what is granted to its name.
+    pub scoped: bool,
+    /// The end of the token, in Unix seconds.
+    pub expires: Option<u64>,
+}
+
+/// A new token.
+pub struct Token {
+    /// What its holder sends. This is a secret.
+    pub text: String,
+    /// What logs and revocations call it.
+    pub id: CredentialId,
+}
+
+/// The private key that signs tokens.
+pub struct SigningKey {
+    seed: [u8; 32],
+    pair: Ed25519KeyPair,
+}
+
+impl SigningKey {
+    fn of(seed: [u8; 32]) -> Self {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("any 32 bytes are a seed");
+        Self { seed, pair }
+    }
+
+    /// Makes a new key. Fails if the system has no randomness.
+    pub fn generate() -> io::Result<Self> {
+        random().map(Self::of).map_err(io::Error::other)
+    }
+
+    /// Reads a key from a private file that holds its [`secret_line`](Self::secret_line).
+    pub fn load(path: &Path) -> Result<Self, ServeError> {
+        Ok(Self::of(key_file(path)?.secret))
+    }
+
+    /// Returns the content of the key's file.
+    pub fn secret_line(&self) -> String {
+        format!("{}\n", hex(&self.seed))
+    }
+
+    /// Returns the public key, which nodes need.
+    pub fn public(&self) -> [u8; 32] {
+        let mut public = [0; 32];
+        public.copy_from_slice(self.pair.public_key().as_ref());
+        public
+    }
+
+    /// Makes a token with a new id. Fails if the system has no randomness.
+    pub fn sign(&self, claims: &Claims<'_>) -> io::Result<Token> {
+        let id: [u8; 8] = random().map_err(io::Error::other)?;
+        let mut bytes = vec![claims.role as u8, u8::from(claims.scoped)];
+        bytes.extend(id);
+        bytes.extend(claims.expires.unwrap_or(NEVER).to_le_bytes());
+        bytes.extend(claims.name.as_bytes());
+        let signature = self.pair.sign(&bytes);
+        bytes.extend(signature.as_ref());
+        Ok(Token {
+            text: encode(&self.public(), &bytes),
+            id: CredentialId::Token(u64::from_le_bytes(id)),
+        })
+    }
+}
+
+fn encode(key: &[u8; 32], signed: &[u8]) -> String {
+    let tagged = [signed, &tag(key, signed).to_le_bytes()].concat();
+    format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(tagged))
+}
+
+/// The tag is one integer, so that comparing it takes constant time.
+fn tag(key: &[u8; 32], signed: &[u8]) -> u64 {
+    let hash = blake3::keyed_hash(key, signed);
+    u64::from_le_bytes(std::array::from_fn(|at| hash.as_bytes()[at]))
+}
+
+/// Checks the signatures of tokens. It knows nothing of expiry and revocation.
+pub struct TokenVerifier {
+    /// There are two while the signing key is being replaced.
+    keys: Vec<[u8; 32]>,
+    /// By the hash of the token, so that the time of a lookup tells nothing about the tokens of others.
+    checked: Mutex<LruCache<[u8; 32], Arc<User>>>,
+}
+
+impl TokenVerifier {
+    /// Accepts the tokens of these public keys.
+    pub fn new(keys: Vec<[u8; 32]>) -> Self {
+        Self {
+            keys,
+            checked: Mutex::new(LruCache::new(CACHED_MAX)),
+        }
+    }
+
+    pub(crate) fn trusts(&self, key: &[u8; 32]) -> bool {
+        self.keys.contains(key)
+    }
+
+    /// Returns the user of a token. `None` if it is malformed, forged, or of another cluster.
+    pub fn user(&self, token: &str) -> Option<Arc<User>> {
+        if token.len() > TOKEN_CHARS_MAX {
+            return None;
+        }
+        let text = token.strip_prefix(PREFIX)?;
+        let hash = *blake3::hash(text.as_bytes()).as_bytes();
+        if let Some(user) = self.checked.lock().ok()?.get(&hash) {
+            return Some(user.clone());
+        }
+        let user = Arc::new(self.verify(text)?);
+        self.checked.lock().ok()?.put(hash, user.clone());
+        Some(user)
+    }
+
+    fn verify(&self, text: &str) -> Option<User> {
+        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let (signed, given) = bytes.split_last_chunk()?;
+        let key = self
+            .keys
+            .iter()
+            .find(|key| tag(key, signed) == u64::from_le_bytes(*given))?;
+        let (claims, signature) = signed.split_last_chunk::<SIGNATURE_BYTES>()?;
+        let public = UnparsedPublicKey::new(&ED25519, key);
+        public.verify(claims, signature).ok()?;
+        let (&[role, scoped], rest) = claims.split_first_chunk::<2>()?;
+        let (id, rest) = rest.split_first_chunk()?;
+        let (expires, name) = rest.split_first_chunk()?;
+        let roles = [Role::Read, Role::Write, Role::Admin];
+        Some(User {
+            principal: Principal {
+                name: String::from_utf8(name.to_vec()).ok()?,
+                role: roles.into_iter().find(|known| *known as u8 == role)?,
+                scoped: scoped != 0,
+                credential: CredentialId::Token(u64::from_le_bytes(*id)),
+            },
+            proof: Proof::Token { signer: *key },
+            expires: Some(u64::from_le_bytes(*expires)).filter(|end| *end != NEVER),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SHOP: Claims<'_> = Claims {
+        name: "shop",
+        role: Role::Write,
+        scoped: true,
+        expires: Some(100),
+    };
+
+    fn keys(seed: u8) -> (SigningKey, TokenVerifier) {
+        let key = SigningKey::of([seed; 32]);
+        let verifier = TokenVerifier::new(vec![key.public()]);
+        (key, verifier)
+    }
+
+    #[test]
+    fn a_token_carries_its_claims_and_an_id_of_its_own() {
+        let (key, verifier) = keys(7);
+        let name = "n".repeat(quorate_ring::NAME_BYTES_MAX);
+        let claims = Claims {
+            name: &name,
+            ..SHOP
+        };
+        let token = key.sign(&claims).unwrap();
+        assert_ne!(token.id, key.sign(&claims).unwrap().id);
+        let user = verifier.user(&token.text).unwrap();
+        let credential = token.id;
+        assert_eq!(
+            user.principal,
+            Principal {
+                name,
+                role: Role::Write,
+                scoped: true,
+                credential
+            }
+        );
+        assert_eq!(user.expires, Some(100));
+        assert!(Arc::ptr_eq(&user, &verifier.user(&token.text).unwrap()));
+        assert!(keys(8).1.user(&token.text).is_none());
+    }
+
+    #[test]
+    fn a_thief_of_the_public_key_cannot_change_a_token() {
+        let (key, verifier) = keys(7);
+        let token = key.sign(&SHOP).unwrap().text;
+        let mut signed = URL_SAFE_NO_PAD.decode(&token[PREFIX.len()..]).unwrap();
+        signed.truncate(signed.len() - size_of::<u64>());
+        assert!(verifier.user(&encode(&key.public(), &signed)).is_some());
+        assert!(verifier.user(&encode(&[0; 32], &signed)).is_none());
+        for at in 0..signed.len() {
+            let mut changed = signed.clone();
+            changed[at] ^= 1;
+            for forged in [&changed[..], &signed[..at]] {
+                assert!(
+                    verifier.user(&encode(&key.public(), forged)).is_none(),
+                    "byte {at}"
+                );
+            }
+        }
+        assert_eq!(verifier.checked.lock().unwrap().len(), 1);
+    }
+}

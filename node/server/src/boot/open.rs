@@ -1,0 +1,274 @@
+//! Builds a node from its configuration and its data directory.
+//!
+//! Locks and opens the data directory, determines the node's identity, and makes it durable before the
+//! node sends anything. A data directory of another cluster or with other members is refused and left
+//! unchanged. If the store has lost data, this module logs that once, and `identity::start` decides
+//! which identity the node gets.
+
+use std::{net::SocketAddr, path::Path, sync::Arc};
+
+use quorate_client::{tls::Credentials, transport::EndpointKeys};
+use quorate_core::{
+    identity,
+    identity::{Identity, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+    node::{META_MEMBERS_KEY, Node, Options, StoredRing},
+    runtime::{api::KnownMembers, limits::Limits},
+    storage::{Table, Write},
+    versions::ContextKey,
+};
+use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
+use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persist};
+
+use super::{
+    beginning::{self, read},
+    record::MembershipFile,
+};
+use crate::{
+    access::{ConnectionLimits, token::TokenVerifier},
+    config::{
+        MemberConfig, NodeConfig,
+        error::ServeError,
+        files::{KeyFile, credentials, endpoint_keys, key_file},
+    },
+    dev::cut::Cut,
+    memory::budget::{MemoryBudget, available_memory},
+    os::{clock::Clock, process, random::random},
+    quic::join::Joiner,
+};
+
+/// The key-derivation label for the MAC key that authenticates causal contexts. It must be unique to
+/// this key.
+const CONTEXT_KEY_PURPOSE: &str = "quorate 2026 context mac";
+
+/// A node that has not sent anything yet, and what the server needs to run it.
+pub(super) struct Booted {
+    pub(super) node: Node,
+    pub(super) engine: FjallEngine,
+    pub(super) budget: MemoryBudget,
+    pub(super) credentials: Arc<Credentials>,
+    pub(super) ring: Arc<Ring>,
+    /// Asks other members to admit this node. `None` if the node knows no member's address.
+    pub(super) asker: Option<Joiner>,
+    pub(super) me: NodeId,
+    pub(super) site: String,
+    pub(super) keys: EndpointKeys,
+    pub(super) connection_limits: ConnectionLimits,
+    pub(super) tokens: TokenVerifier,
+    pub(super) record: MembershipFile,
+}
+
+/// Builds the node from its configuration and data directory, without starting its network tasks.
+pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeError> {
+    config.validate()?;
+    let budget = MemoryBudget::new(config.memory.map(|size| size.0), available_memory())
+        .map_err(|problem| ServeError::config(&problem))?;
+    let files = usize::try_from(process::raise_open_files()?).unwrap_or(usize::MAX);
+    let connection_limits = ConnectionLimits::new(budget, files);
+    let credentials = credentials(config)?;
+    let cluster = credentials.identity().cluster;
+    let KeyFile { secret, tokens } = key_file(&config.tls.cluster_key)?;
+    let me = config
+        .own_member()
+        .map_err(|error| ServeError::config(&error))?;
+    let credentials = Arc::new(credentials);
+    let asker = Joiner {
+        credentials: credentials.clone(),
+        me: me.clone(),
+        through: through(config),
+        cut: Cut::of(config),
+    };
+    let (mut engine, opened) = FjallEngine::open(
+        &config.data_dir,
+        store_options(config, budget, connection_limits.store_files),
+    )?;
+    report(&config.data_dir, &opened);
+    let mut record = MembershipFile::read(config, cluster);
+    let site = beginning::bind_site(config, &engine, &me.site)?;
+    let known = beginning::find(config, &mut engine, cluster, &asker, &record)?;
+    let writes = known.writes().into_iter().chain(site).collect();
+    let identity = identify(config, &mut engine, cluster, me.id, &opened, writes)?;
+    if !record.exists() {
+        record.note(&asker.through);
+    }
+    let stored_ring = StoredRing::read(|key| read(config, &engine, key).map_err(Unread::Store))
+        .map_err(|unread| unread.error(config))?;
+    let ring = match stored_ring.config() {
+        Some(cluster_config) => Arc::new(cluster_config.reading()),
+        None => Arc::new(known.founding.clone()),
+    };
+    tracing::info!(
+        name = config.name,
+        uuid = %identity.uuid,
+        boot = identity.boot,
+        rebuilding = identity.rebuilding,
+        epoch = %ring.epoch(),
+        "the data directory is open"
+    );
+    let options = Options {
+        me: me.id,
+        ring: Arc::new(known.founding),
+        stored_ring,
+        cluster,
+        cluster_name: known.cluster_name,
+        context_key: ContextKey::new(blake3::derive_key(CONTEXT_KEY_PURPOSE, &secret)),
+        identity,
+        durable_writes: config.store_durability() == Durability::Sync,
+        limits: limits(config, budget),
+        gossip: pace(config),
+        seed: u64::from_le_bytes(random()?),
+    };
+    let mut node = Node::new(options, clock.now())
+        .map_err(|error| ServeError::store(&config.data_dir, &error))?;
+    node.handle_known(&known_members(config, &engine, &me)?);
+    let keys = endpoint_keys(&config.data_dir.join("net.keys"))?;
+    Ok(Booted {
+        connection_limits,
+        node,
+        engine,
+        budget,
+        credentials,
+        ring,
+        asker: (!asker.through.is_empty()).then_some(asker),
+        me: me.id,
+        site: me.site,
+        keys,
+        tokens: TokenVerifier::new(tokens),
+        record,
+    })
+}
+
+fn limits(config: &NodeConfig, budget: MemoryBudget) -> Limits {
+    Limits {
+        scrub_bytes_per_second: config.scrub_per_second.0,
+        tombstone_age: config.tombstone_age.0,
+        hint_bytes_max: usize::try_from(config.hint_space.0).unwrap_or(usize::MAX),
+        feed_bytes_max: usize::try_from(config.feed_space.0).unwrap_or(usize::MAX),
+        drain_grace: config.drain_grace.0,
+        ..budget.limits()
+    }
+}
+
+fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usize) -> FjallOptions {
+    FjallOptions {
+        open_files_max,
+        disk_low_bytes: config.disk_free_min.0,
+        ..budget.store_options()
+    }
+}
+
+/// The addresses of members that can tell this node about the cluster.
+fn through(config: &NodeConfig) -> Vec<String> {
+    let founders = config.members.iter();
+    let others = founders.filter(|member| member.name != config.name);
+    let others = others.map(|member| member.address.clone());
+    config.join.iter().cloned().chain(others).collect()
+}
+
+/// Determines the id under which this node runs on its data directory. Stores it durably, together
+/// with the writes in `more`.
+fn identify(
+    config: &NodeConfig,
+    engine: &mut FjallEngine,
+    cluster: u128,
+    node: NodeId,
+    opened: &Opened,
+    more: Vec<Write>,
+) -> Result<Identity, ServeError> {
+    let lost = opened.amnesia.is_some() || opened.refused.is_some();
+    // An unreadable identity record counts as data loss, not as a first start: the node gets a new identity.
+    let stored = engine.get(Table::Meta, META_IDENTITY_KEY);
+    let unreadable = stored.is_err();
+    if let Err(error) = &stored {
+        tracing::error!(%error, "the identity cannot be read; this directory gets a new one");
+    }
+    let (identity, mut writes) = identity::start(
+        stored.ok().flatten().as_deref(),
+        cluster,
+        node,
+        lost || unreadable,
+        NodeUuid::new(u128::from_le_bytes(random()?)),
+    )
+    .map_err(|source| ServeError::Identity {
+        dir: config.data_dir.clone(),
+        source,
+    })?;
+    writes.extend(more);
+    engine
+        .commit(&writes, Persist::Now)
+        .map_err(|error| ServeError::store(&config.data_dir, &error))?;
+    Ok(identity)
+}
+
+/// Collects the members that the node knows from its configuration file and its store, and itself.
+fn known_members(
+    config: &NodeConfig,
+    engine: &FjallEngine,
+    own: &Member,
+) -> Result<KnownMembers, ServeError> {
+    let listed = config.members.iter().map(MemberConfig::member);
+    let listed = listed.collect::<Result<Vec<_>, _>>();
+    let mut listed = listed.map_err(|error| ServeError::config(&error))?;
+    if listed.is_empty() {
+        listed.push(own.clone());
+    }
+    Ok(KnownMembers {
+        listed,
+        stored: read(config, engine, META_MEMBERS_KEY)?,
+        incarnations: read(config, engine, META_INCARNATIONS_KEY)?,
+        own: own.clone(),
+    })
+}
+
+/// Selects the timing of gossip: faster if all members are on this machine, and no delay is simulated.
+fn pace(config: &NodeConfig) -> quorate_gossip::Config {
+    let loopback = |address: &str| {
+        let parsed = address.parse::<SocketAddr>();
+        parsed.map_or_else(
+            |_| address.starts_with("localhost:"),
+            |address| address.ip().is_loopback(),
+        )
+    };
+    let own = config.advertise.as_ref().unwrap_or(&config.listen);
+    let others = config.members.iter().map(|member| &member.address);
+    let all = others.chain(&config.join).chain([own]);
+    if config.dev_delay.is_none() && all.into_iter().all(|address| loopback(address)) {
+        quorate_gossip::Config::local()
+    } else {
+        quorate_gossip::Config::lan()
+    }
+}
+
+/// Why the stored ring cannot be used.
+enum Unread {
+    Store(ServeError),
+    Bad(BadRing),
+}
+
+impl From<BadRing> for Unread {
+    fn from(error: BadRing) -> Self {
+        Self::Bad(error)
+    }
+}
+
+impl Unread {
+    fn error(self, config: &NodeConfig) -> ServeError {
+        match self {
+            Self::Store(error) => error,
+            Self::Bad(error) => ServeError::store(&config.data_dir, &error),
+        }
+    }
+}
+
+fn report(dir: &Path, opened: &Opened) {
+    let dir = dir.display();
+    if let Some(refused) = &opened.refused {
+        tracing::error!(%dir, ?refused, "the store cannot be opened: it was moved aside");
+    }
+    if let Some(amnesia) = &opened.amnesia {
+        tracing::error!(%dir, reason = amnesia.reason, "the store has lost acknowledged writes: \
+            this node does not count for reads until it has been rebuilt");
+    }
+    if let Some(trimmed) = &opened.trimmed {
+        tracing::warn!(%dir, ?trimmed, "the incomplete end of the journal was truncated");
+    }
+}

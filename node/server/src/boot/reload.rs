@@ -1,0 +1,153 @@
+//! Reloads certificates and revoked tokens at SIGHUP, and warns of certificates that expire.
+//!
+//! Existing connections keep their certificates; new ones, in both directions, use the new
+//! certificates. If a file cannot be used, the old settings stay and the error is logged: the node must
+//! not stop because a file is just being replaced. Only new ids in `revoked_tokens` count even then.
+
+use std::{collections::BTreeSet, fs, path::PathBuf, sync::Arc, time::Duration};
+
+use quinn::Endpoint;
+use quorate_wire::CredentialId;
+use tokio::{
+    signal::unix::{SignalKind, signal},
+    sync::watch,
+    time::interval,
+};
+use tokio_util::sync::CancellationToken;
+use toml::de::DeTable;
+
+use crate::{
+    access::token::TokenVerifier,
+    config::{
+        error::ServeError,
+        files::{LoadError, PublicTls, credentials, key_file, load_config},
+    },
+    host::Host,
+    quic::accept::server_config,
+};
+
+/// Reloads certificates and revoked tokens from the configuration file into the running server.
+pub(super) struct Reload {
+    pub(super) file: PathBuf,
+    /// The node's name at its start. A reload ignores a changed name in the configuration file.
+    pub(super) name: String,
+    pub(super) host: Arc<Host>,
+    pub(super) endpoint: Endpoint,
+    pub(super) public_tls: watch::Sender<PublicTls>,
+}
+
+/// Why a reload has failed.
+#[derive(Debug, thiserror::Error)]
+enum Unusable {
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    #[error(transparent)]
+    Serve(#[from] ServeError),
+    #[error(transparent)]
+    Tls(#[from] quorate_client::tls::TlsError),
+    #[error("the certificate belongs to another cluster")]
+    OtherCluster,
+}
+
+impl Reload {
+    /// Reloads certificates and revoked tokens at every SIGHUP, until the node stops.
+    pub(super) async fn run(self, ended: CancellationToken) {
+        let Ok(mut hangup) = signal(SignalKind::hangup()) else {
+            tracing::warn!("SIGHUP cannot be watched: certificates are read at the start only");
+            return;
+        };
+        let this = Arc::new(self);
+        while let Some(Some(())) = ended.run_until_cancelled(hangup.recv()).await {
+            let this = this.clone();
+            let reloaded = tokio::task::spawn_blocking(move || this.reload()).await;
+            match reloaded.expect("a panic ends the process") {
+                Ok(()) => tracing::info!("certificates and revoked tokens were reloaded"),
+                Err(error) => tracing::error!(
+                    %error,
+                    "the reload failed: the old settings stay, and the readable ids in revoked_tokens count"
+                ),
+            }
+        }
+    }
+
+    fn reload(&self) -> Result<(), Unusable> {
+        // Revocations come first, and only a good file takes one back.
+        let text = fs::read(&self.file).unwrap_or_default();
+        let mut revoked = readable_revocations(&String::from_utf8_lossy(&text));
+        revoked.extend(self.host.revoked_tokens.load().iter());
+        self.host.set_revoked_tokens(revoked);
+
+        let mut config = load_config(&self.file)?;
+        config.name.clone_from(&self.name);
+        config.validate().map_err(ServeError::from)?;
+        let credentials = credentials(&config)?;
+        if credentials.identity().cluster != self.host.cluster {
+            return Err(Unusable::OtherCluster);
+        }
+        let tokens = TokenVerifier::new(key_file(&config.tls.cluster_key)?.tokens);
+        let server = server_config(&credentials, self.host.buffers.budget)?;
+        let public = PublicTls::load(&config)?;
+        self.host.renew(Arc::new(credentials))?;
+        self.public_tls.send_replace(public);
+        self.endpoint.set_server_config(Some(server));
+        self.host.tokens.store(Arc::new(tokens));
+        self.host.set_revoked_tokens(ids(&config.revoked_tokens));
+        Ok(())
+    }
+}
+
+/// Parses the ids of credentials, and skips what is none.
+pub(super) fn ids(texts: impl IntoIterator<Item = impl AsRef<str>>) -> BTreeSet<CredentialId> {
+    texts
+        .into_iter()
+        .filter_map(|text| text.as_ref().parse().ok())
+        .collect()
+}
+
+/// Returns `revoked_tokens` of a configuration that may have errors of any kind.
+fn readable_revocations(text: &str) -> BTreeSet<CredentialId> {
+    // Parsing begins at the setting, so that an open bracket above it cannot swallow it.
+    let lines = text.split_inclusive('\n');
+    let rest: String = lines
+        .skip_while(|line| !line.trim_start().starts_with("revoked_tokens"))
+        .collect();
+    let (table, _errors) = DeTable::parse_recoverable(&rest);
+    let list = table
+        .get_ref()
+        .get("revoked_tokens")
+        .and_then(|list| list.get_ref().as_array());
+    ids(list
+        .into_iter()
+        .flat_map(|list| list.iter())
+        .filter_map(|id| id.get_ref().as_str()))
+}
+
+/// How long before its expiry a certificate causes warnings.
+const WARN_BEFORE: Duration = Duration::from_hours(24 * 30);
+const WARN_EVERY: Duration = Duration::from_hours(24);
+
+/// Warns once a day of certificates that expire soon.
+pub(super) async fn watch_expiry(host: Arc<Host>, ended: CancellationToken) {
+    let mut days = interval(WARN_EVERY);
+    while ended.run_until_cancelled(days.tick()).await.is_some() {
+        let expiry = host.expiry();
+        for (whose, end) in [("node", expiry.own), ("authority", expiry.authority)] {
+            let left = Duration::from_secs(end.saturating_sub(host.clock.now().wall_ms / 1_000));
+            let days = left.as_secs() / 86_400;
+            if left.is_zero() {
+                tracing::error!(
+                    whose,
+                    "a certificate has expired: new connections fail until it is renewed (quorate \
+                     tls renew) and reloaded (SIGHUP)"
+                );
+            } else if left < WARN_BEFORE {
+                tracing::warn!(
+                    whose,
+                    days,
+                    "a certificate expires soon: renew it (quorate tls \
+                    renew), then send SIGHUP"
+                );
+            }
+        }
+    }
+}

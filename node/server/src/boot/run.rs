@@ -1,0 +1,594 @@
+//! Runs a node: binds its sockets, starts its tasks, and stops them in order.
+//!
+//! | task | its end means |
+//! |---|---|
+//! | acceptor, links, timer, http | the node is stopping |
+//! | a connection's reader or writer | that connection is over |
+//! | completions | the store's thread has ended |
+//! | the store's thread | the node is stopping, or its disk failed: exit 1 |
+//!
+//! A panic in any of these tasks ends the process.
+
+use std::{
+    net::{SocketAddr, TcpListener, UdpSocket},
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
+
+use quinn::{Endpoint, Runtime as _, TokioRuntime};
+use quorate_client::{transport, transport::close};
+use quorate_ring::NodeId;
+use quorate_wire::Hello;
+use tokio::{
+    runtime::{Builder, Runtime},
+    signal::unix::{SignalKind, signal},
+    sync::{mpsc, watch},
+    task::{JoinHandle, spawn_blocking},
+    time::{Instant, interval, sleep, sleep_until, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    open::{self, Booted},
+    record::MembershipFile,
+    reload::{self, Reload},
+};
+use crate::{
+    access::{Connections, Port},
+    config::{NodeConfig, error::ServeError, files},
+    dev::{cut::Cut, delay},
+    disk::{
+        readers::{ReadResult, Readers},
+        store_thread::{self, StoreJoin, StoreThread},
+    },
+    host::{Dialler, DiskSpace, Host, HostParts, resident},
+    http::{self, Web},
+    net::{address, buffers::Buffers, frames::code, link::Link, listener::BACKLOG},
+    observe::{metrics::Metrics, telemetry},
+    os::{clock::Clock, random},
+    quic::{
+        accept::{self, QuicAcceptor},
+        join::Joiner,
+    },
+    redis::{self, Front},
+    view::text,
+};
+
+const LOG: &str = "info,fjall=warn,lsm_tree=warn";
+const LOG_VERBOSE: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,quorate_client=debug";
+/// How long a graceful stop waits for requests in progress.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a graceful stop waits for peers and clients to learn that their connections are closed.
+const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
+const SURROUNDINGS_EVERY: Duration = Duration::from_secs(2);
+
+/// How a node stopped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExitReason {
+    /// The node answered all requests in progress.
+    Graceful,
+    /// The node stopped before it had answered all requests: after a second signal, or a timeout.
+    Cut,
+}
+
+/// Stops a node from within its process, as signals do.
+#[derive(Clone, Debug, Default)]
+pub struct Stop {
+    gently: CancellationToken,
+    now: CancellationToken,
+}
+
+impl Stop {
+    /// Makes the node finish the requests in progress, and then stop.
+    pub fn gently(&self) {
+        self.gently.cancel();
+    }
+
+    /// Makes the node stop at once.
+    pub fn now(&self) {
+        self.gently.cancel();
+        self.now.cancel();
+    }
+}
+
+/// Runs a node as this process. Logs to standard error (debug lines too if `verbose`), stops at
+/// SIGTERM or SIGINT, and aborts at a panic.
+pub fn serve(config: &NodeConfig, verbose: bool) -> Result<ExitReason, ServeError> {
+    telemetry::init(if verbose { LOG_VERBOSE } else { LOG });
+    run(config, &Stop::default(), ProcessUse::Own)
+}
+
+/// Runs a node within a process that also does other things, until the caller triggers `stop`.
+pub fn serve_within(config: &NodeConfig, stop: &Stop) -> Result<ExitReason, ServeError> {
+    run(config, stop, ProcessUse::Shared)
+}
+
+/// Whether the node has the process to itself. Only then may it handle signals and panics.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ProcessUse {
+    Own,
+    Shared,
+}
+
+fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReason, ServeError> {
+    let clock = Clock::start();
+    let booted = open::boot(config, clock)?;
+    if process == ProcessUse::Own {
+        telemetry::abort_on_panic();
+    }
+    let sockets = Sockets::bind(config)?;
+    let runtime = runtime(config.threads()).map_err(ServeError::Start)?;
+    let reason = runtime.block_on(Box::pin(live(
+        config, booted, sockets, clock, stop, process,
+    )));
+    // Shutting down the runtime ends the connections that are still open. Dropping it instead would
+    // wait for a disk that hangs.
+    runtime.shutdown_timeout(GOODBYE_TIMEOUT);
+    let reason = reason?;
+    tracing::info!(?reason, "stopped");
+    Ok(reason)
+}
+
+fn runtime(threads: usize) -> std::io::Result<Runtime> {
+    // With a single thread, use the simpler runtime without work stealing.
+    let mut builder = if threads == 1 {
+        Builder::new_current_thread()
+    } else {
+        Builder::new_multi_thread()
+    };
+    builder
+        .worker_threads(threads)
+        .thread_stack_size(quorate_redis::script::RUN_STACK_BYTES)
+        .thread_name("node")
+        .enable_all()
+        .build()
+}
+
+/// The sockets, bound before the node sends anything.
+struct Sockets {
+    quic: UdpSocket,
+    http: TcpListener,
+    redis: Option<TcpListener>,
+}
+
+impl Sockets {
+    fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
+        let refused = |address: &str, key| {
+            let address = address.to_owned();
+            move |source| ServeError::Bind {
+                address,
+                key,
+                source,
+            }
+        };
+        let parse = |address: &str| address.parse::<SocketAddr>().map_err(std::io::Error::other);
+        let quic = parse(&config.listen)
+            .and_then(transport::bind)
+            .map_err(refused(&config.listen, "listen"))?;
+        let listen = |address: &String, key| {
+            let listener = parse(address).and_then(|address| {
+                let listener = TcpListener::bind(address)?;
+                socket2::SockRef::from(&listener).listen(BACKLOG.into())?;
+                listener.set_nonblocking(true)?;
+                Ok(listener)
+            });
+            listener.map_err(refused(address, key))
+        };
+        Ok(Self {
+            quic,
+            http: listen(&config.http, "http")?,
+            redis: config
+                .redis
+                .as_ref()
+                .map(|at| listen(at, "redis"))
+                .transpose()?,
+        })
+    }
+}
+
+/// All parts of a running node, before its tasks start.
+struct Server {
+    host: Arc<Host>,
+    endpoint: Endpoint,
+    http: tokio::net::TcpListener,
+    redis: Option<(tokio::net::TcpListener, redis::RedisSettings)>,
+    public_tls: watch::Sender<files::PublicTls>,
+    http_settings: http::HttpSettings,
+    links: mpsc::UnboundedReceiver<Arc<Link>>,
+    asker: Option<Joiner>,
+    me: NodeId,
+    record: MembershipFile,
+    store: StoreThread,
+    reads: mpsc::Receiver<ReadResult>,
+}
+
+/// The tasks of the HTTP port. They end before the others, because they owe their clients answers.
+#[derive(Default)]
+struct HttpTasks {
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl HttpTasks {
+    /// Makes every connection answer what it has accepted, and waits until all have closed. After
+    /// `at_once`, it waits only for a moment.
+    async fn stop(&self, at_once: &CancellationToken) {
+        self.stop.cancel();
+        self.tasks.close();
+        // Only a client that does not read its answer takes longer.
+        let closed = timeout(STOP_TIMEOUT / 2, self.tasks.wait());
+        if at_once.run_until_cancelled(closed).await.is_none() {
+            let _ = timeout(GOODBYE_TIMEOUT, self.tasks.wait()).await;
+        }
+    }
+}
+
+async fn live(
+    config: &NodeConfig,
+    booted: Booted,
+    sockets: Sockets,
+    clock: Clock,
+    stop: &Stop,
+    process: ProcessUse,
+) -> Result<ExitReason, ServeError> {
+    let server = assemble(config, booted, sockets, clock)?;
+    let (host, endpoint) = (server.host.clone(), server.endpoint.clone());
+    let tasks = TaskTracker::new();
+    let ended = CancellationToken::new();
+    if process == ProcessUse::Own {
+        let buffers = &host.buffers;
+        let pools = [&buffers.requests, &buffers.answers, &buffers.reads].map(Arc::clone);
+        resident::watch(buffers.budget.total(), pools, host.connections.clone())
+            .map_err(ServeError::Start)?;
+        tasks.spawn(signals(stop.clone()));
+        if let Some(file) = config.file.clone() {
+            let reload = Reload {
+                file,
+                name: config.name.clone(),
+                host: host.clone(),
+                endpoint: endpoint.clone(),
+                public_tls: server.public_tls.clone(),
+            };
+            tasks.spawn(reload.run(ended.clone()));
+        }
+    }
+    let http_tasks = HttpTasks::default();
+    let (completing, thread) = server.spawn(&tasks, &http_tasks, &ended);
+    tracing::info!(
+        name = config.name,
+        memory = text::size(host.buffers.budget.total() as u64),
+        listen = config.listen,
+        http = config.http,
+        http_connections = host.connections.limits.of(Port::Http),
+        threads = config.threads(),
+        "serving"
+    );
+    let reason = until_stopped(&host, stop).await;
+    http_tasks.stop(&stop.now).await;
+    endpoint.close(code(close::SHUTDOWN), b"the node stops");
+    let _ = timeout(GOODBYE_TIMEOUT, endpoint.wait_idle()).await;
+    ended.cancel();
+    host.close_store();
+    let _ = timeout(GOODBYE_TIMEOUT, host.close_readers()).await;
+    // The completions task ends once the store's thread has flushed and dropped its end of the channel.
+    let impatient = async {
+        stop.now.cancelled().await;
+        // A process that goes on needs its data directory back.
+        sleep(if process == ProcessUse::Own {
+            GOODBYE_TIMEOUT
+        } else {
+            STOP_TIMEOUT
+        })
+        .await;
+    };
+    let closed = async {
+        let _ = completing.await;
+        // All writes are on disk now. The engine only waits for its own threads, whose reads may hang.
+        let ended = async {
+            while !thread.is_finished() {
+                sleep(Duration::from_millis(1)).await;
+            }
+        };
+        timeout(STOP_TIMEOUT, ended).await.is_ok()
+    };
+    let is_closed = tokio::select! {
+        biased;
+        is_closed = closed => is_closed,
+        () = impatient => false,
+    };
+    if !is_closed {
+        tracing::warn!("the disk is slow or hangs; the node stops without closing its store");
+    }
+    let flushed = is_closed.then(|| thread.join().expect("a panic ends the process"));
+    let flush_failure = || flushed?.err().map(|error| error.to_string());
+    if let Some(reason) = host.failure().or_else(flush_failure) {
+        let error = ServeError::store(&config.data_dir, &reason);
+        tracing::error!("{error}");
+        return Err(error);
+    }
+    Ok(if is_closed { reason } else { ExitReason::Cut })
+}
+
+fn endpoint(config: &NodeConfig, booted: &Booted, udp: UdpSocket) -> Result<Endpoint, ServeError> {
+    let socket = TokioRuntime
+        .wrap_udp_socket(udp)
+        .map_err(ServeError::Start)?;
+    let socket = delay::around(config, socket);
+    let socket = match Cut::of(config) {
+        Some(cut) => cut.around(socket),
+        None => socket,
+    };
+    Endpoint::new_with_abstract_socket(
+        booted.keys.endpoint_config(),
+        Some(accept::server_config(&booted.credentials, booted.budget)?),
+        socket,
+        Arc::new(TokioRuntime),
+    )
+    .map_err(ServeError::Start)
+}
+
+fn assemble(
+    config: &NodeConfig,
+    booted: Booted,
+    sockets: Sockets,
+    clock: Clock,
+) -> Result<Server, ServeError> {
+    let endpoint = endpoint(config, &booted, sockets.quic)?;
+    let http = tokio::net::TcpListener::from_std(sockets.http).map_err(ServeError::Start)?;
+    let (public_tls, tls) = watch::channel(files::PublicTls::load(config)?);
+    let member = config.own_member();
+    let member = member.map_err(|error| ServeError::config(&error))?;
+    let http_bound = http.local_addr().map_err(ServeError::Start)?;
+    let redis = match sockets.redis {
+        Some(listener) => {
+            let bound = listener.local_addr().map_err(ServeError::Start)?;
+            let address = address::OwnAddress::new(bound, &member.address);
+            let listener = tokio::net::TcpListener::from_std(listener);
+            let buckets = config.redis_databases();
+            let seed = u64::from_le_bytes(random::random()?);
+            Some((
+                listener.map_err(ServeError::Start)?,
+                redis::RedisSettings {
+                    tls,
+                    buckets,
+                    seed,
+                    plaintext: config.plaintext.into(),
+                    multi: config.redis_multi,
+                    pipeline: config.redis_pipeline,
+                    scripts: config.redis_scripts,
+                    address,
+                },
+            ))
+        }
+        None => None,
+    };
+    let cluster = booted.credentials.identity().cluster;
+    let (links, made) = mpsc::unbounded_channel();
+    let dialler = Dialler {
+        hello: Hello::new(cluster, &config.name, booted.ring.epoch().get()),
+        credentials: booted.credentials.into(),
+        links,
+    };
+    let metrics = Metrics::new(&config.name, booted.budget.total());
+    let durability = config.store_durability();
+    let (commands, store) = store_thread::start(booted.engine, durability, metrics.syncs.clone())
+        .map_err(ServeError::Start)?;
+    let reader = commands.reader().clone();
+    let buffers = Buffers::new(booted.budget);
+    let read = move |command| store_thread::read(&reader, command);
+    let (readers, reads) = Readers::new(&buffers.reads, read);
+    let host = Arc::new(Host::new(HostParts {
+        node: booted.node,
+        tokens: booted.tokens,
+        store: commands,
+        readers,
+        dialler,
+        clock,
+        metrics,
+        buffers,
+        connections: Connections::new(booted.connection_limits),
+        cluster,
+        name: config.name.clone(),
+        site: booted.site,
+        disk: DiskSpace {
+            dir: config.data_dir.clone(),
+            free_min: config.disk_free_min.0,
+            is_low: AtomicBool::new(false),
+        },
+    }));
+    host.set_revoked_tokens(reload::ids(&config.revoked_tokens));
+    Ok(Server {
+        host,
+        endpoint,
+        http,
+        redis,
+        public_tls,
+        http_settings: http::HttpSettings {
+            names: config.http_allowed_hosts.clone(),
+            origins: config.http_origins.clone(),
+            plaintext: config.plaintext.into(),
+            address: address::OwnAddress::new(http_bound, &member.address),
+        },
+        links: made,
+        asker: booted.asker,
+        me: booted.me,
+        record: booted.record,
+        store,
+        reads,
+    })
+}
+
+impl Server {
+    /// Starts every task. Returns the handles of the two that must end last: the store's thread, and
+    /// the task that passes its results to the node.
+    fn spawn(
+        self,
+        tasks: &TaskTracker,
+        http_tasks: &HttpTasks,
+        ended: &CancellationToken,
+    ) -> (JoinHandle<()>, StoreJoin) {
+        let host = self.host;
+        let running = run_links(
+            host.clone(),
+            self.links,
+            self.endpoint.clone(),
+            tasks.clone(),
+            ended.clone(),
+        );
+        tasks.spawn(running);
+        if let Some(asker) = self.asker {
+            tasks.spawn(asker.remind(host.clone(), ended.clone()));
+        }
+        let acceptor = QuicAcceptor {
+            host: host.clone(),
+            me: self.me,
+            tasks: tasks.clone(),
+            stop: ended.clone(),
+        };
+        tasks.spawn(acceptor.run(self.endpoint));
+        tasks.spawn(
+            ended
+                .clone()
+                .run_until_cancelled_owned(host.clone().sweep()),
+        );
+        if let Some((listener, settings)) = self.redis {
+            let front = Front::new(host.clone(), settings, tasks.clone(), ended.clone());
+            tasks.spawn(redis::serve(Arc::new(front), listener));
+        }
+        let web = Web::new(
+            host.clone(),
+            self.http_settings,
+            http_tasks.tasks.clone(),
+            http_tasks.stop.clone(),
+        );
+        http_tasks
+            .tasks
+            .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
+        tasks.spawn(surroundings_ticker(
+            host.clone(),
+            self.record,
+            ended.clone(),
+        ));
+        tasks.spawn(reload::watch_expiry(host.clone(), ended.clone()));
+        let (reading, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move {
+            stop.run_until_cancelled(reading.run_reads(self.reads))
+                .await
+        });
+        let (reporting, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move { stop.run_until_cancelled(reporting.report_load()).await });
+        let (submitting, stop) = (host.clone(), ended.clone());
+        tasks.spawn(async move { stop.run_until_cancelled(submitting.run_commands()).await });
+        let (timing, ended) = (host.clone(), ended.clone());
+        tasks.spawn(async move { timing.run_timer(ended).await });
+        let completions = self.store.completions;
+        let completing = tasks.spawn(async move { host.run_completions(completions).await });
+        (completing, self.store.thread)
+    }
+}
+
+/// Keeps every link to a peer connected, until a newer link replaces it or the node stops.
+async fn run_links(
+    host: Arc<Host>,
+    mut links: mpsc::UnboundedReceiver<Arc<Link>>,
+    endpoint: Endpoint,
+    tasks: TaskTracker,
+    ended: CancellationToken,
+) {
+    while let Some(Some(link)) = ended.run_until_cancelled(links.recv()).await {
+        let (endpoint, ended) = (endpoint.clone(), ended.clone());
+        let host = host.clone();
+        tasks.spawn(async move {
+            // Biased: stopping comes first.
+            tokio::select! {
+                biased;
+                () = ended.cancelled() => {}
+                () = link.is_replaced() => {}
+                () = link.run(endpoint, |peer| host.check_user(peer)) => {}
+            }
+        });
+    }
+}
+
+/// Waits until the node is told to stop, then until the requests in progress are answered.
+async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
+    // Biased: a failed store stops the node at once.
+    tokio::select! {
+        biased;
+        () = host.failed.cancelled() => return ExitReason::Cut,
+        () = stop.gently.cancelled() => {}
+    }
+    let refuses = host.begin_stop();
+    tracing::info!(
+        in_flight = host.in_flight(),
+        grace_seconds = (refuses - Instant::now()).as_secs_f32().ceil(),
+        "stopping; a second signal ends the node at once"
+    );
+    // The node is no longer ready, but still accepts requests, so that load balancers can notice
+    // and send their requests elsewhere.
+    tokio::select! {
+        biased;
+        () = host.failed.cancelled() => return ExitReason::Cut,
+        () = stop.now.cancelled() => return ExitReason::Cut,
+        () = sleep_until(refuses) => {}
+    }
+    let answered = async {
+        while host.in_flight() != 0 {
+            sleep(Duration::from_millis(5)).await;
+        }
+        // Give the sockets time to send the last answers.
+        sleep(Duration::from_millis(20)).await;
+    };
+    tokio::select! {
+        biased;
+        () = host.failed.cancelled() => ExitReason::Cut,
+        () = stop.now.cancelled() => ExitReason::Cut,
+        answered = timeout(STOP_TIMEOUT, answered) => match answered {
+            Ok(()) => ExitReason::Graceful,
+            Err(_) => ExitReason::Cut,
+        },
+    }
+}
+
+async fn surroundings_ticker(
+    host: Arc<Host>,
+    mut record: MembershipFile,
+    ended: CancellationToken,
+) {
+    let mut ticks = interval(SURROUNDINGS_EVERY);
+    while ended.run_until_cancelled(ticks.tick()).await.is_some() {
+        let host = host.clone();
+        // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
+        let check = spawn_blocking(move || {
+            host.note_surroundings(host.check_disk());
+            let others = host.others();
+            if !others.is_empty() {
+                record.note(&others);
+            }
+            record
+        });
+        let Some(Ok(checked)) = ended.run_until_cancelled(check).await else {
+            return;
+        };
+        record = checked;
+    }
+}
+
+/// The first signal stops the node gracefully, the second at once.
+async fn signals(stop: Stop) {
+    let (Ok(mut terminate), Ok(mut interrupt)) = (
+        signal(SignalKind::terminate()),
+        signal(SignalKind::interrupt()),
+    ) else {
+        tracing::warn!("signals cannot be watched: a graceful stop is not possible");
+        return;
+    };
+    for then in [Stop::gently, Stop::now] {
+        tokio::select! {
+            biased;
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        then(&stop);
+    }
+}

@@ -1,0 +1,226 @@
+//! Why a node does not start, or stopped. Each message also says what to do.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use quorate_client::tls::{Role, TlsError};
+use quorate_core::identity::IdentityError;
+use quorate_store::OpenError;
+
+use super::Problems;
+
+/// Why a node does not start, or stopped.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ServeError {
+    /// The configuration has problems.
+    #[error("the configuration cannot be used: {0}")]
+    Config(#[from] Problems),
+    /// A certificate or key cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The certificate belongs to another node, or to a client.
+    #[error(
+        "{} is the certificate of {role} {found:?}, the configuration is of node {name:?}: use the \
+         files of `quorate tls node --name {name}`",
+        path.display()
+    )]
+    WrongCertificate {
+        /// The certificate's file.
+        path: PathBuf,
+        /// The role in the certificate.
+        role: Role,
+        /// The name in the certificate.
+        found: String,
+        /// The node name in the configuration file.
+        name: String,
+    },
+    /// Other users may read a secret file.
+    #[error(
+        "{} can be read by others than its owner (mode {mode:03o}): run chmod 600 on it",
+        path.display()
+    )]
+    KeyIsOpen {
+        /// The file.
+        path: PathBuf,
+        /// The file's Unix permission bits.
+        mode: u32,
+    },
+    /// A file cannot be used.
+    #[error("cannot use {}: {source}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The error.
+        source: io::Error,
+    },
+    /// The data directory cannot be opened.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// The data directory does not belong to this node.
+    #[error("{}: {source}", dir.display())]
+    Identity {
+        /// The data directory.
+        dir: PathBuf,
+        /// The error.
+        source: IdentityError,
+    },
+    /// The stored ring differs from the configuration.
+    #[error(
+        "the ring in {} differs from the configuration in: {}. The members of a running cluster \
+         cannot be changed in its files: restore the earlier settings",
+        dir.display(),
+        differences.join(", ")
+    )]
+    OtherRing {
+        /// The data directory.
+        dir: PathBuf,
+        /// The settings in which the configuration differs from the stored ring.
+        differences: Vec<String>,
+    },
+    /// The node was in another site when its data directory was made.
+    #[error(
+        "{} belongs to site {was}, but the configuration says site {is}; nothing was changed. Set site = \
+         {was:?} again. To change its site, a node leaves the ring, and joins with a new name and an empty \
+         directory",
+        dir.display()
+    )]
+    OtherSite {
+        /// The data directory.
+        dir: PathBuf,
+        /// The site that the data directory names.
+        was: String,
+        /// The site that the configuration names.
+        is: String,
+    },
+    /// The store has failed.
+    #[error(
+        "the store in {} failed: {reason}. Nothing was acknowledged since; check the disk, then \
+         start the node again",
+        dir.display()
+    )]
+    Store {
+        /// The data directory.
+        dir: PathBuf,
+        /// The error.
+        reason: String,
+    },
+    /// Neither the data directory nor the configuration names a cluster.
+    #[error(
+        "{} is of no cluster yet: join one with --join HOST:PORT of any of its nodes, or found a new \
+         one with --bootstrap",
+        dir.display()
+    )]
+    NoCluster {
+        /// The data directory.
+        dir: PathBuf,
+    },
+    /// The data directory of a member is empty, and no other member knows the cluster.
+    #[error(
+        "{} is empty, but this node is a member of a cluster: is the volume mounted? No other \
+         member has answered with the ring{}. Mount the volume, start the members that have \
+         their data, or name one with --join HOST:PORT. If the data of all members is lost for \
+         good, remove {} on one of them: it then founds a new cluster",
+        dir.display(),
+        reasons(problems),
+        record.display()
+    )]
+    NoData {
+        /// The data directory.
+        dir: PathBuf,
+        /// The file that records that the node is a member.
+        record: PathBuf,
+        /// For each member that was asked: its refusal, or why it could not be reached.
+        problems: Vec<String>,
+    },
+    /// No member admitted this node.
+    #[error("cannot join the cluster: {}", problems.join("; "))]
+    NotJoined {
+        /// For each member that was asked to admit this node: its refusal, or why it could not be reached.
+        problems: Vec<String>,
+    },
+    /// The node cannot listen on an address.
+    #[error(
+        "cannot listen on {address}: {source}. Stop what listens there, or change `{key}` in the \
+         configuration"
+    )]
+    Bind {
+        /// The address.
+        address: String,
+        /// The name of the setting that contains the address.
+        key: &'static str,
+        /// The error.
+        source: io::Error,
+    },
+    /// The limit of open files is too low.
+    #[error(
+        "this process may open {limit} files, a node needs {needed}: raise the limit (`ulimit -Hn`, \
+         LimitNOFILE= of a systemd unit, --ulimit nofile= of a container)"
+    )]
+    FewFiles {
+        /// The process's hard limit of open files.
+        limit: u64,
+        /// The number of open files that a node needs.
+        needed: u64,
+    },
+    /// A thread or the runtime cannot be started.
+    #[error("cannot start: {0}")]
+    Start(io::Error),
+    /// The system provides no random numbers.
+    #[error("the system provides no random numbers")]
+    NoRandomness,
+}
+
+impl ServeError {
+    pub(crate) fn store(dir: &Path, error: &impl std::fmt::Display) -> Self {
+        Self::Store {
+            dir: dir.to_owned(),
+            reason: error.to_string(),
+        }
+    }
+
+    /// Creates the error for a configuration with a single problem.
+    pub(crate) fn config(error: &dyn std::fmt::Display) -> Self {
+        Problems(vec![error.to_string()]).into()
+    }
+
+    pub(crate) fn io(path: &Path, source: io::Error) -> Self {
+        Self::Io {
+            path: path.to_owned(),
+            source,
+        }
+    }
+
+    /// The exit code of the process: 2 if the configuration has to be changed, else 1.
+    #[must_use]
+    pub const fn exit_code(&self) -> u8 {
+        match self {
+            Self::Config(_)
+            | Self::NoCluster { .. }
+            | Self::Tls(_)
+            | Self::WrongCertificate { .. }
+            | Self::KeyIsOpen { .. }
+            | Self::OtherSite { .. }
+            | Self::OtherRing { .. } => 2,
+            Self::Io { .. }
+            | Self::Open(_)
+            | Self::Identity { .. }
+            | Self::NoData { .. }
+            | Self::NotJoined { .. }
+            | Self::Store { .. }
+            | Self::Bind { .. }
+            | Self::FewFiles { .. }
+            | Self::Start(_)
+            | Self::NoRandomness => 1,
+        }
+    }
+}
+
+fn reasons(problems: &[String]) -> String {
+    if problems.is_empty() {
+        return String::new();
+    }
+    format!(" ({})", problems.join("; "))
+}

@@ -1,0 +1,191 @@
+//! Reads the files of a node besides its data: configuration, certificate and keys.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    os::unix::fs::{MetadataExt as _, PermissionsExt as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use data_encoding::HEXLOWER_PERMISSIVE;
+use quorate_client::{
+    tls::{Credentials, Identity, Role, is_private, open_server_config},
+    transport::EndpointKeys,
+};
+use rustls::pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
+use tokio_rustls::TlsAcceptor;
+
+use super::{CertificateFiles, NodeConfig, ParseError, error::ServeError};
+
+const KEY_BYTES: usize = 32;
+
+/// Why a configuration file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// The file cannot be read.
+    #[error("cannot read {}: {source}", path.display())]
+    Read {
+        /// The file.
+        path: PathBuf,
+        /// The error.
+        source: io::Error,
+    },
+    /// The file is not a valid configuration.
+    #[error("{}: {source}", path.display())]
+    Parse {
+        /// The file.
+        path: PathBuf,
+        /// The error, with its line.
+        source: ParseError,
+    },
+}
+
+/// Reads a configuration file. Does not validate it, because command-line flags may still change it.
+pub fn load_config(path: &Path) -> Result<NodeConfig, LoadError> {
+    let text = fs::read_to_string(path).map_err(|source| LoadError::Read {
+        path: path.to_owned(),
+        source,
+    })?;
+    let dir = path.parent().unwrap_or_else(|| Path::new(""));
+    let parsed = NodeConfig::parse(&text, dir).map_err(|source| LoadError::Parse {
+        path: path.to_owned(),
+        source,
+    });
+    let file = Some(path.to_owned());
+    parsed.map(|config| NodeConfig { file, ..config })
+}
+
+/// Loads the certificate, and checks that it belongs to this node.
+pub(crate) fn credentials(config: &NodeConfig) -> Result<Credentials, ServeError> {
+    let credentials = Credentials::load(&config.tls.ca, &config.tls.cert, &config.tls.key)?;
+    let identity = credentials.identity();
+    if identity.role != Role::Node || identity.name != config.name {
+        return Err(ServeError::WrongCertificate {
+            path: config.tls.cert.clone(),
+            role: identity.role,
+            found: identity.name.clone(),
+            name: config.name.clone(),
+        });
+    }
+    Ok(credentials)
+}
+
+/// The certificates that the node shows to clients which have none themselves.
+pub(crate) struct PublicTls {
+    pub(crate) redis: TlsAcceptor,
+    pub(crate) http: TlsAcceptor,
+}
+
+impl PublicTls {
+    pub(crate) fn load(config: &NodeConfig) -> Result<Self, ServeError> {
+        Ok(Self {
+            redis: acceptor(config, "redis_tls", config.redis_tls.as_ref())?,
+            http: acceptor(config, "http_tls", config.http_tls.as_ref())?,
+        })
+    }
+}
+
+/// Loads the certificate that `setting` names, or else the node's own.
+fn acceptor(
+    config: &NodeConfig,
+    setting: &str,
+    other: Option<&CertificateFiles>,
+) -> Result<TlsAcceptor, ServeError> {
+    let (cert, key) = other.map_or((&config.tls.cert, &config.tls.key), |other| {
+        (&other.cert, &other.key)
+    });
+    let tls = open_server_config(cert, key).map_err(|error| {
+        ServeError::io(cert, io::Error::other(format!("for {setting}: {error}")))
+    })?;
+    let own = CertificateDer::from_pem_file(cert).ok();
+    let end = own.and_then(|own| Identity::expiry(&own).ok());
+    if other.is_some() && end < Some(UnixTime::now().as_secs()) {
+        tracing::error!(file = %cert.display(), "the certificate in {setting} has expired");
+    }
+    Ok(Arc::new(tls).into())
+}
+
+/// The content of `cluster.key` or `token.key`.
+pub(crate) struct KeyFile {
+    /// The first line.
+    pub(crate) secret: [u8; KEY_BYTES],
+    /// The other lines of `cluster.key`: the public keys that check tokens.
+    pub(crate) tokens: Vec<[u8; KEY_BYTES]>,
+}
+
+/// Reads lines of 64 hex digits from a private file.
+pub(crate) fn key_file(path: &Path) -> Result<KeyFile, ServeError> {
+    let io = |source| ServeError::io(path, source);
+    refuse_open(path)?;
+    let text = fs::read_to_string(path).map_err(io)?;
+    let decode = |line: &str| {
+        HEXLOWER_PERMISSIVE
+            .decode(line.as_bytes())
+            .ok()?
+            .try_into()
+            .ok()
+    };
+    let lines: Option<Vec<[u8; KEY_BYTES]>> = text.split_whitespace().map(decode).collect();
+    let Some((&secret, tokens)) = lines.as_deref().and_then(<[_]>::split_first) else {
+        let text = "it does not hold 64 hex digits";
+        return Err(io(io::Error::new(io::ErrorKind::InvalidData, text)));
+    };
+    Ok(KeyFile {
+        secret,
+        tokens: tokens.to_vec(),
+    })
+}
+
+fn refuse_open(path: &Path) -> Result<(), ServeError> {
+    let metadata = fs::metadata(path).map_err(|source| ServeError::io(path, source))?;
+    let mode = metadata.permissions().mode() & 0o777;
+    if is_private(mode, metadata.uid()) {
+        Ok(())
+    } else {
+        Err(ServeError::KeyIsOpen {
+            path: path.to_owned(),
+            mode,
+        })
+    }
+}
+
+/// Returns the keys of the QUIC endpoint. They stay the same across restarts, so that peers and clients
+/// accept the stateless resets of a restarted node, and notice the restart at once.
+pub(crate) fn endpoint_keys(path: &Path) -> Result<EndpointKeys, ServeError> {
+    let io = |source| ServeError::io(path, source);
+    match fs::read(path) {
+        Ok(bytes) => {
+            // Kubernetes opens all files of a volume to the pod's group when it mounts the volume.
+            if fs::metadata(path).map_err(io)?.mode() & 0o777 == 0o660 {
+                fs::set_permissions(path, fs::Permissions::from_mode(0o600)).map_err(io)?;
+            }
+            refuse_open(path)?;
+            let bytes = bytes.try_into().map_err(|_| {
+                let text = "it has the wrong length; remove it to get new keys";
+                io(io::Error::new(io::ErrorKind::InvalidData, text))
+            })?;
+            Ok(EndpointKeys::from_bytes(bytes))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let keys = EndpointKeys::random().map_err(io)?;
+            write_durably(path, keys.as_bytes(), 0o600).map_err(io)?;
+            Ok(keys)
+        }
+        Err(error) => Err(io(error)),
+    }
+}
+
+/// Replaces a file atomically and durably: after a power cut, it has either its old or its new content.
+pub(crate) fn write_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
+    let dir = dir.unwrap_or_else(|| Path::new("."));
+    let mut draft = tempfile::Builder::new()
+        .permissions(fs::Permissions::from_mode(mode))
+        .tempfile_in(dir)?;
+    draft.write_all(bytes)?;
+    // Sync the content before the rename, and the directory after it.
+    draft.as_file().sync_all()?;
+    draft.persist(path)?;
+    File::open(dir)?.sync_all()
+}

@@ -1,0 +1,179 @@
+//! Cuts the network between the nodes of `quorate dev`, without root.
+//!
+//! `quorate dev cut` writes the [`Sides`] into a file. Each node drops the packets that it would
+//! send to a node on another side, so they vanish in both directions, and QUIC and the protocols
+//! above it see what they see in a real cut. Clients are on no side, and reach every node.
+//!
+//! No request or message can start a cut. Only a node with `dev_cut_file` in its configuration
+//! reads the file, and that setting is refused unless the node listens on loopback.
+
+use std::{
+    fmt, fs,
+    io::{self, IoSliceMut},
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    pin::Pin,
+    sync::{Arc, Mutex, PoisonError},
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use quinn::{
+    AsyncUdpSocket, UdpPoller,
+    udp::{RecvMeta, Transmit},
+};
+
+use crate::config::NodeConfig;
+
+/// How long a node caches the file that describes a simulated network partition. After this time, a
+/// change of the file applies on all nodes, even on nodes that were paused.
+pub const READING_AGE_MAX: Duration = Duration::from_millis(100);
+
+/// The sides of a simulated network partition: groups of nodes that reach only each other. Each line of
+/// the cut file lists the addresses of one group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sides(pub Vec<Vec<SocketAddr>>);
+
+impl Sides {
+    /// Reads the file that describes a simulated network partition. If it does not exist, all nodes
+    /// reach each other.
+    pub fn read(file: &Path) -> io::Result<Self> {
+        let text = match fs::read_to_string(file) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
+            text => text?,
+        };
+        let side = |line: &str| line.split_whitespace().map(str::parse).collect();
+        let sides: Result<_, _> = text.lines().map(side).collect();
+        sides.map(Self).map_err(io::Error::other)
+    }
+
+    fn separate(&self, one: SocketAddr, other: SocketAddr) -> bool {
+        let side = |node| self.0.iter().position(|side| side.contains(&node));
+        matches!((side(one), side(other)), (Some(one), Some(other)) if one != other)
+    }
+}
+
+impl fmt::Display for Sides {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for side in &self.0 {
+            let addresses: Vec<String> = side.iter().map(ToString::to_string).collect();
+            writeln!(f, "{}", addresses.join(" "))?;
+        }
+        Ok(())
+    }
+}
+
+/// One node's cached copy of the cut file, which describes a simulated network partition.
+#[derive(Debug)]
+pub(crate) struct Cut {
+    file: PathBuf,
+    me: SocketAddr,
+    /// The sides of the simulated network partition as last read from the file, and when to read it again.
+    reading: Mutex<(Sides, Instant)>,
+}
+
+impl Cut {
+    /// Returns the state for simulating network partitions, or `None` if `dev_cut_file` is not configured.
+    pub(crate) fn of(config: &NodeConfig) -> Option<Self> {
+        Self::in_file(config, config.dev_cut_file.clone()?)
+    }
+
+    /// Returns this node's view of the sides that `file` lists.
+    pub(crate) fn in_file(config: &NodeConfig, file: PathBuf) -> Option<Self> {
+        Some(Self {
+            file,
+            me: config.listen.parse().ok()?,
+            reading: Mutex::new((Sides::default(), Instant::now())),
+        })
+    }
+
+    /// Whether this address is on another side than this node.
+    pub(crate) fn separates(&self, address: SocketAddr) -> bool {
+        let mut reading = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
+        let (sides, due) = &mut *reading;
+        let now = Instant::now();
+        if now >= *due {
+            *due = now + READING_AGE_MAX;
+            match Sides::read(&self.file) {
+                Ok(read) if read == *sides => {}
+                Ok(read) => {
+                    tracing::info!(sides = ?read.0, "`quorate dev` has changed the network");
+                    *sides = read;
+                }
+                Err(error) => tracing::debug!(%error, "the network stays as it is"),
+            }
+        }
+        sides.separate(self.me, address)
+    }
+
+    /// Wraps the node's UDP socket so that it drops the packets that would cross a simulated network
+    /// partition.
+    pub(crate) fn around(self, socket: Arc<dyn AsyncUdpSocket>) -> Arc<dyn AsyncUdpSocket> {
+        self.divert(socket, |_| {})
+    }
+
+    /// Wraps the node's UDP socket so that it gives the packets for another side to `across`.
+    pub(crate) fn divert(
+        self,
+        socket: Arc<dyn AsyncUdpSocket>,
+        across: impl Fn(&Transmit<'_>) + Send + Sync + 'static,
+    ) -> Arc<dyn AsyncUdpSocket> {
+        Arc::new(CutSocket {
+            socket,
+            cut: self,
+            across,
+        })
+    }
+}
+
+/// A socket that gives the packets for another side to `across`, and reports them as sent.
+struct CutSocket<F> {
+    socket: Arc<dyn AsyncUdpSocket>,
+    cut: Cut,
+    across: F,
+}
+
+impl<F> fmt::Debug for CutSocket<F> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.cut.fmt(f)
+    }
+}
+
+impl<F: Fn(&Transmit<'_>) + Send + Sync + 'static> AsyncUdpSocket for CutSocket<F> {
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if self.cut.separates(transmit.destination) {
+            (self.across)(transmit);
+            return Ok(());
+        }
+        self.socket.try_send(transmit)
+    }
+
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        self.socket.clone().create_io_poller()
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        buffers: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        self.socket.poll_recv(cx, buffers, meta)
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        self.socket.local_addr()
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        self.socket.max_transmit_segments()
+    }
+
+    fn max_receive_segments(&self) -> usize {
+        self.socket.max_receive_segments()
+    }
+
+    fn may_fragment(&self) -> bool {
+        self.socket.may_fragment()
+    }
+}

@@ -1,0 +1,81 @@
+//! Delays the packets between the sites of `quorate dev`, without root.
+//!
+//! A file lists the addresses of each site, in the format of [`Sides`](crate::dev::cut::Sides). Each node holds
+//! back the packets that it sends to another site. Clients are in no site, and see no delay.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+use quinn::{
+    AsyncUdpSocket,
+    udp::{EcnCodepoint, Transmit},
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until},
+};
+
+use super::cut::Cut;
+use crate::config::NodeConfig;
+
+/// The most sends that are held back. Further ones are lost, as in a router whose queue is full.
+const HELD_MAX: usize = 8_192;
+
+/// Wraps the node's UDP socket if `dev_delay` is configured. Needs a runtime.
+pub(crate) fn around(
+    config: &NodeConfig,
+    socket: Arc<dyn AsyncUdpSocket>,
+) -> Arc<dyn AsyncUdpSocket> {
+    let Some(delay) = &config.dev_delay else {
+        return socket;
+    };
+    let Some(sites) = Cut::in_file(config, delay.sites_file.clone()) else {
+        return socket;
+    };
+    let (held, due) = mpsc::channel(HELD_MAX);
+    // The task ends when the wrapper is dropped, and its queue is empty.
+    tokio::spawn(release(due, socket.clone()));
+    let delay = delay.each_way.0;
+    sites.divert(socket, move |transmit| {
+        if let Ok(room) = held.try_reserve() {
+            room.send(HeldSend {
+                due: Instant::now() + delay,
+                destination: transmit.destination,
+                ecn: transmit.ecn,
+                contents: transmit.contents.to_vec(),
+                segment_size: transmit.segment_size,
+                src_ip: transmit.src_ip,
+            });
+        }
+    })
+}
+
+/// A send that waits for its time.
+#[derive(Debug)]
+struct HeldSend {
+    due: Instant,
+    destination: SocketAddr,
+    ecn: Option<EcnCodepoint>,
+    contents: Vec<u8>,
+    segment_size: Option<usize>,
+    src_ip: Option<IpAddr>,
+}
+
+/// Sends each packet when it is due. All have the same delay, so they are due in order.
+async fn release(mut held: mpsc::Receiver<HeldSend>, socket: Arc<dyn AsyncUdpSocket>) {
+    while let Some(send) = held.recv().await {
+        if Instant::now() < send.due {
+            sleep_until(send.due).await;
+        }
+        // QUIC repeats what the socket refuses, like any lost packet.
+        let _ = socket.try_send(&Transmit {
+            destination: send.destination,
+            ecn: send.ecn,
+            contents: &send.contents,
+            segment_size: send.segment_size,
+            src_ip: send.src_ip,
+        });
+    }
+}

@@ -1,0 +1,4 @@
+//! The threads that read and write the store, so that the node never waits for the disk.
+
+pub(crate) mod readers;
+pub(crate) mod store_thread;

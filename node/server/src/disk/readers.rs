@@ -1,0 +1,398 @@
+//! Threads that read the store for the node, so that the node never waits for the disk.
+//!
+//! Clients' reads have one pool of threads. Scans and the reads of background work have a smaller one,
+//! so they cannot take the clients' threads. Both queues are unbounded: the node limits how many keys
+//! it loads at once.
+//!
+//! Most reads take microseconds, because the operating system has their block. Waking a thread for each
+//! would cost more than the read. So one thread works through the queue while reads are fast, and each
+//! read gets a thread of its own while they are slow.
+//!
+//! The size of a record is known only when it has been read. So a pool expects records as large as the
+//! largest recent one, and runs only as many reads at once as fit into the memory for reads.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Condvar, Mutex, MutexGuard},
+    thread,
+    time::{Duration, Instant},
+};
+
+use quorate_core::storage::{Command, Completion};
+use tokio::{sync::mpsc, time::sleep};
+
+use crate::memory::pool::{ByteLease, BytePool};
+
+/// The maximum number of threads that read the store for clients. Network disks need this many
+/// concurrent reads to reach their full throughput.
+const CLIENT_THREADS: usize = 64;
+/// The maximum number of threads for scans and background reads.
+const BACKGROUND_THREADS: usize = 8;
+/// If the average read takes longer than this, reads are going to the disk instead of the page cache,
+/// and each gets its own thread.
+const SLOW: Duration = Duration::from_micros(50);
+/// A read that takes this long counts as blocked, and the reads queued behind it get another thread. Samples
+/// for the average are capped at this time, so that one preempted thread does not make the disk seem slow.
+const BLOCKED: Duration = Duration::from_micros(500);
+/// The moving average of read durations covers about this many reads.
+const SAMPLES: u32 = 32;
+/// The maximum number of finished reads that may wait for the node to take their results.
+const RESULTS_MAX: usize = 64;
+/// A read holds its record twice: in the store's block, and as the result.
+const READ_COPIES: usize = 2;
+/// A scan holds one record of each file that it merges.
+const SCAN_COPIES: usize = 16;
+/// The expected size of a record falls by this fraction with each smaller one.
+const FORGETTING: usize = 32;
+
+/// A finished read or scan. Its records count as memory until the node takes them.
+pub(crate) type ReadResult = (Completion, ByteLease);
+
+/// Carries out one read or scan, and blocks until the disk has answered.
+type ReadFn = dyn Fn(Command) -> Completion + Send + Sync;
+
+/// The threads that carry out the node's reads and scans. They complete in any order.
+pub(crate) struct Readers {
+    clients: Arc<Pool>,
+    background: Arc<Pool>,
+}
+
+impl Readers {
+    /// Returns the readers, and the receiver of their results. Threads start when they are needed.
+    pub(crate) fn new(
+        memory: &Arc<BytePool>,
+        read: impl Fn(Command) -> Completion + Send + Sync + 'static,
+    ) -> (Self, mpsc::Receiver<ReadResult>) {
+        let (results, received) = mpsc::channel(RESULTS_MAX);
+        let read: Arc<ReadFn> = Arc::new(read);
+        let pool = |threads_max, copies| {
+            Arc::new(Pool {
+                state: Mutex::new(PoolState::new()),
+                work: Condvar::new(),
+                threads_max,
+                copies,
+                memory: memory.clone(),
+                read: read.clone(),
+                results: results.clone(),
+            })
+        };
+        let readers = Self {
+            clients: pool(CLIENT_THREADS, READ_COPIES),
+            background: pool(BACKGROUND_THREADS, SCAN_COPIES),
+        };
+        (readers, received)
+    }
+
+    /// Queues reads and scans. While reads are in progress, also call it with no commands: it then
+    /// wakes another thread if the queue is stuck behind a slow read.
+    pub(crate) fn submit(&self, commands: Vec<Command>) {
+        let (background, clients) = commands.into_iter().partition(Command::is_background);
+        self.clients.submit(clients);
+        self.background.submit(background);
+    }
+
+    /// Ends the threads, and waits for them. Never returns if a read hangs.
+    pub(crate) async fn close(&self) {
+        for pool in [&self.clients, &self.background] {
+            pool.state().is_closed = true;
+            pool.work.notify_all();
+            // Each reader thread holds a clone of this `Arc`, so all have ended when the count is 1.
+            while Arc::strong_count(pool) > 1 {
+                sleep(Duration::from_millis(1)).await;
+            }
+        }
+    }
+}
+
+/// A queue of reads, and its threads.
+struct Pool {
+    state: Mutex<PoolState>,
+    /// Wakes idle reader threads; notified once for each thread that is needed.
+    work: Condvar,
+    threads_max: usize,
+    /// How many records one thread holds while it reads.
+    copies: usize,
+    memory: Arc<BytePool>,
+    read: Arc<ReadFn>,
+    results: mpsc::Sender<ReadResult>,
+}
+
+struct PoolState {
+    queue: VecDeque<Command>,
+    threads: usize,
+    /// The number of reader threads that are working, or have been woken to work.
+    awake: usize,
+    /// The number of reader threads that have been woken, but are not running yet.
+    waking: usize,
+    /// When the latest read began.
+    begun: Instant,
+    /// The moving average of the reads' durations.
+    mean: Duration,
+    /// The size of the largest recent record.
+    largest: usize,
+    is_closed: bool,
+}
+
+impl PoolState {
+    fn new() -> Self {
+        Self {
+            queue: VecDeque::new(),
+            threads: 0,
+            awake: 0,
+            waking: 0,
+            begun: Instant::now(),
+            mean: Duration::ZERO,
+            largest: 0,
+            is_closed: false,
+        }
+    }
+
+    /// Returns how many more threads the waiting reads need.
+    fn lacking(&self) -> usize {
+        let wanted = if self.mean > SLOW {
+            self.queue.len()
+        } else if self.queue.is_empty() {
+            0
+        } else {
+            usize::from(self.awake == 0 || self.begun.elapsed() > BLOCKED)
+        };
+        wanted.saturating_sub(self.waking)
+    }
+}
+
+impl Pool {
+    fn state(&self) -> MutexGuard<'_, PoolState> {
+        self.state.lock().expect("a panic ends the process")
+    }
+
+    /// Returns how many threads may read now. One always may, unless the node has results to take, after
+    /// which it calls `submit` again.
+    fn allowed(&self, state: &PoolState) -> usize {
+        let room = self.memory.max().saturating_sub(self.memory.used());
+        let each = (self.copies * state.largest).max(1);
+        room.div_ceil(each).min(self.threads_max)
+    }
+
+    fn submit(self: &Arc<Self>, commands: Vec<Command>) {
+        let mut state = self.state();
+        state.queue.extend(commands);
+        let spare = self.allowed(&state).saturating_sub(state.awake);
+        let count = state.lacking().min(spare);
+        state.awake += count;
+        state.waking += count;
+        let new = state.awake.saturating_sub(state.threads);
+        state.threads += new;
+        drop(state);
+        for _ in new..count {
+            self.work.notify_one();
+        }
+        for _ in 0..new {
+            self.start_thread();
+        }
+    }
+
+    fn start_thread(self: &Arc<Self>) {
+        let pool = self.clone();
+        let builder = thread::Builder::new().name("reader".to_owned());
+        if let Err(error) = builder.spawn(move || pool.run()) {
+            tracing::debug!(%error, "no further thread for reads");
+            let mut state = self.state();
+            // Undo the counts for the thread that failed to start; the next `submit` tries again.
+            // `waking` may already be zero, if another thread has consumed the wake-up.
+            state.threads -= 1;
+            if state.waking > 0 {
+                state.waking -= 1;
+                state.awake -= 1;
+            }
+        }
+    }
+
+    fn run(&self) {
+        let mut state = self.state();
+        loop {
+            let sleeps = |state: &mut PoolState| state.waking == 0 && !state.is_closed;
+            let woken = self.work.wait_while(state, sleeps);
+            state = woken.expect("a panic ends the process");
+            if state.is_closed {
+                return;
+            }
+            state.waking -= 1;
+            while state.awake <= self.allowed(&state)
+                && let Some(command) = state.queue.pop_front()
+            {
+                let begun = Instant::now();
+                state.begun = begun;
+                drop(state);
+                let completion = (self.read)(command);
+                let took = begun.elapsed().min(BLOCKED);
+                let (bytes, largest) = record_sizes(&completion);
+                let result = (completion, self.memory.charge(bytes));
+                if self.results.blocking_send(result).is_err() {
+                    // The receiver of the results is gone, so the node is stopping.
+                    return;
+                }
+                state = self.state();
+                state.mean = (state.mean * (SAMPLES - 1) + took) / SAMPLES;
+                state.largest = largest.max(state.largest - state.largest / FORGETTING);
+            }
+            state.awake -= 1;
+        }
+    }
+}
+
+/// Returns the total size of the records that were read, and the size of the largest.
+fn record_sizes(completion: &Completion) -> (usize, usize) {
+    if let Completion::Read {
+        value: Ok(Some(value)),
+        ..
+    } = completion
+    {
+        (value.len(), value.len())
+    } else if let Completion::Scanned {
+        items: Ok(items), ..
+    } = completion
+    {
+        let sizes = items.iter().map(|(_, value)| value.len());
+        (sizes.clone().sum(), sizes.max().unwrap_or(0))
+    } else {
+        (0, 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{
+        RwLock,
+        atomic::{AtomicUsize, Ordering},
+    };
+
+    use bytes::Bytes;
+    use quorate_core::storage::{Table, Ticket};
+
+    use super::*;
+
+    /// In these tests, a read whose id (ticket) is at least this number simulates a hanging disk.
+    const HANGING: u64 = 1_000;
+
+    const MEMORY: usize = 6_000;
+
+    /// A disk whose reads hang while `gate` is locked for writing.
+    #[derive(Default)]
+    struct Disk {
+        gate: RwLock<()>,
+        hanging: AtomicUsize,
+        record: Option<Bytes>,
+    }
+
+    fn readers(disk: &Arc<Disk>) -> (Readers, mpsc::Receiver<ReadResult>) {
+        let disk = disk.clone();
+        Readers::new(&BytePool::new(MEMORY), move |command| {
+            let ticket = command.ticket();
+            if ticket.0 >= HANGING {
+                disk.hanging.fetch_add(1, Ordering::SeqCst);
+                drop(disk.gate.read());
+            }
+            let value = Ok(disk.record.clone());
+            Completion::Read { ticket, value }
+        })
+    }
+
+    fn reads(tickets: std::ops::Range<u64>, background: bool) -> Vec<Command> {
+        let read = |ticket| Command::Read {
+            ticket: Ticket(ticket),
+            table: Table::Objects,
+            key: Bytes::new(),
+            background,
+        };
+        tickets.map(read).collect()
+    }
+
+    /// Calls `submit` repeatedly, as the server does after each input, until `is_done` returns true.
+    fn drive(readers: &Readers, mut is_done: impl FnMut() -> bool) {
+        while !is_done() {
+            readers.submit(Vec::new());
+            thread::sleep(BLOCKED);
+        }
+    }
+
+    fn completed(
+        readers: &Readers,
+        results: &mut mpsc::Receiver<ReadResult>,
+        count: usize,
+    ) -> Vec<u64> {
+        let mut tickets = Vec::new();
+        drive(readers, || {
+            tickets.extend(
+                std::iter::from_fn(|| results.try_recv().ok()).map(|(done, _)| done.ticket().0),
+            );
+            tickets.len() >= count
+        });
+        tickets.sort_unstable();
+        tickets
+    }
+
+    #[test]
+    fn a_read_that_hangs_holds_up_no_other() {
+        let disk = Arc::default();
+        let (readers, mut results) = readers(&disk);
+        let gate = disk.gate.write();
+        readers.submit(reads(HANGING..HANGING + 1, false));
+        readers.submit(reads(0..500, false));
+        assert!(
+            completed(&readers, &mut results, 500)
+                .into_iter()
+                .eq(0..500)
+        );
+        drop(gate);
+        assert_eq!(completed(&readers, &mut results, 1), [HANGING]);
+    }
+
+    #[test]
+    fn large_records_are_read_by_few_threads_and_wait_for_the_node() {
+        let record = Some(Bytes::from(vec![0; MEMORY / READ_COPIES / 3]));
+        let disk = Arc::new(Disk {
+            record,
+            ..Disk::default()
+        });
+        let (readers, mut results) = readers(&disk);
+        readers.submit(reads(0..100, false));
+        drive(&readers, || {
+            let state = readers.clients.state();
+            readers.clients.memory.is_full() && state.awake == 0
+        });
+        assert!(!readers.clients.state().queue.is_empty());
+        completed(&readers, &mut results, 100);
+        let gate = disk.gate.write();
+        readers.submit(reads(HANGING..HANGING + 100, false));
+        drive(&readers, || 3 <= disk.hanging.load(Ordering::SeqCst));
+        thread::sleep(2 * BLOCKED);
+        readers.submit(Vec::new());
+        assert_eq!(readers.clients.state().awake, 3);
+        drop(gate);
+        completed(&readers, &mut results, 100);
+    }
+
+    #[test]
+    fn background_work_leaves_all_threads_of_clients_free() {
+        let disk = Arc::default();
+        let (readers, mut results) = readers(&disk);
+        let hanging = || disk.hanging.load(Ordering::SeqCst);
+        let gate = disk.gate.write();
+        readers.submit(reads(HANGING..HANGING + 100, true));
+        drive(&readers, || hanging() == BACKGROUND_THREADS);
+        readers.submit(reads(HANGING + 100..HANGING + 200, false));
+        drive(&readers, || {
+            hanging() == BACKGROUND_THREADS + CLIENT_THREADS
+        });
+        assert_eq!(
+            readers.background.state().queue.len(),
+            100 - BACKGROUND_THREADS
+        );
+        drop(gate);
+        assert!(
+            completed(&readers, &mut results, 200)
+                .into_iter()
+                .eq(HANGING..HANGING + 200)
+        );
+    }
+}

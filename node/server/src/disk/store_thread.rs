@@ -1,0 +1,159 @@
+//! Runs the store's writes on a thread of their own, because a commit blocks for milliseconds.
+//!
+//! The channel for store commands is unbounded, because the node itself limits how many it submits.
+
+use std::{
+    io, mem,
+    sync::mpsc::{Sender, channel},
+    thread::{self, JoinHandle},
+    time::Instant,
+};
+
+use prometheus_client::metrics::histogram::Histogram;
+use quorate_core::storage::{Command, Completion, Table, Unreadable, Write};
+use quorate_store::{
+    self, Bounds, CommitError, Durability, Engine, FjallEngine, FjallReader, Page, Persist, Worker,
+};
+use tokio::sync::mpsc;
+
+/// How many batches of finished writes may wait in the channel from the store's thread to the node.
+const COMPLETIONS_MAX: usize = 64;
+
+/// The handle through which the node queues writes for the store's thread.
+#[derive(Debug)]
+pub(crate) struct Store {
+    commands: Option<Sender<Vec<Command>>>,
+    waiting: Vec<Command>,
+    reader: FjallReader,
+}
+
+/// The join handle of the store's thread. Joining returns the error of the last flush, if any.
+pub(crate) type StoreJoin = JoinHandle<Result<(), CommitError>>;
+
+/// The handle through which the server receives finished writes from the store's thread, and joins it.
+#[derive(Debug)]
+pub(crate) struct StoreThread {
+    pub(crate) completions: mpsc::Receiver<Vec<Completion>>,
+    pub(crate) thread: StoreJoin,
+}
+
+/// Starts the store's thread.
+pub(crate) fn start(
+    engine: FjallEngine,
+    durability: Durability,
+    syncs: Histogram,
+) -> io::Result<(Store, StoreThread)> {
+    let (commands, received) = channel();
+    let (done, completions) = mpsc::channel(COMPLETIONS_MAX);
+    let reader = engine.reader();
+    let engine = TimedEngine { engine, syncs };
+    let thread = thread::Builder::new()
+        .name("store".to_owned())
+        .spawn(move || {
+            let mut worker = Worker::new(engine, durability);
+            // Ignore a send error: nobody receives the results only while the process is shutting down.
+            quorate_store::run(&mut worker, &received, |group| {
+                let _ = done.blocking_send(group);
+            })
+        })?;
+    let store = Store {
+        commands: Some(commands),
+        waiting: Vec::new(),
+        reader,
+    };
+    let thread = StoreThread {
+        completions,
+        thread,
+    };
+    Ok((store, thread))
+}
+
+/// Carries out a read or a scan.
+pub(crate) fn read(reader: &FjallReader, command: Command) -> Completion {
+    match command {
+        Command::Read {
+            ticket, table, key, ..
+        } => Completion::Read {
+            ticket,
+            value: reader.get(table, &key),
+        },
+        Command::Scan {
+            ticket,
+            table,
+            bounds,
+        } => {
+            let page = reader.scan(table, &bounds);
+            Completion::Scanned {
+                ticket,
+                more: page.as_ref().is_ok_and(|page| page.more),
+                items: page.map(|page| page.items),
+            }
+        }
+        Command::Write { .. } => unreachable!("writes go to the store's thread"),
+    }
+}
+
+impl Store {
+    /// Queues a write until [`submit`](Self::submit) is called.
+    pub(crate) fn write(&mut self, command: Command) {
+        self.waiting.push(command);
+    }
+
+    pub(crate) const fn reader(&self) -> &FjallReader {
+        &self.reader
+    }
+
+    pub(crate) const fn has_waiting(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Passes the waiting writes to the store's thread.
+    pub(crate) fn submit(&mut self) {
+        if let Some(commands) = &self.commands
+            && self.has_waiting()
+        {
+            // Sending cannot fail: the store's thread ends only when this sender is dropped.
+            let _ = commands.send(mem::take(&mut self.waiting));
+        }
+    }
+
+    /// Submits the waiting writes, and lets the store's thread flush and end.
+    pub(crate) fn close(&mut self) {
+        self.submit();
+        self.commands = None;
+    }
+}
+
+/// A wrapper of the storage engine that measures the duration of its disk syncs.
+#[derive(Debug)]
+struct TimedEngine {
+    engine: FjallEngine,
+    syncs: Histogram,
+}
+
+impl Engine for TimedEngine {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<bytes::Bytes>, Unreadable> {
+        self.engine.get(table, key)
+    }
+
+    fn scan(&self, table: Table, bounds: &Bounds) -> Result<Page, Unreadable> {
+        self.engine.scan(table, bounds)
+    }
+
+    fn commit(&mut self, writes: &[Write], persist: Persist) -> Result<(), CommitError> {
+        let start = Instant::now();
+        let outcome = self.engine.commit(writes, persist);
+        if persist == Persist::Now {
+            self.syncs.observe(start.elapsed().as_secs_f64());
+        }
+        outcome
+    }
+
+    fn flush(&mut self) -> Result<(), CommitError> {
+        self.engine.flush()
+    }
+
+    fn disk_bytes(&self) -> u64 {
+        self.engine.disk_bytes()
+    }
+}

@@ -1,0 +1,93 @@
+//! Watches the resident memory of the process, and intervenes when it nears the budget.
+//!
+//! The shares of the budget cover what the node counts. They do not cover freed memory that the allocator
+//! keeps for seconds, nor the blocks of large values that the store's compactions read.
+
+use std::{
+    io,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant},
+};
+
+use mimalloc::sys::{mi_option_arena_purge_min_size, mi_option_purge_delay};
+
+use crate::{access::Connections, memory::pool::BytePool, os::process::resident};
+
+/// The fastest growth of the process that the pauses between two checks allow for, in bytes a millisecond.
+const GROWTH: usize = 2 << 20;
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// The pause while the pools are blocked already. Thousands of idle connections can make that last.
+const PAUSE_BLOCKED: Duration = Duration::from_millis(25);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// How long the allocator returns freed memory at once, after the process was last found large.
+const THRIFT: Duration = Duration::from_secs(5);
+/// What remains of a pool when memory is critical. It suffices for the requests with small values.
+const SPARE_BYTES: usize = 1 << 20;
+/// With less of the budget left, the process takes no further huge pages. Those that are partly used waste
+/// tens of MiB.
+const HUGE_PAGES_ROOM: usize = 256 << 20;
+
+/// Starts a thread that runs until the process ends.
+///
+/// When the process is large, the allocator returns freed memory to the system at once, which costs page
+/// faults. If it still grows, the `pools` admit only one large request or read at a time. At last, the
+/// numbers of idle HTTP `connections` and of their waiters stop growing.
+pub(crate) fn watch(
+    budget: usize,
+    pools: [Arc<BytePool>; 3],
+    connections: Arc<Connections>,
+) -> io::Result<()> {
+    let large = budget - (budget / 3).min(1 << 30);
+    let critical = budget - (budget / 4).min(512 << 20);
+    // The delay in milliseconds, and the smallest piece in KiB. Usually only whole huge pages are returned.
+    let thrifty = [
+        (mi_option_purge_delay, 0),
+        (mi_option_arena_purge_min_size, 64),
+    ];
+    let usual = thrifty.map(|(option, _)| (option, mimalloc::option_get(option)));
+    let set = |options: [_; 2]| {
+        for (option, value) in options {
+            mimalloc::option_set(option, value);
+        }
+    };
+    let watch = move || {
+        let (mut was_large, mut blocked) = (None, None);
+        loop {
+            // Reading fails while the process has no file descriptor left, and without `/proc`.
+            let bytes = resident().unwrap_or(0);
+            if budget.saturating_sub(bytes) < HUGE_PAGES_ROOM {
+                // A system that refuses this has no such pages.
+                #[cfg(target_os = "linux")]
+                let _ = nix::sys::prctl::set_thp_disable(true);
+            }
+            if bytes > large {
+                if was_large.replace(Instant::now()).is_none() {
+                    set(thrifty);
+                    mimalloc::collect(true);
+                }
+            } else if was_large.take_if(|at| at.elapsed() > THRIFT).is_some() {
+                set(usual);
+            }
+            if bytes > critical {
+                blocked.get_or_insert_with(|| {
+                    pools
+                        .each_ref()
+                        .map(|pool| pool.charge(pool.max() - SPARE_BYTES))
+                });
+            } else {
+                blocked = None;
+            }
+            connections.set_short_of_memory(bytes > budget - budget / 32);
+            let pause = Duration::from_millis((large.saturating_sub(bytes) / GROWTH) as u64);
+            let least = if blocked.is_some() {
+                PAUSE_BLOCKED
+            } else {
+                PAUSE_MIN
+            };
+            thread::sleep(pause.clamp(least, PAUSE_MAX));
+        }
+    };
+    let thread = thread::Builder::new().name("memory".to_owned());
+    thread.spawn(watch).map(drop)
+}

@@ -1,0 +1,308 @@
+//! The HTTP interface, for operators with curl, monitoring and browsers.
+//!
+//! Health and metrics need no token. Data and everything about the cluster need a bearer token,
+//! even on loopback, because the machine may have other users. These requests, and those for the
+//! dashboard, are refused if their `Host` is a name that is not allowed. Otherwise a malicious page
+//! could point its own name at this node, and read from it through somebody's browser. With TLS, the
+//! browser checks the name itself.
+//!
+//! This module limits the number and size of requests. The node decides what they mean, and treats them
+//! like any other client's requests. The port serves HTTP and HTTPS alike.
+
+mod accept;
+mod access;
+mod batch;
+mod buckets;
+mod closing;
+mod cluster;
+mod cors;
+mod data;
+mod events;
+mod feed;
+mod headers;
+mod load;
+mod openapi;
+mod page;
+mod proxy;
+mod query;
+mod refusal;
+mod server;
+mod size;
+mod stall;
+mod target;
+mod unused;
+mod waiting;
+mod web;
+mod write;
+
+use std::sync::Arc;
+
+use axum::{
+    Extension, Router,
+    extract::{DefaultBodyLimit, Request, State},
+    http::{HeaderName, HeaderValue, Method, StatusCode, header},
+    middleware::{self, Next},
+    response::{IntoResponse, Response},
+    routing::{get, post, put},
+};
+use quorate_core::{cluster::access::Right, message::ClientProtocol};
+use quorate_wire::ErrorCode;
+use tokio::{net::TcpListener, sync::watch};
+
+pub(super) use self::web::{HttpSettings, Web};
+use self::{
+    refusal::{HttpError, Unaudited, Uncounted},
+    target::KeyPath,
+    web::WebState,
+};
+use crate::{
+    access::{
+        Registration,
+        transport::{NEEDS_TLS, Transport},
+    },
+    config::files::PublicTls,
+};
+
+const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+/// The content security policy: only files from this node are used, no text becomes markup, and no
+/// other page may embed the dashboard in a frame.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
+                      img-src 'self' data:; base-uri 'none'; form-action 'none'; \
+                      frame-ancestors 'none'; require-trusted-types-for 'script'; \
+                      trusted-types 'none'";
+/// The policy for stored values, whose type their writer chooses: a page among them gets an origin of its
+/// own, and runs and loads nothing.
+const VALUE_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
+
+/// Accepts connections until the node stops.
+pub(super) async fn serve(web: Web, listener: TcpListener, tls: watch::Receiver<PublicTls>) {
+    web.host
+        .offer(ClientProtocol::Http, web.settings.address.offer());
+    let web = Arc::new(web);
+    server::serve(web.clone(), router(web), listener, tls).await;
+}
+
+fn router(web: Arc<Web>) -> Router {
+    let open = Router::new()
+        .route("/health/live", get(|| async { "live\n" }))
+        .route("/health/quorum", get(quorum))
+        .route("/metrics", get(metrics))
+        .route("/openapi.json", get(openapi::document))
+        .route_layer(middleware::map_request(unused::parameters))
+        .route("/health/ready", get(ready))
+        .route_layer(middleware::map_request(unused::body));
+    page::routes(Router::new())
+        .route("/v1/status", get(cluster::status))
+        .route("/v1/nodes", get(cluster::nodes))
+        .route("/v1/ring", get(cluster::ring))
+        .route("/v1/plan", get(cluster::plan))
+        .route("/v1/transfers", get(cluster::transfers))
+        .route("/v1/repair", get(cluster::sync))
+        .route("/v1/buckets", get(cluster::buckets))
+        .route(
+            "/v1/buckets/{bucket}",
+            get(buckets::show)
+                .put(buckets::put)
+                .delete(buckets::remove)
+                .fallback(|| async { not_allowed("GET, HEAD, PUT, DELETE") }),
+        )
+        .route(
+            "/v1/buckets/{bucket}/indexes/{index}",
+            put(buckets::put_index)
+                .delete(buckets::remove_index)
+                .fallback(|| async { not_allowed("PUT, DELETE") }),
+        )
+        .route("/v1/buckets/{bucket}/size", get(size::measure))
+        .route("/v1/load", get(load::recent))
+        .route("/v1/events", get(events::recent))
+        .route("/events", get(events::stream))
+        .route_layer(middleware::map_request(unused::parameters))
+        // The handlers below check their own parameters.
+        .route("/kv/_batch", post(batch::run).fallback(kv))
+        .route("/kv/{*path}", axum::routing::any(kv))
+        .route("/items/{*path}", get(query::items))
+        .route("/index/{*path}", get(query::find))
+        .route("/feed/{*path}", get(feed::follow))
+        .route("/v1/explain/{*path}", get(cluster::explain))
+        .route_layer(middleware::map_request(unused::body))
+        .fallback(nothing)
+        .layer(DefaultBodyLimit::disable())
+        .layer(middleware::from_fn_with_state(web.clone(), guard))
+        .merge(open)
+        .method_not_allowed_fallback(wrong_method)
+        .layer(middleware::from_fn_with_state(web.clone(), finish))
+        .with_state(web)
+}
+
+/// Handles every HTTP method on a key or a bucket under `/kv`.
+async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpError> {
+    let principal = web.principal(request.headers())?;
+    let target = KeyPath::of(request.uri(), "/kv/")?;
+    if !request.method().is_safe() {
+        web.require(&principal, Right::write(&target.bucket))?;
+    }
+    // Writes are boxed, so that thousands of waiting reads do not each hold the memory for one.
+    match *request.method() {
+        Method::GET | Method::HEAD if target.key.is_none() => {
+            data::keys(&web, &principal, target.bucket, request.uri()).await
+        }
+        Method::GET | Method::HEAD => data::get(&web, &principal, target, request).await,
+        Method::PUT | Method::POST => Box::pin(write::put(&web, &principal, target, request)).await,
+        Method::DELETE => Box::pin(write::delete(&web, &principal, target, request)).await,
+        _ => Err(not_allowed("GET, HEAD, PUT, POST, DELETE")),
+    }
+}
+
+/// A node that waits to be staged has finished starting, but serves nobody. So a load balancer adds
+/// `?admitted`.
+async fn ready(
+    State(web): WebState,
+    request: Request,
+) -> Result<(StatusCode, &'static str), HttpError> {
+    let must_be_admitted = request.uri().query() == Some("admitted");
+    if !must_be_admitted {
+        unused::parameters(request).await?;
+    }
+    Ok(if must_be_admitted && web.host.is_barred() {
+        (StatusCode::SERVICE_UNAVAILABLE, "waits to be staged\n")
+    } else if web.host.is_ready() {
+        let rebuilding = web.host.is_rebuilding();
+        let said = if rebuilding {
+            "ready, rebuilding\n"
+        } else {
+            "ready\n"
+        };
+        (StatusCode::OK, said)
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
+    })
+}
+
+/// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if
+/// that can work alone.
+async fn quorum(State(web): WebState) -> (StatusCode, String) {
+    if !web.host.is_ready() || web.host.is_barred() {
+        return (StatusCode::SERVICE_UNAVAILABLE, "not ready\n".to_owned());
+    }
+    let (members, lost) = web.host.reach();
+    let reached = members - lost.len();
+    let (status, verdict) = if reached > members / 2 {
+        (StatusCode::OK, "quorum")
+    } else {
+        (StatusCode::SERVICE_UNAVAILABLE, "no quorum")
+    };
+    let lost = if lost.is_empty() {
+        String::new()
+    } else {
+        format!(" (out of reach: {})", lost.join(", "))
+    };
+    let said = format!("{verdict}: reaches {reached} of {members} members{lost}\n");
+    (status, said)
+}
+
+async fn metrics(State(web): WebState) -> impl IntoResponse {
+    (
+        [(header::CONTENT_TYPE, METRICS_TYPE)],
+        web.host.metrics_text(),
+    )
+}
+
+async fn nothing() -> HttpError {
+    HttpError::new(StatusCode::NOT_FOUND, "not_found", "there is no such page")
+}
+
+async fn wrong_method() -> HttpError {
+    not_allowed("GET, HEAD")
+}
+
+fn not_allowed(allowed: &str) -> HttpError {
+    let message = format!("this method is not supported here, only {allowed}");
+    HttpError::new(StatusCode::METHOD_NOT_ALLOWED, "invalid_argument", &message)
+        .with(header::ALLOW, allowed)
+}
+
+/// Checks every request except those for health and metrics.
+async fn guard(
+    State(web): WebState,
+    Extension(registration): Extension<Arc<Registration>>,
+    Extension(transport): Extension<Transport>,
+    request: Request,
+    next: Next,
+) -> Response {
+    // The dashboard's files too: the page would send its token in the same way.
+    if transport == Transport::Exposed {
+        return HttpError::new(StatusCode::FORBIDDEN, "denied", NEEDS_TLS).into_response();
+    }
+    if transport == Transport::Plain && !access::is_for_us(&request, &web.settings.names) {
+        let message = "this host name is not allowed: use the node's address, or add the name to \
+            http_allowed_hosts in node.toml";
+        return HttpError::new(StatusCode::FORBIDDEN, "denied", message).into_response();
+    }
+    if let Err(refusal) = web.check_site(request.headers()) {
+        return refusal.into_response();
+    }
+    web.run_while_valid(&registration, request, next).await
+}
+
+/// Adds the cluster's time, the site and security headers to every answer. While the node drains, also
+/// closes the connection.
+async fn finish(State(web): WebState, request: Request, next: Next) -> Response {
+    let is_value = request.uri().path().starts_with("/kv/");
+    let policy = if is_value { VALUE_POLICY } else { POLICY };
+    let is_feed_stream = feed::is_stream(&request);
+    let origin = cors::Origin::of(&request, &web.settings.origins);
+    let authorization = request.headers().get(header::AUTHORIZATION).cloned();
+    let method = request.method().clone();
+    // Other paths contain keys, and a query may contain a token.
+    let path = request.uri().path();
+    let path = path.starts_with("/v1/buckets/").then(|| path.to_owned());
+    let mut response = match origin.preflight(&request) {
+        Some(response) => response,
+        None => next.run(request).await,
+    };
+    if let Some(Unaudited(why)) = response.extensions().get() {
+        let token = authorization
+            .as_ref()
+            .and_then(|given| Some(given.to_str().ok()?.split_once(' ')?.1));
+        let action = format!("HTTP {method} {}", path.unwrap_or_default());
+        web.host
+            .audit_refusal(token.unwrap_or_default(), action.trim_end(), why);
+    }
+    web.host.metrics.http_response(response.status().as_u16());
+    if response.extensions().get::<Uncounted>().is_some() {
+        web.host
+            .metrics
+            .load
+            .count_error(ErrorCode::InvalidArgument);
+    }
+    // After the count, so that the metrics show a refused stream as refused.
+    if is_feed_stream && response.status().is_server_error() {
+        response = feed::ask_to_reconnect(response).await;
+    }
+    if let Some(time_ms) = web.host.time_ms() {
+        response.headers_mut().insert(headers::TIME, time_ms.into());
+    }
+    headers::set(response.headers_mut(), headers::SITE, &web.host.site);
+    origin.share(response.headers_mut());
+    if web.host.is_draining() {
+        // Closing the connection makes the client reconnect, so that a load balancer can send it to
+        // another node.
+        let close = HeaderValue::from_static("close");
+        response.headers_mut().insert(header::CONNECTION, close);
+    }
+    for (name, value) in [
+        (header::CONTENT_SECURITY_POLICY, policy),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "no-referrer"),
+        (header::CACHE_CONTROL, "no-store"),
+        (
+            HeaderName::from_static("cross-origin-resource-policy"),
+            "same-origin",
+        ),
+    ] {
+        let value = HeaderValue::from_static(value);
+        response.headers_mut().insert(name, value);
+    }
+    proxy::unbuffer(response.headers_mut());
+    response
+}

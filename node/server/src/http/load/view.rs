@@ -1,0 +1,110 @@
+//! The load of the cluster as JSON.
+
+use std::collections::BTreeMap;
+
+use quorate_ring::NodeId;
+use schemars::JsonSchema;
+use serde::Serialize;
+
+use crate::observe::metrics::load::{ClusterSecond, Durations, KEPT_SECONDS};
+
+/// The number of seconds that are shown.
+const SHOWN_SECONDS: u64 = 300;
+/// Latencies, and the rates of single nodes, are taken over this many seconds.
+const WINDOW_SECONDS: u64 = 10;
+/// The newest seconds are left out, because their reports may be on the way.
+const LATE_SECONDS: u64 = 2;
+const _: () = assert!(SHOWN_SECONDS + WINDOW_SECONDS + LATE_SECONDS <= KEPT_SECONDS);
+
+/// The requests that all nodes have answered in the last five minutes.
+#[derive(Debug, Serialize, JsonSchema)]
+pub(crate) struct LoadView {
+    /// The newest second that may be listed, in Unix time.
+    until: u64,
+    /// The seconds for which the answering node has a report, oldest first.
+    seconds: Vec<SecondView>,
+    /// Each member's requests per second, over the last 10 seconds. Null if it has not reported in that time.
+    nodes: BTreeMap<String, Option<f64>>,
+}
+
+/// The requests in one second. Latencies are in microseconds, over the 10 seconds that end with this one.
+#[derive(Debug, Serialize, JsonSchema)]
+struct SecondView {
+    /// The second, in Unix time.
+    at: u64,
+    /// The number of nodes whose requests are included.
+    reported: usize,
+    /// Gets.
+    reads: u64,
+    /// Puts and deletes.
+    writes: u64,
+    /// Listings, queries, waits, and pages of feeds.
+    others: u64,
+    /// Requests that ended as `unknown_outcome`, `unavailable`, `overloaded` or `internal`.
+    failed: u64,
+    /// Requests that ended with any other error.
+    refused: u64,
+    /// Absent if no read has succeeded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    read_us: Option<LatencyView>,
+    /// Absent if no write has succeeded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    write_us: Option<LatencyView>,
+}
+
+/// Percentiles of latency, each exact to an eighth.
+#[derive(Debug, Serialize, JsonSchema)]
+struct LatencyView {
+    /// The median.
+    p50: u64,
+    /// The 99th percentile.
+    p99: u64,
+}
+
+impl LatencyView {
+    fn new(times: &Durations) -> Option<Self> {
+        Some(Self {
+            p50: times.percentile(50)?,
+            p99: times.percentile(99)?,
+        })
+    }
+}
+
+impl LoadView {
+    /// Creates the view of `history` in the second `now`.
+    pub(crate) fn new(
+        history: &BTreeMap<u64, ClusterSecond>,
+        now: u64,
+        members: Vec<(NodeId, String)>,
+    ) -> Self {
+        let until = now.saturating_sub(LATE_SECONDS);
+        let last = |count: u64, end: u64| history.range(end.saturating_sub(count - 1)..=end);
+        let window = |end| last(WINDOW_SECONDS, end).map(|(_, sum)| sum);
+        let seconds = last(SHOWN_SECONDS, until).map(|(at, sum)| SecondView {
+            at: *at,
+            reported: sum.nodes.len(),
+            reads: sum.reads,
+            writes: sum.writes,
+            others: sum.others,
+            failed: sum.failed,
+            refused: sum.refused,
+            read_us: LatencyView::new(&Durations::sum(window(*at).map(|sum| &sum.read_times))),
+            write_us: LatencyView::new(&Durations::sum(window(*at).map(|sum| &sum.write_times))),
+        });
+        #[expect(clippy::cast_precision_loss, reason = "the counts are small")]
+        let rate = |node| {
+            let counts: Vec<u64> = window(until)
+                .filter_map(|sum| sum.nodes.get(&node).copied())
+                .collect();
+            (!counts.is_empty()).then(|| counts.iter().sum::<u64>() as f64 / counts.len() as f64)
+        };
+        Self {
+            until,
+            seconds: seconds.collect(),
+            nodes: members
+                .into_iter()
+                .map(|(id, name)| (name, rate(id)))
+                .collect(),
+        }
+    }
+}

@@ -1,0 +1,267 @@
+//! Divides the setting `memory` among all parts of a node.
+//!
+//! Queues and buffers get fixed shares, up to the size beyond which they would only add latency. A
+//! reserve covers what cannot be counted in advance. The caches get the rest.
+
+use std::{fs, path::Path};
+
+use quorate_core::runtime::limits::Limits;
+use quorate_store::FjallOptions;
+
+use crate::view::text::size;
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+/// The smallest budget. With values of the largest size, queues and compactions alone take over 300 MiB.
+const TOTAL_MIN: usize = 512 * MIB;
+/// The memory that does not depend on the budget: the program, its threads, the Merkle trees,
+/// and the blocks that compactions and scans read.
+const FIXED_BYTES: usize = 96 * MIB;
+/// The memtables in memory: one is filled, one is written to disk, and compactions keep older ones.
+const MEMTABLES: usize = 4;
+
+/// The memory that a node may use, and the share of each of its parts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct MemoryBudget {
+    total: usize,
+}
+
+impl MemoryBudget {
+    /// Checks the setting against the memory that is `available`, if that is known. The default is half
+    /// of it, because the operating system needs the other half to cache the store's files.
+    pub(crate) fn new(setting: Option<u64>, available: Option<u64>) -> Result<Self, String> {
+        let least = TOTAL_MIN as u64;
+        let total = setting.unwrap_or_else(|| (available.unwrap_or(0) / 2).max(least));
+        let (shown, least_shown) = (size(total), size(least));
+        match available {
+            _ if total < least => Err(format!(
+                "memory = \"{shown}\" is too little: a node needs at least {least_shown}"
+            )),
+            Some(available) if available < least => Err(format!(
+                "a node needs {least_shown} of memory, and this machine or its cgroup allows only {}",
+                size(available)
+            )),
+            Some(available) if available < total => Err(format!(
+                "memory = \"{shown}\" is more than the {} that this machine or its cgroup allows: lower \
+                 it, or leave it out to use half of that",
+                size(available)
+            )),
+            Some(_) | None => Ok(Self {
+                total: usize::try_from(total).unwrap_or(usize::MAX),
+            }),
+        }
+    }
+
+    pub(crate) const fn total(self) -> usize {
+        self.total
+    }
+
+    /// Returns the total divided by `parts`, but at most `max`.
+    fn share(self, parts: usize, max: usize) -> usize {
+        (self.total / parts).min(max)
+    }
+
+    /// The most bytes of clients' writes, from their arrival to their answer.
+    pub(crate) fn request_bytes(self) -> usize {
+        self.share(32, 128 * MIB)
+    }
+
+    /// The most bytes of answers, from the start of their request until the client has them.
+    pub(crate) fn answer_bytes(self) -> usize {
+        self.share(16, 256 * MIB)
+    }
+
+    /// The most bytes of messages that wait to be sent, for all peers together.
+    pub(crate) fn peer_bytes(self) -> usize {
+        self.share(8, 256 * MIB)
+    }
+
+    /// The most bytes of records that the threads which read the store hold. They are part of the reserve.
+    pub(crate) fn read_bytes(self) -> usize {
+        self.share(32, 512 * MIB)
+    }
+
+    pub(crate) fn quic_connections(self) -> usize {
+        self.share(256 * KIB, 8_192)
+    }
+
+    /// At this limit, connections may outgrow the reserve. So `resident.rs` stops them earlier
+    /// if the rest of the budget is in use.
+    pub(crate) fn http_connections(self) -> usize {
+        self.share(48 * KIB, 65_536)
+    }
+
+    pub(crate) fn redis_connections(self) -> usize {
+        self.share(128 * KIB, 10_000)
+    }
+
+    /// The most bytes of Redis subscriptions. They are part of the reserve, as are the next two shares.
+    pub(crate) fn subscription_bytes(self) -> usize {
+        self.share(64, 64 * MIB)
+    }
+
+    /// The most bytes of published messages that Redis subscribers have not read.
+    pub(crate) fn backlog_bytes(self) -> usize {
+        self.share(32, 128 * MIB)
+    }
+
+    /// The most bytes of published messages that wait to be sent to peers. As many may wait after their
+    /// arrival.
+    pub(crate) fn relay_bytes(self) -> usize {
+        self.share(64, 64 * MIB)
+    }
+
+    /// The most bytes of Redis pipelines whose clients do not read their replies yet. They are part of the
+    /// reserve.
+    pub(crate) fn pipeline_bytes(self) -> usize {
+        self.share(8, 1_024 * MIB)
+    }
+
+    /// The most bytes that a client may send ahead on its connection, while this many are open.
+    pub(crate) fn client_window(self, connections: usize) -> usize {
+        // A power of two seldom changes when clients come and go.
+        let share = self.total / 64 / connections.max(1);
+        1 << share.clamp(32 * KIB, 16 * MIB).ilog2()
+    }
+
+    /// The most bytes that a peer may send ahead, while this many are connected.
+    pub(crate) fn peer_window(self, peers: usize) -> usize {
+        (self.total / 32 / peers.max(1)).clamp(MIB, 16 * MIB)
+    }
+
+    fn store_queue_bytes(self) -> usize {
+        self.share(8, 256 * MIB)
+    }
+
+    fn memtable_bytes(self) -> usize {
+        self.share(32, 64 * MIB)
+    }
+
+    /// The most bytes of both caches together.
+    fn cache_bytes(self) -> usize {
+        // A quarter is for connections, reads, the index of hints, and memory that the allocator keeps.
+        let reserve = FIXED_BYTES + self.total / 4;
+        // The queues for the peers and the store are full at different times: a coordinator waits for
+        // the slower one.
+        let queues = self.request_bytes() + self.answer_bytes() + self.store_queue_bytes();
+        self.total - reserve - queues - MEMTABLES * self.memtable_bytes()
+    }
+
+    /// The limits of the core that concern memory; the others have their defaults.
+    pub(crate) fn limits(self) -> Limits {
+        let usual = Limits::default();
+        Limits {
+            requests_max: self.share(64 * KIB, usual.requests_max),
+            // The server paces requests by their expected size. This limit holds if it is mistaken.
+            // Only writes get the last quarter, and their bytes are in the pool of requests already.
+            request_bytes_max: (2 * self.request_bytes() + self.answer_bytes()) / 3 * 4,
+            replica_keys_max: self.share(32 * KIB, usual.replica_keys_max),
+            store_bytes_max: self.store_queue_bytes(),
+            // A hit in this cache needs no other thread, so it gets more than the block cache.
+            recent_bytes_max: self.cache_bytes() / 4 * 3,
+            waiters_max: self.share(32 * KIB, 131_072),
+            // A replica has listeners for the waiters of all nodes.
+            listeners_max: self.share(4 * KIB, 1 << 20),
+            hints_max: self.total / (4 * KIB),
+            ..usual
+        }
+    }
+
+    /// The settings of the store that concern memory; the others have their defaults.
+    pub(crate) fn store_options(self) -> FjallOptions {
+        FjallOptions {
+            cache_bytes: (self.cache_bytes() / 4) as u64,
+            memtable_bytes_max: self.memtable_bytes() as u64,
+            ..FjallOptions::default()
+        }
+    }
+}
+
+/// Returns the memory of this machine, or the limit of this process's cgroup if that is lower. `None`
+/// on a system without `/proc`.
+pub(crate) fn available_memory() -> Option<u64> {
+    available_below(Path::new("/"))
+}
+
+fn available_below(root: &Path) -> Option<u64> {
+    let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
+    let machine = read(&root.join("proc/meminfo")).lines().find_map(|line| {
+        let kib = line.strip_prefix("MemTotal:")?.strip_suffix("kB")?;
+        Some(kib.trim().parse::<u64>().ok()? << 10)
+    });
+    let mut limits = Vec::from_iter(machine);
+    for line in read(&root.join("proc/self/cgroup")).lines() {
+        let (mount, files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            // Version 2 names no controllers.
+            [_, "", group] => ("sys/fs/cgroup", &["memory.max", "memory.high"][..], group),
+            [_, names, group] if names.split(',').any(|name| name == "memory") => (
+                "sys/fs/cgroup/memory",
+                &["memory.limit_in_bytes"][..],
+                group,
+            ),
+            _ => continue,
+        };
+        // The limits of all enclosing groups apply. A container may see its own group as the root.
+        for group in Path::new(group.trim_start_matches('/')).ancestors() {
+            let folder = root.join(mount).join(group);
+            let limit = |file| read(&folder.join(file)).trim().parse::<u64>().ok();
+            limits.extend(files.iter().filter_map(limit));
+        }
+    }
+    limits.into_iter().min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn the_default_is_half_of_what_there_is_and_impossible_budgets_are_refused() {
+        let total = |setting, available| MemoryBudget::new(setting, available).map(|b| b.total);
+        assert_eq!(total(None, Some(2 * GIB)), Ok(1024 * MIB));
+        assert_eq!(total(None, Some(800 << 20)), Ok(TOTAL_MIN));
+        assert_eq!(total(None, None), Ok(TOTAL_MIN));
+        assert_eq!(total(Some(GIB), Some(GIB)), Ok(1024 * MIB));
+        for (setting, available, why) in [
+            (Some(8 << 20), GIB, "\"8.0 MiB\" is too little"),
+            (Some(2 * GIB), GIB, "more than the 1.0 GiB"),
+            (None, 100 << 20, "allows only 100.0 MiB"),
+        ] {
+            let error = total(setting, Some(available)).unwrap_err();
+            assert!(error.contains(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_caches_grow_with_the_budget() {
+        let mut before = 0;
+        for total in (TOTAL_MIN..64 << 30).step_by(64 * MIB) {
+            let caches = MemoryBudget { total }.cache_bytes();
+            assert!(before < caches && caches < total / 4 * 3, "{total}");
+            before = caches;
+        }
+    }
+
+    #[test]
+    fn the_lowest_limit_of_the_machine_and_all_enclosing_cgroups_counts() {
+        let root = tempfile::tempdir().unwrap();
+        let after = |file: &str, text: &str| {
+            let path = root.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+            available_below(root.path())
+        };
+        let groups = "4:cpu,memory:/old/node\n1:cpu:/other\n0::/new/node\n";
+        assert_eq!(after("proc/self/cgroup", groups), None);
+        let machine = Some(8 << 20);
+        assert_eq!(after("proc/meminfo", "MemTotal:  8192 kB\n"), machine);
+        assert_eq!(after("sys/fs/cgroup/new/node/memory.max", "max\n"), machine);
+        assert_eq!(after("sys/fs/cgroup/other/memory.max", "1\n"), machine);
+        assert_eq!(after("sys/fs/cgroup/new/memory.max", "700\n"), Some(700));
+        let first = "sys/fs/cgroup/memory/memory.limit_in_bytes";
+        assert_eq!(after(first, "600\n"), Some(600));
+    }
+}

@@ -1,0 +1,168 @@
+//! Estimates the size of an answer before its request starts, from recent answers of the same kind.
+//!
+//! Each bucket has one estimate for gets, one for queries, and one for writes, whose answers hold only the
+//! values of concurrent writers. So large values in one bucket do not slow down the requests for another.
+
+use std::{
+    hash::BuildHasher as _,
+    sync::atomic::{AtomicUsize, Ordering},
+};
+
+use bytes::Bytes;
+use quorate_wire::{FoundItem, Request, Response, Version};
+use rustc_hash::FxBuildHasher;
+
+/// Buckets are hashed to this many estimates of each kind. Those that share one get their common mean.
+const SLOTS: usize = 1_024;
+/// The estimate for gets in a bucket that has shown no value yet. It is high, so that they begin slowly.
+const FIRST_ESTIMATE: usize = 1 << 20;
+/// An estimate is the mean of about this many values, while it falls and while it rises. An estimate that
+/// is too low costs memory, and one that is too high only some concurrency.
+const SAMPLES_FALLING: usize = 16;
+const SAMPLES_RISING: usize = 4;
+
+/// The place of a bucket among the estimates.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BucketSlot(usize);
+
+impl BucketSlot {
+    /// Returns `None` for the requests of operators, which need no memory for values, and for those that
+    /// mostly wait.
+    pub(crate) fn of(request: &Request) -> Option<Self> {
+        let bucket = match request {
+            Request::Get(get) => &get.bucket,
+            Request::Put(write) | Request::Delete(write) => &write.bucket,
+            Request::Keys(keys) => &keys.bucket,
+            Request::Query(query) => &query.bucket,
+            Request::Wait(_)
+            | Request::Feed(_)
+            | Request::Explain(_)
+            | Request::Bucket(_)
+            | Request::Ring
+            | Request::Status
+            | Request::Maintenance(_)
+            | Request::Access(_)
+            | Request::RingChange(_) => return None,
+        };
+        let hash = FxBuildHasher.hash_one(bucket);
+        Some(Self(usize::try_from(hash % SLOTS as u64).ok()?))
+    }
+}
+
+/// The mean bytes of the values in recent answers, for each bucket.
+#[derive(Debug)]
+pub(crate) struct AnswerSizes {
+    reads: Vec<AtomicUsize>,
+    pages: Vec<AtomicUsize>,
+    writes: Vec<AtomicUsize>,
+}
+
+impl AnswerSizes {
+    pub(crate) fn new() -> Self {
+        let all = |first| (0..SLOTS).map(|_| AtomicUsize::new(first)).collect();
+        Self {
+            reads: all(FIRST_ESTIMATE),
+            pages: all(FIRST_ESTIMATE),
+            writes: all(0),
+        }
+    }
+
+    /// Returns the probable size of a request's answer. A put also shows what later gets will find.
+    pub(crate) fn expect(&self, request: &Request) -> usize {
+        let Some(BucketSlot(slot)) = BucketSlot::of(request) else {
+            return 0;
+        };
+        if let Request::Put(write) = request {
+            add_sample(
+                &self.reads[slot],
+                write.value.as_ref().map_or(0, Bytes::len),
+            );
+        }
+        if let Request::Query(_) = request {
+            return self.pages[slot].load(Ordering::Relaxed);
+        }
+        let is_write = matches!(request, Request::Put(_) | Request::Delete(_));
+        let means = if is_write { &self.writes } else { &self.reads };
+        means[slot].load(Ordering::Relaxed)
+    }
+
+    /// Lowers the estimates of a bucket whose request was refused. Without an answer to learn from, they
+    /// would stay too high, and small answers would go on waiting for memory.
+    pub(crate) fn lower(&self, bucket: Option<BucketSlot>) {
+        if let Some(BucketSlot(slot)) = bucket {
+            add_sample(&self.reads[slot], 0);
+            add_sample(&self.pages[slot], 0);
+            add_sample(&self.writes[slot], 0);
+        }
+    }
+
+    /// Learns from the answer to a request in this bucket.
+    pub(crate) fn learn(&self, BucketSlot(slot): BucketSlot, response: &Response) {
+        if let Response::Got(got) = response {
+            add_sample(&self.reads[slot], bytes_of(&got.siblings));
+        } else if let Response::Found(_) = response {
+            add_sample(&self.pages[slot], read_bytes(response));
+        } else if let Response::Written(written) = response {
+            add_sample(&self.writes[slot], bytes_of(&written.siblings));
+        }
+    }
+}
+
+/// Concurrent calls may lose a sample, which does no harm.
+fn add_sample(mean: &AtomicUsize, bytes: usize) {
+    let before = mean.load(Ordering::Relaxed);
+    let samples = if before < bytes {
+        SAMPLES_RISING
+    } else {
+        SAMPLES_FALLING
+    };
+    mean.store(
+        (before * (samples - 1) + bytes) / samples,
+        Ordering::Relaxed,
+    );
+}
+
+/// The size of what a get or a query has read; zero for other answers.
+pub(crate) fn read_bytes(response: &Response) -> usize {
+    if let Response::Got(got) = response {
+        bytes_of(&got.siblings)
+    } else if let Response::Found(page) = response {
+        page.items.iter().map(FoundItem::bytes).sum()
+    } else if let Response::Changes(page) = response {
+        page.changes.iter().map(FoundItem::bytes).sum()
+    } else {
+        0
+    }
+}
+
+/// The total size of the values of these versions.
+pub(crate) fn bytes_of(siblings: &[Version]) -> usize {
+    let values = siblings.iter().filter_map(|version| version.value.as_ref());
+    values.map(Bytes::len).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_wire::{GetRequest, WriteRequest};
+
+    use super::*;
+
+    #[test]
+    fn large_values_raise_only_the_estimate_for_gets_in_their_bucket() {
+        let sizes = AnswerSizes::new();
+        let after_puts = |bucket: &str, bytes| {
+            let put = Request::Put(WriteRequest {
+                bucket: bucket.to_owned(),
+                value: Some(vec![0; bytes].into()),
+                ..WriteRequest::default()
+            });
+            assert!((0..200).all(|_| sizes.expect(&put) == 0));
+            Request::Get(GetRequest {
+                bucket: bucket.to_owned(),
+                ..GetRequest::default()
+            })
+        };
+        let (small, large) = (after_puts("small", 100), after_puts("large", 4_000_000));
+        assert!(sizes.expect(&small) < 200 && 3_900_000 < sizes.expect(&large));
+    }
+}

@@ -1,0 +1,420 @@
+//! Counts the bytes that buffers hold, or permits, and makes tasks wait while there are too many.
+//!
+//! A pool that is not full grants any size. So the largest value always passes, and a pool exceeds its
+//! size by at most one lease, unless a caller charges it without waiting.
+//!
+//! # Fair shares
+//!
+//! A user alone may fill a pool. But against the others, each user counts with at most half of it. So a
+//! second user gets the other half at once, and the first gets nothing more until both fit. Meanwhile the
+//! pool holds up to one and a half times its size. That spares us from taking back what is in use.
+
+use std::sync::{
+    Arc, Mutex, Weak,
+    atomic::{AtomicIsize, AtomicUsize, Ordering},
+};
+
+use bytes::Bytes;
+use rustc_hash::FxHashMap;
+use tokio::sync::{Notify, Semaphore};
+
+/// A connection may hold this many bytes even if the node's pool is full. So clients with large values
+/// do not hold up those with small ones.
+pub(crate) const SMALL_BYTES: usize = 16 << 10;
+
+/// A part does not count as full below this many bytes, even if the node's pool is. So one slow peer does
+/// not make the lanes to the others drop their messages.
+const FLOOR_BYTES: usize = 512 << 10;
+
+/// If there are many permits, this many tasks of a user may take theirs in one round of the scheduler.
+/// Otherwise a long queue would move by only one task a round, however many permits are free.
+const PERMIT_TURNS: usize = 64;
+
+/// A number of bytes that buffers share.
+#[derive(Debug)]
+pub(crate) struct BytePool {
+    max: usize,
+    used: AtomicUsize,
+    /// The bytes that users hold beyond half of this pool. Racing updates may make it negative for a moment.
+    borrowed: AtomicIsize,
+    parent: Parent,
+    /// The shares that are in use, by the name of their user.
+    shares: Mutex<FxHashMap<Box<str>, Weak<Self>>>,
+    /// Held by the first `turns` waiting tasks. The semaphore is fair, so tasks get their bytes in order.
+    turn: Semaphore,
+    turns: usize,
+    freed: Notify,
+}
+
+/// The pool that counts the same bytes as another.
+#[derive(Debug)]
+enum Parent {
+    None,
+    ShareOf(Arc<BytePool>),
+    PartOf(Arc<BytePool>),
+}
+
+/// A semaphore with fair shares.
+#[derive(Debug)]
+pub(crate) struct Permits(Arc<BytePool>);
+
+/// One of the [`Permits`]. Dropping it returns it.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    _lease: ByteLease,
+}
+
+impl Permits {
+    pub(crate) fn new(count: usize) -> Self {
+        let turns = if count > PERMIT_TURNS {
+            PERMIT_TURNS
+        } else {
+            1
+        };
+        Self(BytePool::within(count, Parent::None, turns))
+    }
+
+    /// Returns as many permits as never exceed `limit`, even while a user holds more than its half.
+    pub(crate) fn never_above(limit: usize) -> Self {
+        Self::new(limit / 3 * 2)
+    }
+
+    /// Waits behind the earlier tasks of the same user. Cancel-safe.
+    pub(crate) async fn acquire(&self, user: &str) -> Permit {
+        Permit {
+            _lease: self.0.of(user).reserve(1).await,
+        }
+    }
+
+    /// Returns a permit if the user's share has one, even if tasks wait for it.
+    pub(crate) fn try_acquire(&self, user: &str) -> Option<Permit> {
+        let share = self.0.of(user);
+        (!share.is_full()).then(|| Permit {
+            _lease: share.charge(1),
+        })
+    }
+
+    pub(crate) fn held_by(&self, user: &str) -> usize {
+        self.0.of(user).used()
+    }
+}
+
+/// Bytes of a pool. Dropping the lease returns them.
+#[derive(Debug)]
+pub(crate) struct ByteLease {
+    pool: Arc<BytePool>,
+    bytes: usize,
+}
+
+impl BytePool {
+    pub(crate) fn new(max: usize) -> Arc<Self> {
+        Self::within(max, Parent::None, 1)
+    }
+
+    /// Returns a pool for one connection or purpose, which may use one of this many `parts` of this pool.
+    pub(crate) fn part(self: &Arc<Self>, parts: usize) -> Arc<Self> {
+        Self::within(self.max / parts, Parent::PartOf(self.clone()), self.turns)
+    }
+
+    /// Returns a user's share of this pool. Of a part, each user has one of its own, within its share.
+    pub(crate) fn of(self: &Arc<Self>, user: &str) -> Arc<Self> {
+        let mut shares = self.shares.lock().expect("a panic ends the process");
+        if let Some(share) = shares.get(user).and_then(Weak::upgrade) {
+            return share;
+        }
+        let parent = match &self.parent {
+            Parent::None => Parent::ShareOf(self.clone()),
+            Parent::PartOf(whole) => Parent::PartOf(whole.of(user)),
+            Parent::ShareOf(whole) => return whole.of(user),
+        };
+        if shares.len() == shares.capacity() {
+            shares.retain(|_, share| share.strong_count() > 0);
+        }
+        let share = Self::within(self.max, parent, self.turns);
+        shares.insert(user.into(), Arc::downgrade(&share));
+        share
+    }
+
+    fn within(max: usize, parent: Parent, turns: usize) -> Arc<Self> {
+        Arc::new(Self {
+            max,
+            used: AtomicUsize::new(0),
+            borrowed: AtomicIsize::new(0),
+            parent,
+            shares: Mutex::default(),
+            turn: Semaphore::new(turns),
+            turns,
+            freed: Notify::new(),
+        })
+    }
+
+    pub(crate) const fn max(&self) -> usize {
+        self.max
+    }
+
+    pub(crate) fn used(&self) -> usize {
+        self.used.load(Ordering::Relaxed)
+    }
+
+    /// The bytes that count against `max`: all but those that other users have borrowed.
+    fn load(&self) -> usize {
+        let (pool, own) = match &self.parent {
+            Parent::ShareOf(whole) => (&**whole, self.beyond_half(self.used())),
+            Parent::None | Parent::PartOf(_) => (self, 0),
+        };
+        let by_others = pool.borrowed.load(Ordering::Relaxed) - own;
+        pool.used().saturating_sub(by_others.max(0).cast_unsigned())
+    }
+
+    const fn beyond_half(&self, used: usize) -> isize {
+        used.saturating_sub(self.max / 2).cast_signed()
+    }
+
+    /// The pool or share of which this is a part.
+    fn whole(&self) -> Option<&Self> {
+        match &self.parent {
+            Parent::PartOf(whole) => Some(whole),
+            Parent::None | Parent::ShareOf(_) => None,
+        }
+    }
+
+    /// The pool of which this is a share, or else itself.
+    fn shared(&self) -> &Self {
+        match &self.parent {
+            Parent::ShareOf(whole) => whole,
+            Parent::None | Parent::PartOf(_) => self,
+        }
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.max <= self.load()
+            || (FLOOR_BYTES < self.used() && self.whole().is_some_and(Self::is_full))
+    }
+
+    /// True if bytes that were charged without waiting have filled the node's pool twice over, or three
+    /// times with those that other users have borrowed.
+    pub(crate) fn is_exhausted(&self) -> bool {
+        let pool = self.whole().unwrap_or(self);
+        2 * pool.max <= pool.load() || 3 * pool.max <= pool.shared().used()
+    }
+
+    /// True if a task waits for bytes.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.turn.available_permits() < self.turns
+    }
+
+    /// Waits until the pool is not full, and takes `bytes`. Cancel-safe.
+    pub(crate) async fn reserve(self: &Arc<Self>, bytes: usize) -> ByteLease {
+        let _own = self.await_turn().await;
+        let _whole = match self.whole() {
+            Some(whole) if SMALL_BYTES < self.used() + bytes => Some(whole.await_turn().await),
+            Some(_) | None => None,
+        };
+        self.charge(bytes)
+    }
+
+    async fn await_turn(&self) -> impl Send + Sized {
+        let turn = self.turn.acquire().await;
+        loop {
+            // Made before the check, so that it misses no release.
+            let freed = self.shared().freed.notified();
+            if self.load() < self.max {
+                return turn;
+            }
+            freed.await;
+        }
+    }
+
+    /// Takes `bytes` without waiting, for memory that is in use already.
+    pub(crate) fn charge(self: &Arc<Self>, bytes: usize) -> ByteLease {
+        let pool = self.clone();
+        let mut lease = ByteLease { pool, bytes: 0 };
+        lease.grow(bytes);
+        lease
+    }
+
+    fn with_whole(&self) -> impl Iterator<Item = &Self> {
+        [self].into_iter().chain(self.whole())
+    }
+
+    /// Adds `change` to the bytes of this pool and its parents.
+    fn count(&self, change: isize) {
+        if change == 0 {
+            return;
+        }
+        // The addition wraps, so a negative change subtracts.
+        let before = self
+            .used
+            .fetch_add(change.cast_unsigned(), Ordering::SeqCst);
+        match &self.parent {
+            Parent::None => {}
+            Parent::PartOf(whole) => whole.count(change),
+            Parent::ShareOf(whole) => {
+                let borrowed =
+                    self.beyond_half(before.wrapping_add_signed(change)) - self.beyond_half(before);
+                if borrowed != 0 {
+                    whole.borrowed.fetch_add(borrowed, Ordering::SeqCst);
+                }
+                whole.count(change);
+            }
+        }
+        if change < 0 && self.max <= before {
+            // Only the first tasks of each user wait here.
+            self.freed.notify_waiters();
+        }
+    }
+}
+
+impl ByteLease {
+    pub(crate) fn pool(&self) -> &BytePool {
+        &self.pool
+    }
+
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Takes further bytes without waiting.
+    pub(crate) fn grow(&mut self, bytes: usize) {
+        self.bytes += bytes;
+        self.pool.count(bytes.cast_signed());
+    }
+
+    /// Makes the lease cover the bytes that have `arrived` of a request of `length` bytes. Cancel-safe.
+    ///
+    /// Requests that each waited for their next bytes would block each other. So once half of the pool is in
+    /// use, this waits for all the rest.
+    pub(crate) async fn cover(&mut self, arrived: usize, length: usize) {
+        if !self.try_cover(arrived) {
+            let mut rest = self.pool.reserve(length.max(arrived) - self.bytes).await;
+            self.bytes += std::mem::take(&mut rest.bytes);
+        }
+    }
+
+    /// Like [`cover`](Self::cover), but returns false where that would reserve the rest.
+    pub(crate) fn try_cover(&mut self, arrived: usize) -> bool {
+        let more = arrived.saturating_sub(self.bytes);
+        let has_room = more == 0 || self.pool.load() + more < self.pool.max / 2;
+        if has_room {
+            self.grow(more);
+        }
+        has_room
+    }
+
+    /// Takes further bytes, unless other leases fill the pool. As in `reserve`, a small lease always passes.
+    pub(crate) fn try_grow(&mut self, bytes: usize) -> bool {
+        let is_small = self.bytes + bytes <= SMALL_BYTES && !self.pool.is_exhausted();
+        let has_room = |pool: &BytePool| pool.load() < pool.max + self.bytes;
+        let may_grow = is_small || self.pool.with_whole().all(has_room);
+        if may_grow {
+            self.grow(bytes);
+        }
+        may_grow
+    }
+
+    /// Returns the same data. The lease ends when the last slice of that data is dropped.
+    pub(crate) fn attach(self, data: Bytes) -> Bytes {
+        Bytes::from_owner(LeasedBytes { data, _lease: self })
+    }
+}
+
+impl Drop for ByteLease {
+    fn drop(&mut self) {
+        self.pool.count(-self.bytes.cast_signed());
+    }
+}
+
+struct LeasedBytes {
+    data: Bytes,
+    _lease: ByteLease,
+}
+
+impl AsRef<[u8]> for LeasedBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        pin::{Pin, pin},
+        task::{Context, Poll, Waker},
+    };
+
+    use super::*;
+
+    fn granted(reserving: Pin<&mut impl Future<Output = ByteLease>>) -> Option<ByteLease> {
+        match reserving.poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(lease) => Some(lease),
+            Poll::Pending => None,
+        }
+    }
+
+    #[test]
+    fn tasks_wait_in_order_until_the_last_slice_is_dropped() {
+        let pool = BytePool::new(10);
+        let lease = granted(pin!(pool.reserve(100))).expect("any size fits into an empty pool");
+        let slice = lease.attach(Bytes::from_static(b"value")).slice(1..2);
+        let (mut first, mut second) = (pin!(pool.reserve(10)), pin!(pool.reserve(1)));
+        assert!(granted(first.as_mut()).is_none() && granted(second.as_mut()).is_none());
+        drop(slice);
+        assert!(granted(second.as_mut()).is_none());
+        let lease = granted(first).unwrap();
+        assert!(granted(second.as_mut()).is_none());
+        drop(lease);
+        assert!(granted(second).is_some());
+        assert_eq!(pool.used(), 0);
+    }
+
+    #[test]
+    fn a_user_alone_fills_a_pool_and_another_still_gets_half() {
+        let permits = Permits::never_above(12);
+        let take_all = |user| std::iter::from_fn(|| permits.try_acquire(user)).collect::<Vec<_>>();
+        let mut first = take_all("first");
+        let second = take_all("second");
+        assert_eq!(
+            (first.len(), second.len(), take_all("third").len()),
+            (8, 4, 0)
+        );
+        let share = permits.0.of("first");
+        let mut waiting = pin!(share.reserve(1));
+        first.truncate(4);
+        assert!(granted(waiting.as_mut()).is_none());
+        drop(second);
+        assert!(granted(waiting).is_some());
+    }
+
+    #[test]
+    fn a_request_holds_what_has_arrived_until_half_of_the_pool_is_in_use() {
+        use futures_util::FutureExt as _;
+        let pool = BytePool::new(100);
+        let mut lease = pool.of("user").charge(0);
+        for (arrived, held) in [(10, 10), (40, 40), (60, 90), (90, 90)] {
+            lease.cover(arrived, 90).now_or_never().unwrap();
+            assert_eq!(pool.used(), held);
+        }
+    }
+
+    #[test]
+    fn only_one_lease_grows_beyond_a_part() {
+        let part = BytePool::new(16 * SMALL_BYTES).part(4);
+        let [mut large, mut small] = [0; 2].map(|bytes| part.charge(bytes));
+        assert!((0..8).all(|_| large.try_grow(SMALL_BYTES)));
+        assert!(small.try_grow(SMALL_BYTES) && !small.try_grow(1) && !part.is_awaited());
+        let mut waiting = pin!(part.reserve(1));
+        assert!(granted(waiting.as_mut()).is_none() && part.is_awaited());
+    }
+
+    #[test]
+    fn a_connection_gets_only_its_part_and_always_a_little() {
+        let whole = BytePool::new(8 * SMALL_BYTES);
+        let [one, two, three] = [(); 3].map(|()| whole.part(2));
+        let _one = one.charge(4 * SMALL_BYTES);
+        assert!(one.is_full() && granted(pin!(one.reserve(1))).is_none());
+        let _two = granted(pin!(two.reserve(4 * SMALL_BYTES))).unwrap();
+        assert!(whole.is_full() && !three.is_full() && !three.is_exhausted());
+        assert!(granted(pin!(three.reserve(SMALL_BYTES))).is_some());
+        assert!(granted(pin!(three.reserve(SMALL_BYTES + 1))).is_none());
+    }
+}

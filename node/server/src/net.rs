@@ -1,0 +1,12 @@
+//! The building blocks of connections: listeners, frames, send buffers, and links to peers.
+//!
+//! Nothing here calls the node. The host writes to these, and the front ends read from them.
+
+pub(crate) mod address;
+pub(crate) mod buffers;
+pub(crate) mod clients;
+pub(crate) mod codec;
+pub(crate) mod frames;
+pub(crate) mod lane;
+pub(crate) mod link;
+pub(crate) mod listener;

@@ -1,0 +1,123 @@
+//! The memory of requests, answers and messages on their way, shared by QUIC, HTTP and Redis.
+//!
+//! The size of a write is known before it arrives. The size of an answer is not, so a request reserves
+//! an estimate before it starts. Requests wait while their pool is full, which slows
+//! their clients down. If the estimate was much too low, the large answers are refused.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_wire::{ErrorBody, Limit, Response};
+use tokio::time::timeout;
+
+use crate::{
+    memory::{
+        budget::MemoryBudget,
+        estimates::{AnswerSizes, read_bytes},
+        pool::{ByteLease, BytePool, Permits, SMALL_BYTES},
+    },
+    observe::metrics::Metrics,
+};
+
+/// The longest time for which a request waits for memory before it is refused.
+pub(crate) const MEMORY_WAIT: Duration = Duration::from_secs(2);
+/// An answer up to this size is never refused: the refusal would save nothing.
+pub(crate) const TINY_BYTES: usize = 1 << 10;
+
+/// The node's pools of memory for its connections.
+#[derive(Debug)]
+pub(crate) struct Buffers {
+    pub(crate) budget: MemoryBudget,
+    pub(crate) requests: Arc<BytePool>,
+    pub(crate) answers: Arc<BytePool>,
+    pub(crate) peers: Arc<BytePool>,
+    pub(crate) relay: Arc<BytePool>,
+    pub(crate) reads: Arc<BytePool>,
+    /// The streams of QUIC clients beyond the first of each. Each may buffer a small frame.
+    pub(crate) streams: Permits,
+    pub(crate) sizes: AnswerSizes,
+}
+
+impl Buffers {
+    pub(crate) fn new(budget: MemoryBudget) -> Self {
+        Self {
+            budget,
+            requests: BytePool::new(budget.request_bytes()),
+            answers: BytePool::new(budget.answer_bytes()),
+            peers: BytePool::new(budget.peer_bytes()),
+            relay: BytePool::new(budget.relay_bytes()),
+            reads: BytePool::new(budget.read_bytes()),
+            streams: Permits::new(budget.quic_connections()),
+            sizes: AnswerSizes::new(),
+        }
+    }
+
+    /// Replaces the answer to a get or query by a refusal if `pool` has no room for it, or if it would
+    /// exceed the `room` of its connection. Then calls `count`.
+    pub(crate) fn check(
+        pool: &BytePool,
+        response: &mut Response,
+        room: usize,
+        count: impl FnOnce(Limit),
+    ) {
+        if let bytes @ TINY_BYTES.. = read_bytes(response)
+            && (room < bytes || pool.is_exhausted())
+        {
+            count(Limit::AnswerBytes);
+            *response = Response::Error(overloaded(Limit::AnswerBytes));
+        }
+    }
+
+    /// Counts a large part of an answer for HTTP or Redis, until its last slice is dropped.
+    pub(crate) fn hold(&self, user: &str, data: Bytes) -> Bytes {
+        if data.len() <= TINY_BYTES {
+            return data;
+        }
+        self.answers.of(user).charge(data.len()).attach(data)
+    }
+
+    /// Reserves the `expected` bytes for a get or query from HTTP or Redis, runs `ask`, and counts the
+    /// answer.
+    pub(crate) async fn get<E, F: Future<Output = Result<Response, E>>>(
+        &self,
+        user: &str,
+        expected: usize,
+        metrics: &Metrics,
+        ask: impl FnOnce() -> F,
+    ) -> Result<Response, E> {
+        let pool = self.answers.of(user);
+        let Some(_expected) = reserve_in_time(&pool, expected).await else {
+            return Ok(Response::Error(no_memory(Limit::AnswerBytes, metrics)));
+        };
+        let mut response = ask().await?;
+        Self::check(&pool, &mut response, usize::MAX, |limit| {
+            metrics.refused(limit);
+        });
+        if let Response::Got(got) = &mut response {
+            for sibling in &mut got.siblings {
+                sibling.value = sibling.value.take().map(|value| self.hold(user, value));
+            }
+        }
+        Ok(response)
+    }
+}
+
+/// Reserves memory for one request. A small request never waits. `None` after `MEMORY_WAIT`.
+pub(crate) async fn reserve_in_time(pool: &Arc<BytePool>, bytes: usize) -> Option<ByteLease> {
+    if bytes <= SMALL_BYTES && !pool.is_exhausted() {
+        return Some(pool.charge(bytes));
+    }
+    timeout(MEMORY_WAIT, pool.reserve(bytes)).await.ok()
+}
+
+/// Counts a request that is refused for lack of memory, and returns its error.
+pub(crate) fn no_memory(limit: Limit, metrics: &Metrics) -> ErrorBody {
+    metrics.refused(limit);
+    overloaded(limit)
+}
+
+/// Returns the error for a request that a limit has refused.
+pub(crate) fn overloaded(limit: Limit) -> ErrorBody {
+    let message = format!("limit {limit} is reached on this node; nothing was applied");
+    ErrorBody::overloaded(limit, message)
+}

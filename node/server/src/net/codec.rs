@@ -1,0 +1,89 @@
+//! Turns frames into the node's inputs, and its answers into frames.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use quorate_core::message::{Message, wire};
+use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
+
+use super::lane::{Lane, PushError};
+use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
+
+/// A client's requests wait while it holds one of this many parts of the memory for answers.
+pub(crate) const ANSWER_PARTS: usize = 4;
+/// Answers that are larger than expected may fill this many parts. So a client that does not read leaves
+/// room for others.
+const ANSWER_PARTS_MAX: usize = ANSWER_PARTS - 1;
+
+/// Requests of one client that start together. Each holds a reference until it is answered.
+pub(crate) struct ClientBatch {
+    pub(crate) lane: Arc<Lane>,
+    /// The memory for the answers, and for the requests.
+    pub(crate) leases: Option<[ByteLease; 2]>,
+}
+
+impl ClientBatch {
+    /// Returns the size of the largest answer that the connection may still take. A connection within
+    /// its part of the memory takes any, and no other gets beyond `ANSWER_PARTS_MAX` parts.
+    pub(crate) fn room(&self) -> usize {
+        let pool = &self.lane.pool;
+        let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
+        match pool.used().saturating_sub(reserved) {
+            held if held < pool.max() => usize::MAX,
+            held => (ANSWER_PARTS_MAX * pool.max()).saturating_sub(held),
+        }
+    }
+}
+
+/// For each request that is cancelled in this batch of frames: the position of its cancel frame.
+pub(crate) fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
+    let cancels = (0_usize..)
+        .zip(frames)
+        .filter(|(_, frame)| frame.kind == kind::CANCEL);
+    cancels.map(|(at, frame)| (frame.id, at)).collect()
+}
+
+/// Removes the requests that a later frame cancels. They are neither started nor answered.
+pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
+    let (cancelled, mut at) = (cancelled(frames), 0);
+    frames.retain(|frame| {
+        at += 1;
+        cancelled.get(&frame.id).is_none_or(|last| *last < at)
+    });
+}
+
+/// Sends a response to a client. If the response is too large for a frame, sends an error instead.
+pub(crate) fn answer(lane: &Lane, frame: u64, response: &Response) {
+    match lane.push(|buffer| response.append_to(buffer, frame)) {
+        // The client has disconnected.
+        Ok(()) | Err(PushError::Closed | PushError::Full) => {}
+        Err(PushError::Encode(error)) => {
+            let text = format!("the answer does not fit into a frame: {error}");
+            let error = Response::Error(ErrorBody::new(ErrorCode::Internal, text));
+            let _ = lane.push(|buffer| error.append_to(buffer, frame));
+        }
+    }
+}
+
+/// Decodes a client's request. If it is invalid, sends the client an error and returns `None`.
+pub(crate) fn decode_request(frame: &Frame, lane: &Lane) -> Option<Request> {
+    let refuse = |error| {
+        let text = format!("the request cannot be read: {error}");
+        let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
+        answer(lane, frame.id, &Response::Error(error));
+    };
+    Request::decode(frame.kind, &frame.body)
+        .map_err(refuse)
+        .ok()
+}
+
+/// Decodes a peer's message. If it is invalid, counts it in the metrics and returns `None`.
+pub(crate) fn decode_message(frame: &Frame, metrics: &Metrics) -> Option<Message> {
+    match wire::decode_frame(frame) {
+        Ok(message) => Some(message),
+        Err(error) => {
+            metrics.undecodable.inc();
+            tracing::debug!(kind = frame.kind, %error, "a message cannot be decoded");
+            None
+        }
+    }
+}

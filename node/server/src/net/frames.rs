@@ -1,0 +1,238 @@
+//! Reads frames from a stream, many at a time, and exchanges the hello that comes first.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
+use quorate_ring::MAIN_SITE;
+use quorate_wire::{
+    DecodeError, ErrorBody, ErrorCode, Frame, FrameError, FrameReader, Hello, HelloError,
+    HelloReply, Response, decode_body, frame, frame::kind,
+};
+use tokio::time::timeout;
+
+/// The maximum time for a TLS handshake, and for the exchange of hello frames after it.
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A stream that makes no progress for this long, while it occupies memory, loses its connection.
+pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest time for which a large request may arrive, while it occupies memory.
+pub(crate) const ARRIVAL_TIMEOUT: Duration = Duration::from_mins(1);
+/// The maximum number of chunks read from a stream at once. Each is about a packet.
+const CHUNKS_MAX: usize = 64;
+
+/// Converts a connection's close code to QUIC's integer type.
+pub(crate) fn code(code: u32) -> VarInt {
+    VarInt::from_u32(code)
+}
+
+/// Why no further frames can be read.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ReceiveError {
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("the stream ended within a frame")]
+    Torn,
+    #[error("a frame has not continued for {STALL_TIMEOUT:?}")]
+    Stalled,
+}
+
+/// What a stream has delivered.
+pub(crate) enum Arrived {
+    /// At least one complete frame.
+    Frames,
+    /// The header of a large frame, whose body has this length.
+    Header(usize),
+    End,
+}
+
+/// Why the exchange of hellos failed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HandshakeError {
+    #[error(transparent)]
+    Receive(#[from] ReceiveError),
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    #[error("the hello cannot be read: {0}")]
+    Decode(#[from] DecodeError),
+    #[error("{0}")]
+    Disagree(#[from] HelloError),
+    #[error("the first message is not a hello")]
+    NoHello,
+    #[error("the other side refused: {0}")]
+    Refused(String),
+}
+
+/// Reads frames from the receiving half of a QUIC stream.
+pub(crate) struct Frames {
+    stream: RecvStream,
+    reader: FrameReader,
+    chunks: Vec<Bytes>,
+}
+
+impl Frames {
+    pub(crate) fn new(stream: RecvStream) -> Self {
+        Self {
+            stream,
+            reader: FrameReader::for_requests(),
+            chunks: vec![Bytes::new(); CHUNKS_MAX],
+        }
+    }
+
+    /// Accepts the larger frames of messages between nodes, which may carry all versions of a key.
+    pub(crate) const fn allow_messages(&mut self) {
+        self.reader.allow_answers();
+    }
+
+    /// Waits for data and appends every complete frame. Returns false at the end of the stream.
+    ///
+    /// Cancel-safe: no data that was read is lost.
+    pub(crate) async fn receive(&mut self, frames: &mut Vec<Frame>) -> Result<bool, ReceiveError> {
+        let arrived = self.receive_up_to(usize::MAX, frames).await?;
+        Ok(matches!(arrived, Arrived::Frames))
+    }
+
+    /// Like [`receive`](Self::receive), but does not wait for a body of more than `bytes`.
+    pub(crate) async fn receive_up_to(
+        &mut self,
+        bytes: usize,
+        frames: &mut Vec<Frame>,
+    ) -> Result<Arrived, ReceiveError> {
+        while !self.complete(frames)? {
+            if let Some(length) = self.reader.awaited().filter(|length| bytes < *length) {
+                return Ok(Arrived::Header(length));
+            }
+            if self.read().await?.is_none() {
+                return Ok(Arrived::End);
+            }
+        }
+        Ok(Arrived::Frames)
+    }
+
+    /// Waits for more of the frame whose header has arrived, and returns how many bytes came. Once the frame
+    /// is complete, appends it, and every complete frame behind it.
+    pub(crate) async fn receive_more(
+        &mut self,
+        frames: &mut Vec<Frame>,
+    ) -> Result<usize, ReceiveError> {
+        let read = timeout(STALL_TIMEOUT, self.read()).await;
+        let bytes = read
+            .map_err(|_| ReceiveError::Stalled)??
+            .ok_or(ReceiveError::Torn)?;
+        self.complete(frames)?;
+        Ok(bytes)
+    }
+
+    /// Discards the frame whose header has arrived, and returns its id.
+    pub(crate) fn skip_body(&mut self) -> Option<u64> {
+        self.reader.skip()
+    }
+
+    /// Appends the complete frames. Returns false if there is none.
+    fn complete(&mut self, frames: &mut Vec<Frame>) -> Result<bool, FrameError> {
+        while let Some(frame) = self.reader.next_frame()? {
+            frames.push(frame);
+        }
+        Ok(!frames.is_empty())
+    }
+
+    /// Waits for further bytes, and counts them. `None` if the stream ends between two frames.
+    async fn read(&mut self) -> Result<Option<usize>, ReceiveError> {
+        match self.stream.read_chunks(&mut self.chunks).await? {
+            Some(count) => {
+                let bytes = self.chunks[..count].iter().map(Bytes::len).sum();
+                for chunk in &mut self.chunks[..count] {
+                    self.reader.feed(std::mem::take(chunk));
+                }
+                Ok(Some(bytes))
+            }
+            None if self.reader.is_at_boundary() => Ok(None),
+            None => Err(ReceiveError::Torn),
+        }
+    }
+
+    pub(crate) async fn one(&mut self) -> Result<Frame, HandshakeError> {
+        loop {
+            if let Some(frame) = self.reader.next_frame().map_err(ReceiveError::from)? {
+                return Ok(frame);
+            }
+            let read = self.stream.read_chunks(&mut self.chunks[..1]).await;
+            match read.map_err(ReceiveError::from)? {
+                Some(_) => self.reader.feed(std::mem::take(&mut self.chunks[0])),
+                None => return Err(HandshakeError::NoHello),
+            }
+        }
+    }
+
+    /// Sends a hello as the connecting side, and checks the reply.
+    pub(crate) async fn send_hello(
+        &mut self,
+        send: &mut SendStream,
+        hello: &Hello,
+        cluster: u128,
+    ) -> Result<(), HandshakeError> {
+        write(send, kind::HELLO, hello).await?;
+        let frame = self.one().await?;
+        match frame.kind {
+            kind::HELLO_REPLY => {
+                decode_body::<HelloReply>(&frame.body)?.check(cluster)?;
+                Ok(())
+            }
+            kind::ERROR => {
+                let error: ErrorBody = decode_body(&frame.body)?;
+                Err(HandshakeError::Refused(error.message))
+            }
+            _ => Err(HandshakeError::NoHello),
+        }
+    }
+
+    /// Answers the hello of the connecting side, and returns that hello. If the two sides are
+    /// incompatible, tells the other side why.
+    pub(crate) async fn receive_hello(
+        &mut self,
+        send: &mut SendStream,
+        cluster: u128,
+        name: &str,
+        site: &str,
+        ring_epoch: u64,
+    ) -> Result<Hello, HandshakeError> {
+        let frame = self.one().await?;
+        if frame.kind != kind::HELLO {
+            return Err(HandshakeError::NoHello);
+        }
+        let hello: Hello = decode_body(&frame.body)?;
+        match hello.agree(cluster) {
+            Ok(proto) => {
+                let mut reply = HelloReply::new(proto, cluster, name, ring_epoch);
+                if site != MAIN_SITE {
+                    site.clone_into(&mut reply.site);
+                }
+                write(send, kind::HELLO_REPLY, &reply).await?;
+                Ok(hello)
+            }
+            Err(error) => {
+                let text = format!("node {name} refuses the connection: {error}");
+                let body = ErrorBody::new(ErrorCode::Denied, text);
+                let mut out = BytesMut::new();
+                if Response::Error(body).append_to(&mut out, frame.id).is_ok() {
+                    send.write_chunk(out.freeze()).await?;
+                }
+                // Wait until the peer has read the error. Closing the connection earlier would discard it.
+                let _ = send.finish();
+                let _ = send.stopped().await;
+                Err(error.into())
+            }
+        }
+    }
+}
+
+async fn write<T: serde::Serialize>(
+    send: &mut SendStream,
+    kind: u16,
+    body: &T,
+) -> Result<(), WriteError> {
+    let mut out = BytesMut::new();
+    frame::append(&mut out, kind, 0, body).expect("a hello is small");
+    send.write_chunk(out.freeze()).await
+}

@@ -1,0 +1,423 @@
+//! A link: the outgoing connection to one peer, with a lane (a send buffer) per class of messages.
+//!
+//! A link reconnects for as long as it exists. It only sends; the peer has its own link back to
+//! this node. Without a connection, messages are dropped: the protocols tolerate any loss, and old
+//! messages would only delay new ones. The link does not decide whether the peer is alive.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use bytes::{Buf as _, Bytes};
+use quinn::{Connection, Endpoint};
+use quorate_client::{
+    tls::TlsError,
+    transport::{ConnectFailure, close, connect},
+};
+use quorate_core::message::{Class, Message, wire};
+use quorate_ring::Member;
+use quorate_wire::Hello;
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    buffers::Buffers,
+    frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
+    lane::{Lane, PushError},
+};
+use crate::{
+    access::user::{BadCredential, User},
+    memory::pool::BytePool,
+    observe::metrics::Metrics,
+};
+
+/// The size of the send buffer for control messages, which are small and few.
+const CONTROL_BYTES_MAX: usize = 4 << 20;
+/// The lanes for requests and for background copies may each fill this part of the memory for all peers.
+/// So one slow peer leaves room for the others. If it fills its lane, requests use other replicas.
+const LANE_PARTS: usize = 3;
+/// A larger data message uses the bulk stream, so that small messages need not wait behind it.
+const LARGE_BYTES: usize = 128 << 10;
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// The outgoing connection to one peer, with its send buffers.
+#[derive(Debug)]
+pub(crate) struct Link {
+    name: String,
+    address: String,
+    config: Mutex<quinn::ClientConfig>,
+    hello: Hello,
+    cluster: u128,
+    control: Lane,
+    data: Lane,
+    bulk: Lane,
+    /// Messages that Redis clients have published. With a stream and memory of their own, they stay in
+    /// order whatever their size, and take no room from replication.
+    published: Lane,
+    connection: Mutex<Option<Connection>>,
+    peer: Mutex<Option<Arc<User>>>,
+    /// Why the last attempt to connect failed.
+    failure: Mutex<Option<String>>,
+    back: Notify,
+    /// Makes the link check the certificate of its peer again.
+    swept: Notify,
+    /// Cancelled when a newer outgoing connection to the same peer replaces this one.
+    replaced: CancellationToken,
+}
+
+/// Why an attempt to connect failed.
+#[derive(Debug, thiserror::Error)]
+enum DialError {
+    #[error(transparent)]
+    Connect(#[from] ConnectFailure),
+    #[error(transparent)]
+    Connection(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Credential(#[from] BadCredential),
+    #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
+    Silent,
+}
+
+impl Link {
+    pub(crate) fn new(
+        name: String,
+        address: String,
+        config: quinn::ClientConfig,
+        hello: Hello,
+        cluster: u128,
+        buffers: &Buffers,
+    ) -> Self {
+        Self {
+            name,
+            address,
+            config: Mutex::new(config),
+            hello,
+            cluster,
+            control: Lane::new(BytePool::new(CONTROL_BYTES_MAX)),
+            data: Lane::new(buffers.peers.part(LANE_PARTS)),
+            bulk: Lane::new(buffers.peers.part(LANE_PARTS)),
+            published: Lane::new(buffers.relay.part(LANE_PARTS)),
+            connection: Mutex::new(None),
+            peer: Mutex::new(None),
+            failure: Mutex::new(None),
+            back: Notify::new(),
+            swept: Notify::new(),
+            replaced: CancellationToken::new(),
+        }
+    }
+
+    /// Whether this link leads to the current address of `member`.
+    pub(crate) fn leads_to_member(&self, member: &Member) -> bool {
+        self.name == member.name && self.address == member.address
+    }
+
+    /// Uses other credentials for new connections. An existing connection stays.
+    pub(crate) fn renew(
+        &self,
+        config: impl FnOnce(&str) -> Result<quinn::ClientConfig, TlsError>,
+    ) -> Result<(), TlsError> {
+        let config = config(&self.name)?;
+        *self.config.lock().unwrap_or_else(PoisonError::into_inner) = config;
+        Ok(())
+    }
+
+    fn config(&self) -> quinn::ClientConfig {
+        let config = self.config.lock();
+        config.unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Ends this outgoing connection permanently, because a newer one replaces it.
+    pub(crate) fn replace(&self) {
+        self.replaced.cancel();
+    }
+
+    /// Waits until `replace` is called.
+    pub(crate) async fn is_replaced(&self) {
+        self.replaced.cancelled().await;
+    }
+
+    /// Whether this link leads to the node called `name`.
+    pub(crate) fn leads_to(&self, name: &str) -> bool {
+        self.name == name
+    }
+
+    /// Sends a message to the peer. If that is not possible, drops the message and counts the drop.
+    pub(crate) fn send(&self, class: Class, message: &Message, metrics: &Metrics) {
+        let (lane, name) = match class {
+            Class::Gossip => return self.send_gossip(message, metrics),
+            Class::Control => (&self.control, "control"),
+            Class::Data => (&self.data, "data"),
+            Class::Bulk => (&self.bulk, "bulk"),
+        };
+        let mut large = None;
+        let pushed = lane.offer(|buffer| {
+            let start = buffer.len();
+            wire::append(message, buffer)?;
+            if class != Class::Control && LARGE_BYTES < buffer.len() - start {
+                // The earlier frames are copied, so that they do not keep the large buffer alive.
+                let mut frame = std::mem::take(buffer);
+                buffer.extend_from_slice(&frame[..start]);
+                frame.advance(start);
+                large = Some(frame);
+            }
+            Ok(())
+        });
+        let pushed = match large {
+            Some(frame) => self.bulk.offer_large(frame.freeze()),
+            None => pushed,
+        };
+        match pushed {
+            Ok(()) => drop(metrics.sent.inc()),
+            Err(PushError::Closed | PushError::Full) => metrics.dropped(name),
+            Err(PushError::Encode(error)) => {
+                metrics.dropped(name);
+                tracing::error!(to = self.name, %error, "a message cannot be sent");
+            }
+        }
+    }
+
+    /// Sends a published message. If the lane is full, waits for room as long as `patience` says, and then
+    /// drops the message.
+    pub(crate) async fn publish(
+        &self,
+        message: &Message,
+        patience: impl FnOnce() -> Duration,
+        metrics: &Metrics,
+    ) {
+        let lane = &self.published;
+        // Even a timeout of zero would wait for the timer's next tick.
+        let wait = async {
+            let patience = patience();
+            !patience.is_zero() && timeout(patience, lane.pool.reserve(0)).await.is_ok()
+        };
+        // The wait also fails if only the lanes to other peers stay full, so look again.
+        let has_room = !lane.pool.is_full() || wait.await || !lane.pool.is_full();
+        // Not `offer`: another publisher may fill the lane meanwhile, and that must not cost this message.
+        let pushed = if has_room {
+            lane.push(|buffer| wire::append(message, buffer))
+        } else {
+            Err(PushError::Full)
+        };
+        match pushed {
+            Ok(()) => drop(metrics.sent.inc()),
+            Err(_) => metrics.dropped("published"),
+        }
+    }
+
+    /// Sends gossip as a datagram; if the queue is full, QUIC drops the oldest datagrams. A message
+    /// that is too large for a datagram uses the control stream.
+    fn send_gossip(&self, message: &Message, metrics: &Metrics) {
+        if let Message::Gossip(gossip) = message {
+            metrics.gossip.sent(&gossip.kind);
+        }
+        let connection = self
+            .connection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let Some(connection) = connection.as_ref() else {
+            return metrics.dropped("gossip");
+        };
+        let Ok(frame) = wire::encode(message) else {
+            return metrics.dropped("gossip");
+        };
+        let fits = connection
+            .max_datagram_size()
+            .is_some_and(|size| frame.len() <= size);
+        if fits && connection.send_datagram(frame.clone()).is_ok() {
+            return;
+        }
+        self.send_control(&frame, metrics);
+    }
+
+    fn send_control(&self, frame: &Bytes, metrics: &Metrics) {
+        let pushed = self.control.offer(|buffer| {
+            buffer.extend_from_slice(frame);
+            Ok(())
+        });
+        if pushed.is_err() {
+            metrics.dropped("gossip");
+        }
+    }
+
+    /// The peer's name and the round-trip time. None without a connection.
+    pub(crate) fn round_trip(&self) -> Option<(String, Duration)> {
+        let connection = self.connection.lock();
+        let connection = connection.unwrap_or_else(PoisonError::into_inner);
+        let rtt = connection.as_ref().map(Connection::rtt)?;
+        Some((self.name.clone(), rtt))
+    }
+
+    /// The peer's name and the error, if the last attempt to connect failed.
+    pub(crate) fn failure(&self) -> Option<(String, String)> {
+        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner);
+        Some((self.name.clone(), failure.clone()?))
+    }
+
+    /// The certificate that the peer has shown last, also if it was refused or the connection has ended.
+    pub(crate) fn peer(&self) -> Option<Arc<User>> {
+        self.peer
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    fn set_failure(&self, why: Option<String>) {
+        *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = why;
+    }
+
+    /// Reconnects at once, because the peer has just connected to this node.
+    pub(crate) fn note_back(&self) {
+        self.back.notify_one();
+    }
+
+    /// Ends the connection if the peer's certificate is no longer valid.
+    pub(crate) fn check_again(&self) {
+        self.swept.notify_one();
+    }
+
+    /// Keeps the link connected while `check` accepts the peer's certificate. Never returns; drop the future
+    /// when the node stops.
+    pub(crate) async fn run(
+        &self,
+        endpoint: Endpoint,
+        check: impl Fn(&User) -> Result<(), BadCredential>,
+    ) {
+        let mut backoff = BACKOFF_FIRST;
+        let mut told = false;
+        loop {
+            let dialled = self
+                .dial(&endpoint)
+                .await
+                .and_then(|(connection, control)| {
+                    let peer = Arc::new(User::of_connection(&connection)?);
+                    *self.peer.lock().unwrap_or_else(PoisonError::into_inner) = Some(peer.clone());
+                    check(&peer)?;
+                    Ok((connection, control, peer))
+                });
+            match dialled {
+                Ok((connection, control, peer)) => {
+                    self.set_failure(None);
+                    tracing::info!(peer = self.name, address = self.address, "connected");
+                    let since = Instant::now();
+                    let reason = self.serve(connection, control, || check(&peer)).await;
+                    tracing::info!(peer = self.name, %reason, "disconnected");
+                    told = false;
+                    if since.elapsed() > BACKOFF_MAX {
+                        backoff = BACKOFF_FIRST;
+                    }
+                }
+                Err(error) => {
+                    // Log the first failure only; the following ones are usually the same.
+                    if told {
+                        tracing::debug!(peer = self.name, %error, "no link");
+                    } else {
+                        tracing::info!(peer = self.name, address = self.address, %error, "no link");
+                    }
+                    told = true;
+                    self.set_failure(Some(format!("{}: {error}", self.address)));
+                }
+            }
+            let jitter = backoff.mul_f64(spread(Instant::now()));
+            // Wait out the backoff, unless the peer connects to us first. Both branches are cancel-safe.
+            tokio::select! {
+                biased;
+                () = self.back.notified() => {}
+                () = sleep(jitter) => {}
+            }
+            backoff = (backoff * 2).min(BACKOFF_MAX);
+        }
+    }
+
+    async fn dial(
+        &self,
+        endpoint: &Endpoint,
+    ) -> Result<(Connection, (quinn::SendStream, Frames)), DialError> {
+        let dialled = async {
+            let connection = connect(endpoint, &self.config(), &self.address).await?;
+            let (mut send, recv) = connection.open_bi().await?;
+            let mut frames = Frames::new(recv);
+            frames
+                .send_hello(&mut send, &self.hello, self.cluster)
+                .await?;
+            Ok((connection, (send, frames)))
+        };
+        timeout(HANDSHAKE_TIMEOUT, dialled)
+            .await
+            .unwrap_or(Err(DialError::Silent))
+    }
+
+    /// Sends the link's buffered messages to the peer until the connection ends. Returns why it ended.
+    async fn serve(
+        &self,
+        connection: Connection,
+        (mut control, mut frames): (quinn::SendStream, Frames),
+        check: impl Fn() -> Result<(), BadCredential>,
+    ) -> String {
+        let open = || connection.open_uni();
+        let (Ok(mut data), Ok(mut bulk), Ok(mut published)) =
+            (open().await, open().await, open().await)
+        else {
+            return "no streams".to_owned();
+        };
+        // Set the stream priorities: gossip and control messages first, then requests, then
+        // background transfers and published messages.
+        let _ = control.set_priority(2);
+        let _ = data.set_priority(1);
+        self.set_connection(Some(connection.clone()));
+        let nothing = async {
+            let mut unexpected = Vec::new();
+            match frames.receive(&mut unexpected).await {
+                Ok(_) => "the peer sent data on a one-way link".to_owned(),
+                Err(error) => error.to_string(),
+            }
+        };
+        let refused = async {
+            loop {
+                if let Err(why) = check() {
+                    return why.to_string();
+                }
+                self.swept.notified().await;
+            }
+        };
+        let reason = tokio::select! {
+            biased;
+            reason = refused => reason,
+            error = self.control.write_to(&mut control) => error.to_string(),
+            error = self.data.write_to(&mut data) => error.to_string(),
+            error = self.bulk.write_to(&mut bulk) => error.to_string(),
+            error = self.published.write_to(&mut published) => error.to_string(),
+            reason = nothing => reason,
+            reason = connection.closed() => reason.to_string(),
+        };
+        self.set_connection(None);
+        for lane in [&self.control, &self.data, &self.bulk, &self.published] {
+            lane.close();
+        }
+        connection.close(code(close::REPLACED), b"another connection follows");
+        reason
+    }
+
+    fn set_connection(&self, connection: Option<Connection>) {
+        *self
+            .connection
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = connection;
+    }
+}
+
+/// A jitter factor from 0.5 to 1.5, so that nodes that lost each other do not reconnect simultaneously.
+fn spread(now: Instant) -> f64 {
+    let noise = xxhash_rust::xxh3::xxh3_64(format!("{now:?}").as_bytes()) % 1_000;
+    #[expect(clippy::cast_precision_loss, reason = "below a thousand")]
+    let fraction = noise as f64 / 1_000.0;
+    0.5 + fraction
+}

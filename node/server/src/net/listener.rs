@@ -1,0 +1,56 @@
+//! Accepts TCP connections, for HTTP and for Redis clients.
+
+use std::{io, net::SocketAddr, time::Duration};
+
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::sleep,
+};
+
+use crate::access::{Connections, Port};
+
+/// The first byte of a TLS handshake. No Redis command and no HTTP request begins with this byte.
+pub(crate) const TLS_HANDSHAKE: u8 = 0x16;
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most connections that wait to be accepted. The system may allow fewer (`net.core.somaxconn`).
+pub(crate) const BACKLOG: u16 = u16::MAX;
+
+/// The most unsent bytes that the system takes for a connection. By default it takes megabytes, and then no
+/// more for so long that a client that reads slowly looks like one that has stopped.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES: u32 = 128 << 10;
+
+/// Returns the next connection and its client's address, once the port has a socket for it. Cancel-safe.
+pub(crate) async fn accept(
+    listener: &TcpListener,
+    connections: &Connections,
+    port: Port,
+) -> (TcpStream, SocketAddr) {
+    loop {
+        connections.socket_available(port).await;
+        match listener.accept().await {
+            Ok((stream, address)) => {
+                // Answers are written at once; Nagle's algorithm would only add latency.
+                let _ = stream.set_nodelay(true);
+                #[cfg(target_os = "linux")]
+                let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
+                return (stream, address);
+            }
+            Err(error) if is_the_clients(&error) => {}
+            Err(error) => {
+                tracing::warn!(%error, "no connection can be accepted");
+                // Trying again at once would be a busy loop.
+                sleep(Duration::from_millis(100)).await;
+            }
+        }
+    }
+}
+
+fn is_the_clients(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionAborted
+            | io::ErrorKind::ConnectionReset
+            | io::ErrorKind::Interrupted
+    )
+}

@@ -1,0 +1,513 @@
+//! The metrics of one node: counters and histograms with few, fixed labels.
+//!
+//! Labels never contain a key, an address or a partition. Series that change with every request are
+//! found by index, not by name.
+
+mod answers;
+mod background;
+mod cluster;
+mod family;
+mod gossip;
+mod hints;
+pub(crate) mod load;
+mod op;
+mod reads;
+
+use std::{
+    array,
+    sync::atomic::{AtomicU64, Ordering},
+    time::Duration,
+};
+
+use prometheus_client::{
+    encoding::{EncodeLabelSet, text},
+    metrics::{
+        counter::Counter,
+        family::Family,
+        gauge::Gauge,
+        histogram::{Histogram, exponential_buckets},
+        info::Info,
+    },
+    registry::{Registry, Unit},
+};
+use quorate_wire::{ErrorCode, Limit, Response};
+
+use quorate_core::cluster::hedging::Hedging;
+
+use self::{
+    answers::AnswerMetrics,
+    background::Background,
+    cluster::ClusterMetrics,
+    family::{Label, family, single},
+    gossip::GossipMetrics,
+    hints::HintMetrics,
+    load::Load,
+    op::OPS,
+    reads::Reads,
+};
+pub(crate) use self::{cluster::ClusterState, op::Op};
+use crate::access::{Connections, Port};
+
+/// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its
+/// client.
+const OUTCOMES: [&str; 20] = [
+    "ok",
+    "not_found",
+    "invalid_argument",
+    "unknown_bucket",
+    "unknown_index",
+    "index_building",
+    "bad_context",
+    "not_available_yet",
+    "unknown_outcome",
+    "unavailable",
+    "stale",
+    "overloaded",
+    "conflict",
+    "too_many_siblings",
+    "counter_full",
+    "resync",
+    "op_id_reused",
+    "denied",
+    "internal",
+    "cancelled",
+];
+const CANCELLED: usize = OUTCOMES.len() - 1;
+
+fn outcome(response: &Response) -> usize {
+    let word = match response {
+        Response::Got(reply) if reply.siblings.is_empty() => "not_found",
+        Response::Got(_)
+        | Response::Written(_)
+        | Response::Keys(_)
+        | Response::Found(_)
+        | Response::Unchanged
+        | Response::Changes(_)
+        | Response::Explained(_)
+        | Response::Bucket(_)
+        | Response::Buckets(_)
+        | Response::Plan(_)
+        | Response::Access(_)
+        | Response::Ring(_)
+        | Response::Status(_)
+        | Response::Maintenance(_)
+        | Response::RingChange(_) => return 0,
+        Response::Error(error) => error.code.as_str(),
+    };
+    let found = OUTCOMES.iter().position(|outcome| *outcome == word);
+    found.unwrap_or_else(|| {
+        let internal = ErrorCode::Internal.as_str();
+        OUTCOMES
+            .iter()
+            .position(|outcome| *outcome == internal)
+            .unwrap_or(0)
+    })
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RequestLabels {
+    op: &'static str,
+    outcome: &'static str,
+}
+
+#[derive(Clone, Debug)]
+struct Series {
+    total: Counter,
+    duration: Histogram,
+}
+
+/// All Prometheus time series of one node.
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    registry: Registry,
+    served: [[Series; OUTCOMES.len()]; OPS.len()],
+    pub(crate) load: Load,
+    pub(crate) syncs: Histogram,
+    pub(crate) corrupt: Counter,
+    pub(crate) fenced: Counter,
+    pub(crate) minted: Counter,
+    pub(crate) damaged: Counter,
+    pub(crate) clocks_corrected: Counter,
+    pub(crate) stamps_ahead: Counter,
+    pub(crate) undecodable: Counter,
+    pub(crate) cancels: Counter,
+    pub(crate) sent: Counter,
+    pub(crate) background: Background,
+    pub(crate) hints: HintMetrics,
+    answers: AnswerMetrics,
+    pub(crate) reads: Reads,
+    pub(crate) gossip: GossipMetrics,
+    pub(crate) cluster: ClusterMetrics,
+    repairs: [Counter; 2],
+    refusals: Family<Label, Counter>,
+    dropped: Family<Label, Counter>,
+    agreement: Family<Label, Counter>,
+    http: Family<Label, Counter>,
+    connections: Family<Label, Gauge>,
+    connections_max: Family<Label, Gauge>,
+    in_flight: Gauge,
+    epoch: Gauge,
+    members: Family<Label, Gauge>,
+    out_of_reach: Gauge,
+    uptime: Gauge<f64, AtomicU64>,
+    busy: Counter<f64, AtomicU64>,
+    reading: Gauge,
+    disk: Gauge,
+    disk_free: Gauge,
+}
+
+/// Values that are read only when the metrics are requested.
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    pub(crate) in_flight: usize,
+    pub(crate) epoch: u64,
+    /// The numbers of members that are up, suspect and down, in this order.
+    pub(crate) members: [usize; 3],
+    /// The number of members that have stopped answering this node.
+    pub(crate) out_of_reach: usize,
+    pub(crate) uptime: Duration,
+    /// The total time that the node's state machine has spent processing inputs.
+    pub(crate) busy: Duration,
+    /// The number of reads and scans of the store that have not completed.
+    pub(crate) reading: usize,
+    pub(crate) disk_bytes: u64,
+    pub(crate) disk_free: u64,
+    /// The share of the node's time that background work may use, in thousandths.
+    pub(crate) share: u32,
+    /// The number of damaged records that have been repaired.
+    pub(crate) mended: u64,
+    /// The time that each background job has used.
+    pub(crate) spent: Vec<(&'static str, Duration)>,
+    /// Two counts of tombstones: those that the last scan found, and those waiting for garbage collection.
+    pub(crate) tombstones: (u64, usize),
+    /// The bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
+    pub(crate) logs: (usize, Option<u64>),
+    pub(crate) waiters: usize,
+    pub(crate) hedging: Hedging,
+}
+
+fn latency() -> Histogram {
+    // Histogram buckets from 100 us to 13 s, doubling.
+    Histogram::new(exponential_buckets(0.000_1, 2.0, 18))
+}
+
+fn register_constants(registry: &mut Registry, name: &str, memory: usize) {
+    let budget: Gauge = single(registry, "memory_budget_bytes", "The setting `memory`");
+    budget.set(i64::try_from(memory).unwrap_or(i64::MAX));
+    let info = vec![
+        ("version", env!("CARGO_PKG_VERSION").to_owned()),
+        ("node", name.to_owned()),
+    ];
+    registry.register("build", "The release and the node's name", Info::new(info));
+}
+
+impl Metrics {
+    #[expect(clippy::too_many_lines, reason = "a list of series")]
+    pub(crate) fn new(name: &str, memory: usize) -> Self {
+        let mut registry = Registry::with_prefix("quorate");
+        register_constants(&mut registry, name, memory);
+        let served = requests(&mut registry);
+        let syncs = latency();
+        registry.register_with_unit(
+            "storage_fsync_duration",
+            "Duration of synced commits",
+            Unit::Seconds,
+            syncs.clone(),
+        );
+        let help = "Replicas repaired by reads";
+        let repairs = family::<Counter>(&mut registry, "read_repairs", help);
+        let kind = |kind| repairs.get_or_create(&[("kind", kind)]).clone();
+        let repair_counters = [kind("async"), kind("sync")];
+        let answers = AnswerMetrics::new(&mut registry);
+        let reads = Reads::new(&mut registry);
+        let gossip = GossipMetrics::new(&mut registry);
+        let cluster = ClusterMetrics::new(&mut registry);
+        let mut counter = |name, help| {
+            let counter = Counter::default();
+            registry.register(name, help, counter.clone());
+            counter
+        };
+        Self {
+            served,
+            load: Load::new(),
+            syncs,
+            answers,
+            reads,
+            gossip,
+            cluster,
+            repairs: repair_counters,
+            corrupt: counter(
+                "storage_corrupt_records",
+                "Records that failed their checksum",
+            ),
+            fenced: counter(
+                "identity_fenced",
+                "Times that this data directory was found restored, rolled back or copied",
+            ),
+            minted: counter("dots_minted", "Versions created by this node"),
+            damaged: counter(
+                "peer_messages_damaged",
+                "Damaged records received from peers",
+            ),
+            clocks_corrected: counter(
+                "clock_corrections",
+                "Times that most clocks had been ahead and were corrected",
+            ),
+            stamps_ahead: counter(
+                "stamps_ahead",
+                "Records merged with a timestamp in the future",
+            ),
+            cancels: counter("requests_taken_back", "Requests cancelled by clients"),
+            sent: counter("peer_messages_sent", "Messages to peers, without gossip"),
+            undecodable: counter(
+                "peer_messages_unknown",
+                "Messages that could not be decoded",
+            ),
+            refusals: family(&mut registry, "refusals", "Requests refused, by limit"),
+            dropped: family(
+                &mut registry,
+                "peer_messages_dropped",
+                "Messages to peers not sent, by lane",
+            ),
+            agreement: family(
+                &mut registry,
+                "strong_rounds",
+                "Steps of the agreement on strong keys",
+            ),
+            http: family(
+                &mut registry,
+                "http_responses",
+                "Answers over HTTP, by class of status",
+            ),
+            connections: family(
+                &mut registry,
+                "connections",
+                "Open connections to this node",
+            ),
+            connections_max: family(
+                &mut registry,
+                "connections_max",
+                "The limit of open connections",
+            ),
+            epoch: single(&mut registry, "ring_version", "Epoch of the current ring"),
+            in_flight: single(
+                &mut registry,
+                "requests_inflight",
+                "Requests without an answer yet",
+            ),
+            members: family(&mut registry, "members", "Members by state, as seen here"),
+            out_of_reach: single(
+                &mut registry,
+                "members_out_of_reach",
+                "Not answering this node",
+            ),
+            uptime: single(&mut registry, "uptime_seconds", "Time since the start"),
+            background: Background::new(&mut registry),
+            hints: HintMetrics::new(&mut registry),
+            busy: single(
+                &mut registry,
+                "serial_seconds",
+                "Time in the serial part of the node",
+            ),
+            reading: single(
+                &mut registry,
+                "storage_reads_inflight",
+                "Reads that wait for the disk",
+            ),
+            disk: single(&mut registry, "storage_bytes", "On disk"),
+            disk_free: single(&mut registry, "storage_free_bytes", "Free on the disk"),
+            registry,
+        }
+    }
+
+    pub(crate) fn served(&self, op: Op, response: &Response, took: Duration) {
+        self.count(op, outcome(response), took);
+        if op != Op::Admin {
+            self.answers.observe(response);
+        }
+        self.load.count(op, response, took);
+    }
+
+    /// Counts a request that its client cancelled, whatever its outcome.
+    pub(crate) fn cancelled(&self, op: Op, took: Duration) {
+        self.count(op, CANCELLED, took);
+    }
+
+    fn count(&self, op: Op, outcome: usize, took: Duration) {
+        let series = &self.served[op as usize][outcome];
+        series.total.inc();
+        series.duration.observe(took.as_secs_f64());
+    }
+
+    pub(crate) fn repaired(&self, blocking: bool) {
+        self.repairs[usize::from(blocking)].inc();
+    }
+
+    /// Counts a request that the server has refused by itself, also among the errors of the dashboard.
+    pub(crate) fn refused(&self, limit: Limit) {
+        self.limit_reached(limit);
+        self.load.count_error(ErrorCode::Overloaded);
+    }
+
+    /// Counts only the limit. If a client gets an error for it, [`served`](Self::served) counts that.
+    pub(crate) fn limit_reached(&self, limit: Limit) {
+        self.refusals
+            .get_or_create(&[("limit", limit.as_str())])
+            .inc();
+    }
+
+    pub(crate) fn dropped(&self, lane: &'static str) {
+        self.dropped.get_or_create(&[("lane", lane)]).inc();
+    }
+
+    pub(crate) fn agreement(&self, step: &'static str) {
+        self.agreement.get_or_create(&[("step", step)]).inc();
+    }
+
+    pub(crate) fn http_response(&self, status: u16) {
+        let class = match status {
+            ..300 => "2xx",
+            300..400 => "3xx",
+            400..500 => "4xx",
+            500.. => "5xx",
+        };
+        self.http.get_or_create(&[("class", class)]).inc();
+    }
+
+    pub(crate) fn show_connections(&self, connections: &Connections) {
+        let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        for (port, name) in [
+            (Port::Http, "http"),
+            (Port::Redis, "redis"),
+            (Port::Quic, "quic"),
+        ] {
+            let label = [("port", name)];
+            self.connections
+                .get_or_create(&label)
+                .set(gauge(connections.served(port)));
+            self.connections_max
+                .get_or_create(&label)
+                .set(gauge(connections.limits.of(port)));
+        }
+    }
+
+    /// Returns all metrics in the text format of Prometheus.
+    pub(crate) fn encode(&self, now: &Snapshot) -> String {
+        let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
+        self.in_flight.set(gauge(now.in_flight));
+        self.epoch.set(i64::try_from(now.epoch).unwrap_or(i64::MAX));
+        for (state, count) in ["up", "suspect", "down"].into_iter().zip(now.members) {
+            self.members
+                .get_or_create(&[("state", state)])
+                .set(gauge(count));
+        }
+        self.out_of_reach.set(gauge(now.out_of_reach));
+        self.background.show_share(now.share);
+        self.background.show_mended(now.mended);
+        self.background.show_spent(&now.spent);
+        self.background
+            .show_tombstones(now.tombstones.0, now.tombstones.1);
+        self.background.show_feeds(now.logs, now.waiters);
+        self.reads.show(&now.hedging);
+        self.busy
+            .inner()
+            .store(now.busy.as_secs_f64().to_bits(), Ordering::Relaxed);
+        self.reading.set(gauge(now.reading));
+        self.uptime.set(now.uptime.as_secs_f64());
+        self.disk
+            .set(i64::try_from(now.disk_bytes).unwrap_or(i64::MAX));
+        self.disk_free
+            .set(i64::try_from(now.disk_free).unwrap_or(i64::MAX));
+        let mut out = String::new();
+        text::encode(&mut out, &self.registry).expect("a string takes everything");
+        out
+    }
+}
+
+/// Registers the request metrics for each pair of operation and outcome.
+fn requests(registry: &mut Registry) -> [[Series; OUTCOMES.len()]; OPS.len()] {
+    let totals = Family::<RequestLabels, Counter>::default();
+    let durations = Family::<RequestLabels, Histogram>::new_with_constructor(latency);
+    let series = array::from_fn(|op| {
+        array::from_fn(|outcome| {
+            let labels = RequestLabels {
+                op: OPS[op].1,
+                outcome: OUTCOMES[outcome],
+            };
+            Series {
+                total: totals.get_or_create(&labels).clone(),
+                duration: durations.get_or_create(&labels).clone(),
+            }
+        })
+    });
+    registry.register("requests", "Answered requests of clients", totals);
+    registry.register_with_unit(
+        "request_duration",
+        "Time from request to answer",
+        Unit::Seconds,
+        durations,
+    );
+    series
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_wire::{ErrorBody, GetReply};
+
+    #[test]
+    fn served_requests_are_counted_by_op_and_outcome() {
+        let metrics = Metrics::new("n1", 1 << 30);
+        let took = Duration::from_millis(1);
+        metrics.served(Op::Get, &Response::Got(GetReply::default()), took);
+        let error = ErrorBody::overloaded(Limit::RequestsInFlight, "no");
+        metrics.served(Op::Put, &Response::Error(error), took);
+        metrics.cancelled(Op::Get, took);
+        metrics.refused(Limit::RequestsInFlight);
+        let text = metrics.encode(&Snapshot {
+            in_flight: 3,
+            epoch: 4,
+            members: [2, 0, 1],
+            out_of_reach: 1,
+            uptime: Duration::from_secs(7),
+            busy: Duration::from_secs(1),
+            reading: 0,
+            disk_bytes: 1,
+            disk_free: 2,
+            share: 500,
+            mended: 2,
+            spent: vec![("scrub", Duration::from_secs(3))],
+            tombstones: (5, 0),
+            logs: (0, None),
+            waiters: 0,
+            hedging: Hedging::default(),
+        });
+        for line in [
+            "quorate_requests_total{op=\"get\",outcome=\"not_found\"} 1",
+            "quorate_requests_total{op=\"put\",outcome=\"overloaded\"} 1",
+            "quorate_requests_total{op=\"get\",outcome=\"cancelled\"} 1",
+            "quorate_request_duration_seconds_count{op=\"get\",outcome=\"not_found\"} 1",
+            "quorate_refusals_total{limit=\"requests_in_flight\"} 1",
+            "quorate_tombstones{state=\"live\"} 5",
+            "quorate_members{state=\"down\"} 1",
+            "quorate_requests_inflight 3",
+            "quorate_uptime_seconds 7.0",
+            "quorate_background_seconds_total{job=\"scrub\"} 3.0",
+        ] {
+            assert!(text.contains(line), "{line} is missing in\n{text}");
+        }
+    }
+
+    #[test]
+    fn every_error_code_is_an_outcome() {
+        for code in [
+            ErrorCode::InvalidArgument,
+            ErrorCode::Stale,
+            ErrorCode::OpIdReused,
+            ErrorCode::Denied,
+        ] {
+            let response = Response::Error(ErrorBody::new(code, ""));
+            assert_eq!(OUTCOMES[outcome(&response)], code.as_str());
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! Keeps this node's recent events for operators, who read them at `/events`.
+//!
+//! Each entry is a JSON object with an increasing number. If an event repeats an earlier one, the
+//! new entry replaces the old one, and `times` counts the repetitions. So one busy key does not
+//! displace everything else. Readers read the remaining entries at their own pace.
+//!
+//! Unlike the logs, the entries name keys: a reader gets only those of the buckets that it may
+//! list anyway. Events that happen with every request are left out; metrics count those.
+
+use std::{collections::VecDeque, sync::Mutex};
+
+use quorate_core::{message::BucketId, runtime::event::Event, storage::RecordKey};
+use quorate_gossip::{Event as Membership, State};
+use quorate_ring::NodeId;
+use quorate_wire::Name;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+
+use crate::view::{self, data::BucketKeyView, text::rfc3339};
+
+/// The maximum number of recent events that are kept.
+const KEPT: usize = 256;
+
+/// One entry in the list of recent events. It stands for all repetitions of the same event.
+#[derive(Clone, Debug)]
+pub(crate) struct RecentEvent {
+    pub(crate) number: u64,
+    pub(crate) json: Value,
+}
+
+/// The recent events of one node.
+#[derive(Debug, Default)]
+pub(crate) struct RecentEvents {
+    kept: Mutex<VecDeque<RecentEvent>>,
+    /// Publishes the sequence number of the newest event, to wake the clients that stream events.
+    newest: watch::Sender<u64>,
+}
+
+/// Translates the ids of nodes and buckets to names.
+pub(crate) struct Names<'a> {
+    pub(crate) node: &'a dyn Fn(NodeId) -> String,
+    pub(crate) bucket: &'a dyn Fn(BucketId) -> String,
+}
+
+impl Names<'_> {
+    /// Returns the JSON of an event about one key.
+    fn of_key(&self, kind: &str, key: &RecordKey) -> Value {
+        let (bucket, (key, sort)) = ((self.bucket)(key.bucket), key.parts());
+        let mut json = view::json(BucketKeyView::new(&bucket, &Name::new(key, sort)));
+        json["kind"] = json!(kind);
+        json
+    }
+}
+
+impl RecentEvents {
+    /// Adds an entry for an event, if operators want to know of its kind.
+    pub(crate) fn tell(
+        &self,
+        event: &Event,
+        names: &Names<'_>,
+        node: &str,
+        wall_ms: impl FnOnce() -> u64,
+    ) {
+        let Some(mut json) = told(event, names) else {
+            return;
+        };
+        let mut kept = self.kept.lock().expect("a panic ends the process");
+        let number = kept.back().map_or(1, |entry| entry.number + 1);
+        let earlier = kept.iter().rposition(|entry| repeats(&json, &entry.json));
+        let earlier = earlier.and_then(|at| kept.remove(at));
+        let times = earlier.and_then(|entry| entry.json["times"].as_u64());
+        json["times"] = json!(times.unwrap_or(0) + 1);
+        json["number"] = json!(number);
+        json["at"] = json!(rfc3339(wall_ms()));
+        json["seen_by"] = json!(node);
+        if kept.len() == KEPT {
+            kept.pop_front();
+        }
+        kept.push_back(RecentEvent { number, json });
+        self.newest.send_replace(number);
+    }
+
+    /// Returns all events whose sequence number is above `after`.
+    pub(crate) fn since(&self, after: u64) -> Vec<RecentEvent> {
+        let kept = self.kept.lock().expect("a panic ends the process");
+        let late = kept.iter().filter(|entry| after < entry.number);
+        late.cloned().collect()
+    }
+
+    /// A receiver that changes with every new entry.
+    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
+        self.newest.subscribe()
+    }
+}
+
+/// Whether the two entries are equal except for their `count`.
+fn repeats(new: &Value, old: &Value) -> bool {
+    let mut fields = new.as_object().into_iter().flatten();
+    fields.all(|(name, value)| name == "count" || old[name] == *value)
+}
+
+fn told(event: &Event, names: &Names<'_>) -> Option<Value> {
+    let name = names.node;
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "an event is told only if somebody thought that people want to know of it"
+    )]
+    Some(match event {
+        Event::Membership(Membership::Changed(update)) => {
+            let state = match update.state {
+                State::Up => "up",
+                State::Suspect => "suspect",
+                State::Down => "down",
+            };
+            json!({ "kind": "membership", "node": name(update.node), "state": state })
+        }
+        Event::CorruptRecord { key } => names.of_key("corrupt_record", key),
+        Event::EqualDotsDiffer { key, from } => {
+            let mut json = names.of_key("equal_dots_differ", key);
+            json["node"] = json!(name(*from));
+            json
+        }
+        Event::DamagedMessage { from } => {
+            json!({ "kind": "damaged_message", "node": name(*from) })
+        }
+        Event::ManyItems { key } => names.of_key("many_items", key),
+        Event::ManySiblings { key, count } => {
+            let mut json = names.of_key("many_siblings", key);
+            json["count"] = json!(count);
+            json
+        }
+        Event::RingChanged { epoch, phase, .. } => {
+            json!({ "kind": "ring", "epoch": epoch.get(), "state": phase.as_str() })
+        }
+        Event::MemberMoved { name, address } => {
+            json!({ "kind": "moved", "node": name, "address": address })
+        }
+        Event::MemberForgotten { name } => json!({ "kind": "forgotten", "node": name }),
+        Event::RingFork { epoch } => json!({ "kind": "ring_fork", "epoch": epoch.get() }),
+        Event::RingForced { note } => json!({ "kind": "ring_forced", "note": note }),
+        Event::Fenced { uuid, reason } => {
+            json!({ "kind": "fenced", "id": uuid.to_string(), "reason": reason })
+        }
+        Event::Quarantined { records, why } => {
+            json!({ "kind": "quarantined", "records": records, "why": why })
+        }
+        Event::Rebuilding { transfers } => {
+            json!({ "kind": "rebuilding", "transfers": transfers })
+        }
+        Event::IndexBuilt { bucket, index } => {
+            json!({ "kind": "index_built", "bucket": bucket, "index": index })
+        }
+        Event::Rebuilt => json!({ "kind": "rebuilt" }),
+        Event::RefillWaits { node } => json!({ "kind": "refill_waits", "node": name(*node) }),
+        Event::Refilled => json!({ "kind": "refilled" }),
+        Event::DroppedRemoved { records } => {
+            json!({ "kind": "dropped_removed", "records": records })
+        }
+        Event::GcBlocked { node, why } => {
+            json!({ "kind": "gc_blocked", "node": name(*node), "why": why })
+        }
+        Event::TreeCorrected { leaves } => {
+            json!({ "kind": "tree_corrected", "leaves": leaves })
+        }
+        Event::Scrubbed {
+            records, damaged, ..
+        } if *damaged > 0 => {
+            json!({ "kind": "scrubbed", "records": records, "damaged": damaged })
+        }
+        Event::ClocksCorrected { ahead_ms } => {
+            json!({ "kind": "clocks_corrected", "ahead_ms": ahead_ms })
+        }
+        Event::StoreFailed { reason } => json!({ "kind": "store_failed", "reason": reason }),
+        Event::Ready => json!({ "kind": "ready" }),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_ring::{Phase, RingEpoch};
+
+    fn tell(recent_events: &RecentEvents, event: &Event) {
+        let names = Names {
+            node: &|id| format!("node {id}"),
+            bucket: &|_| "carts".to_owned(),
+        };
+        recent_events.tell(event, &names, "n1", || 0);
+    }
+
+    fn ring(epoch: u64) -> Event {
+        Event::RingChanged {
+            epoch: RingEpoch::new(epoch),
+            phase: Phase::Moving,
+            hash: 0,
+        }
+    }
+
+    #[test]
+    fn the_last_entries_are_kept_and_readers_are_told_of_new_ones() {
+        let recent_events = RecentEvents::default();
+        for epoch in 1..=KEPT as u64 + 2 {
+            tell(&recent_events, &ring(epoch));
+        }
+        let late = recent_events.since(3);
+        assert_eq!(late.first().unwrap().number, 4);
+        assert_eq!(late.len(), KEPT - 1);
+        let mut news = recent_events.watch();
+        assert!(!news.has_changed().unwrap());
+        tell(&recent_events, &Event::Ready);
+        let newest = *news.borrow_and_update();
+        let next = recent_events.since(newest - 1);
+        let json = &next[0].json;
+        assert_eq!(
+            (next.len(), &json["kind"], &json["seen_by"]),
+            (1, &json!("ready"), &json!("n1"))
+        );
+    }
+
+    #[test]
+    fn a_repeated_event_takes_the_place_of_the_earlier_one_and_names_its_key() {
+        let recent_events = RecentEvents::default();
+        let siblings = |key: &'static [u8], count| Event::ManySiblings {
+            key: RecordKey::new(0, BucketId(1), key.into()),
+            count,
+        };
+        tell(&recent_events, &siblings(b"busy", 25));
+        tell(&recent_events, &Event::Ready);
+        tell(&recent_events, &siblings(b"\xff", 25));
+        for count in 26..=100 {
+            tell(&recent_events, &siblings(b"busy", count));
+        }
+        let kept = recent_events.since(0);
+        let kinds: Vec<_> = kept
+            .iter()
+            .map(|entry| entry.json["kind"].clone())
+            .collect();
+        assert_eq!(kinds, ["ready", "many_siblings", "many_siblings"]);
+        assert_eq!(kept[1].json["key_base64"], "/w==");
+        let busy = &kept[2].json;
+        assert_eq!(
+            (&busy["bucket"], &busy["key"]),
+            (&json!("carts"), &json!("busy"))
+        );
+        assert_eq!((&busy["count"], &busy["times"]), (&json!(100), &json!(76)));
+    }
+
+    #[test]
+    fn each_step_of_a_change_of_the_ring_is_told() {
+        let recent_events = RecentEvents::default();
+        tell(&recent_events, &ring(7));
+        let json = &recent_events.since(0)[0].json;
+        assert_eq!(
+            (&json["kind"], &json["epoch"], &json["state"]),
+            (&json!("ring"), &json!(7), &json!("moving"))
+        );
+    }
+
+    #[test]
+    fn what_every_request_causes_is_not_told() {
+        let recent_events = RecentEvents::default();
+        tell(
+            &recent_events,
+            &Event::Refused {
+                limit: quorate_wire::Limit::KeyQueue,
+            },
+        );
+        assert!(recent_events.since(0).is_empty());
+    }
+}

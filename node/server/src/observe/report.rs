@@ -1,0 +1,266 @@
+//! Turns the node's events into log lines and counters.
+//!
+//! Keys are never logged, only their length and hash. Values are not logged at all.
+
+use bytes::Bytes;
+use quorate_core::runtime::event::Event;
+use quorate_gossip::{Event as Membership, State};
+use quorate_ring::NodeId;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::metrics::Metrics;
+
+/// Logs one event of the node, and counts it in the metrics. `name` turns a node's id into its name.
+pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+    match event {
+        Event::Minted { .. } => _ = metrics.minted.inc(),
+        Event::CorruptRecord { key } => {
+            metrics.corrupt.inc();
+            let (bucket, key) = (key.bucket.0, mark(&key.key));
+            tracing::error!(
+                bucket,
+                key,
+                "a stored record is damaged; it will be repaired"
+            );
+        }
+        Event::EqualDotsDiffer { key, from } => {
+            let (bucket, key, from) = (key.bucket.0, mark(&key.key), name(*from));
+            tracing::error!(bucket, key, from, "two values under one dot: not merged");
+        }
+        Event::DamagedMessage { from } => {
+            metrics.damaged.inc();
+            tracing::warn!(from = name(*from), "a record arrived damaged");
+        }
+        Event::ReadRepair { replica, blocking } => {
+            metrics.repaired(*blocking);
+            tracing::debug!(replica = name(*replica), blocking, "read repair");
+        }
+        Event::ManySiblings { key, count } => {
+            let (bucket, key) = (key.bucket.0, mark(&key.key));
+            tracing::warn!(bucket, key, count, "many siblings");
+        }
+        Event::Refused { limit } => {
+            metrics.limit_reached(*limit);
+            tracing::debug!(%limit, "refused");
+        }
+        Event::ClocksCorrected { ahead_ms } => {
+            metrics.clocks_corrected.inc();
+            tracing::warn!(
+                ahead_ms,
+                "this node took a time in the future for the cluster's: its own clock is ahead, or \
+                 most others were. In lww buckets, keys written meanwhile have timestamps in the \
+                 future; the next write of each key gets a higher one"
+            );
+        }
+        Event::StampAhead { key, stamp } => {
+            metrics.stamps_ahead.inc();
+            let (bucket, key) = (key.bucket.0, mark(&key.key));
+            tracing::debug!(bucket, key, %stamp, "a record has a timestamp in the future");
+        }
+        Event::Queried {
+            examined,
+            read,
+            found,
+        } => metrics.reads.queried([*examined, *read, *found]),
+        Event::Agreement { step } => metrics.agreement(step.as_str()),
+        Event::FallbackUsed { .. } | Event::HintDelivered { .. } | Event::HintLost { .. } => {
+            report_hint(event, name, metrics);
+        }
+        Event::Fenced { .. }
+        | Event::Quarantined { .. }
+        | Event::Rebuilding { .. }
+        | Event::Rebuilt => report_identity(event, metrics),
+        Event::Membership(Membership::Changed(update)) => {
+            let node = name(update.node);
+            match update.state {
+                State::Up => tracing::info!(node, "up"),
+                State::Suspect => tracing::info!(node, "suspect"),
+                State::Down => tracing::warn!(node, "down"),
+            }
+        }
+        Event::OutOfReach { node } => tracing::warn!(node = name(*node), "out of reach"),
+        Event::WithinReach { node } => tracing::info!(node = name(*node), "within reach"),
+        Event::Compared { .. }
+        | Event::TreeCorrected { .. }
+        | Event::Scrubbed { .. }
+        | Event::ManyItems { .. }
+        | Event::IndexBuilt { .. }
+        | Event::Collected { .. }
+        | Event::DroppedRemoved { .. }
+        | Event::GcBlocked { .. } => report_background(event, name, metrics),
+        Event::MemberMoved { name, address } => {
+            tracing::info!(node = name, address, "moved to another address");
+        }
+        Event::RefillWaits { node } => tracing::error!(
+            node = name(*node),
+            "the records of a damaged block cannot be rebuilt while this replica is down: start it, \
+             or give it up with quorate ring stage remove NODE --dead"
+        ),
+        Event::Refilled => tracing::warn!(
+            "the records of a damaged block are rebuilt; any that no other replica had are lost"
+        ),
+        Event::MemberForgotten { name } => tracing::warn!(node = name, "forgotten"),
+        Event::RingChanged { epoch, phase, .. } => {
+            tracing::info!(%epoch, step = phase.as_str(), "the ring has changed");
+        }
+        Event::RingFork { epoch } => tracing::error!(%epoch, "two rings claim one epoch"),
+        Event::RingForced { note } => {
+            tracing::error!(note, "the ring was changed without a majority");
+        }
+        Event::StoreFailed { reason } => tracing::debug!(reason, "the store has failed"),
+        Event::Ready => tracing::info!("ready"),
+        Event::Reached(_) => {}
+    }
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the others are told where this is called"
+)]
+fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+    match event {
+        Event::Compared {
+            peer,
+            agreed,
+            moved_keys,
+            moved_bytes,
+        } => {
+            metrics
+                .background
+                .compared(*agreed, *moved_keys, *moved_bytes);
+            let peer = name(*peer);
+            tracing::debug!(peer, agreed, moved_keys, moved_bytes, "compared");
+        }
+        Event::Collected { .. } | Event::DroppedRemoved { .. } | Event::GcBlocked { .. } => {
+            report_removal(event, name, metrics);
+        }
+        Event::IndexBuilt { bucket, index } => {
+            metrics.background.indexes_built.inc();
+            tracing::info!(bucket, index, "an index is built");
+        }
+        Event::ManyItems { key } => {
+            let (bucket, key) = (key.bucket.0, mark(&key.parts().0));
+            tracing::warn!(
+                bucket,
+                key,
+                "a collection has a million items, and is never split over nodes"
+            );
+        }
+        Event::TreeCorrected { leaves } => {
+            metrics.background.corrected(*leaves);
+            tracing::warn!(
+                leaves,
+                "the Merkle tree did not match the stored records; it is corrected"
+            );
+        }
+        Event::Scrubbed {
+            records,
+            bytes,
+            damaged,
+        } => {
+            metrics.background.scrubbed(*records, *bytes);
+            if *damaged > 0 {
+                tracing::warn!(records, bytes, damaged, "scrubbed, and found damage");
+            } else {
+                tracing::debug!(records, bytes, "scrubbed");
+            }
+        }
+        _ => {}
+    }
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the others are none of its business"
+)]
+fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+    match event {
+        Event::FallbackUsed { owner, holder } => {
+            metrics.hints.stored();
+            let (owner, holder) = (name(*owner), name(*holder));
+            tracing::debug!(owner, holder, "a fallback keeps a hint");
+        }
+        Event::HintDelivered { owner } => {
+            metrics.hints.replayed(true);
+            tracing::debug!(owner = name(*owner), "a hint was delivered");
+        }
+        Event::HintLost { owner } => {
+            metrics.hints.replayed(false);
+            tracing::warn!(owner = name(*owner), "a hint could not be read");
+        }
+        _ => {}
+    }
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the others are none of its business"
+)]
+fn report_identity(event: &Event, metrics: &Metrics) {
+    match event {
+        Event::Fenced { uuid, reason } => {
+            metrics.fenced.inc();
+            tracing::error!(
+                %uuid,
+                reason,
+                "this data directory was restored, rolled back or copied: it gets a new id, and \
+                 does not count for reads until it has been rebuilt"
+            );
+        }
+        Event::Quarantined { records, why } if *records != 0 => {
+            tracing::warn!(
+                records,
+                why,
+                "the records of this data directory are in quarantine: quorate salvage shows them"
+            );
+        }
+        Event::Rebuilding { transfers } => {
+            tracing::warn!(
+                transfers,
+                "rebuilding: receiving the records of the other replicas"
+            );
+        }
+        Event::Rebuilt => tracing::info!("rebuilt: this node counts for reads again"),
+        _ => {}
+    }
+}
+
+/// Logs and counts the events of garbage collection, including the reasons why tombstones cannot be
+/// collected yet.
+#[expect(clippy::wildcard_enum_match_arm, reason = "the others are told above")]
+fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics) {
+    match event {
+        Event::Collected { gone, key, .. } => {
+            metrics.background.collected(*gone);
+            tracing::debug!(
+                key = mark(&key.key),
+                gone,
+                "a tombstone was removed: all owners agreed"
+            );
+        }
+        Event::DroppedRemoved { records } => {
+            metrics.background.dropped(*records);
+            tracing::info!(records, "removed records of dropped buckets");
+        }
+        Event::GcBlocked { node, why } => {
+            tracing::info!(node = name(*node), why, "tombstones cannot be removed");
+        }
+        _ => {}
+    }
+}
+
+/// Returns a key's length and hash, which may be logged in its place.
+pub(crate) fn mark(key: &Bytes) -> String {
+    format!("{} bytes #{:08x}", key.len(), xxh3_64(key) >> 32)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_not_shown() {
+        let mark = mark(&Bytes::from_static(b"secret"));
+        assert!(mark.starts_with("6 bytes #") && !mark.contains("secret"));
+    }
+}

@@ -1,0 +1,112 @@
+//! Metrics of this process under the names that every Prometheus exporter uses, and its limit of
+//! open files.
+//!
+//! The metrics are read from `/proc` on request. Values that cannot be read are left out.
+
+use std::{fmt::Write as _, fs, time::Duration};
+
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
+use crate::config::error::ServeError;
+
+/// The lowest acceptable limit of open files. Below it, the store or HTTP would run out under load.
+const FILES_MIN: u64 = 1_024;
+
+/// Clock ticks per second, the unit of CPU times in `/proc/self/stat`. The kernel's interface fixes
+/// this value.
+const TICKS: u64 = 100;
+
+/// Raises the limit of open files to its hard limit, and returns it. Fails if that is too low,
+/// because the store cannot continue if it cannot open one of its tables.
+pub(crate) fn raise_open_files() -> Result<u64, ServeError> {
+    let limits = getrlimit(Resource::RLIMIT_NOFILE);
+    let (soft, hard) = limits.map_err(|error| ServeError::Start(error.into()))?;
+    let raised = soft < hard && setrlimit(Resource::RLIMIT_NOFILE, hard, hard).is_ok();
+    let limit = if raised { hard } else { soft };
+    if limit < FILES_MIN {
+        let needed = FILES_MIN;
+        return Err(ServeError::FewFiles { limit, needed });
+    }
+    Ok(limit)
+}
+
+/// The metrics in the text format of Prometheus.
+pub(crate) fn text() -> String {
+    let files = fs::read_dir("/proc/self/fd").map(Iterator::count);
+    let mut out = String::new();
+    if let Some((user, system)) = cpu_times() {
+        let value = format!("{:.2}", (user + system).as_secs_f64());
+        sample(&mut out, "process_cpu_seconds", "counter", "_total", &value);
+    }
+    if let Some(bytes) = resident() {
+        let value = bytes.to_string();
+        sample(
+            &mut out,
+            "process_resident_memory_bytes",
+            "gauge",
+            "",
+            &value,
+        );
+    }
+    if let Ok(files) = files {
+        sample(
+            &mut out,
+            "process_open_fds",
+            "gauge",
+            "",
+            &files.to_string(),
+        );
+    }
+    out
+}
+
+fn sample(out: &mut String, name: &str, kind: &str, suffix: &str, value: &str) {
+    let _ = writeln!(out, "# TYPE {name} {kind}\n{name}{suffix} {value}");
+}
+
+/// The time that this process has computed in user mode, and in the kernel.
+pub(crate) fn cpu_times() -> Option<(Duration, Duration)> {
+    let (user, system) = cpu_ticks(&fs::read_to_string("/proc/self/stat").ok()?)?;
+    let time = |ticks| Duration::from_millis(ticks * 1_000 / TICKS);
+    Some((time(user), time(system)))
+}
+
+/// User and system time in ticks. The process name in parentheses may contain anything, so count
+/// fields from its end.
+fn cpu_ticks(stat: &str) -> Option<(u64, u64)> {
+    let (_, rest) = stat.rsplit_once(')')?;
+    let mut fields = rest.split_ascii_whitespace().skip(11);
+    let (user, system) = (fields.next()?, fields.next()?);
+    Some((user.parse().ok()?, system.parse().ok()?))
+}
+
+/// The resident memory of this process, in bytes.
+pub(crate) fn resident() -> Option<usize> {
+    resident_bytes(&fs::read_to_string("/proc/self/status").ok()?)
+}
+
+fn resident_bytes(status: &str) -> Option<usize> {
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let kib: usize = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
+    Some(kib * 1024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn odd_names_of_processes_do_not_shift_the_fields() {
+        let stat = "7 (a) b) S 1 7 7 0 -1 4194304 900 0 0 0 12 30 0 0 20 0";
+        assert_eq!(cpu_ticks(stat), Some((12, 30)));
+        assert_eq!(cpu_ticks(""), None);
+        assert_eq!(resident_bytes("Name:\tx\nVmRSS:\t   12 kB\n"), Some(12_288));
+    }
+
+    #[test]
+    fn all_three_are_known_here() {
+        assert_eq!(text().matches("# TYPE").count(), 3);
+    }
+}

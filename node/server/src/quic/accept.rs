@@ -1,0 +1,431 @@
+//! Decides which QUIC connections the server accepts, and in which role.
+//!
+//! The TLS handshake has proved that the certificate belongs to this cluster. This module checks the
+//! certificate's role against the protocol, and a peer's name against the ring. Until these checks
+//! pass, the number of connections and handshakes and their duration are bounded. The node decides what
+//! a client may do, from the [`Principal`] made here.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quinn::{Connection, Endpoint, Incoming, ServerConfig, VarInt};
+use quorate_client::{
+    tls::{Alpn, Credentials, TlsError, peer_identity},
+    transport::{self, close},
+};
+use quorate_core::message::Principal;
+use quorate_ring::NodeId;
+use quorate_wire::{FrameReader, Hello, Limit};
+use tokio::time::timeout;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    intake::{Intake, set_window},
+    join,
+};
+use crate::{
+    access::{
+        Port, PortFull, Registration,
+        user::{BadCredential, User},
+    },
+    host::Host,
+    memory::{budget::MemoryBudget, pool::BytePool},
+    net::{
+        codec::ANSWER_PARTS,
+        frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, code},
+        lane::{Lane, LaneError},
+    },
+    observe::audit,
+};
+
+/// With this many handshakes in progress, new clients must first prove their address.
+const HANDSHAKES_BEFORE_RETRY: usize = 64;
+/// The most connections, and the most bytes of their packets, that wait to be accepted.
+const INCOMING_MAX: usize = 4_096;
+const INCOMING_BYTES_MAX: u64 = 4 << 20;
+/// A client's next large frame waits while those that are arriving fill this part of the memory for requests.
+const ARRIVING_PARTS: usize = 4;
+/// The maximum number of concurrent streams of a client.
+const CLIENT_STREAMS_MAX: u32 = 64;
+const PEER_STREAMS_MAX: u32 = 8;
+/// An admin who has revoked itself keeps its connection so long, to learn which nodes have confirmed. The
+/// node refuses its new requests meanwhile.
+const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Returns the QUIC settings for accepted connections. Each begins with the smallest window, because a
+/// window cannot be taken back once it is granted.
+pub(crate) fn server_config(
+    credentials: &Credentials,
+    budget: MemoryBudget,
+) -> Result<ServerConfig, TlsError> {
+    let mut settings = transport::server();
+    let window = VarInt::try_from(budget.client_window(usize::MAX));
+    settings.receive_window(window.unwrap_or(VarInt::MAX));
+    let mut config = credentials.server_config()?;
+    config
+        .transport_config(Arc::new(settings))
+        .max_incoming(INCOMING_MAX)
+        .incoming_buffer_size_total(INCOMING_BYTES_MAX);
+    Ok(config)
+}
+
+/// Accepts QUIC connections from clients and peers.
+#[derive(Clone)]
+pub(crate) struct QuicAcceptor {
+    pub(crate) host: Arc<Host>,
+    pub(crate) me: NodeId,
+    pub(crate) tasks: TaskTracker,
+    pub(crate) stop: CancellationToken,
+}
+
+/// Why a connection was refused.
+#[derive(Debug, thiserror::Error)]
+enum AcceptError {
+    #[error(transparent)]
+    Connection(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error("node {0:?} is no member, and no admin has staged its join")]
+    NotAMember(String),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Credential(#[from] BadCredential),
+    #[error(transparent)]
+    Full(#[from] PortFull),
+    #[error("no hello within {HANDSHAKE_TIMEOUT:?}")]
+    Silent,
+}
+
+impl QuicAcceptor {
+    /// Accepts connections until the node stops.
+    pub(crate) async fn run(self, endpoint: Endpoint) {
+        loop {
+            // Biased: stopping comes first. Accepting is cancel-safe.
+            let incoming = tokio::select! {
+                biased;
+                () = self.stop.cancelled() => return,
+                incoming = endpoint.accept() => incoming,
+            };
+            let Some(incoming) = incoming else {
+                return;
+            };
+            let connections = &self.host.connections;
+            // This comes first, so that forged addresses neither fill the port nor evict anybody.
+            let many = HANDSHAKES_BEFORE_RETRY < connections.unauthenticated(Port::Quic);
+            if many && incoming.may_retry() {
+                // Ignore the result: `retry` cannot fail after `may_retry` returned true.
+                let _ = incoming.retry();
+                continue;
+            }
+            if !connections.make_handshake(incoming.remote_address()) {
+                self.host.metrics.limit_reached(Limit::Connections);
+                // A refusal would be final. After silence, a client sends its packet again.
+                incoming.ignore();
+                continue;
+            }
+            let registration = connections.admit(Port::Quic, incoming.remote_address());
+            let acceptor = self.clone();
+            self.tasks
+                .spawn(audit::from_address(incoming.remote_address(), async move {
+                    Box::pin(acceptor.handle(incoming, &registration)).await;
+                }));
+        }
+    }
+
+    async fn handle(self, incoming: Incoming, registration: &Registration) {
+        let address = incoming.remote_address();
+        let handshake = timeout(HANDSHAKE_TIMEOUT, self.handshake(incoming));
+        let Some(connected) = registration
+            .closing
+            .run_until_cancelled(Box::pin(handshake))
+            .await
+        else {
+            return;
+        };
+        let (user, outcome) = match connected {
+            Ok(Ok((connection, user, alpn))) => {
+                let outcome = self.serve(&connection, &user, alpn, registration).await;
+                (Some(user), outcome)
+            }
+            Ok(Err(refusal)) => (None, Err(refusal)),
+            Err(_) => (None, Err(AcceptError::Silent)),
+        };
+        match outcome {
+            Ok(()) => {}
+            // Not a problem: clients dial several addresses at once, and drop all but the first that answers.
+            // A certificate that the handshake refuses is a transport error.
+            Err(AcceptError::Connection(why))
+                if !matches!(why, quinn::ConnectionError::TransportError(_)) =>
+            {
+                tracing::debug!(%address, %why, "connection lost");
+            }
+            Err(AcceptError::Silent) => tracing::debug!(%address, "connection silent"),
+            Err(AcceptError::Handshake(why)) => tracing::info!(%address, %why, "hello failed"),
+            Err(refusal) => {
+                audit::refusal(
+                    user.as_ref().map(|user| &user.principal),
+                    "connect",
+                    &refusal.to_string(),
+                );
+            }
+        }
+    }
+
+    /// Serves a connection until it ends, or the register closes it.
+    async fn serve(
+        &self,
+        connection: &Connection,
+        user: &Arc<User>,
+        alpn: Alpn,
+        registration: &Registration,
+    ) -> Result<(), AcceptError> {
+        let check = || {
+            self.host.check_user(user).inspect_err(|why| {
+                connection.close(code(close::ACCESS_ENDED), why.to_string().as_bytes());
+            })
+        };
+        check()?;
+        let served = async {
+            match alpn {
+                Alpn::Peer => self.peer(connection, user, registration).await,
+                Alpn::Client => self.client(connection, user, registration).await,
+            }
+        };
+        let outcome = registration
+            .closing
+            .run_until_cancelled(Box::pin(served))
+            .await;
+        if outcome.is_none() && self.host.awaits_own_revocation(connection.remote_address()) {
+            let _ = timeout(LAST_ANSWER_TIMEOUT, connection.closed()).await;
+        }
+        if outcome.is_none() && check().is_ok() {
+            connection.close(
+                code(close::REPLACED),
+                b"the node needs this connection for another user",
+            );
+        }
+        outcome.unwrap_or(Ok(()))
+    }
+
+    async fn handshake(
+        &self,
+        incoming: Incoming,
+    ) -> Result<(Connection, Arc<User>, Alpn), AcceptError> {
+        let connection = incoming.await?;
+        match peer_identity(&connection) {
+            Ok((_, alpn)) => {
+                let user = Arc::new(User::of_connection(&connection)?);
+                Ok((connection, user, alpn))
+            }
+            Err(error) => {
+                connection.close(code(close::ROLE), error.to_string().as_bytes());
+                Err(error.into())
+            }
+        }
+    }
+
+    async fn hello(
+        &self,
+        connection: &Connection,
+    ) -> Result<(Hello, (quinn::SendStream, Frames)), AcceptError> {
+        let host = &self.host;
+        let greeted = async {
+            let (mut send, recv) = connection.accept_bi().await?;
+            let mut frames = Frames::new(recv);
+            let epoch = host.ring_epoch();
+            let hello = frames
+                .receive_hello(&mut send, host.cluster, &host.name, &host.site, epoch)
+                .await?;
+            Ok((hello, (send, frames)))
+        };
+        let greeted = timeout(HANDSHAKE_TIMEOUT, greeted)
+            .await
+            .unwrap_or(Err(AcceptError::Silent));
+        if let Err(refusal) = &greeted {
+            connection.close(code(close::HELLO), refusal.to_string().as_bytes());
+        }
+        greeted
+    }
+
+    async fn peer(
+        &self,
+        connection: &Connection,
+        user: &Arc<User>,
+        registration: &Registration,
+    ) -> Result<(), AcceptError> {
+        let id = NodeId::of_name(&user.principal.name);
+        let (hello, (send, control)) = self.hello(connection).await?;
+        if hello.joins {
+            let answer = join::answer(&self.host, &user.principal, (send, control));
+            let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
+            return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
+        }
+        let link = self.host.link(id);
+        let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
+        else {
+            connection.close(code(close::ROLE), b"not a member of the cluster");
+            // An applicant dials every second until it is staged. The audit log has its requests to join.
+            if self.host.is_applicant(id) {
+                return Ok(());
+            }
+            return Err(AcceptError::NotAMember(user.principal.name.clone()));
+        };
+        // Keep the stream open as long as the connection: the peer treats a closed stream as a disconnect.
+        let _send = send;
+        connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
+        connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
+        link.note_back();
+        registration.authenticate(user.clone())?;
+        let peers = self.host.connections.members();
+        set_window(connection, self.host.buffers.budget.peer_window(peers));
+        self.spawn_peer_lane(connection, id, control);
+        let mut parted = std::pin::pin!(self.host.parted(id));
+        loop {
+            // All three branches are cancel-safe.
+            tokio::select! {
+                biased;
+                () = &mut parted => {
+                    connection.close(code(close::ROLE), b"not a member of the cluster");
+                    break;
+                }
+                datagram = connection.read_datagram() => match datagram {
+                    Ok(datagram) => self.datagram(id, datagram),
+                    Err(_) => break,
+                },
+                stream = connection.accept_uni() => match stream {
+                    Ok(stream) => self.spawn_peer_lane(connection, id, Frames::new(stream)),
+                    Err(_) => break,
+                },
+            }
+        }
+        Ok(())
+    }
+
+    fn datagram(&self, from: NodeId, datagram: Bytes) {
+        let mut reader = FrameReader::new();
+        reader.feed(datagram);
+        if let Ok(Some(frame)) = reader.next_frame() {
+            self.host.messages([frame], from);
+        }
+    }
+
+    fn spawn_peer_lane(&self, connection: &Connection, from: NodeId, mut lane: Frames) {
+        let host = self.host.clone();
+        let connection = connection.clone();
+        lane.allow_messages();
+        self.tasks.spawn(async move {
+            let mut frames = Vec::new();
+            let ended = loop {
+                match lane.receive(&mut frames).await {
+                    Ok(true) => {}
+                    Ok(false) => break None,
+                    Err(error) => break Some(error),
+                }
+                host.messages(frames.drain(..), from);
+            };
+            close_if_garbage(&connection, ended);
+        });
+    }
+
+    async fn client(
+        &self,
+        connection: &Connection,
+        user: &Arc<User>,
+        registration: &Registration,
+    ) -> Result<(), AcceptError> {
+        let principal = Arc::new(user.principal.clone());
+        registration
+            .authenticate(user.clone())
+            .inspect_err(|full| {
+                self.host.metrics.refused(Limit::Connections);
+                connection.close(code(close::HELLO), full.to_string().as_bytes());
+            })?;
+        let (_, (send, frames)) = self.hello(connection).await?;
+        connection.set_max_concurrent_bi_streams(VarInt::from_u32(CLIENT_STREAMS_MAX));
+        connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
+        let pool = self
+            .host
+            .buffers
+            .answers
+            .of(&principal.name)
+            .part(ANSWER_PARTS);
+        let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
+        let spawn = |send, frames| {
+            self.spawn_client_lane(connection, &principal, &pool, &arriving, send, frames)
+        };
+        let lane = spawn(send, frames);
+        self.host.clients.add(&lane);
+        let host = self.host.clone();
+        let gone = connection.clone();
+        self.tasks.spawn(async move {
+            if gone.closed().await == quinn::ConnectionError::LocallyClosed {
+                host.cancel_connection(&lane);
+            }
+        });
+        // A lane lasts as long as its connection, and so does its permit.
+        let mut permits = Vec::new();
+        while let Ok((send, recv)) = connection.accept_bi().await {
+            tokio::select! {
+                biased;
+                _ = connection.closed() => break,
+                permit = self.host.buffers.streams.acquire(&principal.name) => permits.push(permit),
+            }
+            spawn(send, Frames::new(recv));
+        }
+        Ok(())
+    }
+
+    fn spawn_client_lane(
+        &self,
+        connection: &Connection,
+        principal: &Arc<Principal>,
+        pool: &Arc<BytePool>,
+        arriving: &Arc<BytePool>,
+        mut send: quinn::SendStream,
+        requests: Frames,
+    ) -> Arc<Lane> {
+        let lane = Arc::new(Lane::new(pool.clone()));
+        lane.open();
+        let writer = lane.clone();
+        let gone = connection.clone();
+        self.tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                error = writer.write_to(&mut send) => if matches!(error, LaneError::Stalled) {
+                    gone.close(code(close::PROTOCOL), b"answers are not read");
+                },
+                _ = gone.closed() => {}
+            }
+            writer.close();
+        });
+        let intake = Intake {
+            host: self.host.clone(),
+            connection: connection.clone(),
+            principal: principal.clone(),
+            answers: lane.clone(),
+            requests: self.host.buffers.requests.of(&principal.name),
+            arriving: arriving.clone(),
+        };
+        let budget = self.host.buffers.budget;
+        self.tasks.spawn(async move {
+            let window = || budget.client_window(intake.host.connections.served(Port::Quic));
+            let address = intake.connection.remote_address();
+            let ended = audit::from_address(address, intake.run(requests, window)).await;
+            close_if_garbage(&intake.connection, ended.err());
+        });
+        lane
+    }
+}
+
+/// Closes the whole connection if a stream did not contain valid frames.
+fn close_if_garbage(connection: &Connection, ended: Option<ReceiveError>) {
+    match ended {
+        Some(error @ (ReceiveError::Frame(_) | ReceiveError::Torn | ReceiveError::Stalled)) => {
+            let address = connection.remote_address();
+            tracing::info!(%address, %error, "connection closed: invalid frames");
+            connection.close(code(close::PROTOCOL), error.to_string().as_bytes());
+        }
+        Some(ReceiveError::Read(_)) | None => {}
+    }
+}

@@ -1,0 +1,188 @@
+//! Reads the requests of a QUIC client, and passes them to the node as fast as its memory allows.
+//!
+//! While requests wait for memory, their stream is not read, and QUIC's flow control stops the client.
+
+use std::sync::Arc;
+
+use quinn::{Connection, ConnectionError, VarInt};
+use quorate_core::message::Principal;
+use quorate_wire::{Frame, Limit, Response, frame::kind};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use crate::{
+    host::Host,
+    memory::{
+        estimates::BucketSlot,
+        pool::{ByteLease, BytePool, SMALL_BYTES},
+    },
+    net::{
+        buffers::{MEMORY_WAIT, no_memory},
+        codec::{ClientBatch, answer, cancelled, decode_request, remove_cancelled},
+        frames::{ARRIVAL_TIMEOUT, Arrived, Frames, ReceiveError},
+        lane::Lane,
+    },
+};
+
+/// A batch takes no further request once it needs this much memory. A batch keeps all its memory until
+/// its last request is answered.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// The receiving side of one stream of a client.
+pub(crate) struct Intake {
+    pub(crate) host: Arc<Host>,
+    pub(crate) connection: Connection,
+    pub(crate) principal: Arc<Principal>,
+    pub(crate) answers: Arc<Lane>,
+    /// The user's share of the memory for requests.
+    pub(crate) requests: Arc<BytePool>,
+    /// The large frames that are arriving on all streams of the connection. So a client that sends slowly
+    /// keeps only a part of the memory for requests.
+    pub(crate) arriving: Arc<BytePool>,
+}
+
+impl Intake {
+    /// Serves the stream until it ends. `window` returns how many bytes the client may send ahead.
+    pub(crate) async fn run(
+        &self,
+        mut stream: Frames,
+        window: impl Fn() -> usize,
+    ) -> Result<(), ReceiveError> {
+        let (mut frames, mut granted) = (Vec::new(), 0);
+        loop {
+            let window = window();
+            if std::mem::replace(&mut granted, window) != window {
+                set_window(&self.connection, window);
+            }
+            let arrived = stream.receive_up_to(SMALL_BYTES, &mut frames).await?;
+            let mut large = None;
+            let _turn = match arrived {
+                Arrived::End => return Ok(()),
+                Arrived::Frames => None,
+                Arrived::Header(length) => {
+                    // A client that sends a byte now and then must not keep its memory.
+                    let received = timeout(
+                        ARRIVAL_TIMEOUT,
+                        self.receive_large(&mut stream, length, &mut frames),
+                    );
+                    let Some((turn, lease)) =
+                        received.await.map_err(|_| ReceiveError::Stalled)??
+                    else {
+                        if let Some(id) = stream.skip_body() {
+                            self.refuse(id, Limit::RequestBytesInFlight);
+                        }
+                        continue;
+                    };
+                    large = Some(lease);
+                    Some(turn)
+                }
+            };
+            remove_cancelled(&mut frames);
+            let deadline = Instant::now() + MEMORY_WAIT;
+            while !frames.is_empty() {
+                // A stream still yields what it had buffered when the node closed its connection.
+                if self.connection.close_reason() == Some(ConnectionError::LocallyClosed) {
+                    return Ok(());
+                }
+                self.start_some(&mut frames, large.take(), deadline).await;
+            }
+            // An idle connection keeps no large buffer.
+            frames.shrink_to(64);
+        }
+    }
+
+    /// Waits for the memory of the first requests in `frames`, and starts them. Refuses them at the
+    /// `deadline`. `large` is the memory of the first frame, if that was reserved during its arrival.
+    async fn start_some(
+        &self,
+        frames: &mut Vec<Frame>,
+        large: Option<ByteLease>,
+        deadline: Instant,
+    ) {
+        let buffers = &self.host.buffers;
+        let mut requests = Vec::with_capacity(frames.len());
+        let (mut count, mut written, mut read) = (0, 0, 0);
+        for frame in frames.iter() {
+            count += 1;
+            if frame.kind == kind::PUT {
+                written += frame.body.len();
+            }
+            if frame.kind != kind::CANCEL
+                && let Some(request) = decode_request(frame, &self.answers)
+            {
+                read += buffers.sizes.expect(&request);
+                requests.push((frame.id, request));
+            }
+            if large.is_some() || BATCH_BYTES <= written + read {
+                break;
+            }
+        }
+        let cancelled = cancelled(&frames[..count]);
+        frames.drain(..count);
+        let mut limit = Limit::AnswerBytes;
+        let reserve = async {
+            // Answers come first, so that a client that does not read keeps no memory for requests.
+            let answers = self.answers.pool.reserve(read).await;
+            limit = Limit::RequestBytesInFlight;
+            let requests = match large {
+                Some(lease) => lease,
+                None if written == 0
+                    || (written <= SMALL_BYTES && !self.requests.is_exhausted()) =>
+                {
+                    self.requests.charge(written)
+                }
+                None => self.requests.reserve(written).await,
+            };
+            [answers, requests]
+        };
+        let leases = timeout_at(deadline, reserve).await.ok();
+        if leases.is_none() {
+            // The requests of operators pass even if there is no memory.
+            let is_data = |(_, request): &mut (u64, _)| BucketSlot::of(request).is_some();
+            for (id, request) in requests.extract_if(.., is_data) {
+                buffers.sizes.lower(BucketSlot::of(&request));
+                self.refuse(id, limit);
+            }
+        }
+        let lane = self.answers.clone();
+        let batch = Arc::new(ClientBatch { lane, leases });
+        self.host
+            .requests(requests, &cancelled, &batch, &self.principal);
+    }
+
+    /// Receives a large frame. Returns the connection's turn and the frame's memory, or `None` if one of them
+    /// takes longer than `MEMORY_WAIT`.
+    async fn receive_large(
+        &self,
+        stream: &mut Frames,
+        length: usize,
+        frames: &mut Vec<Frame>,
+    ) -> Result<Option<(ByteLease, ByteLease)>, ReceiveError> {
+        let Ok(turn) = timeout(MEMORY_WAIT, self.arriving.reserve(length)).await else {
+            return Ok(None);
+        };
+        let mut lease = self.requests.charge(0);
+        // This stands for the bytes that came with the header.
+        let mut arrived = SMALL_BYTES;
+        while frames.is_empty() {
+            if timeout(MEMORY_WAIT, lease.cover(arrived.min(length), length))
+                .await
+                .is_err()
+            {
+                return Ok(None);
+            }
+            arrived += stream.receive_more(frames).await?;
+        }
+        lease.grow(length - lease.bytes());
+        Ok(Some((turn, lease)))
+    }
+
+    fn refuse(&self, id: u64, limit: Limit) {
+        let error = no_memory(limit, &self.host.metrics);
+        answer(&self.answers, id, &Response::Error(error));
+    }
+}
+
+/// Sets how many bytes the other side may send that this node has not read yet.
+pub(crate) fn set_window(connection: &Connection, bytes: usize) {
+    connection.set_receive_window(VarInt::try_from(bytes).unwrap_or(VarInt::MAX));
+}

@@ -1,0 +1,278 @@
+//! Joins a cluster by asking one of its members, and answers other nodes that ask.
+//!
+//! Each request has its own connection, and uses the first stream after the hello. The asked node
+//! decides whether the new node may join; on the new node, `boot` handles the answer.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::BytesMut;
+use quinn::SendStream;
+use quorate_client::{
+    tls::{Alpn, Credentials},
+    transport::{ConnectFailure, close, connect, dialler},
+};
+use quorate_core::{
+    cluster::pending::{MemberRecord, Welcome},
+    message::{Principal, wire::kind},
+};
+use quorate_ring::{Member, NodeId};
+use quorate_wire::{ErrorBody, ErrorCode, Hello, Response, decode_body, frame};
+use tokio::{
+    runtime::Builder,
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    access::user::User,
+    config::error::ServeError,
+    dev::cut::Cut,
+    host::Host,
+    net::frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
+    observe::audit::{self, AuditEntry},
+};
+
+/// How long a joining node looks for a member that answers.
+const ASK_MAX: Duration = Duration::from_secs(15);
+const ASK_EVERY: Duration = Duration::from_millis(500);
+/// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
+const REMIND_EVERY: Duration = Duration::from_secs(10);
+
+/// Asks the members of a cluster to admit this node.
+pub(crate) struct Joiner {
+    pub(crate) credentials: Arc<Credentials>,
+    pub(crate) me: Member,
+    /// The addresses of members, asked in this order.
+    pub(crate) through: Vec<String>,
+    pub(crate) cut: Option<Cut>,
+}
+
+/// Why a request to join failed.
+#[derive(Debug, thiserror::Error)]
+enum AskError {
+    #[error(transparent)]
+    Start(#[from] std::io::Error),
+    #[error(transparent)]
+    Tls(#[from] quorate_client::tls::TlsError),
+    #[error(transparent)]
+    Connect(#[from] ConnectFailure),
+    #[error(transparent)]
+    Connection(#[from] quinn::ConnectionError),
+    #[error(transparent)]
+    Handshake(#[from] HandshakeError),
+    #[error(transparent)]
+    Write(#[from] quinn::WriteError),
+    #[error("its answer cannot be read: {0}")]
+    Answer(#[from] quorate_wire::DecodeError),
+    #[error("{}", .0.message)]
+    Refused(ErrorBody),
+    #[error("it does not answer")]
+    Silent,
+}
+
+impl AskError {
+    /// Returns true if another attempt to join is pointless. A former `member` retries after a conflict: the
+    /// cluster may still believe that this node's previous process is running at another address.
+    fn is_final(&self, member: bool) -> bool {
+        match self {
+            Self::Refused(error) if error.code == ErrorCode::Conflict => !member,
+            Self::Refused(error) => error.code != ErrorCode::Unavailable,
+            Self::Tls(_)
+            | Self::Handshake(HandshakeError::Refused(_) | HandshakeError::Disagree(_)) => true,
+            Self::Connection(error) | Self::Connect(ConnectFailure::Connection(error)) => {
+                is_of_certificates(error)
+            }
+            Self::Start(_)
+            | Self::Connect(_)
+            | Self::Handshake(_)
+            | Self::Write(_)
+            | Self::Answer(_)
+            | Self::Silent => false,
+        }
+    }
+}
+
+/// Returns true if either side has refused the other's certificate. TLS alerts are transport errors
+/// with these numbers (RFC 9001, section 4.8).
+fn is_of_certificates(error: &quinn::ConnectionError) -> bool {
+    let code = match error {
+        quinn::ConnectionError::TransportError(error) => u64::from(error.code),
+        quinn::ConnectionError::ConnectionClosed(close) => u64::from(close.error_code),
+        quinn::ConnectionError::VersionMismatch
+        | quinn::ConnectionError::ApplicationClosed(_)
+        | quinn::ConnectionError::Reset
+        | quinn::ConnectionError::TimedOut
+        | quinn::ConnectionError::LocallyClosed
+        | quinn::ConnectionError::CidsExhausted => return false,
+    };
+    (0x100..0x200).contains(&code)
+}
+
+impl Joiner {
+    /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
+    /// exist yet. `member` says that this node was a member before.
+    pub(crate) fn ask_all(&self, member: bool) -> Result<Welcome, ServeError> {
+        if self.through.is_empty() {
+            let problems = Vec::new();
+            return Err(ServeError::NotJoined { problems });
+        }
+        let runtime = Builder::new_current_thread().enable_all().build();
+        runtime.map_err(ServeError::Start)?.block_on(async {
+            let deadline = Instant::now() + ASK_MAX;
+            let mut told = false;
+            loop {
+                let mut problems = Vec::new();
+                for address in &self.through {
+                    match self.ask(address).await {
+                        Ok((_, welcome)) => return Ok(welcome),
+                        Err(error) => {
+                            // Log failures only in the first pass over the members. The returned error
+                            // contains the last answers.
+                            if !told {
+                                tracing::warn!(%address, %error, "cannot join through this member");
+                            }
+                            let stop = error.is_final(member);
+                            problems.push(format!("{address}: {error}"));
+                            if stop {
+                                return Err(ServeError::NotJoined { problems });
+                            }
+                        }
+                    }
+                }
+                if deadline < Instant::now() {
+                    return Err(ServeError::NotJoined { problems });
+                }
+                told = true;
+                sleep(ASK_EVERY).await;
+            }
+        })
+    }
+
+    /// Returns who has answered at `address`, and its answer.
+    async fn ask(&self, address: &str) -> Result<(User, Welcome), AskError> {
+        let asked = Box::pin(self.converse(address));
+        timeout(HANDSHAKE_TIMEOUT, asked)
+            .await
+            .unwrap_or(Err(AskError::Silent))
+    }
+
+    async fn converse(&self, address: &str) -> Result<(User, Welcome), AskError> {
+        // This connection has its own socket, so check here whether a simulated network partition blocks it.
+        if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
+            && cut.separates(address)
+        {
+            return std::future::pending().await;
+        }
+        let endpoint = dialler()?;
+        let dial = self.credentials.client_config(Alpn::Peer, None)?;
+        let connection = connect(&endpoint, &dial, address).await?;
+        let member = User::of_connection(&connection)?;
+        let (mut send, recv) = connection.open_bi().await?;
+        let mut frames = Frames::new(recv);
+        let cluster = self.credentials.identity().cluster;
+        let mut hello = Hello::new(cluster, &self.me.name, 0);
+        hello.joins = true;
+        frames.send_hello(&mut send, &hello, cluster).await?;
+        write(&mut send, kind::JOIN, &MemberRecord::from(&self.me)).await?;
+        let answer = frames.one().await?;
+        connection.close(code(close::SHUTDOWN), b"answered");
+        endpoint.wait_idle().await;
+        match answer.kind {
+            kind::WELCOME => Ok((member, decode_body(&answer.body)?)),
+            frame::kind::ERROR => Err(AskError::Refused(decode_body(&answer.body)?)),
+            _ => Err(AskError::Handshake(HandshakeError::NoHello)),
+        }
+    }
+
+    /// Repeats the join request to a member from time to time, in three cases:
+    ///
+    /// - The node waits for its place in the ring. The member that it asked first may have failed
+    ///   before it informed the others.
+    /// - The node has no connection to any other node, and needs their present addresses.
+    /// - No other node connects to this one. They may use an outdated address, which this node
+    ///   corrects when it learns of it.
+    pub(crate) async fn remind(mut self, host: Arc<Host>, ended: CancellationToken) {
+        let turns = self.through.iter().cycle();
+        for address in turns {
+            let rest = sleep(REMIND_EVERY);
+            if ended.run_until_cancelled(rest).await.is_none() {
+                return;
+            }
+            if !host.waits_for_place() && host.reaches_anybody() && host.is_reached() {
+                continue;
+            }
+            if host.is_barred() {
+                let name = &self.me.name;
+                tracing::info!("this node serves nothing until: quorate ring stage join {name}");
+            }
+            // The certificates may have been reloaded since the start.
+            self.credentials = host.credentials();
+            match self.ask(address).await {
+                Ok((from, welcome)) => match host.check_user(&from) {
+                    Ok(()) => host.receive_welcome(NodeId::of_name(&from.principal.name), &welcome),
+                    Err(error) => {
+                        tracing::warn!(%address, %error, "the answer to a join is ignored");
+                    }
+                },
+                Err(error) => {
+                    tracing::info!(%address, %error, "this node cannot be announced to the member");
+                }
+            }
+        }
+    }
+}
+
+/// Answers a node that wants to join. `applicant` is from that node's certificate.
+pub(crate) async fn answer(
+    host: &Host,
+    applicant: &Principal,
+    (mut send, mut frames): (SendStream, Frames),
+) -> Result<(), HandshakeError> {
+    let name = applicant.name.as_str();
+    let question = frames.one().await?;
+    if question.kind != kind::JOIN {
+        return Err(HandshakeError::NoHello);
+    }
+    let record: MemberRecord = decode_body(&question.body)?;
+    let member = record
+        .member()
+        .map_err(|error| ErrorBody::new(ErrorCode::InvalidArgument, error.to_string()));
+    let answer = member.and_then(|member| {
+        if member.name == name {
+            host.welcome(&member)
+        } else {
+            let text = format!("the certificate names {name:?}, not {:?}", member.name);
+            Err(ErrorBody::new(ErrorCode::Denied, text))
+        }
+    });
+    match answer {
+        Ok(welcome) => {
+            AuditEntry::begin(applicant, "ask to join".to_owned()).end(None);
+            write(&mut send, kind::WELCOME, &welcome).await?;
+        }
+        Err(error) => {
+            audit::refusal(Some(applicant), "ask to join", &error.message);
+            let mut out = BytesMut::new();
+            if Response::Error(error)
+                .append_to(&mut out, question.id)
+                .is_ok()
+            {
+                send.write_chunk(out.freeze()).await?;
+            }
+        }
+    }
+    // Wait until the joining node has read the answer. Closing the connection earlier would discard it.
+    let _ = send.finish();
+    let _ = timeout(HANDSHAKE_TIMEOUT, send.stopped()).await;
+    Ok(())
+}
+
+async fn write<T: serde::Serialize>(
+    send: &mut SendStream,
+    kind: u16,
+    body: &T,
+) -> Result<(), quinn::WriteError> {
+    let mut out = BytesMut::new();
+    frame::append(&mut out, kind, 0, body).expect("rings and member lists are bounded");
+    send.write_chunk(out.freeze()).await
+}

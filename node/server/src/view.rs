@@ -1,0 +1,25 @@
+//! The JSON and the text formats that the command line and HTTP have in common.
+//!
+//! Each answer of a node has one view: a struct that derives `Serialize` and borrows from the
+//! answer. Both `--output json` and HTTP print it, so that scripts need to know only one form, and a
+//! new field is added in one place. Views know neither axum nor the terminal; `cli` turns answers
+//! into tables.
+
+pub mod cluster;
+pub mod data;
+pub mod error;
+pub mod ring;
+pub(crate) mod size;
+pub mod text;
+
+use serde::Serialize;
+use serde_json::Value;
+
+/// Converts a view to a JSON value.
+///
+/// # Panics
+///
+/// If the view holds a map whose keys are not text.
+pub fn json(view: impl Serialize) -> Value {
+    serde_json::to_value(view).expect("names of fields are text")
+}
