@@ -2,8 +2,8 @@
 
 use quorate_core::{
     cluster::pending::Welcome,
+    effect::api::Output,
     message::{Message, RpcId, ring::RingMessage},
-    runtime::api::Output,
 };
 use quorate_ring::{NodeId, Ring};
 use quorate_sim::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::runtime::event::Mark;
+use quorate_core::effect::event::Mark;
 use quorate_sim::{Options, oracle::merkle, story::Story};
 use quorate_wire::{
     QueryReply, QueryRequest, Range, Request, Response, Source, WaitRequest, Watched,

@@ -1,8 +1,8 @@
 //! The ends of counters, and their shares in partial network partitions.
 
 use quorate_core::{
+    model::versions::counter::Counter,
     storage::{RecordKey, format},
-    versions::counter::Counter,
 };
 use quorate_sim::{Options, story::Story, world::clock::unix_ms};
 use quorate_wire::{

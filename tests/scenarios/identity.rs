@@ -1,8 +1,8 @@
 //! Data directories that are lost, restored or copied: which identity their node gets.
 
-use quorate_core::{
+use quorate_core::storage::{
+    Table,
     identity::{Identity, META_IDENTITY_KEY},
-    storage::Table,
 };
 use quorate_ring::NodeUuid;
 use quorate_sim::{story::Story, world::World};

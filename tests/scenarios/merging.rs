@@ -1,8 +1,8 @@
 //! What sets, counters, renewals and indexes keep on the disk.
 
 use quorate_core::{
+    model::versions::{Container, listed_digest},
     storage::{RecordKey, Table, format},
-    versions::{Container, listed_digest},
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
 use quorate_wire::{

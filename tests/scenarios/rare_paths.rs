@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use quorate_core::runtime::event::{Event, Mark};
+use quorate_core::effect::event::{Event, Mark};
 use quorate_sim::{
     Options,
     faults::nemesis::Fault,

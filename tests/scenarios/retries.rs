@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_core::{
+    model::versions::{Container, RECENT_MAX, WRITER_KEPT_MS},
     storage::{RecordKey, format},
-    versions::{Container, RECENT_MAX, WRITER_KEPT_MS},
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
 use quorate_wire::{

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::runtime::event::Event;
+use quorate_core::effect::event::Event;
 use quorate_ring::{ClusterConfig, NodeId, Phase, Placement, Token};
 use quorate_sim::{
     Options,

@@ -14,7 +14,7 @@ pub mod sites;
 
 use std::time::Duration;
 
-use quorate_core::{cluster::buckets::DEFAULT_BUCKET, runtime::limits::Limits};
+use quorate_core::{cluster::buckets::DEFAULT_BUCKET, model::limits::Limits};
 use quorate_ring::Phase;
 use xxhash_rust::xxh3::xxh3_64;
 

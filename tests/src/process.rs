@@ -9,16 +9,14 @@ use std::{
 };
 
 use quorate_core::{
-    identity,
-    identity::{META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+    effect::api::{KnownMembers, Surroundings},
     message::Message,
+    model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},
-    runtime::{
-        api::{KnownMembers, Surroundings},
-        limits::Limits,
+    storage::{
+        Command, Completion, Table, Ticket,
+        identity::{self, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
     },
-    storage::{Command, Completion, Table, Ticket},
-    versions::ContextKey,
 };
 use quorate_gossip::Config as GossipConfig;
 use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};

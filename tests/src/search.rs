@@ -24,7 +24,7 @@ mod world;
 
 use std::{fmt, thread};
 
-use quorate_core::versions::Rule;
+use quorate_core::model::versions::Rule;
 
 pub use explore::{Finding, SearchReport};
 pub use setting::{Action, Faults, StampChoice};

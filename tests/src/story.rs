@@ -5,7 +5,7 @@
 
 pub mod admin;
 
-use quorate_core::runtime::event::{Event, Mark};
+use quorate_core::effect::event::{Event, Mark};
 use quorate_wire::{Condition, ErrorCode, Response};
 
 use crate::{

@@ -22,9 +22,9 @@ use std::{
 
 use bytes::Bytes;
 use quorate_core::{
+    effect::{api::Output, event::Event as NodeEvent},
     message::{Message, Principal, Role, wire},
     node::Node,
-    runtime::{api::Output, event::Event as NodeEvent},
 };
 use quorate_ring::{Member, NodeId, Ring};
 use quorate_store::memory::Image;
@@ -121,7 +121,7 @@ pub struct World {
     pub collected_at: u64,
     /// For each garbage-collected key: a vector clock that covers the discarded versions, which must never
     /// come back.
-    pub dead_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
+    pub dead_clocks: BTreeMap<u32, quorate_core::model::versions::Clock>,
     /// Nodes whose data directory was restored, copied or truncated, and that have not yet set its outdated
     /// records aside.
     pub displaced: BTreeSet<usize>,
@@ -130,10 +130,10 @@ pub struct World {
     pub touched: BTreeSet<usize>,
     /// For each key: the merged vector clocks of its garbage-collected states. All replicas had held these
     /// states.
-    pub collected_clocks: BTreeMap<u32, quorate_core::versions::Clock>,
+    pub collected_clocks: BTreeMap<u32, quorate_core::model::versions::Clock>,
     /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
     /// entries.
-    pub kept_dots: BTreeMap<u32, BTreeSet<quorate_core::versions::Dot>>,
+    pub kept_dots: BTreeMap<u32, BTreeSet<quorate_core::model::versions::Dot>>,
     /// The garbage collections for which the messages in flight have been checked already, as (key, write
     /// generation, whether the record was deleted).
     pub checked_collections: BTreeSet<(u32, u64, bool)>,
@@ -607,7 +607,7 @@ impl World {
                 process.waiting.insert(id, Waiting { attempt, deadline });
                 machine.handle_request(
                     moment,
-                    quorate_core::runtime::api::RequestId(id),
+                    quorate_core::effect::api::RequestId(id),
                     principal,
                     request,
                 );

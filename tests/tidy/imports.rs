@@ -21,22 +21,16 @@ fn graph(source: &Path) -> BTreeMap<Module, BTreeSet<Module>> {
         .collect()
 }
 
-/// Returns the imports from a higher layer, or from a neighbour in the same one. A layer lists paths of
-/// modules; the lowest layer comes first.
-pub(crate) fn upwards(source: &Path, layers: &[&[&str]]) -> Vec<String> {
-    let place = |module: &Module| {
-        let mut paths = (1..=module.len()).rev().map(|end| module[..end].join("/"));
-        let found = paths.find_map(|path| {
-            let height = layers.iter().position(|layer| layer.contains(&&*path))?;
-            Some((path, height))
-        });
+/// Returns the imports from a higher layer. `layers` lists the crate's top modules, lowest first.
+pub(crate) fn upwards(source: &Path, layers: &[&str]) -> Vec<String> {
+    let height = |module: &Module| {
+        let found = layers.iter().position(|layer| *layer == module[0]);
         found.unwrap_or_else(|| panic!("{} is in no layer", module.join("/")))
     };
     let mut found = Vec::new();
     for (file, imports) in graph(source) {
         for import in imports.iter().filter(|_| !file.is_empty()) {
-            let ((own, height), (other, its_height)) = (place(&file), place(import));
-            if own != other && height <= its_height {
+            if height(&file) < height(import) {
                 found.push(format!("{} imports {}", file.join("/"), import.join("/")));
             }
         }
@@ -90,7 +84,7 @@ fn collect(dir: &Path, at: &mut Module, found: &mut BTreeMap<Module, String>) {
                 module.pop();
             }
             let text = fs::read_to_string(&path).unwrap();
-            let text = text.split("#[cfg(test)]\nmod tests").next().unwrap();
+            let text = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
             let code = text
                 .lines()
                 .filter(|line| !line.trim_start().starts_with("//"));

@@ -17,8 +17,6 @@ use std::{
 };
 
 const FILE_LINES_MAX: usize = 850;
-/// The most files and folders directly in `node/core/src`.
-const CORE_ENTRIES_MAX: usize = 20;
 /// The longest allowed line. It exceeds the formatter's limit, because the formatter does not break strings.
 const LINE_CHARS_MAX: usize = 110;
 
@@ -56,42 +54,16 @@ const STRAIGHT: [&str; 10] = [
     "node/src",
 ];
 
-/// The layers of the core's modules, lowest first. A module imports only from lower layers. A file
-/// belongs to the longest listed path that is a prefix of its own.
-const LAYERS: &[&[&str]] = &[
-    &["storage/key"],
-    &[
-        "runtime/governor",
-        "runtime/limits",
-        "runtime/resend",
-        "storage/trie",
-        "versions",
-    ],
-    &["storage"],
-    &["rebalance/paxos", "storage/generations"],
-    &["identity", "storage/ring"],
-    &["message", "node/options"],
-    &["replica", "runtime/event"],
-    &["runtime/api", "runtime/notice", "runtime/wakeups"],
-    &["runtime/outbox"],
-    &["quorum"],
-    &["cluster"],
-    &["request/read_repair"],
-    &["runtime/majorities"],
-    &["runtime/context"],
-    &["runtime"],
-    &["gc", "hints", "request"],
-    &["strong"],
-    &["query"],
-    &["feed"],
-    &["request/begin", "request/recover"],
-    &["sync"],
-    &["lifecycle"],
-    &["rebalance"],
-    &["node/view"],
-    &["node/parts"],
-    &["node"],
-    &["node/fixture"],
+/// The folders of a crate are its layers, lowest first. A layer imports only from those before it.
+const LAYERS: &[(&str, &str)] = &[
+    (
+        "node/core/src",
+        "model storage message replica effect cluster runtime serve maintain node",
+    ),
+    (
+        "node/server/src",
+        "view config os dev memory access observe net disk host quic http redis boot",
+    ),
 ];
 
 struct Source {
@@ -187,12 +159,6 @@ fn files_and_lines_are_short() {
 }
 
 #[test]
-fn the_core_shows_few_entries() {
-    let entries = fs::read_dir(root().join("node/core/src")).unwrap().count();
-    assert!(entries <= CORE_ENTRIES_MAX, "node/core/src has {entries}");
-}
-
-#[test]
 fn every_file_says_what_it_decides() {
     let silent = sources()
         .into_iter()
@@ -211,9 +177,6 @@ fn pure_crates_do_not_know_the_outside_world() {
         }
         for (number, line) in (1..).zip(text.lines()) {
             let code = line.trim_start();
-            if code.starts_with("#[cfg(test)]") {
-                break;
-            }
             if code.starts_with("//") {
                 continue;
             }
@@ -236,12 +199,21 @@ fn files_do_not_import_in_circles() {
 }
 
 #[test]
-fn the_core_imports_downwards() {
-    let core = root().join("node/core/src");
-    check(&imports::upwards(&core, LAYERS));
-    let upside_down: Vec<_> = LAYERS.iter().rev().copied().collect();
-    let found = imports::upwards(&core, &upside_down);
-    assert!(found.contains(&"node imports node/parts".to_owned()));
+fn no_import_runs_upwards() {
+    for (source, layers) in LAYERS {
+        let source = root().join(source);
+        let mut layers: Vec<_> = layers.split(' ').collect();
+        check(&imports::upwards(&source, &layers));
+        layers.reverse();
+        assert!(!imports::upwards(&source, &layers).is_empty());
+    }
+}
+
+#[test]
+fn a_module_is_a_file_with_its_name() {
+    let sources = sources().into_iter().map(|source| source.path);
+    let found = sources.filter(|path| path.contains("/src/") && path.ends_with("/mod.rs"));
+    check(&found.collect::<Vec<_>>());
 }
 
 #[test]

@@ -16,22 +16,14 @@
 //! 7. Formats on the wire and on disk carry a version and have golden tests.
 
 pub mod cluster;
-mod feed;
-mod gc;
-mod hints;
-pub mod identity;
-mod lifecycle;
+pub mod effect;
+pub mod maintain;
 pub mod message;
+pub mod model;
 pub mod node;
-mod query;
-pub mod quorum;
-pub mod rebalance;
 mod replica;
-pub mod request;
 pub mod runtime;
+pub mod serve;
 pub mod storage;
-mod strong;
-pub mod sync;
-pub mod versions;
 
-pub use request::timing::date_in_id;
+pub use serve::put::timing::date_in_id;

@@ -19,7 +19,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::{cluster::buckets, versions::RECENT_WINDOW_MS};
+use quorate_core::{cluster::buckets, model::versions::RECENT_WINDOW_MS};
 use quorate_ring::{
     MAIN_SITE, Member, MemberError, NodeId, PARTITIONS_MAX, PARTITIONS_MIN, Partitions, Placement,
 };

@@ -35,12 +35,12 @@ use arc_swap::ArcSwap;
 use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
     cluster::access::AccessTable,
-    message::{Class, Message, Principal},
-    node::Node,
-    runtime::{
+    effect::{
         api::{Compaction, Moment, Output, RequestId, Surroundings},
         event::Event,
     },
+    message::{Class, Message, Principal},
+    node::Node,
     storage::{Command, Completion},
 };
 use quorate_gossip::Instant;

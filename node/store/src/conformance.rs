@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_core::{
+    model::versions::{Context, Coordinated, Minter, OpId, VersionWrite, coordinate},
     storage::{
         Command, Completion, RecordKey, Table, Ticket, Unreadable, Write,
         format::{self, Record},
         pieces,
     },
-    versions::{Context, Coordinated, Minter, OpId, VersionWrite, coordinate},
 };
 
 use crate::{

@@ -6,7 +6,10 @@
 
 use bytes::Bytes;
 pub use quorate_core::storage::Bounds;
-use quorate_core::storage::{Table, Unreadable, Write, key::successor};
+use quorate_core::{
+    model::key::successor,
+    storage::{Table, Unreadable, Write},
+};
 
 /// An ordered map of bytes per table.
 pub trait Engine {

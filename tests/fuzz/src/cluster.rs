@@ -9,14 +9,11 @@ use std::{
 
 use quorate_core::{
     cluster::buckets::Catalogue,
-    identity,
+    effect::api::{Moment, Output, RequestId},
     message::{Message, Principal, Role},
+    model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, Node, Options, StoredRing},
-    runtime::{
-        api::{Moment, Output, RequestId},
-        limits::Limits,
-    },
-    versions::ContextKey,
+    storage::identity,
 };
 use quorate_gossip::{Config, Instant};
 use quorate_ring::{BadRing, ClusterConfig, Member, NodeId, NodeUuid, Partitions, Ring};

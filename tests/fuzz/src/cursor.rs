@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Catalogue,
-    request::listing_cursor,
+    serve::listing_cursor,
     storage::{RecordKey, index},
 };
 use quorate_wire::{ErrorCode, FeedRequest, KeysRequest, QueryRequest, Range, Request, Response};

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_core::{
-    runtime::api::RequestId,
-    versions::{Clock, ContextKey},
+    effect::api::RequestId,
+    model::versions::{Clock, ContextKey},
 };
 use quorate_wire::{GetReply, Request};
 

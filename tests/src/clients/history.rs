@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_core::versions::{Dot, RECENT_MIN, SEEN_MAX, Stamp};
+use quorate_core::model::versions::{Dot, RECENT_MIN, SEEN_MAX, Stamp};
 use quorate_wire::{Condition, TermKind};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

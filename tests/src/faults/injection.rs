@@ -4,14 +4,12 @@
 //! copies.
 
 use bytes::Bytes;
-use quorate_core::{
+use quorate_core::storage::{
+    Table,
+    gap::{Gap, token_of},
     identity::{
         META_IDENTITY_KEY,
         table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_better},
-    },
-    storage::{
-        Table,
-        gap::{Gap, token_of},
     },
 };
 use quorate_ring::{Member, NodeUuid, Phase, Voter};

@@ -18,7 +18,7 @@ use super::mutant::SWITCH;
 
 const CORE: &str = "node/core/src";
 /// The modules of the core crate in which mutations are made.
-const MODULES: [&str; 3] = ["versions", "request", "gc"];
+const MODULES: [&str; 3] = ["model/versions", "serve", "maintain/gc"];
 
 /// The prefix of the line that a test prints to stderr, followed by a mutation's name, when that mutation
 /// would first have changed a result. It is printed only while no mutation is switched on.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::runtime::limits::Limits;
+use quorate_core::model::limits::Limits;
 
 use super::{
     Classes, DataOptions, DiskOptions, Extras, MS, NemesisOptions, NetOptions, Options,

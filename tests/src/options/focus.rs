@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_core::runtime::limits::Limits;
+use quorate_core::model::limits::Limits;
 
 use super::{Classes, Extras, MS, Options, StrongOptions, US};
 use crate::world::rng::Rng;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::versions::{Clock, Dot};
+use quorate_core::model::versions::{Clock, Dot};
 
 use super::{Broken, Listing, Ruling, excuse_if, idempotence::FORGOTTEN};
 use crate::clients::history::{History, OpIndex, place};

@@ -8,7 +8,7 @@ use std::{
     ops::RangeInclusive,
 };
 
-use quorate_core::versions::counter::End;
+use quorate_core::model::versions::counter::End;
 
 use super::{Broken, Ruling, excuse_if, retries::RECOGNISED};
 

@@ -5,7 +5,7 @@
 //! exception if every replica has answered: garbage collection may have removed the key, or compacted its
 //! clock to the newest entries of each node.
 
-use quorate_core::versions::{Actor, Clock};
+use quorate_core::model::versions::{Actor, Clock};
 
 use super::{Broken, Ruling};
 

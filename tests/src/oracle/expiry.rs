@@ -5,7 +5,7 @@
 //! Other oracles check that an expired write does not bring back what it replaced: its version remains
 //! and covers the replaced versions.
 
-use quorate_core::versions::{Container, SEEN_MAX};
+use quorate_core::model::versions::{Container, SEEN_MAX};
 
 use super::{Broken, Listing, Ruling, excuse_if};
 use crate::clients::history::{History, Op, OpIndex, Reuse};

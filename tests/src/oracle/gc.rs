@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::versions::{Clock, Container, Dot};
+use quorate_core::model::versions::{Clock, Container, Dot};
 
 use super::{Broken, Ruling};
 

@@ -6,7 +6,7 @@
 //!
 //! Nodes report stamps when they mint. A write that was minted twice counts by its smaller stamp.
 
-use quorate_core::versions::Stamp;
+use quorate_core::model::versions::Stamp;
 
 use super::{
     Broken, Listing, Ruling,

@@ -10,6 +10,7 @@ use std::{
 };
 
 use quorate_core::{
+    effect::event::Event as NodeEvent,
     message::{
         Message, ReplicaState, RpcId, Verdict,
         gc::{GcMessage, GcReadiness},
@@ -17,7 +18,6 @@ use quorate_core::{
         sync::TreeMessage,
     },
     node::Node,
-    runtime::event::Event as NodeEvent,
     storage::{Table, format, quarantine::META_QUARANTINE_KEY},
 };
 use quorate_ring::{ClusterConfig, NodeId, Phase, Ring, RingEpoch, Token};

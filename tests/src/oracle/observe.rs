@@ -14,9 +14,12 @@ use std::{rc::Rc, sync::Arc};
 
 use bytes::Bytes;
 use quorate_core::{
-    runtime::event::{Event as NodeEvent, Mark},
-    storage::{Table, format, format::Record},
-    versions::{ContextKey, Dot, OpId, SEEN_MAX},
+    effect::event::{Event as NodeEvent, Mark},
+    model::versions::{ContextKey, Dot, OpId, SEEN_MAX},
+    storage::{
+        Table,
+        format::{self, Record},
+    },
 };
 use quorate_wire::{
     ErrorCode, GetReply, MaintenanceReply, QuarantineReason, Response, Verified, WriteReply,

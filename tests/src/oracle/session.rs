@@ -8,7 +8,7 @@
 //! For every key, the oracle keeps its *front*: the established writes that no acknowledged write
 //! is known to have replaced. Each read carries a copy of the front from the moment when it starts.
 
-use quorate_core::versions::{SEEN_MAX, Stamp};
+use quorate_core::model::versions::{SEEN_MAX, Stamp};
 
 use super::{Broken, Listing, Ruling, excuse_if, idempotence::FORGOTTEN, latest::Latest};
 use crate::clients::history::{History, OpIndex, place};

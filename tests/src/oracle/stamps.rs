@@ -7,7 +7,7 @@
 //!
 //! The last three are checked only for nodes that know the right time.
 
-use quorate_core::versions::Stamp;
+use quorate_core::model::versions::Stamp;
 
 use super::{Broken, Ruling};
 use crate::clients::history::{History, OpIndex, OpStatus, Reuse, place};

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Catalogue,
     message::BucketId,
+    model::versions::ContextKey,
     storage::{RecordKey, Table},
-    versions::ContextKey,
 };
 use quorate_ring::{ClusterConfig, RingEpoch, Token};
 use quorate_wire::{Request, Response};

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::versions::ContextKey;
+use quorate_core::model::versions::ContextKey;
 use quorate_wire::{Request, Response, Update, WriteRequest};
 
 use super::SECOND;

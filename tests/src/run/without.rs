@@ -52,7 +52,7 @@ const KNOBS: [Knob; 55] = [
     ("bandwidth", |o| o.net.bandwidth = 0),
     ("disk_tail", |o| o.disk.tail = 0),
     ("small_limits", |o| {
-        o.limits = quorate_core::runtime::limits::Limits::default();
+        o.limits = quorate_core::model::limits::Limits::default();
     }),
     ("huge", |o| o.workload.huge = 0),
     ("crowds", |o| o.workload.crowds = 0),

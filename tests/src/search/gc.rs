@@ -21,7 +21,7 @@ use std::{
     time::Instant,
 };
 
-use quorate_core::versions::{
+use quorate_core::model::versions::{
     Container, Coordinated, Minter, OpId, VersionWrite, coordinate, receive,
 };
 use quorate_ring::NodeUuid;

@@ -10,11 +10,11 @@ use std::{
 };
 
 use quorate_core::{
+    model::versions::Container,
     storage::{
         RecordKey,
         format::{self, Record},
     },
-    versions::Container,
 };
 use xxhash_rust::xxh3::xxh3_128;
 

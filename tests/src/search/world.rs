@@ -1,7 +1,7 @@
 //! The small cluster: its states, its steps, and what must hold in every state.
 
 use bytes::Bytes;
-use quorate_core::versions::{
+use quorate_core::model::versions::{
     Clock, Container, Context, Coordinated, Minter, OpId, Received, Rule, Stamp, VersionWrite,
     coordinate, coordinate_under, receive, receive_under, rules,
 };

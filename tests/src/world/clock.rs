@@ -4,7 +4,7 @@
 //! runs a little fast. Its wall clock has an offset that can jump. Neither may affect the data, and
 //! the oracles never read them.
 
-use quorate_core::runtime::api::Moment;
+use quorate_core::effect::api::Moment;
 use quorate_gossip::Instant;
 
 /// Unix milliseconds at the start of every run.

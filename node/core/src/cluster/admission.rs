@@ -13,7 +13,7 @@ use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
     cluster::Cluster,
-    runtime::{api::Output, outbox::Outbox},
+    effect::{api::Output, outbox::Outbox},
 };
 
 /// An applicant counts as down after this long without a request to join. It asks every ten seconds, but

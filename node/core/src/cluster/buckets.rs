@@ -31,7 +31,10 @@ use quorate_wire::{
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::floors::{FLOOR_MAX, VersionHistory};
-use crate::{message::BucketId, quorum::QuorumSettings, versions::strong::apply::BucketFloor};
+use crate::{
+    message::BucketId,
+    model::{quorum::QuorumSettings, versions::strong::apply::BucketFloor},
+};
 
 /// Maximum number of buckets in a cluster.
 pub const BUCKETS_MAX: usize = 1_024;

@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
-use crate::versions::strong::apply::BucketFloor;
+use crate::model::versions::strong::apply::BucketFloor;
 
 /// The highest floor that a client or a clock can cause. That leaves a million epochs until 2^53, above which
 /// the numbers of JavaScript are not exact.

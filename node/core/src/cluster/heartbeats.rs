@@ -17,8 +17,8 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use crate::{
+    effect::{event::Event, notice::News, outbox::Outbox},
     message::{Class, ClientAddresses, ClientProtocol, Message, RpcId},
-    runtime::{event::Event, notice::News, outbox::Outbox},
 };
 
 /// Time between two heartbeats to a peer that answers, or that is out of reach.

@@ -26,9 +26,9 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Limit};
 
 use crate::{
-    runtime::api::Moment,
+    effect::api::Moment,
+    model::versions::Stamp,
     storage::{Table, Ticket, Unreadable, Write, fact},
-    versions::Stamp,
 };
 
 /// The key in [`Table::Meta`] that stores an upper bound on all last-write-wins timestamps that

@@ -24,12 +24,12 @@ use crate::{
             records_to_bytes,
         },
     },
-    message::{Class, Message},
-    runtime::{
+    effect::{
         api::{KnownMembers, Output},
         event::Event,
         outbox::{Outbox, Then},
     },
+    message::{Class, Message},
     storage::Write,
 };
 

@@ -7,7 +7,7 @@ use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Sites};
 
 use super::{Cluster, buckets::Bucket};
 use crate::{
-    quorum::{Quorum, StandIns, Threshold},
+    model::quorum::{Quorum, StandIns, Threshold},
     storage::{BucketId, RecordKey},
 };
 

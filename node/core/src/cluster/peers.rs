@@ -16,7 +16,7 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use crate::{cluster::hedging::Hedging, message::RpcId, runtime::limits::Limits};
+use crate::{cluster::hedging::Hedging, message::RpcId, model::limits::Limits};
 
 /// Assumed latency of a peer that has not answered yet.
 const FIRST_GUESS: Duration = Duration::from_millis(50);

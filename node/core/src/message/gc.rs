@@ -3,7 +3,7 @@
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
-use crate::{storage::RecordKey, versions::counter::Base};
+use crate::{model::versions::counter::Base, storage::RecordKey};
 
 /// What garbage collection does with a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

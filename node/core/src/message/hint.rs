@@ -9,7 +9,7 @@ use quorate_ring::{NodeId, RingEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::basics::Verdict;
-use crate::{storage::RecordKey, versions::Clock};
+use crate::{model::versions::Clock, storage::RecordKey};
 
 /// Totals of the hints that a node keeps for one other node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    rebalance::paxos::{Ballot, Vote},
+    message::paxos::{Ballot, Vote},
     storage::RecordKey,
 };
 

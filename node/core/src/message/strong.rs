@@ -7,8 +7,8 @@ use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    model::versions::strong::{Ballot, Round},
     storage::RecordKey,
-    versions::strong::{Ballot, Round},
 };
 
 /// Paxos requests and answers for keys of strongly consistent buckets.

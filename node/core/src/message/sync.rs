@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::basics::ReplicaState;
 use crate::{
+    model::versions::Clock,
     storage::{RecordKey, trie::Prefix},
-    versions::Clock,
 };
 
 /// Maximum number of chunks in one request.

@@ -27,32 +27,33 @@ use quorate_wire::{
 
 use crate::{
     cluster::{Cluster, pending::META_MEMBERS_KEY},
-    identity::{
-        self, Identity, Incarnations, META_IDENTITY_KEY,
-        table::{META_INCARNATIONS_KEY, Opinion},
+    effect::{
+        api::{KnownMembers, Moment, Output, RequestId},
+        event::Event,
+        outbox::Outbox,
     },
     message::{
         AnnounceAnswer, Message, Principal, Role, RpcId, Verdict,
         ring::{Item, PullRequest, RingMessage},
     },
-    node::{Node, Options, StoredRing},
-    runtime::{
-        api::{KnownMembers, Moment, Output, RequestId},
-        context::Shared,
-        event::Event,
-        governor::SHARE_ALL,
+    model::{
         limits::Limits,
-        outbox::Outbox,
+        versions::{
+            Container, ContextKey,
+            tests::sample::{minter, put},
+        },
     },
+    node::{Node, Options, StoredRing},
+    runtime::{context::Shared, governor::SHARE_ALL},
     storage::{
         Command, Completion, RecordKey, Table, Write,
         format::{self, Record},
+        identity::{
+            self, Identity, Incarnations, META_IDENTITY_KEY,
+            table::{META_INCARNATIONS_KEY, Opinion},
+        },
         pieces,
         quarantine::QUARANTINE_PREFIX,
-    },
-    versions::{
-        Container, ContextKey,
-        tests::sample::{minter, put},
     },
 };
 

@@ -14,42 +14,43 @@ use quorate_wire::{
 
 use crate::{
     cluster::access::Right,
-    feed::serve::Feeds,
-    gc::{TombstoneGc, queue::Queue},
-    hints::{Hints, receive::answer_holder},
-    lifecycle::{
-        directory::Directory,
-        generations::{generation_stored, store_generation},
-        quarantine::reads_the_store,
+    effect::{
+        event::Event,
+        notice::{News, Notice},
+        outbox::{Purpose, Then},
+    },
+    maintain::{
+        gc::{TombstoneGc, queue::Queue},
+        hints::{Hints, receive::answer_holder},
+        indexes::{self, Indexes},
+        lifecycle::{
+            directory::Directory,
+            generations::{generation_stored, store_generation},
+            quarantine::reads_the_store,
+        },
+        rebalance::change::RingChange,
+        recover::DamageTotals,
+        sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags, pull::PullOp},
     },
     message::{
         Class, Message, Principal, RpcId, gc::GcMessage, maintenance::MaintenanceMessage,
         ring::RingMessage, sync::TreeMessage,
     },
     node::view::View,
-    query::{
-        indexes::{self, Indexes},
-        serve::RowScans,
-    },
-    rebalance::change::RingChange,
     replica::{Caller, Done, Location, Omissions},
-    request::{
-        begin::{begin, begin_forwarded},
-        forward::ForwardDedup,
-        local_scan::LocalScans,
-        recover::DamageTotals,
-        serve::{self, ask_again},
-    },
     runtime::{
         context::{Cx, Origin, Shared},
-        event::Event,
-        notice::{News, Notice},
         operation::{FetchAnswer, Flow, Operations},
-        outbox::{Purpose, Then},
+    },
+    serve::{
+        begin::{begin, begin_forwarded},
+        feed::serve::Feeds,
+        peers::{self, ask_again},
+        put::forward::ForwardDedup,
+        range::{local_scan::LocalScans, serve::RowScans},
+        strong,
     },
     storage::{Ticket, Unreadable, gap::Gap},
-    strong,
-    sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags, pull::PullOp},
 };
 
 /// The components (parts) of a node: state machines that never change each other's state.
@@ -182,7 +183,7 @@ impl Parts {
                 record,
                 generation,
                 ..
-            } => serve::store(cx, from, id, &key, record, generation),
+            } => peers::store(cx, from, id, &key, record, generation),
             Message::Replicated { id, verdict } => {
                 // The answer may belong to a read repair. Those are tracked apart from
                 // `operations`, so check them first.
@@ -190,14 +191,14 @@ impl Parts {
                     operations.answer(id, |op| op.on_replicated(&mut shared.cx(), from, verdict));
                 }
             }
-            Message::BaseMissing { id, key } => serve::base_missing(cx, from, id, &key),
+            Message::BaseMissing { id, key } => peers::base_missing(cx, from, id, &key),
             Message::Fetch {
                 id,
                 key,
                 full_max,
                 known,
                 ..
-            } => serve::fetch(cx, from, id, &key, Omissions { full_max, known }),
+            } => peers::fetch(cx, from, id, &key, Omissions { full_max, known }),
             Message::Fetched {
                 id,
                 state,
@@ -619,13 +620,13 @@ impl Parts {
                 cx.out.delay(key, done);
             }
             Caller::Op(key) => cx.out.notify(key, Notice::Local(done)),
-            Caller::Peer(node, id) => serve::stored(cx, node, id, address, done),
+            Caller::Peer(node, id) => peers::stored(cx, node, id, address, done),
             Caller::Proposer(node, id) => strong::serve::voted(cx, node, id, address, done),
             Caller::Reader(node, id, omissions) => {
-                serve::read(cx, node, id, omissions, address, done);
+                peers::read(cx, node, id, omissions, address, done);
             }
             Caller::Lagging(node, id) => {
-                serve::catch_up(cx, &mut self.operations, node, id, address, &done);
+                peers::catch_up(cx, &mut self.operations, node, id, address, &done);
             }
         }
     }

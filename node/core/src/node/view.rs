@@ -12,26 +12,28 @@ use quorate_wire::{BucketInfo, NodeStatus, RingReply, UnderReplicated};
 
 use crate::{
     cluster::{access::AccessTable, hedging::Hedging},
-    feed::serve::Feeds,
-    gc::TombstoneGc,
-    hints::Hints,
-    identity::state::Lifecycle,
-    lifecycle::directory::Directory,
+    effect::api::{Gauges, Moment},
+    maintain::{
+        gc::TombstoneGc,
+        hints::Hints,
+        indexes::Indexes,
+        lifecycle::directory::Directory,
+        rebalance::change::RingChange,
+        recover::DamageTotals,
+        sync::{
+            anti_entropy::AntiEntropy,
+            inspect::{INSPECTIONS_MAX, Inspections},
+            lags::SiteLags,
+        },
+    },
     message::{BucketId, hint::HintTotals, ring::Progress, sync::PairReport},
-    query::{indexes::Indexes, serve::RowScans},
-    rebalance::change::RingChange,
-    request::{admin::status, local_scan::LocalScans, recover::DamageTotals},
-    runtime::{
-        api::{Gauges, Moment},
-        context::Shared,
-        operation::Operations,
+    runtime::{context::Shared, operation::Operations},
+    serve::{
+        admin::status,
+        feed::serve::Feeds,
+        range::{local_scan::LocalScans, serve::RowScans},
     },
-    storage::RecordKey,
-    sync::{
-        anti_entropy::AntiEntropy,
-        inspect::{INSPECTIONS_MAX, Inspections},
-        lags::SiteLags,
-    },
+    storage::{RecordKey, identity::state::Lifecycle},
 };
 
 /// A read-only view of a node's state.
@@ -511,7 +513,7 @@ impl<'a> View<'a> {
         let (tasks, tasks_max) = self.gc.voter.load();
         gauges.push(("gc_tasks", tasks, tasks_max));
         let waiting = self.gc.candidates.waiting();
-        gauges.push(("gc_waiting", waiting, crate::gc::WAITING_MAX));
+        gauges.push(("gc_waiting", waiting, crate::maintain::gc::WAITING_MAX));
         gauges.extend(self.sync.load());
         gauges
     }

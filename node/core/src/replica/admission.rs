@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_wire::Limit;
 
 use super::job::{Effect, Intent, Precondition, Refusal};
-use crate::versions::Container;
+use crate::model::versions::Container;
 
 pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Refusal> {
     if local.is_some_and(|local| local.knows(intent.write.op).is_some()) {
@@ -91,7 +91,7 @@ fn check_siblings(local: &Container, intent: &Intent, bytes: usize) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::versions::{
+    use crate::model::versions::{
         Stamp,
         tests::sample::{coordinated, minter, put, write},
     };

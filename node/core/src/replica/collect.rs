@@ -9,7 +9,7 @@ use super::{
     job::{ActiveKey, Caller, Done, GcRequest, Refusal},
     location::Location,
 };
-use crate::{storage::format::KeyVote, versions::digest};
+use crate::{model::versions::digest, storage::format::KeyVote};
 
 impl Replica {
     /// Deletes a tombstone or drops old clock entries, if the record is durable, is not suspected of

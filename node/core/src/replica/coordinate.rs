@@ -14,8 +14,8 @@ use super::{
     renew,
 };
 use crate::{
+    model::versions::{Coordinated, ExpiredLimits, OpId, coordinate},
     storage::format,
-    versions::{Coordinated, ExpiredLimits, OpId, coordinate},
 };
 
 impl Replica {

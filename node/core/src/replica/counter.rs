@@ -9,7 +9,7 @@ use super::{
     job::{ActiveKey, Caller, Counting, FoldVote, Intent, Refusal, Waits},
     location::Location,
 };
-use crate::versions::{
+use crate::model::versions::{
     Actor, Container, Coordinated, Dot, ReceiveError, Received, Rule, VersionWrite,
     counter::{Answer, Base, Counter, End, Increment, Uncounted},
     receive, receive_under,

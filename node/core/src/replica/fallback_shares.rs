@@ -2,7 +2,7 @@
 //!
 //! An owner proves by its record that it knows all its increments. A hint is a poor proof: it is deleted
 //! after each delivery, and comes back with the next write of another node. Each time, the rules of
-//! [`versions`](crate::versions) would begin a new share. So a fallback remembers its last dot in memory, and
+//! `versions` would begin a new share. So a fallback remembers its last dot in memory, and
 //! goes on from any state that has this dot. Forgetting is always safe: it costs one share.
 //!
 //! A share may be folded once its hint is gone. Every fold first raises the write generation of all members,
@@ -11,8 +11,8 @@
 use std::collections::BTreeMap;
 
 use crate::{
+    model::versions::{Clock, Container, Dot},
     storage::RecordKey,
-    versions::{Clock, Container, Dot},
 };
 
 /// A delivered hint is not used again after this many milliseconds without a write. It may have increments
@@ -116,8 +116,8 @@ mod tests {
 
     use super::*;
     use crate::{
+        model::versions::{Actor, counter::Counter},
         storage::BucketId,
-        versions::{Actor, counter::Counter},
     };
 
     #[test]

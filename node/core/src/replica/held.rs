@@ -8,11 +8,11 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
+    model::versions::Container,
     storage::{
         RecordKey,
         format::{self, KeyVote, Record},
     },
-    versions::Container,
 };
 
 /// A record with its encoded bytes.
@@ -110,7 +110,7 @@ pub(crate) fn hold_vote(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{message::BucketId, versions::tests::sample};
+    use crate::{message::BucketId, model::versions::tests::sample};
 
     #[test]
     fn a_value_is_in_memory_once() {

@@ -19,7 +19,7 @@ use super::{
     location::Location,
 };
 use crate::{
-    runtime::limits::Limits,
+    model::limits::Limits,
     storage::{RecordKey, Table, Write, format::Record},
 };
 

@@ -15,12 +15,12 @@ use super::{
 };
 use crate::{
     message::RpcId,
-    storage::{Ticket, format::Record, pieces},
-    versions::{
+    model::versions::{
         Clock, Container, Dot, ReceiveError, Rule, VersionWrite,
         counter::{Base, Lifetime},
         strong::Round,
     },
+    storage::{Ticket, format::Record, pieces},
 };
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
-use crate::storage::{Table, key::RecordKey};
+use crate::{model::key::RecordKey, storage::Table};
 
 /// One copy of a record on this node. A plain [`RecordKey`] converts to the node's own copy.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,10 +16,14 @@ use super::{
     location::Location,
 };
 use crate::{
-    identity::{Identity, state::Lifecycle},
-    runtime::limits::Limits,
-    storage::{Command, RecordKey},
-    versions::{EPOCH_LEASE, Minter},
+    model::{
+        limits::Limits,
+        versions::{EPOCH_LEASE, Minter},
+    },
+    storage::{
+        Command, RecordKey,
+        identity::{Identity, state::Lifecycle},
+    },
 };
 
 /// The upper bound of the actor epochs (the numbers in version-vector ids) for a temporary node UUID.
@@ -133,7 +137,7 @@ impl Replica {
     }
 
     /// Retires all version-vector ids (actors) that this node has used so far, as a restart does. The next
-    /// write of every key then gets a new actor ([`Rule::Restart`](crate::versions::Rule::Restart)).
+    /// write of every key then gets a new actor ([`Rule::Restart`](crate::model::versions::Rule::Restart)).
     pub(super) fn renew_epochs(&mut self) {
         let end = self.minter.lease_end();
         let start = self.minter.take().map_or(end, |used| used + 1);

@@ -3,7 +3,7 @@
 //! `Container::renew_with` applies the renewal. Strong keys have their own in `versions::strong::apply`.
 
 use super::job::{Intent, Precondition, Refusal};
-use crate::versions::{Container, Context};
+use crate::model::versions::{Container, Context};
 
 /// Checks a renewal against `local`, the merged state of the key. Makes `intent` a write that has no value,
 /// and replaces none.

@@ -23,14 +23,14 @@ use super::{
     vote::{Agreed, Proposal, Voted},
 };
 use crate::{
+    model::versions::{
+        Actor, Clock, Container, LeaseExhausted, Stamp,
+        strong::{Ballot, Round, apply},
+    },
     storage::{
         RecordKey,
         format::{self, KeyVote},
         generations::slot_of,
-    },
-    versions::{
-        Actor, Clock, Container, LeaseExhausted, Stamp,
-        strong::{Ballot, Round, apply},
     },
 };
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_ring::RingEpoch;
 
 use super::held::Stored;
-use crate::versions::{
+use crate::model::versions::{
     Container,
     strong::{
         Ballot, Round,

@@ -14,25 +14,29 @@ use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
 use crate::{
-    cluster::{Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, peers::Peers},
-    identity::state::Lifecycle,
-    message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
-    node::options::Options,
-    quorum::Nodes,
-    replica::{Caller, Held, Job, Location, OpKey, Refusal, Replica, Stored},
-    request::read_repair::Repairs,
-    runtime::{
+    cluster::{
+        Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, majorities::Majorities,
+        options::Options, peers::Peers,
+    },
+    effect::{
         api::{Moment, Output, RequestId},
         event::Event,
-        governor::{Governor, RequestKind},
-        limits::Limits,
-        majorities::Majorities,
         notice::Notice,
         outbox::Outbox,
+    },
+    message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
+    model::{
+        limits::Limits,
+        quorum::Nodes,
+        versions::{Container, Stamp, strong::Round},
+    },
+    replica::{Caller, Held, Job, Location, OpKey, Refusal, Replica, Stored},
+    runtime::{
+        governor::{Governor, RequestKind},
+        read_repair::Repairs,
         wakeups::Wakeups,
     },
-    storage::{RecordKey, generations::slot_of},
-    versions::{Container, Stamp, strong::Round},
+    storage::{RecordKey, generations::slot_of, identity::state::Lifecycle},
 };
 
 /// The recipient of an operation's answer.

@@ -19,17 +19,14 @@ use quorate_ring::NodeId;
 use quorate_wire::{NodeStatus, Response};
 
 use crate::{
+    effect::{api::RequestId, notice::Notice},
     message::{
         ReplicaState, RpcId, ScannedKey, Verdict, hint::HintMessage,
         maintenance::MaintenanceMessage, ring::RingMessage, strong::StrongMessage,
         sync::TreeMessage,
     },
     replica::{OpKey, Stored},
-    runtime::{
-        api::RequestId,
-        context::{Cx, Origin},
-        notice::Notice,
-    },
+    runtime::context::{Cx, Origin},
     storage::RecordKey,
 };
 

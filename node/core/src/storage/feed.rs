@@ -14,9 +14,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{
     command::{Table, Write},
     fact::Format,
-    key::{BucketId, RecordKey},
 };
-use crate::versions::{Container, digest};
+use crate::model::{
+    key::{BucketId, RecordKey},
+    versions::{Container, digest},
+};
 
 /// The key in [`Table::Meta`] of the floors.
 pub const META_FLOORS_KEY: &[u8] = b"feed";

@@ -26,14 +26,14 @@ use quorate_wire::ContentType;
 use smallvec::SmallVec;
 
 pub use self::strong::KeyVote;
-use super::{
+use super::pieces::{self, Division, FLAG_PIECES, HEADER_BYTES, MAGIC};
+use crate::model::{
     key::RecordKey,
-    pieces::{self, Division, FLAG_PIECES, HEADER_BYTES, MAGIC},
-};
-use crate::versions::{
-    Actor, Clock, Container, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling,
-    Stamp,
-    codec::{self, Malformed, Reader},
+    versions::{
+        Actor, Clock, Container, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling,
+        Stamp,
+        codec::{self, Malformed, Reader},
+    },
 };
 
 /// The format version that this release writes.

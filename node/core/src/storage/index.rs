@@ -22,9 +22,8 @@ use serde_json::value::RawValue;
 use super::{
     command::{Table, Write},
     fact::Format,
-    key::RecordKey,
 };
-use crate::versions::Container;
+use crate::model::{key::RecordKey, versions::Container};
 
 /// A value has at most this many terms in one index. Further elements of an array are skipped.
 pub const TERMS_MAX: usize = 64;

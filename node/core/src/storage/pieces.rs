@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::command::{Table, Write};
-use crate::versions::codec::{self, Malformed, Reader};
+use crate::model::versions::codec::{self, Malformed, Reader};
 
 /// The length of a record's header: magic, version, flags and checksum.
 pub(super) const HEADER_BYTES: usize = 7;

@@ -12,7 +12,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_ring::NodeId;
 use quorate_wire::QuarantineReason;
 
-use super::{Table, Write, key::RecordKey};
+use super::{Table, Write};
+use crate::model::key::RecordKey;
 
 /// Prefix of the keys of quarantined records in [`Table::Meta`].
 pub const QUARANTINE_PREFIX: &[u8] = b"aside/";

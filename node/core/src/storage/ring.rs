@@ -8,8 +8,7 @@ use quorate_wire::QuarantineReason;
 
 use crate::storage::{
     generations::{Generations, META_GENERATIONS_KEY},
-    quarantine,
-    quarantine::META_QUARANTINE_KEY,
+    quarantine::{self, META_QUARANTINE_KEY},
 };
 
 /// Key of the configuration in force in [`Table::Meta`](crate::storage::Table::Meta).

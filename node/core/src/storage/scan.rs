@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 
-use super::key::{BucketId, RecordKey};
+use crate::model::key::{BucketId, RecordKey};
 
 /// Which part of a table to scan, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,12 +9,13 @@ use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use quorate_client::{tls::Credentials, transport::EndpointKeys};
 use quorate_core::{
-    identity,
-    identity::{Identity, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+    effect::api::KnownMembers,
+    model::{limits::Limits, versions::ContextKey},
     node::{META_MEMBERS_KEY, Node, Options, StoredRing},
-    runtime::{api::KnownMembers, limits::Limits},
-    storage::{Table, Write},
-    versions::ContextKey,
+    storage::{
+        Table, Write,
+        identity::{self, Identity, META_IDENTITY_KEY, table::META_INCARNATIONS_KEY},
+    },
 };
 use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
 use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persist};

@@ -6,7 +6,7 @@ use std::{
 };
 
 use quorate_client::tls::{Role, TlsError};
-use quorate_core::identity::IdentityError;
+use quorate_core::storage::identity::IdentityError;
 use quorate_store::OpenError;
 
 use super::Problems;

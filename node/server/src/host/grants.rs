@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use arc_swap::Guard;
 use quorate_core::{
     cluster::access::{AccessTable, Resource, Right},
+    effect::api::{Moment, RequestId},
     message::Principal,
-    runtime::api::{Moment, RequestId},
 };
 use quorate_wire::{ErrorBody, Request, Response};
 

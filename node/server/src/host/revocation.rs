@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::runtime::api::RequestId;
+use quorate_core::effect::api::RequestId;
 use quorate_wire::{CredentialId, CredentialUse};
 use tokio::time::sleep;
 

@@ -3,11 +3,9 @@
 //! The core has one limit for each, whoever asks. These shares keep a single user from reaching it.
 
 use quorate_core::{
+    effect::api::{Moment, RequestId},
     message::Principal,
-    runtime::{
-        api::{Moment, RequestId},
-        limits::Limits,
-    },
+    model::limits::Limits,
 };
 use quorate_wire::{Limit, Request, Response};
 

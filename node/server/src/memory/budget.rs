@@ -5,7 +5,7 @@
 
 use std::{fs, path::Path};
 
-use quorate_core::runtime::limits::Limits;
+use quorate_core::model::limits::Limits;
 use quorate_store::FjallOptions;
 
 use crate::view::text::size;

@@ -9,7 +9,7 @@
 
 use std::{collections::VecDeque, sync::Mutex};
 
-use quorate_core::{message::BucketId, runtime::event::Event, storage::RecordKey};
+use quorate_core::{effect::event::Event, message::BucketId, storage::RecordKey};
 use quorate_gossip::{Event as Membership, State};
 use quorate_ring::NodeId;
 use quorate_wire::Name;

@@ -3,7 +3,7 @@
 //! Keys are never logged, only their length and hash. Values are not logged at all.
 
 use bytes::Bytes;
-use quorate_core::runtime::event::Event;
+use quorate_core::effect::event::Event;
 use quorate_gossip::{Event as Membership, State};
 use quorate_ring::NodeId;
 use xxhash_rust::xxh3::xxh3_64;

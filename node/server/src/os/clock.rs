@@ -2,7 +2,7 @@
 
 use std::time::{Instant as StdInstant, SystemTime, UNIX_EPOCH};
 
-use quorate_core::runtime::api::Moment;
+use quorate_core::effect::api::Moment;
 use quorate_gossip::Instant;
 
 /// A clock that counts from the start of the node.

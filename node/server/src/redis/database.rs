@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_client::Context;
-use quorate_core::{message::Role, request::listing_position};
+use quorate_core::{message::Role, serve::listing_position};
 use quorate_redis::{
     command::{self, Joined, KeyCommand, join},
     glob::Glob,

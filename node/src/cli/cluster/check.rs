@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use quorate_client::{Client, tools};
-use quorate_core::quorum::{Quorum, StandIns, Threshold};
+use quorate_core::model::quorum::{Quorum, StandIns, Threshold};
 use quorate_ring::{NodeId, Partition, Phase, Ring};
 use quorate_server::view::{cluster::SiteView, text::duration};
 use quorate_wire::{BucketInfo, ClusterStatus, ErrorCode, Mode, NodeStatus};

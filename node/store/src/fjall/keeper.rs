@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_core::runtime::api::Compaction;
+use quorate_core::effect::api::Compaction;
 
 use super::{database::MIB, mend::mend, orders::Orders, space::Space, writer::SharedWriter};
 

@@ -71,7 +71,10 @@ pub(super) fn horizon(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use quorate_core::storage::{Bounds, Table, key::successor};
+    use quorate_core::{
+        model::key::successor,
+        storage::{Bounds, Table},
+    };
 
     use super::*;
     use crate::fjall::{

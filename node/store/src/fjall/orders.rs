@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::runtime::api::Compaction;
+use quorate_core::effect::api::Compaction;
 
 /// The state that the maintenance thread (keeper) shares with other threads, and its condition variable.
 #[derive(Debug, Default)]

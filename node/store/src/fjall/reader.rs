@@ -10,8 +10,9 @@ use std::{
 use bytes::Bytes;
 use fjall::{AbstractTree as _, Keyspace};
 use quorate_core::{
-    runtime::api::Compaction,
-    storage::{KEY_BYTES_MAX, Table, Unreadable, gap::Gap, key::successor, pieces},
+    effect::api::Compaction,
+    model::key::successor,
+    storage::{KEY_BYTES_MAX, Table, Unreadable, gap::Gap, pieces},
 };
 
 use super::{

@@ -1,7 +1,7 @@
 //! Changes the ttl of the counters, and follows the ends that their increments get.
 
 use quorate_core::{
-    cluster::buckets::Catalogue, node::Node, runtime::event::Event, versions::counter::End,
+    cluster::buckets::Catalogue, effect::event::Event, model::versions::counter::End, node::Node,
 };
 use quorate_wire::{BucketChange, BucketOptions};
 

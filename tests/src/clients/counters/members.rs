@@ -3,7 +3,7 @@
 //! Each member is used only for a short time. Otherwise new adds would hide that a removed one is back.
 
 use bytes::Bytes;
-use quorate_core::{storage::RecordKey, versions::RECENT_MIN};
+use quorate_core::{model::versions::RECENT_MIN, storage::RecordKey};
 use quorate_wire::{GetReply, Request, Update, WriteReply, WriteRequest};
 
 use super::{Deed, IN_USE, SECOND, keep};

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use quorate_core::{
+    effect::event::Event as NodeEvent,
     message::{Message, ReplicaState, ring::RingMessage, sync::TreeMessage, wire},
-    runtime::event::Event as NodeEvent,
+    model::versions::Clock,
     storage::{RecordKey, format},
-    versions::Clock,
 };
 
 use crate::{

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_core::{
+    effect::event::Event,
     message::{Message, RpcId, Verdict, hint::HintMessage},
-    runtime::event::Event,
     storage::{RecordKey, Table, format},
 };
 use quorate_ring::NodeId;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::versions::Clock;
+use quorate_core::model::versions::Clock;
 use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{

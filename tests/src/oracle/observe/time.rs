@@ -1,6 +1,6 @@
 //! Passes timestamps and expiry times to the oracles: when values expire, and which count as expired.
 
-use quorate_core::versions::Stamp;
+use quorate_core::model::versions::Stamp;
 use quorate_wire::Condition;
 
 use crate::{

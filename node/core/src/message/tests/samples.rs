@@ -10,21 +10,31 @@ use quorate_wire::{
 };
 
 use crate::{
-    identity::{
-        Incarnations,
-        table::{Announcement, KnownIncarnation, Opinion},
+    message::{
+        feed::*,
+        gc::*,
+        hint::*,
+        maintenance::*,
+        paxos::{Ballot, Vote},
+        query::*,
+        ring::*,
+        strong::*,
+        sync::*,
+        *,
     },
-    message::{feed::*, gc::*, hint::*, maintenance::*, query::*, ring::*, strong::*, sync::*, *},
-    rebalance::paxos::{Ballot, Vote},
-    storage::{
-        RecordKey,
-        feed::{LogPosition, LoggedName},
-        trie::Prefix,
-    },
-    versions::{
+    model::versions::{
         Actor, Clock, Dot, Stamp,
         counter::{Base, End},
         strong::Round,
+    },
+    storage::{
+        RecordKey,
+        feed::{LogPosition, LoggedName},
+        identity::{
+            Incarnations,
+            table::{Announcement, KnownIncarnation, Opinion},
+        },
+        trie::Prefix,
     },
 };
 

@@ -8,8 +8,9 @@ use quorate_ring::NodeId;
 
 use crate::{
     cluster::hybrid_clock::META_BOUND_KEY,
+    effect::{api::Output, event::Event, outbox::Then},
     message::{Class, RpcId},
-    runtime::{api::Output, context::Cx, event::Event, outbox::Then},
+    runtime::context::Cx,
     storage::{Command, Table},
 };
 

@@ -12,7 +12,7 @@
 use bytes::{BufMut as _, BytesMut};
 use quorate_ring::NodeUuid;
 
-use crate::versions::{
+use crate::model::versions::{
     Actor, Dot, OpHash,
     codec::{Malformed, Reader, put_count, put_signed, put_varint},
     counter::{Base, Counter, End, FoldRound, Increment, Listed, Mark, Note, Share},

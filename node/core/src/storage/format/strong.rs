@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use crate::versions::{
+use crate::model::versions::{
     Actor, OpHash, Stamp,
     codec::{self, Malformed, Reader},
     strong::{KnownOp, OPS_STEP, OpOutcome, OpRefusal, Round, Strong},

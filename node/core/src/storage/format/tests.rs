@@ -6,8 +6,7 @@ use quorate_ring::NodeUuid;
 
 use super::*;
 use crate::{
-    storage::BucketId,
-    versions::{
+    model::versions::{
         Minter,
         strong::{
             Ballot, KnownOp, OpOutcome, OpRefusal, Round, Strong,
@@ -15,6 +14,7 @@ use crate::{
         },
         tests::sample,
     },
+    storage::BucketId,
 };
 
 const GOLDEN: &str = include_str!("../../../../../tests/fixtures/formats/record.hex");

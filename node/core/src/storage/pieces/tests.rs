@@ -6,11 +6,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
+    model::versions::{Container, tests::sample},
     storage::{
         BucketId, RecordKey,
         format::{self, CorruptRecord, Record},
     },
-    versions::{Container, tests::sample},
 };
 
 static KEY: RecordKey = RecordKey::new(0, BucketId(1), Bytes::from_static(b"key"));

@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use quorate_client::{Client, tools};
 use quorate_core::{
     cluster::buckets::{DEFAULT_BUCKET, REPLICAS, check_name},
-    quorum::QuorumSettings,
+    model::quorum::QuorumSettings,
 };
 use quorate_ring::Ring;
 use quorate_server::view::{self, data::BucketKeyView};

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_client::{Client, Context, OpId, Put, tools};
-use quorate_core::{cluster::buckets::SIBLINGS_MAX, runtime::limits::Limits};
+use quorate_core::{cluster::buckets::SIBLINGS_MAX, model::limits::Limits};
 use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, GetReply, Mode};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use quorate_client::{Client, Cursor, Error, Keys, tools};
-use quorate_core::versions::listed_digest;
+use quorate_core::model::versions::listed_digest;
 use quorate_wire::{BucketInfo, ErrorCode, GetReply, KeyItem, KeysReply, Name};
 use serde::{Deserialize, Serialize};
 

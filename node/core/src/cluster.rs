@@ -1,0 +1,476 @@
+//! The facts that a node knows of its cluster: time, ring, buckets, members, and where they are.
+//!
+//! All parts of a node read the facts, and only `node.rs` changes them. Beside them are the
+//! estimates of the clocks and latencies of peers, which `context` and `request` update.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_gossip::{Gossip, Instant, Message as GossipMessage, State};
+use quorate_ring::{ClusterConfig, Member, NodeId, NodeUuid, Phase, Ring, Token};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, name};
+
+use crate::{
+    cluster::{
+        access::AccessTable,
+        addresses::AddressBook,
+        buckets::{BadCatalogue, Bucket, Catalogue},
+        heartbeats::Heartbeats,
+        options::Options,
+        pending::PendingMember,
+    },
+    effect::{
+        api::{Moment, Surroundings},
+        event::Event,
+        outbox::Outbox,
+    },
+    message::{Message, RpcId},
+    model::{limits::Limits, versions::ContextKey},
+    storage::{
+        BucketId, RecordKey,
+        gap::Gap,
+        identity::{Identity, state::Lifecycle},
+    },
+};
+
+pub mod access;
+pub(crate) mod addresses;
+mod admission;
+pub mod buckets;
+mod floors;
+pub(crate) mod heartbeats;
+pub mod hedging;
+pub(crate) mod hybrid_clock;
+pub(crate) mod majorities;
+pub(crate) mod members;
+pub(crate) mod options;
+pub(crate) mod owners;
+pub(crate) mod peers;
+pub mod pending;
+
+/// A smaller site does not vouch for its own processes and clocks: one node would outvote no other.
+const SITE_MEMBERS_MIN: usize = 3;
+/// The address that clients get for a removed member while its data still moves. Nobody can dial it.
+const NO_ADDRESS: &str = "0.0.0.0:0";
+
+/// The facts that all parts of a node read. Only `node.rs` changes them.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    pub(crate) me: NodeId,
+    /// The time at which the node received the request, message or timeout that it is handling.
+    pub(crate) now: Moment,
+    pub(crate) limits: Limits,
+    pub(crate) started: Instant,
+    pub(crate) id: u128,
+    pub(crate) name: String,
+    pub(crate) context_key: ContextKey,
+    /// The ring with which the cluster was founded.
+    pub(crate) founding: Arc<Ring>,
+    /// The cluster configuration in force.
+    pub(crate) config: Arc<ClusterConfig>,
+    /// The ring whose owners serve reads. During a ring change, first the old ring and then the new.
+    pub(crate) ring: Arc<Ring>,
+    /// During a ring change, the ring that does not serve reads. Writes need a quorum in it too.
+    pub(crate) other: Option<Arc<Ring>>,
+    /// The buckets of `config`, decoded.
+    pub(crate) catalogue: Catalogue,
+    /// The grants and revocations of `config`, decoded.
+    pub(crate) access: Arc<AccessTable>,
+    /// Nodes that have joined the cluster and are not in the ring.
+    pub(crate) pending_members: BTreeMap<NodeId, PendingMember>,
+    /// The nodes whose join an admin has staged.
+    staged_joins: BTreeSet<NodeId>,
+    /// The nodes that may only ask to join; see `admission`.
+    barred: BTreeSet<NodeId>,
+    /// Addresses of members that have moved, and nodes that were forgotten.
+    pub(crate) addresses: AddressBook,
+    pub(crate) gossip: Gossip,
+    pub(crate) heartbeats: Heartbeats,
+    /// Nodes that are draining. Requests go to them last.
+    pub(crate) draining: BTreeSet<NodeId>,
+    /// True once this node has reported that it is ready.
+    pub(crate) ready: bool,
+    /// When an operator began to drain this node.
+    pub(crate) drained: Option<Instant>,
+    /// When this process began to shut down.
+    pub(crate) stopping: Option<Instant>,
+    pub(crate) surroundings: Surroundings,
+    /// The key ranges in which the store may lack records, because it has dropped damaged blocks.
+    pub(crate) gaps: Vec<Gap>,
+}
+
+impl Cluster {
+    /// Returns the facts at the start of a node. `seed` decides which peers gossip probes.
+    ///
+    /// # Errors
+    ///
+    /// If the stored catalogue cannot be read.
+    pub(crate) fn new(options: &Options, seed: u64, now: Moment) -> Result<Self, BadCatalogue> {
+        let founding = Arc::clone(&options.ring);
+        // Until a bucket is changed, the default bucket's settings come from the cluster's initial
+        // ring. They must not change with the number of members.
+        let config = options.stored_ring.in_force(&founding);
+        let catalogue = Catalogue::of_config(&config, founding.replicas_limit())?;
+        let (ring, other) = rings(&config);
+        let life = (options.identity.uuid, options.identity.boot);
+        let gossip = options.gossip.clone();
+        let mut cluster = Self {
+            me: options.me,
+            now,
+            limits: options.limits.clone(),
+            started: now.mono,
+            id: options.cluster,
+            name: options.cluster_name.clone(),
+            context_key: options.context_key.clone(),
+            gossip: Gossip::new(gossip, options.me, life, config.concerned(), seed, now.mono),
+            heartbeats: Heartbeats::new(seed, now.mono),
+            access: Arc::new(AccessTable::of_config(&config)?),
+            founding,
+            config,
+            ring,
+            other,
+            catalogue,
+            pending_members: BTreeMap::new(),
+            staged_joins: BTreeSet::new(),
+            barred: BTreeSet::new(),
+            addresses: AddressBook::default(),
+            draining: BTreeSet::new(),
+            ready: false,
+            drained: None,
+            stopping: None,
+            surroundings: Surroundings::default(),
+            gaps: Vec::new(),
+        };
+        cluster.note_sites();
+        Ok(cluster)
+    }
+
+    /// Tells gossip which members are in other sites.
+    fn note_sites(&mut self) {
+        let mut distant = self.config.concerned();
+        distant.retain(|node| self.is_abroad(*node));
+        self.gossip.set_distant(distant);
+    }
+
+    /// Returns the site of a node. An unknown node counts as one of this node's site.
+    pub(crate) fn site_of(&self, node: NodeId) -> &str {
+        let member = self
+            .ring
+            .member(node)
+            .or_else(|| self.config.ring.member(node));
+        let pending = || Some(&self.pending_members.get(&node)?.member);
+        let member = member
+            .or_else(pending)
+            .or_else(|| self.config.member(node))
+            .or_else(|| self.addresses.own());
+        member.map_or_else(|| self.ring.home(), |member| &member.site)
+    }
+
+    /// Returns the site of this node.
+    pub(crate) fn site(&self) -> &str {
+        self.site_of(self.me)
+    }
+
+    /// True if the old or the new ring has more than one site, or their sites differ.
+    pub(crate) fn has_several_sites(&self) -> bool {
+        let differs =
+            |other: &Arc<Ring>| other.has_several_sites() || other.home() != self.ring.home();
+        self.ring.has_several_sites() || self.other.as_ref().is_some_and(differs)
+    }
+
+    /// True if `node` is in another site than this node.
+    pub(crate) fn is_abroad(&self, node: NodeId) -> bool {
+        self.has_several_sites() && self.site_of(node) != self.site()
+    }
+
+    /// True if the members for which `is_one` holds are a majority of this node's site, and that site can
+    /// work alone: the ring has others, and it has three members or more.
+    pub(crate) fn is_majority_of_site(&self, is_one: impl Fn(NodeId) -> bool) -> bool {
+        let members = self.ring.members_in(self.site()).map(|member| member.id);
+        self.ring.has_several_sites() && {
+            let all = members.clone().count();
+            SITE_MEMBERS_MIN <= all && all < 2 * members.filter(|node| is_one(*node)).count()
+        }
+    }
+
+    /// Puts a configuration into force, and returns the previous one.
+    pub(crate) fn adopt(&mut self, config: &Arc<ClusterConfig>) -> Arc<ClusterConfig> {
+        (self.ring, self.other) = rings(config);
+        if (config.buckets != self.config.buckets || !self.ring.rules().is_empty())
+            && let Ok(agreed) = Catalogue::of_config(config, self.founding.replicas_limit())
+        {
+            self.catalogue = agreed;
+        }
+        if config.access != self.config.access
+            && let Ok(agreed) = AccessTable::of_config(config)
+        {
+            self.access = Arc::new(agreed);
+        }
+        let before = std::mem::replace(&mut self.config, Arc::clone(config));
+        self.note_sites();
+        before
+    }
+
+    /// Handles gossip of another node.
+    pub(crate) fn hear_gossip(&mut self, from: NodeId, message: GossipMessage) {
+        self.gossip.handle_message(self.now.mono, from, message);
+    }
+
+    /// Records what only the server can observe, such as free disk space.
+    pub(crate) fn note_surroundings(&mut self, out: &mut Outbox, surroundings: Surroundings) {
+        if surroundings.disk_low && !self.surroundings.disk_low {
+            out.event(Event::Refused {
+                limit: Limit::DiskFull,
+            });
+        }
+        self.surroundings = surroundings;
+    }
+
+    /// Begins to shut down. Returns the instant from which all requests are refused.
+    pub(crate) fn stop(&mut self) -> Instant {
+        let since = self.drained.unwrap_or(self.now.mono);
+        self.stopping = Some(since);
+        since + self.limits.drain_grace
+    }
+
+    /// Begins or ends draining. False if nothing changes.
+    pub(crate) fn set_drained(&mut self, on: bool) -> bool {
+        let changes = self.drained.is_some() != on;
+        if changes {
+            self.drained = on.then_some(self.now.mono);
+        }
+        changes
+    }
+
+    /// True while the process shuts down, or an operator drains the node.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.stopping.or(self.drained).is_some()
+    }
+
+    /// True if this node's copies of records may count towards a quorum in state `lifecycle`.
+    ///
+    /// They do not count until the other members have checked that its data directory is not
+    /// outdated. In a rebuild, they count only once the members have agreed to write off the old
+    /// data directory. Records merged before that agreement are set aside (quarantined).
+    pub(crate) fn trusts_copies(&self, lifecycle: Lifecycle) -> bool {
+        match lifecycle {
+            Lifecycle::Serving | Lifecycle::ServingSite | Lifecycle::Isolated => true,
+            Lifecycle::Unregistered | Lifecycle::Quarantining => false,
+            Lifecycle::Rebuilding => {
+                let named = self.config.directory(self.me);
+                named.is_none_or(|named| named == NodeUuid::NONE)
+            }
+        }
+    }
+
+    /// True if this node's data directory may lack records that the node has acknowledged.
+    pub(crate) fn must_rebuild(&self, identity: &Identity) -> bool {
+        match self.config.directory(self.me) {
+            // A node that is joining the ring fetches all its records anyway, so earlier losses do
+            // not matter.
+            None if self.config.strong_directory(self.me) == Some(identity.uuid) => false,
+            // This is the only member, so no other node has records that it lacks.
+            Some(_) if self.config.voters.len() == 1 => false,
+            Some(named) if named != NodeUuid::ANY => named != identity.uuid,
+            Some(_) | None => identity.rebuilding,
+        }
+    }
+
+    /// Notes whether another node is draining.
+    pub(crate) fn note_draining(&mut self, node: NodeId, draining: bool) {
+        if draining {
+            self.draining.insert(node);
+        } else {
+            self.draining.remove(&node);
+        }
+    }
+
+    /// True for nodes that have joined the cluster and are not in the ring.
+    pub(crate) fn is_pending(&self, name: &str) -> bool {
+        self.pending_members.contains_key(&NodeId::of_name(name))
+    }
+
+    /// Returns the deadline for a client's timeout, which is capped at `timeout_max`.
+    pub(crate) fn deadline(&self, timeout_ms: u32) -> Instant {
+        let wanted = Duration::from_millis(u64::from(timeout_ms));
+        self.now.mono + wanted.min(self.limits.timeout_max)
+    }
+
+    /// True unless `node` has stopped answering this node's heartbeats. Requests are routed to the
+    /// nodes for which this is true.
+    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+        self.heartbeats.reaches(node)
+    }
+
+    /// Returns the members of the ring that this node does not reach.
+    pub(crate) fn out_of_reach(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let members = self.ring.members().iter().map(|member| member.id);
+        members.filter(|node| !self.reaches(*node))
+    }
+
+    /// True if this node reaches more than half of the ring's members, or of a site that can work alone. It
+    /// reaches itself.
+    pub(crate) fn reaches_majority(&self) -> bool {
+        2 * self.out_of_reach().count() < self.ring.members().len()
+            || self.is_majority_of_site(|node| self.reaches(node))
+    }
+
+    /// Returns the advice for the user that is appended to an error message about unreachable nodes.
+    pub(crate) fn advice(&self) -> &'static str {
+        let mut others = self.ring.members().iter().filter(|m| m.id != self.me);
+        if others.any(|member| self.reaches(member.id)) {
+            "They are down or cut off: start them, or ask another node"
+        } else {
+            "This node is alone: it is cut off, or all others are down. Ask another node"
+        }
+    }
+
+    /// Sends the heartbeats that are due.
+    pub(crate) fn beat(&mut self, out: &mut Outbox) {
+        let mut peers = self.everybody_else();
+        peers.retain(|node| !self.is_barred(*node));
+        self.heartbeats.timeout(out, self.now.mono, &peers);
+    }
+
+    /// True unless the node is barred, or gossip thinks it is down. It may be up and still out of reach.
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        node == self.me || (self.gossip.state(node) != Some(State::Down) && !self.is_barred(node))
+    }
+
+    pub(crate) fn name(&self, node: NodeId) -> String {
+        let pending = || {
+            self.pending_members
+                .get(&node)
+                .map(|pending| &pending.member)
+        };
+        let member = self.config.member(node).or_else(pending);
+        member.map_or_else(|| node.to_string(), |member| member.name.clone())
+    }
+
+    /// True if the node belongs to the cluster, whether it is in the ring or not.
+    pub(crate) fn knows(&self, node: NodeId) -> bool {
+        self.config.member(node).is_some() || self.pending_members.contains_key(&node)
+    }
+
+    /// Returns a member of the ring with its current address.
+    pub(crate) fn located(&self, member: &Member) -> Member {
+        let mut member = member.clone();
+        if let Some(address) = self.addresses.address(member.id) {
+            address.clone_into(&mut member.address);
+        }
+        member
+    }
+
+    /// Returns the ring that serves reads, with the current addresses of its members. Clients route
+    /// their requests by this ring.
+    pub(crate) fn routing_ring(&self) -> Ring {
+        self.ring.relocated(|node| {
+            if self.is_barred(node) {
+                return Some(NO_ADDRESS);
+            }
+            self.addresses.address(node)
+        })
+    }
+
+    pub(crate) fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> Vec<String> {
+        let mut names: Vec<_> = nodes.into_iter().map(|node| self.name(node)).collect();
+        names.sort_unstable();
+        names
+    }
+
+    /// Returns the record key for a client's key and sort key in a bucket.
+    pub(crate) fn record_key(&self, bucket: &Bucket, key: &Bytes, sort: &[u8]) -> RecordKey {
+        let token = Token::of(self.ring.seed(), &bucket.info.name, key);
+        let item = bucket.info.sorted.then(|| name::of_item(key, sort));
+        RecordKey::new(token.get(), bucket.id, item.unwrap_or_else(|| key.clone()))
+    }
+
+    /// Returns the message that sends a record to a replica. `generation` is this node's write generation
+    /// (the fencing token of tombstone GC) at the time when it read or created the record.
+    pub(crate) fn replicate(
+        &self,
+        address: &RecordKey,
+        id: RpcId,
+        record: &Bytes,
+        generation: u64,
+    ) -> Message {
+        Message::Replicate {
+            id,
+            epoch: self.ring.epoch(),
+            key: address.clone(),
+            record: record.clone(),
+            generation,
+        }
+    }
+
+    /// Returns another site among those of `replicas`, in which this node reaches none of them.
+    fn silent_site(&self, replicas: &[NodeId]) -> Option<&str> {
+        let abroad = replicas.iter().filter(|node| self.is_abroad(**node));
+        abroad.map(|node| self.site_of(*node)).find(|site| {
+            replicas
+                .iter()
+                .all(|node| self.site_of(*node) != *site || !self.reaches(*node))
+        })
+    }
+
+    /// Returns the error for a request that reaches too few owners. `what` is the name of the
+    /// quorum option that cannot be met, such as "r".
+    pub(crate) fn unavailable(
+        &self,
+        bucket: BucketId,
+        what: &str,
+        needed: usize,
+        replicas: &[NodeId],
+    ) -> ErrorBody {
+        let down = self.names(replicas.iter().copied().filter(|n| !self.reaches(*n)));
+        let up = replicas.len() - down.len();
+        let outcome = match what {
+            "r" => "",
+            _ => "; nothing was applied",
+        };
+        let all = replicas.len();
+        let fewer = if !self.is_in_this_site(bucket) && up == 0 && all > 0 {
+            format!("; the bucket has no replicas in site {}", self.site())
+        } else if let Some(site) = self.silent_site(replicas) {
+            format!(", or ask for fewer sites, to do without {site}")
+        } else if needed > 1 {
+            format!(", or ask for fewer with a lower {what}")
+        } else {
+            String::new()
+        };
+        // A coordinator alone, or the sum of several sites' quorums, is not what the caller has set.
+        let is_one_site =
+            (replicas.iter()).all(|node| self.site_of(*node) == self.site_of(replicas[0]));
+        let needed = if needed > 1 && is_one_site {
+            format!("{what}={needed}")
+        } else {
+            needed.to_string()
+        };
+        let message = format!(
+            "{} reaches {up} of {all} replicas, {needed} needed (out of reach: \
+             {}){outcome}. {}{fewer}",
+            self.name(self.me),
+            down.join(", "),
+            self.advice(),
+        );
+        ErrorBody::new(ErrorCode::Unavailable, message)
+    }
+}
+
+/// True if the node is in the ring, or is joining or leaving it.
+pub(crate) fn takes_part(config: &ClusterConfig, node: NodeId) -> bool {
+    match config.phase {
+        Phase::Stable => config.ring.member(node).is_some(),
+        Phase::Moving | Phase::Switched => config.member(node).is_some(),
+    }
+}
+
+/// Returns the ring that serves reads and, during a ring change, the second ring in which writes
+/// need a quorum.
+pub(crate) fn rings(config: &ClusterConfig) -> (Arc<Ring>, Option<Arc<Ring>>) {
+    (Arc::new(config.reading()), config.other().map(Arc::new))
+}

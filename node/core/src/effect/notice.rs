@@ -1,0 +1,91 @@
+//! Internal messages between the parts of a node.
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, Response};
+
+use crate::{
+    message::{feed::FeedMessage, query::RowsAnswer},
+    model::versions::Container,
+    replica::{Done, OpKey},
+    storage::{RecordKey, Unreadable},
+};
+
+/// The result of a read, for the operation that needs it.
+#[derive(Debug)]
+pub(crate) enum ReadOutcome {
+    /// A quorum answered. Contains the merged versions, and the write generation (the fencing token
+    /// of tombstone GC) under which they were read.
+    Quorum(Container, u64),
+    Failed(ErrorBody),
+}
+
+/// A result of local work, addressed to one operation.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    /// The local replica has finished a job.
+    Local(Done),
+    /// A read that the operation needs has ended.
+    Read(ReadOutcome),
+    /// The disk was slow to read a record, and the operation has withdrawn the job that waited for it.
+    SlowRead,
+    /// A repair that the operation waits for has ended.
+    Repaired(Repaired),
+    /// A page of this node's records that the operation has asked for.
+    Page(Result<Vec<(Bytes, Bytes)>, Unreadable>),
+    /// An owner's answer to a query. It is a notice, because it may start reads.
+    Rows(NodeId, RowsAnswer),
+    /// The answer to a read that the operation has started, with the number that it gave that read.
+    Answered(usize, Box<Response>),
+    /// A node's answer to a page of a feed or to a waiter, with the round of its request.
+    Feed(NodeId, u8, FeedMessage),
+    /// The operation's own timeout, or its permit to be awake, after which it wants to start reads.
+    Due,
+}
+
+/// How a repair of one replica ended.
+#[derive(Debug)]
+pub(crate) struct Repaired {
+    pub(crate) replica: NodeId,
+    /// Why the replica refused the repair; none if the replica stored it.
+    pub(crate) refusal: Option<String>,
+}
+
+/// An internal event that one component of the node reports, and on which other components must act.
+#[derive(Debug)]
+pub(crate) enum News {
+    /// A page of a transfer has been merged; its size in bytes.
+    Received(u64),
+    /// A transfer is complete.
+    Pulled(OpKey),
+    /// A push of a record to its owners has ended, whether or not this node could delete its copy.
+    Pushed(OpKey),
+    /// The delivery of a hint has ended.
+    Hint(OpKey, HintOutcome),
+    /// A peer that was out of reach answers again.
+    Reached(NodeId),
+    /// The members have refused this node's data directory as outdated. Its completed transfers no
+    /// longer count.
+    DirectoryRefused,
+    /// A quarantine has begun. All work that relies on this node's records has to stop.
+    QuarantineBegan,
+    /// The quarantine has moved all outdated records away.
+    QuarantineEnded,
+    /// Paxos must run again for this strongly consistent key: its value has expired, or a proposer has died.
+    Unsettled(RecordKey),
+}
+
+/// The outcome of delivering one hint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum HintOutcome {
+    /// Every recipient has the record on disk, and this node has deleted the hint.
+    Delivered,
+    /// The hint or the ring changed during the delivery.
+    Changed,
+    /// There was no readable hint.
+    Gone,
+    /// The named recipient did not answer.
+    Silent(NodeId),
+    /// The named recipient refused the record for now, for the given reason.
+    Refused(NodeId, String),
+}

@@ -1,0 +1,293 @@
+//! The queues of a node's effects: messages, replies, store commands, and notices between its
+//! parts.
+//!
+//! The components (parts) of a node never call each other back. They leave notices here, which the node
+//! delivers in order. Each store command is recorded with its purpose, which routes its completion.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+use quorate_ring::{ClusterConfig, NodeId, RingEpoch};
+use quorate_wire::Limit;
+
+use crate::{
+    effect::{
+        api::Output,
+        event::Event,
+        notice::{News, Notice},
+    },
+    message::{Class, Message, RpcId},
+    replica::{Done, OpKey, Refusal},
+    storage::{Command, Ticket, Write, gap::Gap, identity::Identity},
+};
+
+/// Why a part of the node reads pages of the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// To fill the index of hints.
+    Hints,
+    /// To build or check the Merkle trees.
+    Trees,
+    Inspection,
+    /// To list keys for a client.
+    Listing,
+    /// To answer a query.
+    Query,
+    /// To build an index, or to delete the entries of a dropped one.
+    Indexes,
+    /// To answer a request for a log and a listing.
+    Feed,
+    /// To measure or trim the logs.
+    Trim,
+    /// To send a range of records to its new owner.
+    Transfer,
+    /// To find out which records of a transfer this node already holds, so that the source can skip
+    /// them.
+    Comparison(OpKey),
+    /// To find records of other owners.
+    Cleanup,
+    Quarantine,
+    /// To list, count or compare quarantined records.
+    Salvage,
+}
+
+/// The action that the node takes once a write of its own state is durable.
+#[derive(Debug)]
+pub(crate) enum Then {
+    /// Send this message, which relies on the stored state, as a Paxos vote does.
+    Send(NodeId, Box<Message>),
+    /// Put this cluster configuration into force.
+    Adopt(Arc<ClusterConfig>),
+    Staged(StagedWaiter),
+    Identity(Identity),
+    /// Note that this version of the table of known data directories is on disk, and answer the
+    /// peer that announced its directory.
+    IncarnationTable(u64, NodeId, Box<Message>),
+    Raised(Raise),
+    /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
+    /// the epoch in which it left the ring.
+    CameBack(RingEpoch),
+    /// Continue the quarantine, now that its start, a batch of moved records, or its end is on disk.
+    Quarantine,
+    /// Mark this gap (a token range that the store lost to damage) as refilled.
+    Refilled(Gap),
+    /// Confirm to the peer that its request has deleted this number of quarantined records.
+    Discarded(NodeId, RpcId, u64),
+    /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.
+    Stamps,
+    /// Tell anti-entropy that its batch of Merkle leaf hashes is on disk.
+    Saved,
+    /// Go on building or sweeping the indexes.
+    Indexed,
+    /// Go on trimming the logs.
+    Trimmed,
+    Nothing,
+}
+
+/// Who waits for staged ring changes to become durable on this node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum StagedWaiter {
+    Op(OpKey),
+    Peer(NodeId, RpcId),
+    Nobody,
+}
+
+/// A new write generation (the fencing token of tombstone GC) for one slot of the key space, while
+/// the node writes it to disk.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Raise {
+    pub(crate) slot: u8,
+    pub(crate) generation: u64,
+    /// The sender, id and ring epoch of the tombstone GC request that asked for the higher write
+    /// generation (fencing token). None if no such request waits for an answer.
+    pub(crate) fence: Option<(NodeId, RpcId, RingEpoch)>,
+}
+
+/// Queues the outputs and internal notices that the node produces while it handles an input.
+#[derive(Debug)]
+pub(crate) struct Outbox {
+    me: NodeId,
+    outputs: VecDeque<Output>,
+    loopback: VecDeque<Message>,
+    notices: VecDeque<(OpKey, Notice)>,
+    news: VecDeque<News>,
+    /// Urgent news, which the node handles before all other queued work.
+    first: VecDeque<News>,
+    /// Completed local writes whose operations are notified once this node may acknowledge them.
+    unacknowledged: Vec<(OpKey, Done)>,
+    tickets: u64,
+    reads: BTreeMap<Ticket, Purpose>,
+    writes: BTreeMap<Ticket, Then>,
+    next_op: u64,
+}
+
+impl Outbox {
+    /// The ids of operations start from `first_op`, which must differ in every process.
+    pub(crate) const fn new(me: NodeId, first_op: u64) -> Self {
+        Self {
+            me,
+            outputs: VecDeque::new(),
+            loopback: VecDeque::new(),
+            notices: VecDeque::new(),
+            news: VecDeque::new(),
+            first: VecDeque::new(),
+            unacknowledged: Vec::new(),
+            tickets: 0,
+            reads: BTreeMap::new(),
+            writes: BTreeMap::new(),
+            next_op: first_op,
+        }
+    }
+
+    /// Allocates the `OpKey` that identifies a new operation.
+    pub(crate) fn op_key(&mut self) -> OpKey {
+        self.next_op += 1;
+        OpKey(self.next_op)
+    }
+
+    /// Sends a message. This node receives its own messages after the current input.
+    pub(crate) fn send(&mut self, to: NodeId, class: Class, message: Message) {
+        if to == self.me {
+            self.loopback.push_back(message);
+            return;
+        }
+        self.push(Output::Send { to, class, message });
+    }
+
+    pub(crate) fn event(&mut self, event: Event) {
+        self.push(Output::Event(event));
+    }
+
+    pub(crate) fn push(&mut self, output: Output) {
+        self.outputs.push_back(output);
+    }
+
+    /// Queues a notice, the result of local work, for an operation.
+    pub(crate) fn notify(&mut self, op: OpKey, notice: Notice) {
+        self.notices.push_back((op, notice));
+    }
+
+    /// Queues an internal event, which the node passes to the components that must act on it.
+    pub(crate) fn tell(&mut self, news: News) {
+        self.news.push_back(news);
+    }
+
+    /// Queues an internal event like [`tell`](Self::tell), but ahead of all other queued work.
+    pub(crate) fn tell_first(&mut self, news: News) {
+        self.first.push_back(news);
+    }
+
+    /// Delays the result of a local write until this node may acknowledge it.
+    pub(crate) fn delay(&mut self, op: OpKey, done: Done) {
+        self.unacknowledged.push((op, done));
+    }
+
+    /// Passes the results of the delayed local writes to their operations.
+    pub(crate) fn acknowledge(&mut self) {
+        for (op, done) in std::mem::take(&mut self.unacknowledged) {
+            self.notify(op, Notice::Local(done));
+        }
+    }
+
+    /// Fails the delayed local writes, because a quarantine removes their records.
+    pub(crate) fn refuse_unacknowledged(&mut self, limit: Limit) {
+        for (op, _) in std::mem::take(&mut self.unacknowledged) {
+            let refused = Done::Refused(Refusal::Limit(limit));
+            self.notify(op, Notice::Local(refused));
+        }
+    }
+
+    /// The counter from which store commands get their tickets, the ids that their completions repeat.
+    pub(crate) const fn tickets(&mut self) -> &mut u64 {
+        &mut self.tickets
+    }
+
+    /// Returns the ticket (id) that the next store command will get, without allocating it.
+    pub(crate) const fn next_ticket(&self) -> Ticket {
+        Ticket(self.tickets + 1)
+    }
+
+    pub(crate) const fn ticket(&mut self) -> Ticket {
+        self.tickets += 1;
+        Ticket(self.tickets)
+    }
+
+    /// Queues a store command that scans one page, and remembers its purpose. `command` must be a scan.
+    pub(crate) fn scan(&mut self, purpose: Purpose, command: Command) {
+        if let Command::Scan { ticket, .. } = &command {
+            self.reads.insert(*ticket, purpose);
+        }
+        self.push(Output::Store(command));
+    }
+
+    /// Writes the node's own state to the store in one batch. `then` runs once the batch is durable.
+    pub(crate) fn persist(&mut self, writes: Vec<Write>, then: Then) {
+        let ticket = self.ticket();
+        self.push(Output::Store(Command::Write { ticket, writes }));
+        self.writes.insert(ticket, then);
+    }
+
+    /// Removes and returns the purpose of the completed store scan with this ticket.
+    pub(crate) fn was_read(&mut self, ticket: Ticket) -> Option<Purpose> {
+        self.reads.remove(&ticket)
+    }
+
+    /// True if a scan that was requested before the command `ticket` is still in progress.
+    pub(crate) fn is_scanning_since_before(&self, ticket: Ticket) -> bool {
+        self.reads.range(..ticket).next().is_some()
+    }
+
+    /// Removes and returns the action that waits for the completed store write with this ticket. `None`
+    /// if the local replica issued the write.
+    pub(crate) fn was_written(&mut self, ticket: Ticket) -> Option<Then> {
+        self.writes.remove(&ticket)
+    }
+
+    /// True if a store write is in progress whose follow-up action matches `kind`.
+    pub(crate) fn is_writing(&self, kind: impl Fn(&Then) -> bool) -> bool {
+        self.writes.values().any(kind)
+    }
+
+    /// The newest configuration that is on its way to the disk.
+    pub(crate) fn adopting(&self) -> Option<&Arc<ClusterConfig>> {
+        let configs = self.writes.values().filter_map(|then| {
+            if let Then::Adopt(config) = then {
+                Some(config)
+            } else {
+                None
+            }
+        });
+        configs.max_by_key(|config| config.epoch)
+    }
+
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
+        let output = self.outputs.pop_front();
+        if output.is_none() {
+            // Clearing the empty `VecDeque` makes it reuse the start of its buffer, which is in the
+            // CPU cache.
+            self.outputs.clear();
+        }
+        output
+    }
+
+    pub(crate) fn poll_notice(&mut self) -> Option<(OpKey, Notice)> {
+        self.notices.pop_front()
+    }
+
+    pub(crate) fn poll_loopback(&mut self) -> Option<Message> {
+        self.loopback.pop_front()
+    }
+
+    pub(crate) fn poll_first(&mut self) -> Option<News> {
+        self.first.pop_front()
+    }
+
+    pub(crate) fn poll_news(&mut self) -> Option<News> {
+        self.news.pop_front()
+    }
+}
+
+#[cfg(test)]
+mod tests;

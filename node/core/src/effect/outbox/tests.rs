@@ -1,0 +1,149 @@
+//! Tests the order of a node's outputs, and which outputs wait for a disk write.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of output"
+)]
+
+use std::sync::Arc;
+
+use quorate_ring::Phase;
+use quorate_wire::Limit;
+
+use super::*;
+use crate::{
+    message::{paxos::Ballot, ring::RingMessage},
+    node::fixture::{Fixture, moving, node, shared},
+    storage::Completion,
+};
+
+fn outbox() -> Outbox {
+    Outbox::new(node(1), 7)
+}
+
+fn want() -> Message {
+    let (id, message) = (RpcId(0), RingMessage::Want);
+    Message::Ring { id, message }
+}
+
+/// Asks the node to vote, and counts the votes that it has sent.
+fn votes(fixture: &mut Fixture) -> usize {
+    let epoch = RingEpoch::new(fixture.config().epoch.get() + 1);
+    let ballot = Ballot {
+        round: 9,
+        uuid: 2,
+        boot: 1,
+    };
+    let (id, message) = (RpcId(0), RingMessage::Prepare { epoch, ballot });
+    fixture.hear(2, Message::Ring { id, message });
+    let votes = fixture.take(|message| match message {
+        Message::Ring {
+            message: RingMessage::Voted { .. },
+            ..
+        } => Some(()),
+        _ => None,
+    });
+    votes.len()
+}
+
+#[test]
+fn effects_leave_in_the_order_in_which_they_were_caused() {
+    let mut out = outbox();
+    out.event(Event::Ready);
+    out.send(node(2), Class::Control, want());
+    out.persist(Vec::new(), Then::Nothing);
+    assert!(matches!(out.poll_output(), Some(Output::Event(_))));
+    assert!(matches!(out.poll_output(), Some(Output::Send { .. })));
+    assert!(matches!(out.poll_output(), Some(Output::Store(_))));
+    assert!(out.poll_output().is_none());
+}
+
+#[test]
+fn a_message_to_the_node_itself_stays_inside() {
+    let mut out = outbox();
+    out.send(node(1), Class::Control, want());
+    assert!(out.poll_output().is_none(), "the network never sees it");
+    assert!(out.poll_loopback().is_some());
+}
+
+#[test]
+fn a_completion_belongs_to_the_part_that_asked() {
+    let mut out = outbox();
+    out.persist(Vec::new(), Then::Stamps);
+    let Some(Output::Store(command)) = out.poll_output() else {
+        panic!("it goes to the store");
+    };
+    let ticket = command.ticket();
+    assert!(out.is_writing(|then| matches!(then, Then::Stamps)));
+    assert!(out.was_written(Ticket(ticket.0 + 1)).is_none());
+    assert!(matches!(out.was_written(ticket), Some(Then::Stamps)));
+    assert!(out.was_written(ticket).is_none(), "it ends once");
+}
+
+#[test]
+fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
+    let mut shared = shared(3);
+    let first = moving(&shared.cluster.config, &[1, 2]);
+    let second = first.switched(|node| first.directory(node).expect("it votes"));
+    let out = &mut shared.out;
+    out.persist(Vec::new(), Then::Adopt(Arc::new(second)));
+    out.persist(Vec::new(), Then::Adopt(Arc::new(first)));
+    let newest = out.adopting().expect("two are being written");
+    assert_eq!(newest.phase, Phase::Switched);
+}
+
+#[test]
+fn a_copy_that_may_not_count_yet_is_reported_later() {
+    let mut out = outbox();
+    let durable = true;
+    out.delay(OpKey(1), Done::Stored { durable });
+    assert!(out.poll_notice().is_none());
+    out.acknowledge();
+    let told = out.poll_notice();
+    assert!(matches!(
+        told,
+        Some((OpKey(1), Notice::Local(Done::Stored { .. })))
+    ));
+}
+
+#[test]
+fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
+    let mut out = outbox();
+    let durable = true;
+    out.delay(OpKey(1), Done::Stored { durable });
+    out.refuse_unacknowledged(Limit::Quarantining);
+    let told = out.poll_notice();
+    assert!(matches!(
+        told,
+        Some((OpKey(1), Notice::Local(Done::Refused(_))))
+    ));
+    out.acknowledge();
+    assert!(out.poll_notice().is_none(), "it is reported once");
+}
+
+#[test]
+fn a_vote_that_finds_no_room_on_the_disk_is_not_sent() {
+    let mut fixture = Fixture::new(3);
+    fixture.is_disk_full = true;
+    assert_eq!(votes(&mut fixture), 0);
+    fixture.is_disk_full = false;
+    assert_eq!(votes(&mut fixture), 1, "the proposer asks again");
+}
+
+#[test]
+fn after_a_failure_of_the_store_nothing_is_acknowledged() {
+    let mut fixture = Fixture::new(3);
+    fixture.hold_disk();
+    assert_eq!(votes(&mut fixture), 0);
+    let failed = Completion::Failed {
+        ticket: Ticket(0),
+        reason: "fsync".to_owned(),
+    };
+    fixture.node.handle_completion(fixture.now, failed);
+    fixture.release_disk();
+    assert_eq!(votes(&mut fixture), 0);
+    assert!(
+        fixture.node.poll_timeout().is_none(),
+        "the process has to end"
+    );
+}

@@ -1,0 +1,10 @@
+//! Background work, by which the cluster heals itself and changes its shape. No client waits for it.
+
+pub(crate) mod expiry;
+pub(crate) mod gc;
+pub(crate) mod hints;
+pub(crate) mod indexes;
+pub(crate) mod lifecycle;
+pub(crate) mod rebalance;
+pub(crate) mod recover;
+pub mod sync;

@@ -1,0 +1,165 @@
+//! Candidates of garbage collection: keys whose tombstones or old clock entries may be deleted.
+//!
+//! The background scan finds the candidates. The queue is bounded; the next scan finds again any
+//! candidate that did not fit. Candidates are grouped by slot (1/256 of the key space), since one GC
+//! round covers one slot.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    message::gc::{Candidate, Goal},
+    model::versions::{Container, counter::Counter},
+    storage::{RecordKey, generations::slot_of},
+};
+
+/// Maximum number of keys that wait for a GC round.
+pub(crate) const WAITING_MAX: usize = 16_384;
+
+/// A record from which garbage collection may remove something.
+#[derive(Clone, Debug)]
+pub(crate) struct GcCandidate {
+    pub(super) address: RecordKey,
+    pub(crate) state: Container,
+}
+
+impl GcCandidate {
+    /// Returns the record as a GC candidate. `None` if it has a live value and no obsolete clock entry,
+    /// share or note.
+    pub(crate) fn of(address: &RecordKey, container: &Container) -> Option<Self> {
+        let may_fold = |counter: &Counter| counter.shares.len() > 1 || !counter.notes.is_empty();
+        let has_garbage = container.is_all_tombstones()
+            || !container.closed_epochs().is_empty()
+            || container.counter().is_some_and(may_fold);
+        has_garbage.then(|| Self {
+            address: address.clone(),
+            state: container.clone(),
+        })
+    }
+}
+
+/// The keys that wait for a GC round, and this node's count of tombstones.
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    waiting: BTreeMap<u8, BTreeMap<RecordKey, (u128, Goal)>>,
+    count: usize,
+    /// Tombstones found in the current pass of the background scan, and in the last complete pass.
+    met: u64,
+    tombstones: u64,
+}
+
+impl Queue {
+    /// Counts the candidates of a scanned page, and queues the `proposal` of those that are due.
+    pub(crate) fn found(
+        &mut self,
+        candidates: Vec<GcCandidate>,
+        proposal: impl Fn(&GcCandidate) -> Option<(u128, Goal)>,
+    ) {
+        for key in candidates {
+            self.met += u64::from(key.state.is_all_tombstones());
+            let Some(entry) = proposal(&key).filter(|_| self.count < WAITING_MAX) else {
+                continue;
+            };
+            let slot = self.waiting.entry(slot_of(key.address.token)).or_default();
+            self.count += usize::from(slot.insert(key.address, entry).is_none());
+        }
+    }
+
+    /// Restarts the count of tombstones, because the background scan begins a new pass.
+    pub(crate) const fn begin_pass(&mut self) {
+        self.met = 0;
+    }
+
+    /// Publishes the count of tombstones, because the background scan has completed a pass.
+    pub(crate) const fn end_pass(&mut self) {
+        self.tombstones = self.met;
+    }
+
+    /// Takes the candidates for the next GC round, from the first key-space slot after `last` that
+    /// has any, at most `keys_max`. Wraps around.
+    pub(crate) fn take(&mut self, last: u8, keys_max: usize) -> Option<(u8, Vec<Candidate>)> {
+        let after = last.checked_add(1).into_iter();
+        let mut after = after.flat_map(|next| self.waiting.range(next..));
+        let slot = after.next().or_else(|| self.waiting.iter().next());
+        let slot = *slot?.0;
+        let keys = self.waiting.get_mut(&slot)?;
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        while taken.len() < keys_max.clamp(1, ROUND_KEYS_MAX)
+            && bytes < ROUND_BYTES_MAX
+            && let Some((address, (digest, goal))) = keys.pop_first()
+        {
+            bytes += address.key.len();
+            taken.push(Candidate {
+                place: address,
+                digest,
+                goal,
+            });
+        }
+        if keys.is_empty() {
+            self.waiting.remove(&slot);
+        }
+        self.count -= taken.len();
+        Some((slot, taken))
+    }
+
+    /// Queues the candidates of an abandoned GC round again.
+    pub(crate) fn give_back(&mut self, slot: u8, candidates: Vec<Candidate>) {
+        let keys = self.waiting.entry(slot).or_default();
+        for candidate in candidates {
+            let entry = (candidate.digest, candidate.goal);
+
+            self.count += usize::from(keys.insert(candidate.place, entry).is_none());
+        }
+    }
+
+    pub(crate) const fn waiting(&self) -> usize {
+        self.count
+    }
+
+    /// Number of tombstones on this node, as of the last complete scan.
+    pub(crate) const fn tombstones(&self) -> u64 {
+        self.tombstones
+    }
+}
+
+/// Maximum number of keys in one GC round. Each round's fence delays the writes in its slot, and a
+/// collection lies in one slot.
+pub(crate) const ROUND_KEYS_MAX: usize = 1_024;
+/// A GC round takes no more keys once they have this many bytes.
+const ROUND_BYTES_MAX: usize = 512 << 10;
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::message::BucketId;
+
+    fn candidate(slot: u8, key: u8) -> Candidate {
+        let place = RecordKey {
+            token: u64::from(slot) << 56,
+            bucket: BucketId(1),
+            key: Bytes::copy_from_slice(&[key]),
+        };
+        Candidate {
+            place,
+            digest: 1,
+            goal: Goal::Collect,
+        }
+    }
+
+    #[test]
+    fn slots_take_turns_and_rounds_are_bounded() {
+        let mut queue = Queue::default();
+        let many = (0..100).map(|key| candidate(3, key)).collect();
+        queue.give_back(3, many);
+        queue.give_back(255, vec![candidate(255, 0)]);
+        assert_eq!(queue.waiting(), 101);
+        let (slot, taken) = queue.take(0, 64).unwrap();
+        assert_eq!((slot, taken.len()), (3, 64));
+        assert_eq!(queue.take(3, 64).unwrap().0, 255);
+        let (slot, taken) = queue.take(255, 64).unwrap();
+        assert_eq!((slot, taken.len()), (3, 36));
+        assert!(queue.take(3, 64).is_none());
+        assert_eq!(queue.waiting(), 0);
+    }
+}

@@ -1,0 +1,44 @@
+//! Decides when a key is due for garbage collection.
+
+use super::queue::GcCandidate;
+use crate::{message::gc::Goal, model::versions::digest, runtime::context::Cx};
+
+/// True if this node holds a hint for any key in this slot (1/256) of the key space.
+pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
+    let first = u64::from(slot) << 56;
+    cx.replica.holds_hint_in(&(first..=first | u64::MAX >> 8))
+}
+
+/// Returns the newest time, in unix milliseconds, that is at least `tombstone_age` ago.
+fn old_ms(cx: &Cx<'_>) -> Option<u64> {
+    let age = u64::try_from(cx.limits.tombstone_age.as_millis()).ok()?;
+    cx.guessed_time_ms().checked_sub(age)
+}
+
+/// Returns true if the key was last written at least `tombstone_age` ago, by the cluster's time.
+pub(crate) fn is_old(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
+    Some(touched_at_ms) <= old_ms(cx)
+}
+
+/// Returns the digest and the goal that this node should propose for a key now, if any. Only a key's first
+/// owner proposes.
+pub(crate) fn proposal(cx: &Cx<'_>, candidate: &GcCandidate) -> Option<(u128, Goal)> {
+    let (state, owners) = (&candidate.state, cx.cluster.owners(&candidate.address));
+    if owners.first() != Some(&cx.cluster.me) {
+        return None;
+    }
+    let is_deleted = state.is_all_tombstones();
+    if is_deleted && is_old(cx, state.touched_at_ms()) {
+        return Some((digest(state), Goal::Collect));
+    }
+    if let Some(counter) = state.counter() {
+        let directory = |owner: &_| cx.cluster.config.directory(*owner);
+        let directories: Vec<_> = owners.iter().filter_map(directory).collect();
+        // The time of a fold never falls, so a wrong clock must not set it.
+        cx.cluster_time_ms()?;
+        let base = counter.propose(&directories, old_ms(cx)?)?;
+        return Some((counter.part(&base)?, Goal::Fold(Box::new(base))));
+    }
+    let is_long = cx.limits.closed_epochs_min <= state.closed_epochs().len();
+    (is_long && !is_deleted).then(|| (digest(state), Goal::Compact))
+}

@@ -1,0 +1,489 @@
+//! Tests of tombstone GC (vote, fence, commit), with the node as initiator and as responding member.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use std::time::Duration;
+
+use quorate_ring::{NodeId, NodeUuid, Voter};
+use quorate_wire::{Limit, RingRequest, StagedChange};
+
+use crate::{
+    effect::event::Event,
+    maintain::gc::{GcCandidate, proposal},
+    message::{
+        Message, RpcId, Verdict,
+        gc::{Candidate, GcMessage, GcReadiness, Goal},
+        hint::HintMessage,
+        ring::{Progress, RingMessage},
+    },
+    model::versions::{
+        Actor, Container, OpHash,
+        counter::{Answer, Counter, End, Increment},
+        digest,
+    },
+    node::fixture::{Fixture, member, node, record},
+    storage::generations::{Generations, slot_of},
+};
+
+/// Returns a node that is the first owner of a deleted key with an old enough tombstone, and the key.
+fn deleted() -> (Fixture, String) {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
+    let key = fixture.key_with(|_, owners| owners[0] == node(1));
+    let delete = fixture.delete(&key, None);
+    fixture.written(delete);
+    fixture.copies();
+    (fixture, key)
+}
+
+/// Lets the background scan find the key's tombstone, so that a GC round is due.
+fn scan(fixture: &mut Fixture, key: &str) {
+    let address = fixture.place(key);
+    let record = fixture.stored(key).expect("it has a tombstone");
+    let found = GcCandidate::of(&address, &record.container).expect("there is nothing else");
+    fixture
+        .node
+        .parts
+        .gc
+        .candidates
+        .found(vec![found], |found| {
+            Some((digest(&found.state), Goal::Collect))
+        });
+    fixture.pass(1_100);
+}
+
+/// Takes the questions and answers about garbage collection that the node has sent.
+fn sent(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
+    fixture.take(|message| match message {
+        Message::Gc { id, body } => Some((*id, body.clone())),
+        _ => None,
+    })
+}
+
+/// Makes a member answer the node's GC request with agreement.
+fn agree(fixture: &mut Fixture, (from, (id, question)): (NodeId, (RpcId, GcMessage))) {
+    let readiness = GcReadiness::Good;
+    let body = match question {
+        GcMessage::Vote { candidates, .. } => GcMessage::Voted {
+            readiness,
+            generation: 0,
+            agreed: vec![true; candidates.len()],
+        },
+        GcMessage::Fence { .. } => GcMessage::Fenced { readiness },
+        _ => GcMessage::Committed { done: 1 },
+    };
+    fixture.answer(from, Message::Gc { id, body });
+}
+
+/// Delivers another member's GC request to the node, and returns the node's answer, if any.
+fn ask(fixture: &mut Fixture, from: usize, body: GcMessage) -> Option<GcMessage> {
+    let id = RpcId(1);
+    fixture.hear(from, Message::Gc { id, body });
+    sent(fixture).into_iter().map(|(_, (_, body))| body).next()
+}
+
+fn fence(fixture: &Fixture, key: &str) -> GcMessage {
+    let epoch = fixture.config().epoch;
+    GcMessage::Fence {
+        epoch,
+        slot: slot_of(fixture.place(key).token),
+        generation: Generations::next(0, epoch),
+    }
+}
+
+const fn fenced(readiness: GcReadiness) -> GcMessage {
+    GcMessage::Fenced { readiness }
+}
+
+/// Returns a GC commit message that deletes the key's current record.
+fn commit(fixture: &Fixture, key: &str) -> GcMessage {
+    let record = fixture.stored(key).expect("it has a tombstone");
+    let epoch = fixture.config().epoch;
+    GcMessage::Commit {
+        epoch,
+        slot: slot_of(fixture.place(key).token),
+        generation: Generations::next(0, epoch),
+        candidates: vec![Candidate {
+            place: fixture.place(key),
+            digest: digest(&record.container),
+            goal: Goal::Collect,
+        }],
+    }
+}
+
+/// Returns the members that the node has reported as blocking GC.
+fn blocked(fixture: &Fixture) -> Vec<NodeId> {
+    let events = fixture.events.iter();
+    let blocked = events.filter_map(|event| match event {
+        Event::GcBlocked { node, .. } => Some(*node),
+        _ => None,
+    });
+    blocked.collect()
+}
+
+#[test]
+fn a_tombstone_goes_when_all_owners_have_it_and_all_members_are_fenced() {
+    let (mut fixture, key) = deleted();
+    scan(&mut fixture, &key);
+    for vote in sent(&mut fixture) {
+        agree(&mut fixture, vote);
+    }
+    let mut fences = sent(&mut fixture);
+    assert_eq!(fences.len(), 2);
+    agree(&mut fixture, fences.remove(0));
+    assert!(fixture.stored(&key).is_some(), "n3 may merge older records");
+    agree(&mut fixture, fences.remove(0));
+    assert!(fixture.stored(&key).is_none());
+}
+
+#[test]
+fn a_tombstone_stays_while_an_owner_has_another_state() {
+    let (mut fixture, key) = deleted();
+    scan(&mut fixture, &key);
+    let mut votes = sent(&mut fixture);
+    agree(&mut fixture, votes.remove(0));
+    let (from, (id, _)) = votes.remove(0);
+    let body = GcMessage::Voted {
+        readiness: GcReadiness::Good,
+        generation: 0,
+        agreed: vec![false],
+    };
+    fixture.answer(from, Message::Gc { id, body });
+    assert_eq!(sent(&mut fixture), [], "there is nothing to fence");
+    assert!(fixture.stored(&key).is_some());
+}
+
+/// Returns a node that has proposed to fold the only share of a counter, which a fallback has made, and the
+/// key. The owners have agreed, and all members are fenced.
+fn folding() -> (Fixture, String) {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
+    let key = fixture.key_with(|_, owners| owners[0] == node(1));
+    let (address, mut counter) = (fixture.place(&key), Counter::default());
+    let actor = Actor {
+        uuid: NodeUuid::new(77),
+        epoch: 1,
+    };
+    let increment = Increment {
+        op: OpHash::new(1),
+        amount: 5,
+    };
+    counter.enter_window(actor, End::NEVER);
+    counter
+        .count(actor, (increment, 1), true, 1, |_| Answer::Acknowledged)
+        .unwrap();
+    let state = Container::of_counter(counter);
+    fixture.plant(&key, record(&address, state.clone()));
+    let found = GcCandidate::of(&address, &state).unwrap();
+    let proposed = proposal(&fixture.node.shared.cx(), &found);
+    fixture
+        .node
+        .parts
+        .gc
+        .candidates
+        .found(vec![found], |_| proposed.clone());
+    fixture.pass(1_100);
+    for _ in ["vote", "fence"] {
+        let mut questions = sent(&mut fixture);
+        // Questions that were repeated come last.
+        questions.truncate(2);
+        for question in questions {
+            agree(&mut fixture, question);
+        }
+    }
+    (fixture, key)
+}
+
+#[test]
+fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
+    for agrees in [true, false] {
+        let (mut fixture, key) = folding();
+        let mut votes = sent(&mut fixture);
+        assert!(
+            votes
+                .iter()
+                .all(|(_, (_, vote))| matches!(vote, GcMessage::Vote { again: true, .. }))
+        );
+        agree(&mut fixture, votes.remove(0));
+        let (from, (id, _)) = votes.remove(0);
+        let body = GcMessage::Voted {
+            readiness: GcReadiness::Good,
+            generation: 0,
+            agreed: vec![agrees],
+        };
+        fixture.answer(from, Message::Gc { id, body });
+        let state = fixture.stored(&key).unwrap().container;
+        let counter = state.counter().unwrap();
+        assert_eq!(
+            (counter.value(), counter.shares.is_empty()),
+            (Some(5), agrees)
+        );
+    }
+}
+
+#[test]
+fn a_member_that_is_down_blocks_collection() {
+    let (mut fixture, key) = deleted();
+    fixture.stop(node(3));
+    scan(&mut fixture, &key);
+    assert_eq!(sent(&mut fixture), []);
+    assert_eq!(blocked(&fixture), [node(3)]);
+    fixture.start_all();
+    fixture.pass(5_000);
+    assert!(!sent(&mut fixture).is_empty(), "the key has waited");
+}
+
+#[test]
+fn a_node_that_only_asks_to_join_does_not_block_collection() {
+    let (mut fixture, key) = deleted();
+    fixture.node.welcome(fixture.now, &member(9)).unwrap();
+    scan(&mut fixture, &key);
+    assert!(!sent(&mut fixture).is_empty());
+}
+
+#[test]
+fn a_node_outside_the_ring_blocks_collection_until_it_is_empty() {
+    let (mut fixture, key) = deleted();
+    fixture.node.welcome(fixture.now, &member(9)).unwrap();
+    fixture.ring(RingRequest::Stage(StagedChange::Join {
+        nodes: vec![member(9).name],
+        zone: None,
+        weight: None,
+    }));
+    scan(&mut fixture, &key);
+    assert_eq!(
+        (sent(&mut fixture).len(), blocked(&fixture)),
+        (0, vec![node(9)])
+    );
+    let empty = Progress {
+        epoch: fixture.config().epoch.get(),
+        clean: true,
+        ..Progress::default()
+    };
+    let (id, message) = (RpcId(0), RingMessage::Beat(empty));
+    fixture.hear(9, Message::Ring { id, message });
+    fixture.pass(5_000);
+    assert!(!sent(&mut fixture).is_empty());
+}
+
+#[test]
+fn a_round_without_answers_is_given_up_and_nothing_is_lost() {
+    let (mut fixture, key) = deleted();
+    scan(&mut fixture, &key);
+    let first = sent(&mut fixture).remove(0).1.0;
+    // The node abandons the GC round, and pauses up to 10 s before the next one.
+    fixture.pass(20_000);
+    assert!(!blocked(&fixture).is_empty(), "an operator can see it");
+    let last = sent(&mut fixture)
+        .pop()
+        .expect("another round has begun")
+        .1
+        .0;
+    assert_ne!(first, last);
+    assert!(fixture.stored(&key).is_some());
+}
+
+#[test]
+fn a_young_tombstone_is_needed_for_late_retries() {
+    let (mut fixture, key) = deleted();
+    let GcMessage::Commit {
+        epoch,
+        slot,
+        candidates,
+        ..
+    } = commit(&fixture, &key)
+    else {
+        unreachable!("it is one");
+    };
+    for (age, expected) in [(Duration::from_hours(1), false), (Duration::ZERO, true)] {
+        fixture.node.shared.cluster.limits.tombstone_age = age;
+        let vote = GcMessage::Vote {
+            again: false,
+            epoch,
+            slot,
+            candidates: candidates.clone(),
+        };
+        let Some(GcMessage::Voted { agreed, .. }) = ask(&mut fixture, 2, vote) else {
+            panic!("it votes");
+        };
+        assert_eq!(agreed, [expected]);
+    }
+}
+
+#[test]
+fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(false);
+    let place = fixture.place(&key);
+    let body = HintMessage::Store {
+        epoch: fixture.config().epoch,
+        record: fixture.record(&key, "older"),
+        owner: fixture.node.shared.cluster.owners(&place)[0],
+        key: place.clone(),
+        generation: 0,
+    };
+    let id = RpcId(1);
+    fixture.hear(2, Message::Hint { id, body });
+    let question = fence(&fixture, &key);
+    assert_eq!(
+        ask(&mut fixture, 2, question),
+        Some(fenced(GcReadiness::Hints))
+    );
+    let generation = fixture.node.shared.replica.generation(place.token);
+    assert_eq!(generation, 0, "the hint would be too old to be delivered");
+}
+
+#[test]
+fn a_fence_is_confirmed_when_it_is_on_disk() {
+    let (mut fixture, key) = deleted();
+    let question = fence(&fixture, &key);
+    fixture.hold_disk();
+    assert_eq!(ask(&mut fixture, 2, question), None);
+    fixture.release_disk();
+    let answer = sent(&mut fixture).remove(0).1.1;
+    assert_eq!(answer, fenced(GcReadiness::Good));
+    fixture.restart();
+    let slot = slot_of(fixture.place(&key).token);
+    let generation = fixture.node.shared.replica.generations.of(slot);
+    assert_eq!(generation, Generations::next(0, fixture.config().epoch));
+}
+
+#[test]
+fn of_two_initiators_with_the_same_fence_one_gives_up() {
+    let (mut fixture, key) = deleted();
+    let question = fence(&fixture, &key);
+    let mut ask = |from| ask(&mut fixture, from, question.clone());
+    assert_eq!(ask(2), Some(fenced(GcReadiness::Good)));
+    assert_eq!(
+        ask(2),
+        Some(fenced(GcReadiness::Good)),
+        "its answer was lost"
+    );
+    assert_eq!(ask(3), Some(fenced(GcReadiness::Behind)));
+}
+
+#[test]
+fn without_the_fence_a_commit_deletes_nothing() {
+    let (mut fixture, key) = deleted();
+    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    let done = ask(&mut fixture, 2, order.clone());
+    assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
+    ask(&mut fixture, 2, question);
+    let done = ask(&mut fixture, 2, order);
+    assert_eq!(done, Some(GcMessage::Committed { done: 1 }));
+}
+
+#[test]
+fn questions_under_an_earlier_configuration_neither_fence_nor_delete() {
+    let (mut fixture, key) = deleted();
+    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    ask(&mut fixture, 2, question.clone());
+    fixture.adopt(&fixture.config().naming(&[], String::new()));
+    let answer = ask(&mut fixture, 2, question);
+    assert_eq!(answer, Some(fenced(GcReadiness::Moving)));
+    let done = ask(&mut fixture, 2, order);
+    assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
+}
+
+#[test]
+fn a_member_whose_directory_is_not_named_yet_takes_part() {
+    let (mut fixture, key) = deleted();
+    let unnamed = Voter {
+        node: node(1),
+        uuid: NodeUuid::ANY,
+    };
+    fixture.adopt(&fixture.config().naming(&[unnamed], String::new()));
+    let question = fence(&fixture, &key);
+    let answer = ask(&mut fixture, 2, question);
+    assert_eq!(answer, Some(fenced(GcReadiness::Good)));
+}
+
+#[test]
+fn a_member_prepares_only_so_many_answers_at_a_time() {
+    let (mut fixture, key) = deleted();
+    let question = fence(&fixture, &key);
+    ask(&mut fixture, 2, question);
+    let (_, most) = fixture.node.parts.gc.voter.load();
+    let keys: Vec<String> = (0..=most).map(|number| number.to_string()).collect();
+    for key in &keys {
+        fixture.delete(key, None);
+    }
+    fixture.hold_disk();
+    let GcMessage::Commit { slot, .. } = commit(&fixture, &key) else {
+        unreachable!("it is one");
+    };
+    for key in &keys {
+        let mut order = commit(&fixture, key);
+        if let GcMessage::Commit { slot: fenced, .. } = &mut order {
+            *fenced = slot;
+        }
+        ask(&mut fixture, 2, order);
+    }
+    assert_eq!(fixture.node.parts.gc.voter.load(), (most, most));
+}
+
+#[test]
+fn a_write_since_the_vote_survives_the_commit() {
+    let (mut fixture, key) = deleted();
+    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.written(put);
+    ask(&mut fixture, 2, question);
+    let done = ask(&mut fixture, 2, order);
+    assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
+    assert!(fixture.stored(&key).is_some());
+}
+
+#[test]
+fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(2));
+    let (to, id) = fixture.copies()[0];
+    let slot = slot_of(fixture.place(&key).token);
+    let generation = Generations::next(0, fixture.config().epoch);
+    let body = GcMessage::Behind { slot, generation };
+    fixture.answer(to, Message::Gc { id: RpcId(0), body });
+    let verdict = Verdict::Overloaded(Limit::WriteGeneration);
+    fixture.answer(to, Message::Replicated { id, verdict });
+    let again = fixture.take(|message| match message {
+        Message::Replicate { id, generation, .. } => Some((*id, *generation)),
+        _ => None,
+    });
+    let (to, (id, sent)) = again[0];
+    assert_eq!(sent, generation);
+    fixture.durable(to, id);
+    fixture.written(put);
+}
+
+#[test]
+fn a_scrub_that_begins_again_counts_tombstones_anew() {
+    let mut fixture = Fixture::new(1);
+    fixture.pass(2_000);
+    for key in 0..600 {
+        fixture.delete(&key.to_string(), None);
+    }
+    let scrub = |fixture: &mut Fixture, begin| {
+        fixture
+            .node
+            .parts
+            .sync
+            .scrub(&fixture.node.shared.cx(), begin)
+    };
+    // After a restart, the node begins a background scan by itself.
+    fixture.restart();
+    let is_under_way = (0..5_000).any(|_| {
+        fixture.pass(1);
+        scrub(&mut fixture, false).reached_millionths > 0
+    });
+    assert!(is_under_way);
+    let passes = scrub(&mut fixture, true).passes;
+    while scrub(&mut fixture, false).passes == passes {
+        fixture.pass(1);
+    }
+    // The scan reads the last Merkle leaf of each page twice, so the count may be a little high.
+    assert!((600..605).contains(&fixture.node.view().tombstones().0));
+}

@@ -1,0 +1,300 @@
+//! How a hint is kept and delivered.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_ring::{NodeId, Placement, Token};
+
+use crate::{
+    effect::api::Surroundings,
+    message::{Message, RpcId, Verdict, hint::HintMessage, ring::RingMessage},
+    model::versions::{
+        Clock,
+        tests::sample::{minter, put},
+    },
+    node::fixture::{Fixture, node, record, settled},
+};
+
+/// Returns a node that keeps a hint for `key`, and the replica that the hint is meant for.
+fn keeper(key: &str) -> (Fixture, NodeId) {
+    let mut fixture = Fixture::new(5);
+    let place = fixture.place(key);
+    let owner = fixture.node.shared.cluster.owners(&place)[0];
+    let body = HintMessage::Store {
+        epoch: fixture.node.view().config().epoch,
+        record: fixture.record(key, "kept"),
+        key: place,
+        owner,
+        generation: 0,
+    };
+    let id = RpcId(1);
+    fixture.hear(2, Message::Hint { id, body });
+    let stored = fixture.take(|message| match message {
+        Message::Replicated { verdict, .. } => Some(verdict.clone()),
+        _ => None,
+    });
+    assert_eq!(stored, [(node(2), Verdict::Durable)]);
+    (fixture, owner)
+}
+
+/// Waits until the node sends the hint, answers with receipts for `clock`, and returns the receivers.
+fn deliver(fixture: &mut Fixture, clock: &Clock) -> Vec<NodeId> {
+    let mut attempts = (0..1_000).map(|_| {
+        fixture.pass(10);
+        deliveries(fixture)
+    });
+    let delivered = attempts.find(|sent| !sent.is_empty());
+    let delivered = delivered.expect("a hint is due within seconds");
+    for delivery in &delivered {
+        receipt(fixture, *delivery, clock.clone());
+    }
+    delivered.into_iter().map(|(to, _)| to).collect()
+}
+
+/// Takes the hint deliveries that the node has sent.
+fn deliveries(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+    fixture.take(|message| match message {
+        Message::Hint {
+            id,
+            body: HintMessage::Deliver { .. },
+        } => Some(*id),
+        _ => None,
+    })
+}
+
+/// Sends the node a receipt for a delivered hint, saying that the receiver has `clock` on disk.
+fn receipt(fixture: &mut Fixture, (from, id): (NodeId, RpcId), clock: Clock) {
+    let verdict = Verdict::Durable;
+    let body = HintMessage::Delivered { verdict, clock };
+    fixture.answer(from, Message::Hint { id, body });
+}
+
+/// The clock of the hint that [`keeper`] has.
+fn clock() -> Clock {
+    let kept = put(None, &mut minter(9), 9, &[], Some("kept"));
+    kept.clock().clone()
+}
+
+fn held(fixture: &Fixture) -> usize {
+    fixture
+        .node
+        .view()
+        .hints_held()
+        .expect("the index is complete")
+        .0
+}
+
+#[test]
+fn a_hint_is_deleted_when_its_owner_has_it_on_disk() {
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    assert_eq!(held(&fixture), 1);
+    let to = deliver(&mut fixture, &clock());
+    assert_eq!(to, [owner]);
+    assert_eq!(held(&fixture), 0);
+}
+
+#[test]
+fn a_receipt_that_does_not_cover_the_hint_proves_nothing() {
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, _) = keeper(&key);
+    deliver(&mut fixture, &Clock::new());
+    assert_eq!(held(&fixture), 1, "it is delivered again");
+}
+
+#[test]
+fn a_node_keeps_no_hint_for_itself() {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(true);
+    let place = fixture.place(&key);
+    let body = HintMessage::Store {
+        epoch: fixture.node.view().config().epoch,
+        record: fixture.record(&key, "kept"),
+        key: place,
+        owner: node(1),
+        generation: 0,
+    };
+    fixture.hear(2, Message::Hint { id: RpcId(1), body });
+    assert_eq!(held(&fixture), 0);
+}
+
+#[test]
+fn a_hint_that_has_changed_since_it_was_sent_stays() {
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    fixture.pass(500);
+    let sent = deliveries(&mut fixture)[0];
+    let place = fixture.place(&key);
+    let newer = put(None, &mut minter(8), 8, &[], Some("newer"));
+    let body = HintMessage::Store {
+        epoch: fixture.config().epoch,
+        record: record(&place, newer),
+        key: place,
+        owner,
+        generation: 0,
+    };
+    fixture.hear(2, Message::Hint { id: RpcId(2), body });
+    receipt(&mut fixture, sent, clock());
+    assert_eq!(held(&fixture), 1, "its owner lacks the newer version");
+}
+
+#[test]
+fn a_silent_owner_is_tried_less_and_less() {
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, _) = keeper(&key);
+    let attempts = |fixture: &mut Fixture| {
+        fixture.pass(60_000);
+        let sent = deliveries(fixture).into_iter();
+        sent.map(|(_, id)| id).collect::<BTreeSet<_>>().len()
+    };
+    let (first, second) = (attempts(&mut fixture), attempts(&mut fixture));
+    assert!(second > 0 && second < first, "{first}, then {second}");
+}
+
+#[test]
+fn a_hint_waits_until_its_owner_is_up() {
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    fixture.stop(owner);
+    deliveries(&mut fixture);
+    fixture.pass(30_000);
+    assert_eq!(deliveries(&mut fixture), []);
+    fixture.start_all();
+    fixture.pass(1_000);
+    assert_eq!(deliveries(&mut fixture)[0].0, owner, "it is not late");
+}
+
+#[test]
+fn hints_are_delivered_after_a_restart_without_any_traffic() {
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    fixture.restart();
+    assert_eq!(deliver(&mut fixture, &clock()), [owner]);
+    assert_eq!(held(&fixture), 0);
+}
+
+#[test]
+fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
+    let mut fixture = Fixture::new(5);
+    let after = settled(&fixture.config(), &[1, 2, 3, 4]);
+    let owners = |token| {
+        after
+            .ring
+            .owners(Token::new(token), Placement::new(3))
+            .to_vec()
+    };
+    let key = fixture.key_with(|address, before| {
+        before[0] == node(5) && !owners(address.token).contains(&node(1))
+    });
+    let expected = owners(fixture.place(&key).token);
+    (fixture, _) = keeper(&key);
+    fixture.adopt(&after);
+    fixture.pass(1_000);
+    let mut sent: BTreeMap<NodeId, RpcId> = deliveries(&mut fixture).into_iter().collect();
+    sent.remove(&node(5));
+    let to: BTreeSet<NodeId> = sent.keys().copied().collect();
+    assert_eq!(to, expected.into_iter().collect());
+    let last = sent.pop_last().expect("there are three");
+    for delivery in sent {
+        receipt(&mut fixture, delivery, clock());
+    }
+    assert_eq!(held(&fixture), 1, "one owner may lack it");
+    receipt(&mut fixture, last, clock());
+    assert_eq!(held(&fixture), 0);
+}
+
+#[test]
+fn the_owner_confirms_what_it_has_on_disk() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let place = fixture.place(&key);
+    let body = HintMessage::Deliver {
+        epoch: fixture.config().epoch,
+        key: place,
+        record: fixture.record(&key, "kept"),
+        generation: 0,
+    };
+    let receipts = |fixture: &mut Fixture| {
+        fixture.take(|message| match message {
+            Message::Hint {
+                body: HintMessage::Delivered { verdict, clock },
+                ..
+            } => Some((verdict.clone(), clock.clone())),
+            _ => None,
+        })
+    };
+    fixture.hold_disk();
+    fixture.hear(2, Message::Hint { id: RpcId(1), body });
+    assert_eq!(receipts(&mut fixture), []);
+    fixture.release_disk();
+    assert_eq!(
+        receipts(&mut fixture),
+        [(node(2), (Verdict::Durable, clock()))]
+    );
+}
+
+#[test]
+fn a_reader_gets_all_hints_of_a_key() {
+    let key = Fixture::new(5).key(false);
+    let (mut fixture, owner) = keeper(&key);
+    let place = fixture.place(&key);
+    let body = HintMessage::Ask { key: place };
+    fixture.hear(3, Message::Hint { id: RpcId(1), body });
+    let told = fixture.take(|message| match message {
+        Message::Hint {
+            body: HintMessage::Held {
+                complete, hints, ..
+            },
+            ..
+        } => Some((*complete, hints.clone())),
+        _ => None,
+    });
+    let kept = fixture.record(&key, "kept");
+    assert_eq!(told, [(node(3), (true, vec![(owner, kept)]))]);
+}
+
+#[test]
+fn without_disk_space_a_node_keeps_only_deletes_for_others() {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(false);
+    fixture.node.handle_surroundings(Surroundings {
+        disk_low: true,
+        ..Surroundings::default()
+    });
+    for (value, expected) in [(Some("value"), 0), (None, 1)] {
+        let place = fixture.place(&key);
+        let version = put(None, &mut minter(9), 9, &[], value);
+        let body = HintMessage::Store {
+            epoch: fixture.config().epoch,
+            record: record(&place, version),
+            key: place,
+            owner: node(3),
+            generation: 0,
+        };
+        fixture.hear(2, Message::Hint { id: RpcId(1), body });
+        assert_eq!(held(&fixture), expected);
+    }
+}
+
+#[test]
+fn a_node_that_has_left_the_ring_is_not_clean_while_it_keeps_a_hint() {
+    let says_clean = |mut fixture: Fixture| {
+        fixture.adopt(&settled(&fixture.config(), &[2, 3, 4, 5]));
+        fixture.take(|_| Some(()));
+        fixture.pass(10_000);
+        let reports = fixture.take(|message| match message {
+            Message::Ring {
+                message: RingMessage::Beat(progress),
+                ..
+            } => Some(progress.clean),
+            _ => None,
+        });
+        reports.iter().any(|(_, clean)| *clean)
+    };
+    assert!(says_clean(Fixture::new(5)));
+    assert!(!says_clean(keeper(&Fixture::new(5).key(false)).0));
+}

@@ -1,0 +1,339 @@
+//! The state of this node's data directory: its registration with the members, the quarantine of
+//! its records, and its rebuild.
+//!
+//! The sibling modules `registration`, `readiness`, `generations`, `quarantine` and `salvage` act on
+//! this state. The rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, NodeUuid, RingEpoch};
+use quorate_wire::QuarantineReason;
+
+use crate::{
+    maintain::lifecycle::rebuild::Rebuild,
+    message::RpcId,
+    replica::Replica,
+    storage::{
+        Table, Ticket, Write, format,
+        identity::{Identity, table::IncarnationTable},
+        quarantine::{self, Quarantined},
+    },
+};
+
+/// Whether this node's data directory can be trusted, and the state of its recovery if it cannot.
+#[derive(Debug)]
+pub(crate) struct Directory {
+    pub(super) registration: Registration,
+    pub(super) quarantine: Quarantine,
+    pub(super) salvage: Salvage,
+    /// The epoch of a cluster configuration that is being written to disk, if adopting it will
+    /// raise all of this node's write generations (the fencing tokens of tombstone GC).
+    pub(super) raising: Option<RingEpoch>,
+    pub(crate) rebuild: Rebuild,
+}
+
+impl Directory {
+    pub(crate) fn new(identity: Identity, now: Instant) -> Self {
+        Self {
+            registration: Registration::new(identity, IncarnationTable::default(), now),
+            quarantine: Quarantine::new(now),
+            salvage: Salvage::new(),
+            raising: None,
+            rebuild: Rebuild::default(),
+        }
+    }
+
+    /// True once enough members have confirmed that this node's data directory is no copy or rollback.
+    pub(crate) const fn is_accepted(&self) -> bool {
+        self.registration.is_accepted()
+    }
+
+    /// The uuid of the data directory that a member last announced.
+    pub(crate) fn last_of(&self, node: NodeId) -> Option<NodeUuid> {
+        self.registration.incarnation_table.last(node)
+    }
+
+    /// Returns the uuid of a member's data directory, if the member has never announced another
+    /// one.
+    pub(crate) fn only_of(&self, node: NodeId) -> Option<NodeUuid> {
+        self.registration.incarnation_table.only(node)
+    }
+
+    /// The uuid of this node's data directory, as stored on disk.
+    pub(crate) const fn uuid(&self) -> NodeUuid {
+        self.registration.durable.uuid
+    }
+
+    /// The number and total bytes of records set aside as outdated (quarantined), as of the last count.
+    pub(crate) const fn quarantined(&self) -> (u64, u64) {
+        self.salvage.held()
+    }
+
+    /// Returns the next timeout of the registration or the quarantine.
+    pub(crate) fn wakes(&self, replica: &Replica, now: Instant) -> Instant {
+        let wakes = self.registration.wakes().min(self.quarantine.wakes());
+        if self.has_to_count(replica) {
+            now.min(wakes)
+        } else {
+            wakes
+        }
+    }
+}
+
+/// How often a running node announces its data directory to one random member. Also how often a directory
+/// that is written to gets a new checkpoint (incarnation), by which members detect rollbacks.
+pub(crate) const INCARNATION: Duration = Duration::from_secs(2);
+
+/// The progress of the startup check in which other members confirm (register) that this node's
+/// data directory is no copy or rollback.
+#[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "each is reached by itself")]
+pub(crate) struct Registration {
+    pub(crate) incarnation_table: IncarnationTable,
+    /// Change counters of `incarnation_table`: that of the table in memory, and that of the table on disk.
+    pub(crate) versions: (u64, u64),
+    /// The data directory's identity (uuid, boot counter, incarnations) as stored on disk.
+    pub(crate) durable: Identity,
+    /// Members that have confirmed to this process that its data directory is no copy or rollback.
+    pub(crate) heard: BTreeSet<NodeId>,
+    /// Members whose last answer said that their copies count towards read quorums.
+    pub(crate) counting: BTreeSet<NodeId>,
+    /// True once enough members have confirmed that this node's data directory is no copy or rollback.
+    pub(crate) accepted: bool,
+    /// True once a majority of this node's site has confirmed that. It lets a site work alone.
+    pub(crate) accepted_in_site: bool,
+    /// True once enough members have accepted the data directory for this process to create dots
+    /// under the directory's uuid. Until then it uses a temporary uuid.
+    pub(crate) mints: bool,
+    /// True while a new uuid for the data directory is being written to disk.
+    pub(crate) renaming: bool,
+    /// A new identity of the data directory that could not be stored because the disk was full.
+    pub(crate) unstored: Option<Identity>,
+    /// The newest ring epoch that a member has answered with.
+    pub(crate) newest: RingEpoch,
+    /// The data directory's previous uuid, which this process gave up when a member refused it.
+    pub(crate) left: Option<NodeUuid>,
+    pub(crate) began: Instant,
+    pub(crate) next: Instant,
+    pub(crate) incarnation_due: Instant,
+    pub(crate) written: u64,
+    pub(crate) told: usize,
+}
+
+impl Registration {
+    pub(crate) fn new(
+        identity: Identity,
+        incarnation_table: IncarnationTable,
+        now: Instant,
+    ) -> Self {
+        Self {
+            incarnation_table,
+            versions: (0, 0),
+            durable: identity,
+            heard: BTreeSet::new(),
+            counting: BTreeSet::new(),
+            accepted: false,
+            accepted_in_site: false,
+            mints: false,
+            renaming: false,
+            unstored: None,
+            newest: RingEpoch::FIRST,
+            left: None,
+            began: now,
+            next: now,
+            incarnation_due: now + INCARNATION,
+            written: 0,
+            told: 0,
+        }
+    }
+
+    pub(crate) const fn wakes(&self) -> Instant {
+        self.next
+    }
+
+    pub(crate) const fn is_accepted(&self) -> bool {
+        self.accepted && !self.renaming
+    }
+
+    /// True if the answers of this process may count: the members, or those of its site, have accepted it.
+    pub(crate) const fn may_serve(&self) -> bool {
+        (self.accepted || self.accepted_in_site) && !self.renaming
+    }
+
+    /// Returns the size of a majority of the `others` other members. Any two such majorities overlap, so one
+    /// that checks a data directory includes a member that knows its last registered state.
+    pub(crate) const fn most_of(others: usize) -> usize {
+        others / 2 + 1
+    }
+}
+
+/// A delay that stands for "no timeout".
+pub(crate) const NEVER: Duration = Duration::from_hours(24 * 365);
+
+#[derive(Debug)]
+pub(crate) enum QuarantineStep {
+    /// The marker that a quarantine (setting aside all outdated records) has begun is being written to disk.
+    Beginning,
+    /// The quarantine waits for the replica's jobs in progress to end.
+    AwaitingJobs,
+    /// The next page of records to quarantine is due.
+    Due(Unread),
+    Reading(Unread, Ticket),
+    /// A page of records is being moved. Contains where the next page begins; `None` after the last.
+    Writing(Option<Unread>),
+}
+
+/// The records that a quarantine has yet to read.
+#[derive(Clone, Debug)]
+pub(crate) struct Unread {
+    pub(crate) table: Table,
+    pub(crate) start: Bytes,
+    /// Set if the store cannot read on at `start`. The rest of that Merkle leaf, which may be a whole
+    /// collection, is then read backwards from this key.
+    pub(crate) back_from: Option<Bytes>,
+}
+
+impl Unread {
+    pub(crate) const fn from(table: Table, start: Bytes) -> Self {
+        Self {
+            table,
+            start,
+            back_from: None,
+        }
+    }
+
+    pub(crate) const fn all(table: Table) -> Self {
+        Self::from(table, Bytes::from_static(&[0]))
+    }
+}
+
+/// The progress of moving this node's outdated records into quarantine, where they are no longer served.
+#[derive(Debug)]
+pub(crate) struct Quarantine {
+    pub(crate) run: Option<(QuarantineReason, QuarantineStep)>,
+    pub(crate) records: u64,
+    pub(crate) next: Instant,
+}
+
+impl Quarantine {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            run: None,
+            records: 0,
+            next: now + NEVER,
+        }
+    }
+
+    /// When to retry a quarantine write that the full disk has refused; otherwise far in the future.
+    pub(crate) const fn wakes(&self) -> Instant {
+        self.next
+    }
+
+    /// Returns the write that marks the start of the quarantine on disk. It must be in one batch
+    /// with the change that causes the quarantine.
+    pub(crate) fn beginning(&self) -> Option<Write> {
+        self.run.as_ref().map(|(why, _)| quarantine::begin(*why))
+    }
+
+    /// Notes that the start of the quarantine is on disk.
+    pub(crate) fn is_written(&mut self) {
+        if let Some((_, step @ QuarantineStep::Beginning)) = &mut self.run {
+            *step = QuarantineStep::AwaitingJobs;
+        }
+    }
+}
+
+/// Why a page of quarantined records is read.
+#[derive(Debug)]
+pub(crate) enum PageUse {
+    Peer(NodeId, RpcId),
+    /// To count the quarantined records. Contains the number and bytes counted so far.
+    Count(u64, u64),
+    /// To compare the page with this node's live records; the next live record is being read.
+    Compare(Box<Comparison>),
+}
+
+/// A page of quarantined records that is being compared with this node's live records of the same keys.
+#[derive(Debug)]
+pub(crate) struct Comparison {
+    /// The quarantined records that are not compared yet, in descending key order.
+    pub(crate) records: Vec<(Bytes, Bytes)>,
+    /// Store keys of quarantined records that can be deleted, because the live record has all their versions.
+    pub(crate) redundant: Vec<Bytes>,
+    /// Number and bytes of the records that stay in quarantine, including those of earlier pages.
+    pub(crate) count: u64,
+    pub(crate) bytes: u64,
+    /// Where the next page begins; empty after the last one.
+    pub(crate) next: Bytes,
+}
+
+/// The reads of quarantined records in progress, and the last count of these records.
+#[derive(Debug, Default)]
+pub(crate) struct Salvage {
+    pub(super) pages: Vec<(Ticket, PageUse)>,
+    /// The number and total bytes of quarantined records, as of the last count.
+    pub(super) held: (u64, u64),
+    /// True if the quarantined records have to be counted again.
+    pub(super) changed: bool,
+    /// The replica's counter of the records it has quarantined, as of the last count. If the
+    /// counter has changed, a new count is due.
+    pub(super) seen: u64,
+}
+
+impl Salvage {
+    /// Returns a state in which a first count of the quarantined records is due.
+    pub(crate) fn new() -> Self {
+        Self {
+            changed: true,
+            ..Self::default()
+        }
+    }
+
+    /// The number and total bytes of quarantined records, as of the last count.
+    pub(crate) const fn held(&self) -> (u64, u64) {
+        self.held
+    }
+
+    /// Schedules a new count of the quarantined records.
+    pub(crate) const fn count_again(&mut self) {
+        self.changed = true;
+    }
+}
+
+impl Comparison {
+    /// Compares the next quarantined record with `replica`, this node's live record of the key, if any.
+    pub(crate) fn take(&mut self, replica: Option<(Bytes, Bytes)>) {
+        let Some((key, value)) = self.records.pop() else {
+            return;
+        };
+        if replica.is_some_and(|(_, replica)| is_redundant(&key, &value, &replica)) {
+            self.redundant.push(key);
+        } else {
+            self.count += 1;
+            self.bytes += value.len() as u64;
+        }
+    }
+}
+
+/// True if the live record `replica` contains every version of the quarantined record, and its clock
+/// covers the quarantined record's clock.
+pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes) -> bool {
+    let decoded = Quarantined::parse(key).and_then(|Quarantined { key, .. }| {
+        let (_, record) = quarantine::unwrap(value)?;
+        let decode = |bytes| format::decode(&key, bytes).ok();
+        Some((decode(&record)?.container, decode(replica)?))
+    });
+    decoded.is_some_and(|(quarantined, replica)| {
+        let held = |dot| replica.container.siblings().any(|(known, _)| known == dot);
+        let has_all = match replica.container.counter().zip(quarantined.counter()) {
+            Some((live, old)) => live.includes(old),
+            None => {
+                replica.container.clock().dominates(quarantined.clock())
+                    && quarantined.siblings().all(|(dot, _)| held(dot))
+            }
+        };
+        !replica.suspect && has_all
+    })
+}

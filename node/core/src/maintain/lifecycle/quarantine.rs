@@ -1,0 +1,344 @@
+//! Moves the records of an outdated data directory into the quarantine.
+//!
+//! A directory that was restored, rolled back, copied or truncated may hold records whose
+//! tombstones were garbage-collected meanwhile. So may a node that rejoins the ring with its old
+//! records. Merging such records would bring deleted data back.
+//!
+//! Records are moved in batches. Each batch is on disk before the next one is read, and a restarted
+//! process continues. Meanwhile this node reads and merges no records. Afterwards it is empty, and
+//! is rebuilt like a node that has lost its directory.
+//!
+//! Records without another owner stay in place: no other node can have collected their tombstones.
+//! Unreadable records stay too, because they cannot bring anything back.
+//!
+//! Not decided here: when members refuse a data directory (`registration`), and how the empty node is
+//! filled again (`rebalance::rebuilding`).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_ring::Phase;
+use quorate_wire::{Limit, QuarantineReason};
+
+use crate::{
+    effect::{
+        event::Event,
+        notice::News,
+        outbox::{Purpose, Then},
+    },
+    maintain::{
+        lifecycle::{
+            directory::{Directory, NEVER, QuarantineStep, Unread},
+            rebuild::Rebuild,
+        },
+        sync::merkle::forest::edge,
+    },
+    message::{
+        Message, hint::HintMessage, maintenance::MaintenanceMessage, query::QueryMessage,
+        ring::RingMessage,
+    },
+    model::key::successor,
+    runtime::context::Cx,
+    storage::{
+        Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write,
+        gap::token_of,
+        generations::META_GENERATIONS_KEY,
+        identity::state::Lifecycle,
+        pieces,
+        quarantine::{self, Quarantined},
+        trees,
+        trie::leaf_of,
+    },
+};
+
+/// Maximum number of records that one store write moves into the quarantine.
+const BATCH_ITEMS: usize = 256;
+const BATCH_BYTES: usize = 512 << 10;
+/// How long to wait before retrying a quarantine write that failed because the disk was full.
+const NO_ROOM: Duration = Duration::from_secs(1);
+
+impl Directory {
+    /// Starts a quarantine, which sets all stored records aside as outdated; none is served from
+    /// now on. Returns the write that must be durable before any record is moved. `None` if this
+    /// node is the cluster's only voting member, because no other copies exist.
+    pub(super) fn begin_quarantine(
+        &mut self,
+        cx: &mut Cx<'_>,
+        why: QuarantineReason,
+    ) -> Option<Write> {
+        let voters = &cx.cluster.config.voters;
+        if voters.len() == 1 && voters[0].node == cx.cluster.me {
+            return None;
+        }
+        if self.quarantine.run.is_none() {
+            self.quarantine.run = Some((why, QuarantineStep::Beginning));
+            self.quarantine.records = 0;
+        }
+        cx.replica.set_lifecycle(Lifecycle::Quarantining);
+        self.rebuild = Rebuild::default();
+        cx.out.tell_first(News::QuarantineBegan);
+        self.quarantine.beginning()
+    }
+
+    /// At startup, resumes the quarantine that an earlier process began, or begins one that the
+    /// startup checks found necessary.
+    pub(crate) fn resume_quarantine(&mut self, cx: &mut Cx<'_>, why: QuarantineReason) {
+        if self.begin_quarantine(cx, why).is_some() {
+            self.quarantine.is_written();
+        } else {
+            cx.out.persist(vec![quarantine::end()], Then::Nothing);
+        }
+    }
+
+    /// Starts a quarantine if this node rejoins the ring with records from its previous membership.
+    pub(crate) fn quarantine_on_rejoin(&mut self, cx: &mut Cx<'_>) {
+        let old = cx.cluster.config.old.as_ref();
+        let comes = cx.cluster.config.phase == Phase::Moving
+            && cx.cluster.config.ring.member(cx.cluster.me).is_some()
+            && old.is_some_and(|old| old.member(cx.cluster.me).is_none());
+        // If this node's departure from the ring has a later epoch than this join, the join is
+        // being aborted. Keep the records then: they arrived during the join, and may be the only
+        // copies of acknowledged writes.
+        let generations = &cx.replica.generations;
+        let was_away = generations.is_away() && generations.left_at() <= cx.cluster.config.epoch;
+        if comes && was_away && !cx.replica.is_quarantining() {
+            let writes = self.begin_quarantine(cx, QuarantineReason::Away);
+            cx.out
+                .persist(writes.into_iter().collect(), Then::Quarantine);
+            self.update_lifecycle(cx);
+        }
+    }
+
+    pub(crate) fn quarantine_timeout(&mut self, cx: &mut Cx<'_>) {
+        self.count_quarantined(cx);
+        if self.quarantine.next <= cx.now.mono {
+            self.quarantine.next = cx.now.mono + NEVER;
+            if let Some((why, QuarantineStep::Beginning)) = &self.quarantine.run {
+                let begin = quarantine::begin(*why);
+                cx.out.persist(vec![begin], Then::Quarantine);
+            }
+            self.read_for_quarantine(cx);
+        }
+    }
+
+    /// Reads the first page of records to quarantine, once the replica has no jobs in progress.
+    pub(crate) fn continue_quarantine(&mut self, cx: &mut Cx<'_>) {
+        if let Some((_, step @ QuarantineStep::AwaitingJobs)) = &mut self.quarantine.run
+            && cx.replica.load() == (0, 0)
+        {
+            *step = QuarantineStep::Due(Unread::all(Table::Objects));
+            self.read_for_quarantine(cx);
+        }
+    }
+
+    fn read_for_quarantine(&mut self, cx: &mut Cx<'_>) {
+        let Some((_, step)) = &mut self.quarantine.run else {
+            return;
+        };
+        let QuarantineStep::Due(unread) = step else {
+            return;
+        };
+        let (ticket, table) = (cx.out.ticket(), unread.table);
+        let end = unread.back_from.clone().unwrap_or_default();
+        let bounds = Bounds {
+            reverse: unread.back_from.is_some(),
+            ..Bounds::new(unread.start.clone(), end, BATCH_ITEMS, BATCH_BYTES)
+        };
+        *step = QuarantineStep::Reading(unread.clone(), ticket);
+        cx.out.scan(
+            Purpose::Quarantine,
+            Command::Scan {
+                ticket,
+                table,
+                bounds,
+            },
+        );
+    }
+
+    /// Moves a page of records that the store has read into the quarantine.
+    pub(crate) fn quarantine_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        ticket: Ticket,
+        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        more: bool,
+    ) {
+        let (why, unread) = match &self.quarantine.run {
+            Some((why, QuarantineStep::Reading(unread, asked))) if *asked == ticket => {
+                (*why, unread)
+            }
+            Some(_) | None => return,
+        };
+        let table = unread.table;
+        let hints = (table == Table::Objects).then(|| Unread::all(Table::Hints));
+        let then = rest_after(unread, &page, more).or(hints);
+        let mut writes = Vec::new();
+        for (store_key, record) in page.unwrap_or_default() {
+            writes.extend(quarantine_writes(cx, why, table, &store_key, &record));
+        }
+        let kept = writes.iter().filter(|write| write.table() == Table::Meta);
+        self.quarantine.records += kept.count() as u64;
+        if then.is_none() {
+            // After this last page, no record from an earlier ring membership is left.
+            cx.replica.fallback_shares.clear();
+            let generations = &mut cx.replica.generations;
+            generations.come_back();
+            writes.push(Write::meta(META_GENERATIONS_KEY, generations.to_bytes()));
+            writes.push(quarantine::end());
+            writes.push(trees::unseal());
+        }
+        self.write_quarantine(cx, writes, then);
+    }
+
+    fn write_quarantine(&mut self, cx: &mut Cx<'_>, writes: Vec<Write>, then: Option<Unread>) {
+        if let Some((_, step)) = &mut self.quarantine.run {
+            *step = QuarantineStep::Writing(then);
+        }
+        if writes.is_empty() {
+            return self.quarantine_written(cx);
+        }
+        cx.out.persist(writes, Then::Quarantine);
+    }
+
+    /// Continues the quarantine after one of its writes has reached the disk.
+    pub(crate) fn quarantine_written(&mut self, cx: &mut Cx<'_>) {
+        let Some((_, step)) = &mut self.quarantine.run else {
+            return;
+        };
+        match step {
+            QuarantineStep::Beginning => *step = QuarantineStep::AwaitingJobs,
+            QuarantineStep::Writing(Some(unread)) => {
+                *step = QuarantineStep::Due(unread.clone());
+                self.read_for_quarantine(cx);
+            }
+            QuarantineStep::Writing(None) => self.finish_quarantine(cx),
+            QuarantineStep::AwaitingJobs
+            | QuarantineStep::Due(..)
+            | QuarantineStep::Reading(..) => {}
+        }
+    }
+
+    /// Handles a quarantine write that the full disk has refused. After a pause, the quarantine
+    /// restarts from the first record.
+    pub(crate) fn quarantine_not_written(&mut self, cx: &Cx<'_>) {
+        if let Some((_, step)) = &mut self.quarantine.run {
+            if matches!(step, QuarantineStep::Writing(_)) {
+                *step = QuarantineStep::Due(Unread::all(Table::Objects));
+            }
+            self.quarantine.next = cx.now.mono + NO_ROOM;
+        }
+    }
+
+    /// Ends the quarantine, and clears the replica's caches and indexes.
+    fn finish_quarantine(&mut self, cx: &mut Cx<'_>) {
+        let Some((why, _)) = self.quarantine.run.take() else {
+            return;
+        };
+        cx.out.event(Event::Quarantined {
+            records: self.quarantine.records,
+            why: why.as_str(),
+        });
+        // Fail the writes that were in progress when the quarantine began: their records were moved too.
+        cx.out.refuse_unacknowledged(Limit::Quarantining);
+        cx.replica.set_lifecycle(Lifecycle::Unregistered);
+        cx.replica.forget_all(cx.limits);
+        self.salvage.count_again();
+        cx.out.tell_first(News::QuarantineEnded);
+    }
+}
+
+/// Returns the store writes that move a record into the quarantine; none if the record stays in place.
+fn quarantine_writes(
+    cx: &Cx<'_>,
+    why: QuarantineReason,
+    table: Table,
+    store_key: &Bytes,
+    record: &Bytes,
+) -> Vec<Write> {
+    let parsed = match table {
+        Table::Hints => RecordKey::parse_hint(store_key).map(|(owner, key)| (Some(owner), key)),
+        Table::Objects
+        | Table::Meta
+        | Table::Trees
+        | Table::Pieces
+        | Table::Index
+        | Table::Feed => RecordKey::parse(store_key).map(|key| (None, key)),
+    };
+    let Some((hint_for, key)) = parsed else {
+        return Vec::new();
+    };
+
+    if table == Table::Objects && cx.cluster.owners(&key) == [cx.cluster.me] {
+        return Vec::new();
+    }
+    let quarantined = Quarantined {
+        key,
+        hint_for,
+        since_ms: cx.now.wall_ms,
+    };
+    let mut writes = vec![
+        Write::Put {
+            table: Table::Meta,
+            key: quarantined.store_key(),
+            value: quarantine::wrap(why, record),
+        },
+        Write::Delete {
+            table,
+            key: store_key.clone(),
+        },
+    ];
+    if table == Table::Objects {
+        let table = Table::Pieces;
+        writes.extend(pieces::keys(store_key, record).map(|key| Write::Delete { table, key }));
+    }
+    writes
+}
+
+/// Returns what is left of a table after a page; `None` if nothing is.
+fn rest_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<Unread> {
+    let (table, start) = (unread.table, unread.start.clone());
+    let last = page
+        .iter()
+        .flatten()
+        .last()
+        .filter(|_| more)
+        .map(|(key, _)| key);
+    let next_leaf = edge(leaf_of(token_of(&start)) + 1);
+    let back_from = match (last, &unread.back_from) {
+        (Some(last), None) => return Some(Unread::from(table, successor(last))),
+        (Some(last), Some(_)) => Some(last.clone()),
+        (None, None) if page.is_err() && table == Table::Objects => Some(next_leaf),
+        (None, None) => return None,
+        (None, Some(_)) => return (!next_leaf.is_empty()).then(|| Unread::from(table, next_leaf)),
+    };
+    Some(Unread {
+        table,
+        start,
+        back_from,
+    })
+}
+
+/// True for messages that only the local store can answer.
+pub(crate) const fn reads_the_store(message: &Message) -> bool {
+    matches!(
+        message,
+        Message::Scan(_)
+            | Message::Query {
+                body: QueryMessage::Ask(_),
+                ..
+            }
+            | Message::Tree { .. }
+            | Message::Ring {
+                message: RingMessage::Pull(_),
+                ..
+            }
+            | Message::Hint {
+                body: HintMessage::Ask { .. },
+                ..
+            }
+            | Message::Maintenance {
+                body: MaintenanceMessage::Inspect { .. },
+                ..
+            }
+    )
+}

@@ -1,0 +1,467 @@
+//! Decides whether this process may act for its node: it announces itself, and the members register
+//! or refuse it.
+//!
+//! The process is accepted once a majority of the ring's members has registered it. For
+//! `ready_wait`, it also waits for every member that is up. Until it is accepted, its copies do not
+//! count towards read quorums, it does not vote, and it creates dots under a temporary uuid that is
+//! never stored. An isolated process answers reads of one copy after `ready_wait`.
+//!
+//! In a site of three or more members, a majority of the site is enough for the answers of the process to
+//! count, and for strong keys that live only there. So a site works alone, also after restarts. Votes on the
+//! ring and on collection, and dots under the directory's uuid, still wait for a majority of all.
+//!
+//! If even one member refuses, the data directory was restored, rolled back or copied. The directory
+//! then gets a new uuid, which the cluster configuration does not name, and the node is rebuilt.
+//!
+//! Not decided here: which directories are refused (`incarnations`), and how a member is rebuilt
+//! (`rebalance::rebuilding`).
+
+use std::time::Duration;
+
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid};
+use quorate_wire::QuarantineReason;
+use rand::RngExt as _;
+
+use crate::{
+    effect::{event::Event, notice::News, outbox::Then},
+    maintain::lifecycle::{
+        directory::{Directory, INCARNATION, Registration},
+        rebuild::Rebuild,
+    },
+    message::{AnnounceAnswer, Class, Message, RpcId, ring::RingMessage},
+    runtime::context::Cx,
+    storage::{
+        Write,
+        identity::{
+            Identity,
+            state::Lifecycle,
+            table::{
+                Announcement, IncarnationTable, KnownIncarnation, META_INCARNATIONS_KEY, Opinion,
+            },
+        },
+    },
+};
+
+/// How often the process announces itself to members that have not answered.
+const AGAIN: Duration = Duration::from_millis(150);
+/// Maximum number of entries about other nodes' data directories that one `Announce` message passes on.
+const KNOWN_MAX: usize = 64;
+
+impl Directory {
+    /// Loads the stored table of the members' data directories, by which this node detects their rollbacks.
+    pub(crate) fn recall(&mut self, incarnation_table: &[u8]) {
+        self.registration.incarnation_table = IncarnationTable::from_bytes(incarnation_table);
+    }
+
+    /// Announces this node's data directory to the members that have not accepted it yet. Once all have,
+    /// announces it to one random member at intervals. Returns false if no announcement is due.
+    pub(crate) fn registration_timeout(&mut self, cx: &mut Cx<'_>) -> bool {
+        let now = cx.now.mono;
+        if now < self.registration.next {
+            return false;
+        }
+        self.registration.next = now + AGAIN;
+        if let Some(identity) = self.registration.unstored.take() {
+            self.rename(cx, identity);
+        }
+        self.count_registrations(cx);
+        let others = Self::others(cx);
+        let missing = others.iter().filter(|node| {
+            !self.registration.heard.contains(node) || self.is_asked_whether_it_counts(cx, **node)
+        });
+        let missing: Vec<NodeId> = missing.copied().collect();
+        let settled =
+            self.registration.accepted && missing.iter().all(|node| !cx.cluster.is_up(*node));
+        if settled {
+            self.registration.next = now + INCARNATION;
+            if !others.is_empty() {
+                let one = cx.rng.random_range(0..others.len());
+                self.announce(cx, others[one]);
+            }
+        } else {
+            for node in missing {
+                self.announce(cx, node);
+            }
+        }
+        self.next_incarnation(cx);
+        true
+    }
+
+    /// Schedules the next registration timeout soon, as long as the cluster configuration does not
+    /// list the UUID of this node's data directory.
+    pub(crate) fn stay_alert(&mut self, cx: &Cx<'_>) {
+        let named = cx.cluster.config.directory(cx.cluster.me);
+        if cx.must_rebuild() || named == Some(NodeUuid::ANY) {
+            self.register_soon(cx);
+        }
+    }
+
+    /// Brings the next registration timeout forward.
+    pub(crate) fn register_soon(&mut self, cx: &Cx<'_>) {
+        let soon = cx.now.mono + AGAIN;
+        self.registration.next = self.registration.next.min(soon);
+    }
+
+    /// Adds a checkpoint (incarnation) to the data directory's history if the directory has been
+    /// written to. Members then recognise even a copy that is only a few seconds old as outdated.
+    fn next_incarnation(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let written = cx.replica.written();
+        let registration = &mut self.registration;
+        if now < registration.incarnation_due || !registration.may_serve() {
+            return;
+        }
+        registration.incarnation_due = now + INCARNATION;
+        if registration.written != written {
+            registration.written = written;
+            let mark = cx.rng.random();
+            let identity = cx.replica.next_incarnation(mark);
+            cx.out
+                .persist(vec![identity.to_write()], Then::Identity(identity));
+        }
+    }
+
+    /// All other members of the ring, including those that are joining or leaving it.
+    fn others(cx: &Cx<'_>) -> Vec<NodeId> {
+        let mut others = cx.cluster.config.concerned();
+        others.retain(|node| *node != cx.cluster.me);
+        others
+    }
+
+    pub(crate) fn announce(&mut self, cx: &mut Cx<'_>, to: NodeId) {
+        let registration = &mut self.registration;
+        let all: Vec<KnownIncarnation> = registration
+            .incarnation_table
+            .known_incarnations()
+            .copied()
+            .collect();
+        let first = if all.len() <= KNOWN_MAX {
+            0
+        } else {
+            registration.told % all.len()
+        };
+        registration.told = first + KNOWN_MAX;
+        let Identity {
+            uuid,
+            boot,
+            incarnations,
+            ..
+        } = registration.durable;
+        let heard = all
+            .iter()
+            .cycle()
+            .skip(first)
+            .take(all.len().min(KNOWN_MAX));
+        let message = Message::Announce {
+            who: Announcement {
+                uuid,
+                boot,
+                incarnations,
+            },
+            left: registration.left,
+            heard: heard.copied().collect(),
+        };
+        cx.out.send(to, Class::Control, message);
+    }
+
+    /// Checks that a peer's announced data directory is no copy or rollback, and accepts or refuses
+    /// it. Answers once the announcement is on disk.
+    pub(crate) fn announced(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        who: &Announcement,
+        left: Option<NodeUuid>,
+        heard: &[KnownIncarnation],
+    ) {
+        let incarnation_table = &mut self.registration.incarnation_table;
+        let (opinion, mut news) = incarnation_table.hear(from, who);
+        if let Some(left) = left {
+            news |= incarnation_table.mark_cloned(from, left);
+        }
+        let mut own = false;
+        for known in heard.iter().take(KNOWN_MAX) {
+            if known.node == cx.cluster.me {
+                own |= self.lost(known);
+            } else if cx.cluster.knows(known.node) {
+                news |= self.registration.incarnation_table.take(known);
+            }
+        }
+        let (number, mark) = who.incarnations.newest();
+        let answer = Message::Announced(AnnounceAnswer {
+            uuid: who.uuid,
+            number,
+            mark,
+            opinion,
+            epoch: cx.cluster.config.epoch,
+            counts: cx.replica.counts(),
+        });
+        let (version, durable) = &mut self.registration.versions;
+        *version += u64::from(news);
+        if durable < version {
+            let version = *version;
+            self.registration
+                .incarnation_table
+                .retain(|node| cx.cluster.knows(node));
+            let write: Write = Write::meta(
+                META_INCARNATIONS_KEY,
+                self.registration.incarnation_table.to_bytes(),
+            );
+            let then = Then::IncarnationTable(version, from, Box::new(answer));
+            cx.out.persist(vec![write], then);
+        } else {
+            cx.out.send(from, Class::Control, answer);
+        }
+        if own {
+            self.refused(
+                cx,
+                "another member knows of a later life of this data directory",
+            );
+        }
+    }
+
+    /// Answers a peer that announced its data directory, now that this `version` of the table of
+    /// known data directories is on disk.
+    pub(crate) fn incarnations_stored(
+        &mut self,
+        cx: &mut Cx<'_>,
+        version: u64,
+        to: NodeId,
+        answer: Message,
+    ) {
+        let durable = &mut self.registration.versions.1;
+        *durable = version.max(*durable);
+        cx.out.send(to, Class::Control, answer);
+    }
+
+    /// True if another member knows a checkpoint (incarnation) of this node's data directory that
+    /// the directory does not remember: the directory was rolled back or copied.
+    fn lost(&self, known: &KnownIncarnation) -> bool {
+        let durable = &self.registration.durable;
+        known.uuid == durable.uuid
+            && (known.cloned
+                || durable.incarnations.include(known.number, known.mark) == Some(false))
+    }
+
+    /// Handles a member's verdict on whether this node's data directory was rolled back or copied.
+    pub(crate) fn announcement_answered(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        answer: AnnounceAnswer,
+    ) {
+        let AnnounceAnswer {
+            uuid,
+            number,
+            mark,
+            opinion,
+            epoch,
+            counts,
+        } = answer;
+        let durable = self.registration.durable;
+        if uuid != durable.uuid {
+            return;
+        }
+        match durable.incarnations.include(number, mark) {
+            // The answer is about another process with the same uuid.
+            Some(false) if durable.incarnations.newest().0 <= number => {
+                return self.refused(cx, "another process uses a copy of this data directory");
+            }
+            Some(false) | None => return,
+            Some(true) => {}
+        }
+        if cx.cluster.config.epoch < epoch {
+            cx.send_ring(from, RpcId(0), RingMessage::Want);
+        }
+        self.registration.newest = self.registration.newest.max(epoch);
+        match opinion {
+            // The refusal answers an outdated announcement of ours: the member already knew a newer
+            // state of our data directory. Ignore it.
+            Opinion::Refused if (number, mark) != durable.incarnations.newest() => return,
+            Opinion::Refused => {
+                return self.refused(
+                    cx,
+                    "another member knows of a later life of this data directory",
+                );
+            }
+            Opinion::Another => self.was_another(cx),
+            Opinion::Welcome => {}
+        }
+        self.registration.heard.insert(from);
+        if counts {
+            self.registration.counting.insert(from);
+        } else {
+            self.registration.counting.remove(&from);
+        }
+        self.count_registrations(cx);
+    }
+
+    /// Handles a member's report that this node has had another data directory. If the cluster
+    /// configuration lists no directory UUID for this node yet, the current directory may be an
+    /// empty replacement, so the node is rebuilt.
+    fn was_another(&mut self, cx: &mut Cx<'_>) {
+        let named = cx.cluster.config.directory(cx.cluster.me);
+        if named == Some(NodeUuid::ANY) && !cx.replica.identity().rebuilding {
+            self.set_rebuilding(cx, true);
+        }
+    }
+
+    /// Decides whether enough members have confirmed that this node's data directory is no copy or rollback.
+    pub(crate) fn count_registrations(&mut self, cx: &mut Cx<'_>) {
+        let others = Self::others(cx);
+        let registration = &self.registration;
+        let known = |node: &&NodeId| registration.heard.contains(node);
+        let heard = others.iter().filter(known).count();
+        // Count only the configuration's Paxos voters: nodes that have left the ring, or failed to
+        // join it, may be gone for good.
+        let voters = cx.cluster.config.voters.iter().map(|voter| &voter.node);
+        let agree = voters.filter(|node| **node == cx.cluster.me || known(node));
+        let majority = cx.cluster.config.voters.len() < 2 * agree.count();
+        let now = cx.now.mono;
+        let waited = registration.began + cx.limits.ready_wait <= now;
+        let up = others.iter().filter(|node| cx.cluster.is_up(**node));
+        let all = up.clone().all(|node| registration.heard.contains(node));
+        let current = registration.newest <= cx.cluster.config.epoch;
+        let accepts = majority && current && (all || waited);
+        // A directory that the configuration does not name may be an empty replacement.
+        let is_named =
+            cx.cluster.config.directory(cx.cluster.me) == Some(cx.replica.identity().uuid);
+        let in_site = cx
+            .cluster
+            .is_majority_of_site(|node| node == cx.cluster.me || known(&&node));
+        let accepts_in_site = in_site && is_named && current && (all || waited);
+        let mints = others.is_empty() || Registration::most_of(others.len()) <= heard;
+        let registration = &mut self.registration;
+        if !registration.renaming {
+            registration.accepted |= accepts;
+            registration.accepted_in_site |= accepts_in_site;
+            if registration.accepted && mints && !registration.mints {
+                registration.mints = true;
+                cx.replica.mint_as_directory();
+            }
+        }
+        self.update_lifecycle(cx);
+    }
+
+    /// Recomputes the node's `Lifecycle` state, and tells the replica whether its copies count for quorums.
+    pub(crate) fn update_lifecycle(&mut self, cx: &mut Cx<'_>) {
+        let quarantined = cx.replica.is_quarantining();
+        let rebuilding = cx.must_rebuild() || self.registration.renaming || quarantined;
+        let accepted = self.registration.is_accepted();
+        // If the configuration does not list this data directory's UUID, the directory may be an empty
+        // replacement for a lost one. The node must then not serve while it is cut off from the members.
+        let uuid = cx.replica.identity().uuid;
+        let is_named = cx.cluster.config.directory(cx.cluster.me) == Some(uuid);
+        let waited = self.registration.began + cx.limits.ready_wait <= cx.now.mono;
+        let lifecycle = if quarantined {
+            Lifecycle::Quarantining
+        } else if rebuilding && !accepted && !waited {
+            // Do not start a rebuild before the members answer: a newer configuration may show it
+            // as complete.
+            Lifecycle::Unregistered
+        } else if rebuilding {
+            Lifecycle::Rebuilding
+        } else if accepted {
+            Lifecycle::Serving
+        } else if self.registration.may_serve() {
+            Lifecycle::ServingSite
+        } else if waited && is_named {
+            Lifecycle::Isolated
+        } else {
+            Lifecycle::Unregistered
+        };
+        cx.replica.set_lifecycle(lifecycle);
+        let counts = self.registration.may_serve() && !rebuilding;
+        let begins = counts && !cx.replica.counts();
+        cx.replica.set_counts(counts);
+        if cx.may_acknowledge() {
+            cx.out.acknowledge();
+        }
+        if begins {
+            self.compare_quarantined();
+        }
+    }
+
+    /// Handles a member's refusal of this data directory: gives it a new uuid and quarantines its records.
+    fn refused(&mut self, cx: &mut Cx<'_>, reason: &'static str) {
+        if self.registration.renaming {
+            return;
+        }
+        let before = *cx.replica.identity();
+        cx.out.event(Event::Fenced {
+            uuid: before.uuid,
+            reason,
+        });
+        let (apart, uuid) = (cx.rng.random(), cx.rng.random());
+        // No dot may be created under the old uuid any more, and the new one is not on disk yet.
+        cx.replica.mint_apart(NodeUuid::new(apart));
+        let registration = &mut self.registration;
+        registration.renaming = true;
+        (registration.accepted, registration.accepted_in_site) = (false, false);
+        registration.mints = false;
+        registration.heard.clear();
+        registration.left = Some(before.uuid);
+        let identity = before.renamed(NodeUuid::new(uuid));
+        cx.out.tell_first(News::DirectoryRefused);
+        self.begin_quarantine(cx, QuarantineReason::Old);
+        self.rename(cx, identity);
+        self.update_lifecycle(cx);
+    }
+
+    fn rename(&self, cx: &mut Cx<'_>, identity: Identity) {
+        let mut writes = vec![identity.to_write()];
+        writes.extend(self.quarantine.beginning());
+        cx.out.persist(writes, Then::Identity(identity));
+    }
+
+    /// Starts using the data directory's identity that was just stored, and announces it to the members.
+    pub(crate) fn identity_stored(&mut self, cx: &mut Cx<'_>, identity: Identity) {
+        let renamed = identity.uuid != self.registration.durable.uuid;
+        self.registration.durable = identity;
+        if renamed {
+            cx.replica.rename(identity);
+            self.registration.renaming = false;
+            self.registration.began = cx.now.mono;
+            self.quarantine.is_written();
+        }
+        self.registration.next = cx.now.mono;
+        for node in Self::others(cx) {
+            self.announce(cx, node);
+        }
+        self.update_lifecycle(cx);
+    }
+
+    /// Handles a failed write of the data directory's identity (disk full). Retries after a pause if
+    /// the uuid has changed; other changes can wait.
+    pub(crate) fn identity_not_stored(&mut self, cx: &Cx<'_>, identity: Identity) {
+        if identity.uuid != self.registration.durable.uuid {
+            self.registration.unstored = Some(identity);
+            self.register_soon(cx);
+        }
+    }
+
+    pub(crate) fn set_rebuilding(&mut self, cx: &mut Cx<'_>, rebuilding: bool) {
+        if self.registration.renaming {
+            // The data directory's new identity, which says that the node is being rebuilt, is being
+            // stored. Do not overwrite it with the old identity.
+            return;
+        }
+        let identity = cx.replica.set_rebuilding(rebuilding);
+        cx.out
+            .persist(vec![identity.to_write()], Then::Identity(identity));
+        self.update_lifecycle(cx);
+    }
+
+    /// Restarts the rebuild's transfers after the cluster configuration has changed. Merged records stay.
+    pub(crate) fn rebuild_anew(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
+        self.rebuild.running.clear();
+        self.rebuild.founders_since = None;
+        if !before.suspends(cx.cluster.me) {
+            // Records merged before the members declared this node's data lost are set aside, so
+            // fetch all again.
+            self.rebuild = Rebuild::default();
+        }
+        self.count_registrations(cx);
+        self.register_soon(cx);
+    }
+}

@@ -1,0 +1,226 @@
+//! Lists quarantined records for operators, drops them on request, and counts them.
+//!
+//! While counting, the node deletes each quarantined record whose versions are all in its live record
+//! of the key. That covers most records that a node received after losing its data directory, but
+//! before the members suspended it. Versions that were replaced, deleted or garbage-collected stay.
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use crate::{
+    effect::outbox::{Purpose, Then},
+    maintain::lifecycle::directory::{Comparison, Directory, PageUse},
+    message::{
+        Class, Message, RpcId,
+        maintenance::{MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX},
+    },
+    model::key::successor,
+    replica::Replica,
+    runtime::context::Cx,
+    storage::{
+        Bounds, Command, Table, Ticket, Unreadable, Write,
+        quarantine::{QUARANTINE_END, QUARANTINE_PREFIX, Quarantined},
+    },
+};
+
+/// Maximum number of quarantine pages that this node reads for other nodes at once. Its own count of
+/// the quarantined records may read one more page.
+const PAGES_MAX: usize = 8;
+
+impl Directory {
+    /// Handles a peer's request for a page of this node's quarantined records.
+    pub(crate) fn list_quarantine(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        first: Bytes,
+    ) {
+        self.read_page(cx, first, PageUse::Peer(from, id));
+    }
+
+    /// Handles a peer's request to delete records from this node's quarantine.
+    pub(crate) fn drop_quarantined(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        keys: Vec<Bytes>,
+    ) {
+        let ours = keys
+            .into_iter()
+            .filter(|key| Quarantined::parse(key).is_some());
+        let writes: Vec<Write> = ours
+            .take(QUARANTINE_ITEMS_MAX)
+            .map(|key| Write::Delete {
+                table: Table::Meta,
+                key,
+            })
+            .collect();
+        if writes.is_empty() {
+            return self.discarded(cx, from, id, 0);
+        }
+        let count = writes.len() as u64;
+        cx.out.persist(writes, Then::Discarded(from, id, count));
+    }
+
+    /// Tells the requesting peer how many quarantined records this node has deleted.
+    pub(crate) fn discarded(&mut self, cx: &mut Cx<'_>, to: NodeId, id: RpcId, count: u64) {
+        self.salvage.changed = true;
+        let body = MaintenanceMessage::Discarded { count };
+        cx.out
+            .send(to, Class::Control, Message::Maintenance { id, body });
+    }
+
+    /// Schedules a pass that deletes the quarantined records whose versions are all in this node's
+    /// live records. Call it once the live records are complete.
+    pub(crate) fn compare_quarantined(&mut self) {
+        let any = self.salvage.held.0 != 0 || self.is_counting();
+        self.salvage.changed |= any;
+    }
+
+    fn is_counting(&self) -> bool {
+        let mut pages = self.salvage.pages.iter();
+        pages.any(|(_, reader)| !matches!(reader, PageUse::Peer(..)))
+    }
+
+    /// True if the quarantined records have changed since the last count.
+    pub(crate) fn has_to_count(&self, replica: &Replica) -> bool {
+        let changed = self.salvage.changed || self.salvage.seen != replica.quarantined();
+        changed && !self.is_counting()
+    }
+
+    /// Counts the quarantined records, if they have changed.
+    pub(crate) fn count_quarantined(&mut self, cx: &mut Cx<'_>) {
+        if self.has_to_count(cx.replica) {
+            self.salvage.changed = false;
+            self.salvage.seen = cx.replica.quarantined();
+            let first = Bytes::from_static(QUARANTINE_PREFIX);
+            self.read_page(cx, first, PageUse::Count(0, 0));
+        }
+    }
+
+    /// Starts reading a page of the quarantine. If `PAGES_MAX` are being read, drops the request;
+    /// the peer retries.
+    fn read_page(&mut self, cx: &mut Cx<'_>, first: Bytes, reader: PageUse) {
+        let for_others = matches!(reader, PageUse::Peer(..));
+        if for_others && self.salvage.pages.len() >= PAGES_MAX {
+            return;
+        }
+        let start = first.max(Bytes::from_static(QUARANTINE_PREFIX));
+        let end = Bytes::from_static(QUARANTINE_END);
+        self.read_for(cx, reader, Table::Meta, start, end, QUARANTINE_ITEMS_MAX);
+    }
+
+    fn read_for(
+        &mut self,
+        cx: &mut Cx<'_>,
+        reader: PageUse,
+        table: Table,
+        start: Bytes,
+        end: Bytes,
+        items_max: usize,
+    ) {
+        let ticket = cx.out.ticket();
+        self.salvage.pages.push((ticket, reader));
+        cx.out.scan(
+            Purpose::Salvage,
+            Command::Scan {
+                ticket,
+                table,
+                bounds: Bounds::new(start, end, items_max, QUARANTINE_BYTES_MAX),
+            },
+        );
+    }
+
+    /// Handles the store's result for a page of quarantined records, or for a live record to compare.
+    pub(crate) fn salvage_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        ticket: Ticket,
+        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        more: bool,
+    ) {
+        let mut pages = self.salvage.pages.iter();
+        let Some(at) = pages.position(|(asked, _)| *asked == ticket) else {
+            return;
+        };
+        let (_, reader) = self.salvage.pages.swap_remove(at);
+        if let PageUse::Compare(mut comparison) = reader {
+            comparison.take(page.ok().and_then(|mut page| page.pop()));
+            self.compare(cx, comparison);
+            return;
+        }
+        // A page that the store cannot read ends the list.
+        let mut records = page.unwrap_or_default();
+        let next = records.last().filter(|_| more);
+        let next = next.map_or_else(Bytes::new, |(key, _)| successor(key));
+        match reader {
+            PageUse::Peer(to, id) => {
+                let body = MaintenanceMessage::QuarantinePage { records, next };
+                cx.out
+                    .send(to, Class::Bulk, Message::Maintenance { id, body });
+            }
+            PageUse::Count(count, bytes) if cx.replica.counts() => {
+                records.reverse();
+                self.compare(
+                    cx,
+                    Box::new(Comparison {
+                        records,
+                        redundant: Vec::new(),
+                        count,
+                        bytes,
+                        next,
+                    }),
+                );
+            }
+            PageUse::Count(count, bytes) => {
+                let count = count + records.len() as u64;
+                let size = records.iter().map(|(_, value)| value.len() as u64);
+                self.counted(cx, count, bytes + size.sum::<u64>(), next);
+            }
+            PageUse::Compare(_) => {}
+        }
+    }
+
+    fn counted(&mut self, cx: &mut Cx<'_>, count: u64, bytes: u64, next: Bytes) {
+        if next.is_empty() {
+            self.salvage.held = (count, bytes);
+        } else {
+            self.read_page(cx, next, PageUse::Count(count, bytes));
+        }
+    }
+
+    /// Reads the live record for the next quarantined record of the page. After the last one,
+    /// deletes the quarantined records that are redundant.
+    fn compare(&mut self, cx: &mut Cx<'_>, mut comparison: Box<Comparison>) {
+        while let Some((key, value)) = comparison.records.last() {
+            if let Some(quarantined) = Quarantined::parse(key) {
+                let start = quarantined.key.store_key();
+                let end = successor(&start);
+                return self.read_for(
+                    cx,
+                    PageUse::Compare(comparison),
+                    Table::Objects,
+                    start,
+                    end,
+                    1,
+                );
+            }
+            comparison.count += 1;
+            comparison.bytes += value.len() as u64;
+            comparison.records.pop();
+        }
+        let redundant = comparison.redundant.into_iter();
+        let writes: Vec<Write> = redundant
+            .map(|key| Write::Delete {
+                table: Table::Meta,
+                key,
+            })
+            .collect();
+        if !writes.is_empty() {
+            cx.out.persist(writes, Then::Nothing);
+        }
+        self.counted(cx, comparison.count, comparison.bytes, comparison.next);
+    }
+}

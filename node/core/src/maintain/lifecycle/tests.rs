@@ -1,0 +1,339 @@
+//! Tests of how a starting process registers its data directory with the members.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use quorate_ring::{ClusterConfig, NodeUuid, RingEpoch, Voter};
+
+use crate::{
+    message::{
+        AnnounceAnswer, Message, RpcId, Verdict,
+        gc::{GcMessage, GcReadiness},
+        ring::{Item, RingMessage},
+    },
+    node::fixture::{Fixture, OWN, node},
+    storage::identity::{state::Lifecycle, table::Opinion},
+};
+
+/// A registered node that has stored a key.
+fn with_record() -> (Fixture, String) {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.written(put);
+    fixture.copies();
+    (fixture, key)
+}
+
+fn uuid(fixture: &Fixture) -> NodeUuid {
+    fixture.node.shared.replica.identity().uuid
+}
+
+/// Delivers a member's answer that accepts the node's data directory. `counts` says whether that
+/// member's own copies count towards read quorums.
+fn register(fixture: &mut Fixture, from: usize, counts: bool) {
+    let (number, mark) = newest(fixture);
+    let registered = Message::Announced(AnnounceAnswer {
+        uuid: uuid(fixture),
+        number,
+        mark,
+        opinion: Opinion::Welcome,
+        epoch: RingEpoch::FIRST,
+        counts,
+    });
+    fixture.hear(from, registered);
+}
+
+/// The number and random id of the newest checkpoint (incarnation) in the data directory's history.
+fn newest(fixture: &Fixture) -> (u64, u64) {
+    let identity = fixture.node.shared.replica.identity();
+    identity.incarnations.newest()
+}
+
+/// Returns the configuration after `config` that names `uuid` as the node's data directory.
+fn naming(config: &ClusterConfig, uuid: NodeUuid) -> ClusterConfig {
+    let voter = Voter {
+        node: node(1),
+        uuid,
+    };
+    config.naming(&[voter], "named".to_owned())
+}
+
+#[test]
+fn a_node_serves_when_a_majority_has_registered_it() {
+    let fixture = Fixture::new(3);
+    assert_eq!(fixture.node.shared.replica.lifecycle(), Lifecycle::Serving);
+    assert!(fixture.may_acknowledge());
+}
+
+#[test]
+fn an_unregistered_node_acknowledges_nothing() {
+    let mut fixture = Fixture::with(3, None);
+    assert!(!fixture.may_acknowledge());
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    assert!(
+        fixture.reply(put).is_none(),
+        "it is on this disk, which may be an old copy"
+    );
+}
+
+#[test]
+fn an_unregistered_node_does_not_vote() {
+    let mut fixture = Fixture::with(3, None);
+    let epoch = RingEpoch::new(fixture.node.view().config().epoch.get() + 1);
+    let ballot = crate::message::paxos::Ballot {
+        round: 9,
+        uuid: 2,
+        boot: 1,
+    };
+    let message = RingMessage::Prepare { epoch, ballot };
+    fixture.hear(
+        2,
+        Message::Ring {
+            id: RpcId(0),
+            message,
+        },
+    );
+    let votes = fixture.take(|message| {
+        let Message::Ring { message, .. } = message else {
+            return None;
+        };
+        matches!(message, RingMessage::Voted { .. }).then_some(())
+    });
+    assert!(votes.is_empty());
+}
+
+#[test]
+fn a_directory_that_is_refused_gets_another_name() {
+    let fixture = Fixture::with(3, Some(Opinion::Refused));
+    let identity = fixture.node.shared.replica.identity();
+    assert_ne!(identity.uuid, OWN);
+    assert!(!fixture.may_acknowledge(), "its records are old");
+}
+
+#[test]
+fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
+    let mut fixture = Fixture::with(3, None);
+    let body = GcMessage::Vote {
+        again: false,
+        epoch: fixture.node.view().config().epoch,
+        slot: 0,
+        candidates: Vec::new(),
+    };
+    fixture.hear(2, Message::Gc { id: RpcId(1), body });
+    let ready = fixture.take(|message| match message {
+        Message::Gc {
+            body: GcMessage::Voted { readiness, .. },
+            ..
+        } => Some(*readiness),
+        _ => None,
+    });
+    assert!(
+        ready
+            .iter()
+            .all(|(_, readiness)| *readiness != GcReadiness::Good)
+    );
+    assert_eq!(ready.len(), 1);
+}
+
+#[test]
+fn a_refused_directory_begins_again_and_keeps_its_records_in_quarantine() {
+    let (mut fixture, key) = with_record();
+    fixture.opinion = Some(Opinion::Refused);
+    fixture.pass(2_500);
+    assert_ne!(uuid(&fixture), OWN);
+    assert!(
+        fixture.stored(&key).is_none(),
+        "it may be deleted elsewhere"
+    );
+    assert_eq!(fixture.quarantined(), 1, "an operator can still find it");
+}
+
+#[test]
+fn a_copy_of_the_directory_in_another_process_is_noticed() {
+    let mut fixture = Fixture::new(3);
+    let (number, mark) = newest(&fixture);
+    let other = Message::Announced(AnnounceAnswer {
+        uuid: OWN,
+        number,
+        mark: mark + 1,
+        opinion: Opinion::Welcome,
+        epoch: RingEpoch::FIRST,
+        counts: true,
+    });
+    fixture.hear(2, other);
+    assert_ne!(uuid(&fixture), OWN, "two processes would create equal dots");
+}
+
+#[test]
+fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
+    let (mut fixture, key) = with_record();
+    fixture.opinion = Some(Opinion::Refused);
+    fixture.hold_disk();
+    fixture.pass(2_500);
+    assert!(
+        fixture.stored(&key).is_some(),
+        "its beginning is not on disk"
+    );
+    fixture.restart();
+    assert!(fixture.stored(&key).is_none());
+    assert_eq!(fixture.quarantined(), 1);
+}
+
+#[test]
+fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
+    let (mut fixture, key) = with_record();
+    fixture.opinion = Some(Opinion::Refused);
+    fixture.hold_disk();
+    let put = fixture.put(&key, |write| {
+        write.w = Some(1);
+        write.timeout_ms = 20_000;
+    });
+    fixture.pass(2_500);
+    fixture.release_disk();
+    fixture.adopt(&naming(&fixture.config(), uuid(&fixture)));
+    register(&mut fixture, 2, true);
+    register(&mut fixture, 3, true);
+    assert!(fixture.may_acknowledge() && fixture.stored(&key).is_none());
+    assert!(fixture.reply(put).is_none(), "no replica has it");
+}
+
+#[test]
+fn during_a_quarantine_no_record_is_sent() {
+    let (mut fixture, key) = with_record();
+    fixture.opinion = Some(Opinion::Refused);
+    fixture.hold_disk();
+    fixture.pass(2_500);
+    let place = fixture.place(&key);
+    let fetch = Message::Fetch {
+        id: RpcId(1),
+        epoch: fixture.config().epoch,
+        key: place,
+        full_max: None,
+        known: None,
+    };
+    fixture.hear(2, fetch);
+    let verdicts = fixture.take(|message| match message {
+        Message::Replicated { verdict, .. } => Some(verdict.clone()),
+        _ => None,
+    });
+    assert!(matches!(verdicts[0].1, Verdict::Overloaded(_)));
+}
+
+#[test]
+fn only_a_directory_that_was_written_to_begins_a_new_incarnation() {
+    let mut fixture = Fixture::new(3);
+    let before = newest(&fixture);
+    fixture.pass(5_000);
+    assert_eq!(newest(&fixture), before);
+    let key = fixture.key(true);
+    fixture.put(&key, |_| {});
+    fixture.pass(5_000);
+    assert_eq!(newest(&fixture).0, before.0 + 1);
+}
+
+#[test]
+fn a_node_is_ready_when_a_majority_can_answer_reads() {
+    let mut fixture = Fixture::with(3, None);
+    fixture.name_directories();
+    register(&mut fixture, 2, false);
+    register(&mut fixture, 3, false);
+    assert!(fixture.may_acknowledge());
+    fixture.pass(1_000);
+    assert!(
+        !fixture.node.view().is_ready(),
+        "its own copy is one of three"
+    );
+    register(&mut fixture, 2, true);
+    assert!(fixture.node.view().is_ready());
+}
+
+#[test]
+fn a_node_that_hears_from_nobody_answers_reads_of_one_copy() {
+    let mut fixture = Fixture::with(3, None);
+    fixture.name_directories();
+    let key = fixture.key(true);
+    let early = fixture.get(&key, 1);
+    assert!(fixture.reply(early).is_none(), "its directory may be old");
+    fixture.pass(1_000);
+    let (one, two) = (fixture.get(&key, 1), fixture.get(&key, 2));
+    fixture.got(one);
+    assert!(fixture.reply(two).is_none());
+}
+
+#[test]
+fn a_lost_directory_is_refilled_before_it_counts() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let place = fixture.place(&key);
+    let item = Item {
+        key: place,
+        record: fixture.record(&key, "kept"),
+        generation: u64::MAX,
+    };
+    fixture.adopt(&naming(&fixture.config(), NodeUuid::new(99)));
+    let suspending = fixture.config().suspending(&[node(1)], "lost".to_owned());
+    fixture.adopt(&suspending);
+    fixture.pass(300);
+    let from = fixture.transfer(&[item]);
+    for member in [2, 3] {
+        let of_it = from.iter().filter(|(from, _)| *from == node(member));
+        let tokens = of_it.map(|(_, range)| u128::from(range.end() - range.start()) + 1);
+        assert_eq!(tokens.sum::<u128>(), 1 << 64, "everything n{member} has");
+    }
+    assert!(fixture.stored(&key).is_some());
+    let lifecycle = |fixture: &Fixture| fixture.node.shared.replica.lifecycle();
+    assert_eq!(lifecycle(&fixture), Lifecycle::Rebuilding);
+    fixture.adopt(&naming(&suspending, OWN));
+    assert_eq!(lifecycle(&fixture), Lifecycle::Serving);
+}
+
+#[test]
+fn a_refused_directory_never_gets_its_uuid_back() {
+    let mut fixture = Fixture::with(3, None);
+    let (number, mark) = fixture.node.shared.replica.identity().incarnations.newest();
+    fixture.hold_disk();
+    for (from, opinion) in [(2, Opinion::Refused), (3, Opinion::Another)] {
+        fixture.hear(
+            from,
+            Message::Announced(AnnounceAnswer {
+                uuid: OWN,
+                number,
+                mark,
+                opinion,
+                epoch: RingEpoch::FIRST,
+                counts: true,
+            }),
+        );
+    }
+    fixture.release_disk();
+    assert_ne!(fixture.node.shared.replica.identity().uuid, OWN);
+}
+
+#[test]
+fn a_refused_directory_gets_its_new_uuid_once_the_disk_has_room() {
+    let mut fixture = Fixture::with(3, None);
+    fixture.is_disk_full = true;
+    fixture.opinion = Some(Opinion::Refused);
+    fixture.pass(2_500);
+    assert_eq!(fixture.node.shared.replica.identity().uuid, OWN);
+    fixture.is_disk_full = false;
+    fixture.pass(2_500);
+    assert_ne!(fixture.node.shared.replica.identity().uuid, OWN);
+}
+
+#[test]
+fn a_node_that_was_down_is_not_ready_before_it_has_the_newest_configuration() {
+    let mut fixture = Fixture::new(3);
+    let missed = fixture.config().defining(Vec::new(), String::new());
+    fixture.peers_epoch = missed.epoch;
+    fixture.restart();
+    fixture.pass(3_000);
+    assert!(!fixture.node.view().is_ready());
+    fixture.adopt(&missed);
+    fixture.pass(500);
+    assert!(fixture.node.view().is_ready());
+}

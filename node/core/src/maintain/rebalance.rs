@@ -1,0 +1,22 @@
+//! Changes of the cluster configuration (the ring and the buckets): agreement by Paxos, and the
+//! data transfers that follow.
+
+mod access;
+mod buckets;
+pub(crate) mod change;
+mod cleanup;
+pub(crate) mod configuration;
+pub(crate) mod define;
+mod floors;
+mod paxos;
+mod progress;
+mod pulling;
+mod rebuilding;
+mod refill;
+pub(crate) mod stage;
+mod staging;
+#[cfg(test)]
+mod tests;
+pub(crate) mod transfers;
+mod voting;
+mod warnings;

@@ -1,0 +1,187 @@
+//! Decides when a change of the buckets, or of access, is proposed.
+//!
+//! A node proposes bucket changes one at a time, in a stable ring, on top of the latest agreed cluster
+//! configuration. If Paxos chooses another configuration instead, the node proposes the change again.
+//! A change of access is also proposed during a ring change: a revocation cannot wait for hours.
+//!
+//! Not decided here: when a change is complete (`define`), and how a node that was away learns of
+//! it (`progress`, like any other configuration).
+
+use quorate_ring::{ClusterConfig, Phase, RingEpoch};
+use quorate_wire::{
+    AccessChange, BucketChange, BucketRequest, ErrorBody, ErrorCode, Response, Timed,
+};
+
+use crate::{
+    maintain::{
+        lifecycle::directory::Directory,
+        rebalance::{
+            change::RingChange,
+            define::{DefineOp, Definition, Outcome},
+            floors::catalogue_for,
+            voting::VotersUp,
+        },
+    },
+    replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::Operations,
+    },
+};
+
+fn next_epoch(cx: &Cx<'_>) -> RingEpoch {
+    RingEpoch::new(cx.cluster.config.epoch.get() + 1)
+}
+
+impl RingChange {
+    /// Proposes the change that has waited longest. If another proposal is in progress,
+    /// this runs again when that is decided.
+    pub(crate) fn propose_definitions(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+    ) {
+        let is_stable = cx.cluster.config.phase == Phase::Stable;
+        while self.proposing.is_none() {
+            let waiting = operations.of_kind::<DefineOp>().into_iter();
+            let waiting = waiting.filter_map(|key| {
+                let (definition, deadline) = operations.get::<DefineOp>(key)?.waits()?;
+                let is_due = is_stable || matches!(definition, Definition::Access(_));
+                is_due.then(|| (key, definition.clone(), deadline))
+            });
+            let Some((key, definition, deadline)) = { waiting }.next() else {
+                return;
+            };
+            let proposal = match &definition {
+                Definition::Bucket { name, change } => {
+                    self.with_change(cx, directory, key, name, change)
+                }
+                Definition::Access(change) => self.with_access(cx, directory, change),
+            };
+            let Some(op) = operations.get::<DefineOp>(key) else {
+                return;
+            };
+            match proposal {
+                Ok((config, outcome)) => {
+                    op.proposed(config.clone(), outcome);
+                    self.propose(cx, &config, None, deadline);
+                }
+                Err(error) => {
+                    let flow = op.refuse(cx, error);
+                    operations.settle(key, flow);
+                }
+            }
+        }
+    }
+
+    /// The configuration that applies the requested change to the current buckets.
+    fn with_change(
+        &self,
+        cx: &Cx<'_>,
+        directory: &Directory,
+        key: OpKey,
+        name: &str,
+        change: &BucketChange,
+    ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+        let (me, ring) = (cx.cluster.me, &cx.cluster.ring);
+        let limit = ring.replicas_limit();
+        let mut next = catalogue_for(cx, next_epoch(cx));
+        let info = match change {
+            BucketChange::Create(options) => next.create(me, name, options, ring)?,
+            BucketChange::Set(options) => next.set(name, options, limit)?,
+            BucketChange::Drop => next.drop_bucket(name)?,
+            BucketChange::CreateIndex(index) => next.create_index(me, name, index)?,
+            BucketChange::DropIndex(index) => next.drop_index(name, index)?,
+        };
+        self.check_majority(cx, directory, "buckets")?;
+        // Another node may propose the same change. Put the request's id into the configuration's
+        // note, to tell afterwards whose proposal was chosen.
+        let note = format!("bucket {name}: {} (request {:x})", change.verb(), key.0);
+        let config = cx.cluster.config.defining(next.to_bytes().into(), note);
+        Ok((config, Outcome::Bucket(Box::new(info))))
+    }
+
+    /// The configuration that applies the requested change to the current table of access.
+    fn with_access(
+        &self,
+        cx: &Cx<'_>,
+        directory: &Directory,
+        change: &AccessChange,
+    ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
+        let next = cx.cluster.access.changed(change)?;
+        self.check_majority(cx, directory, "access")?;
+        Ok((
+            cx.cluster.config.with_access(next.to_bytes()),
+            Outcome::Access,
+        ))
+    }
+
+    fn check_majority(
+        &self,
+        cx: &Cx<'_>,
+        directory: &Directory,
+        what: &str,
+    ) -> Result<(), ErrorBody> {
+        let VotersUp { up, all } = self.voters_up(cx, directory, &cx.cluster.config);
+        if 2 * up <= all {
+            let message = format!(
+                "{up} of {all} members are up, a majority is needed to change {what}; nothing was \
+                 changed"
+            );
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        Ok(())
+    }
+
+    /// Tells the pending bucket changes that `config` was adopted, then proposes the next waiting change.
+    pub(crate) fn buckets_decided(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+        config: &ClusterConfig,
+    ) {
+        for key in operations.of_kind::<DefineOp>() {
+            if let Some(op) = operations.get::<DefineOp>(key)
+                && op.decided(cx, config)
+            {
+                // This node stores a configuration before adopting it, so it has the new buckets on disk.
+                let flow = op.stored_here(cx);
+                operations.settle(key, flow);
+            }
+        }
+        self.propose_definitions(cx, operations, directory);
+    }
+
+    /// Answers a client's request about buckets, or proposes the change.
+    pub(crate) fn bucket_request(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+        origin: Origin,
+        request: Timed<BucketRequest>,
+    ) -> Result<(), ErrorBody> {
+        let catalogue = &cx.cluster.catalogue;
+        match request.action {
+            BucketRequest::List => cx.reply(origin, Response::Buckets(catalogue.list())),
+            BucketRequest::Show { name } => {
+                let bucket = catalogue.find(&name)?;
+                let mut info = (*bucket.info).clone();
+                info.id = Some(bucket.id.0);
+                info.version_bound =
+                    Some(catalogue.version_bound(next_epoch(cx), cx.guessed_time_ms()));
+                cx.reply(origin, Response::Bucket(info));
+            }
+            BucketRequest::Change { name, change } => {
+                let key = cx.out.op_key();
+                let deadline = cx.cluster.deadline(request.timeout_ms);
+                let definition = Definition::Bucket { name, change };
+                operations.run(key, DefineOp::new(key, origin, definition, deadline));
+                self.propose_definitions(cx, operations, directory);
+            }
+        }
+        Ok(())
+    }
+}

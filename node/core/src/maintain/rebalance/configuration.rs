@@ -1,0 +1,340 @@
+//! Decides which cluster configuration is in force on this node: learns new ones, stores them, and
+//! adopts them.
+//!
+//! A node adopts a configuration once it is on disk, and then plans all operations in progress again.
+//! For keys that the change moves, the node refuses messages sent under an older epoch, and earlier
+//! writes that are not acknowledged yet do not count. Messages sent under a newer epoch wait until
+//! this node has fetched that configuration.
+//!
+//! Not decided here: how a configuration is chosen (`voting`), and when the next one may follow
+//! (`progress`).
+
+use std::{collections::VecDeque, sync::Arc};
+
+use bytes::Bytes;
+use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch, Staged, Token};
+
+use crate::{
+    cluster::takes_part,
+    effect::{
+        event::{Event, Mark},
+        outbox::Then,
+    },
+    maintain::{
+        lifecycle::{directory::Directory, generations::leaving},
+        rebalance::{
+            change::{RingChange, STASH_MAX},
+            paxos::Acceptor,
+            transfers::Rebalance,
+        },
+    },
+    message::{
+        Message, RpcId, ScanRequest,
+        feed::{FeedMessage, LogRequest},
+        hint::HintMessage,
+        query::{QueryMessage, RowSource, RowsRequest},
+        ring::{PullRequest, RingMessage},
+        strong::StrongMessage,
+    },
+    runtime::{context::Cx, operation::Operations},
+    serve::peers::ask_again,
+    storage::{RecordKey, Write, ring::META_CONFIG_KEY},
+};
+
+impl RingChange {
+    pub(crate) fn message(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+        from: NodeId,
+        id: RpcId,
+        message: RingMessage,
+    ) {
+        match message {
+            RingMessage::Prepare { epoch, ballot } => {
+                self.prepare(cx, directory, from, epoch, ballot);
+            }
+            RingMessage::Propose {
+                epoch,
+                ballot,
+                value,
+            } => self.accept(cx, directory, from, epoch, ballot, value),
+            RingMessage::Voted {
+                epoch,
+                ballot,
+                vote,
+            } => self.voted(cx, directory, from, epoch, ballot, vote),
+            RingMessage::ClusterConfig(bytes) => Self::learn_bytes(cx, directory, &bytes),
+            RingMessage::Stale(bytes) => self.stale(cx, operations, directory, from, id, &bytes),
+            // No check is needed: `admits` holds this request back until this node has adopted its epoch.
+            RingMessage::Confirm { .. } => cx.send_ring(from, id, RingMessage::Confirmed),
+            RingMessage::Want => cx.send_config(from),
+            RingMessage::Beat(progress) => self.beaten(cx, operations, directory, from, progress),
+            RingMessage::Staged(bytes) => self.take_staged(cx, from, id, &bytes),
+            RingMessage::Pull(request) => self.serve_pull(cx, from, id, request),
+            RingMessage::Page { .. } | RingMessage::StagedIs(_) | RingMessage::Confirmed => {
+                operations.answer(id, |op| op.on_ring(cx, from, message));
+            }
+        }
+    }
+
+    /// True if this node may handle a peer's message under its current configuration. Otherwise
+    /// postpones the message if its epoch is newer, and refuses it if it is older.
+    pub(crate) fn admits(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> bool {
+        let (id, epoch, token) = match message {
+            Message::Replicate { id, epoch, key, .. }
+            | Message::Fetch { id, epoch, key, .. }
+            | Message::Strong {
+                id,
+                body:
+                    StrongMessage::Prepare { epoch, key, .. } | StrongMessage::Accept { epoch, key, .. },
+            }
+            | Message::Hint {
+                id,
+                body:
+                    HintMessage::Store { epoch, key, .. } | HintMessage::Deliver { epoch, key, .. },
+            } => (*id, *epoch, Some(key.token)),
+            Message::Query {
+                id,
+                body: QueryMessage::Ask(RowsRequest { epoch, source, .. }),
+            } => match source {
+                RowSource::Items(collection) => (*id, *epoch, Some(collection.token)),
+                RowSource::Index(_) => (*id, *epoch, None),
+            },
+            Message::Scan(ScanRequest { id, epoch, .. })
+            | Message::Feed {
+                id,
+                body: FeedMessage::Ask(LogRequest { epoch, .. }),
+            }
+            | Message::Ring {
+                id,
+                message: RingMessage::Pull(PullRequest { epoch, .. }),
+            } => (*id, *epoch, None),
+            Message::Ring {
+                message: RingMessage::Prepare { epoch, .. } | RingMessage::Propose { epoch, .. },
+                ..
+            } => {
+                // A node may vote on the configuration for an epoch only once it has adopted the
+                // previous one.
+                let before = RingEpoch::new(epoch.get().saturating_sub(1));
+                if cx.cluster.config.epoch < before {
+                    self.postpone(cx, from, message);
+                    return false;
+                }
+                return true;
+            }
+            Message::Ring {
+                message: RingMessage::Confirm { epoch },
+                ..
+            } if *epoch > cx.cluster.config.epoch => {
+                self.postpone(cx, from, message);
+                return false;
+            }
+            Message::Forward(_)
+            | Message::Forwarded { .. }
+            | Message::Replicated { .. }
+            | Message::BaseMissing { .. }
+            | Message::Fetched { .. }
+            | Message::Scanned { .. }
+            | Message::Query { .. }
+            | Message::Feed { .. }
+            | Message::Status { .. }
+            | Message::StatusReport { .. }
+            | Message::Ring { .. }
+            | Message::Members { .. }
+            | Message::Announce { .. }
+            | Message::Announced(_)
+            | Message::Heartbeat { .. }
+            | Message::HeartbeatAnswer { .. }
+            | Message::Gc { .. }
+            | Message::Strong { .. }
+            | Message::Tree { .. }
+            | Message::Hint { .. }
+            | Message::Maintenance { .. }
+            | Message::Redis { .. }
+            | Message::Load(_)
+            | Message::Relay(_)
+            | Message::Gossip(_) => return true,
+        };
+        let config = &cx.cluster.config;
+        if config.epoch < epoch {
+            cx.out.event(Event::Reached(Mark::RequestPostponed));
+            self.postpone(cx, from, message);
+            return false;
+        }
+        // A node outside the ring refuses new hints, because it tells the others that it holds no data.
+        let is_fallback = matches!(
+            message,
+            Message::Hint {
+                body: HintMessage::Store { .. },
+                ..
+            }
+        );
+        let good = match token {
+            _ if is_fallback && !takes_part(config, cx.cluster.me) => false,
+            Some(token) => config.admits(epoch, Token::new(token)),
+            None => config.epoch == epoch,
+        };
+        if !good {
+            cx.refuse_stale(from, id);
+        }
+        good
+    }
+
+    /// Keeps a message until this node has the sender's newer configuration, and asks the sender for it.
+    fn postpone(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) {
+        if self.stash.len().is_multiple_of(64) {
+            cx.send_ring(from, RpcId(0), RingMessage::Want);
+        }
+        if self.stash.len() < STASH_MAX {
+            self.stash.push_back((from, message.clone()));
+        }
+    }
+
+    /// Handles a peer's refusal of a message because the two nodes have different configurations.
+    /// The message is repeated once this node has the newer one.
+    fn stale(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+        from: NodeId,
+        id: RpcId,
+        bytes: &Bytes,
+    ) {
+        let Ok(config) = ClusterConfig::from_bytes(bytes) else {
+            return;
+        };
+        let (theirs, ours) = (config.epoch, cx.cluster.config.epoch);
+        if ours < theirs {
+            if self.refused.len() < STASH_MAX {
+                self.refused.push((from, id));
+            }
+            Self::learn(cx, directory, Arc::new(config));
+            return;
+        }
+        if theirs < ours {
+            cx.send_config(from);
+        }
+        ask_again(cx, operations, from, id);
+    }
+
+    pub(crate) fn learn_bytes(cx: &mut Cx<'_>, directory: &mut Directory, bytes: &Bytes) {
+        if let Ok(config) = ClusterConfig::from_bytes(bytes) {
+            Self::learn(cx, directory, Arc::new(config));
+        }
+    }
+
+    /// Writes a configuration that Paxos has chosen to disk. The node adopts it once the write is durable.
+    pub(crate) fn learn(cx: &mut Cx<'_>, directory: &mut Directory, config: Arc<ClusterConfig>) {
+        let ours = &cx.cluster.config;
+        let known = cx.out.adopting().unwrap_or(ours);
+        if config.ring.seed() != ours.ring.seed() {
+            return;
+        }
+        if config.epoch <= known.epoch {
+            let fork = config.epoch == known.epoch && config != *known;
+            if fork {
+                cx.out.event(Event::RingFork {
+                    epoch: config.epoch,
+                });
+            }
+            return;
+        }
+        let next = config.epoch.get() == known.epoch.get() + 1;
+        if next && config.previous != known.hash() {
+            let epoch = config.epoch;
+            cx.out.event(Event::RingFork { epoch });
+            return;
+        }
+        // One batch: a crash must not separate the configuration from the state changes that it causes.
+        let mut writes = vec![
+            cx.cluster.members_after(&config),
+            Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
+        ];
+        writes.extend(leaving(cx, &config));
+        writes.extend(directory.given_up(cx, &config));
+        cx.out.persist(writes, Then::Adopt(config));
+    }
+
+    /// Resets the votes, reports and transfers of the previous epoch, after a new configuration has
+    /// come into force.
+    pub(crate) fn adopted(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
+        let config = Arc::clone(&cx.cluster.config);
+        let me = cx.cluster.me;
+        cx.out.event(Event::RingChanged {
+            epoch: config.epoch,
+            phase: config.phase,
+            hash: config.hash(),
+        });
+        self.fenced.clear();
+        // These peers' writes began under the old ring: do not acknowledge those whose key moves.
+        for waiting in cx.replica.peers_waiting() {
+            *self.fenced.entry(waiting).or_default() += 1;
+        }
+        self.reports.clear();
+        // Forget that a node reported holding no data once it joins the ring. If this node has
+        // missed a ring change, any node may have joined, so forget all such reports.
+        let has_missed_a_change =
+            before.epoch.get() + 1 < config.epoch.get() && before.epoch <= config.base;
+        self.empty_outside
+            .retain(|node| !has_missed_a_change && !takes_part(&config, *node));
+        self.ready_since = None;
+        self.accepted_since = None;
+        self.acceptor = Some(Acceptor::new(config.epoch.get() + 1));
+        let stays_out = before.member(me).is_none() && config.member(me).is_none();
+        let was_clean = self.rebalance.is_clean();
+        self.rebalance = Rebalance::new(&config, me, None);
+        // A node that held no data and stays outside the ring has no records to hand over or delete.
+        if stays_out && was_clean {
+            self.rebalance.stay_clean();
+        }
+        if self.staged.base() < config.epoch {
+            let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
+            // Keep the operator's staged ring changes if the ring itself is unchanged, or if they
+            // were staged during the ring change that has just ended.
+            let stays = match before.phase {
+                Phase::Stable => before.ring == config.ring,
+                // A revocation must not undo the staged removal of a stolen node.
+                Phase::Moving | Phase::Switched
+                    if *config == before.with_access(config.access.clone()) =>
+                {
+                    true
+                }
+                Phase::Moving | Phase::Switched => {
+                    config.phase == Phase::Stable && config.previous == before.hash()
+                }
+            };
+            if stays {
+                self.staged = staged.rebased(config.epoch);
+            }
+        }
+        self.next_beat = cx.now.mono;
+    }
+
+    /// Takes this node's messages that peers refused because it did not know the current
+    /// configuration yet.
+    pub(crate) fn take_refused(&mut self) -> Vec<(NodeId, RpcId)> {
+        std::mem::take(&mut self.refused)
+    }
+
+    /// Takes the peers' messages that were postponed until a newer configuration is in force.
+    pub(crate) fn take_stash(&mut self) -> VecDeque<(NodeId, Message)> {
+        std::mem::take(&mut self.stash)
+    }
+
+    /// True if a peer's write must not be acknowledged: it began under an older ring, in which its
+    /// key may have had other owners.
+    pub(crate) fn is_fenced(
+        &mut self,
+        cx: &mut Cx<'_>,
+        node: NodeId,
+        id: RpcId,
+        address: &RecordKey,
+    ) -> bool {
+        !self.fenced.is_empty()
+            && self.was_waiting(node, id)
+            && cx.cluster.config.fences(Token::new(address.token))
+    }
+}

@@ -1,0 +1,140 @@
+//! Decides how one node gets a value chosen for one epoch.
+//!
+//! Each attempt is a ballot with two phases. First, a majority of voters promises to ignore lower
+//! ballots. Then the proposer sends the accepted value of the highest ballot among their answers,
+//! or its own value if there is none. A refusal names the ballot to beat.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use crate::message::paxos::{Ballot, Vote};
+
+/// The proposer's next step.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Turn {
+    /// Wait for more answers.
+    Wait,
+    /// Send the value to all voters.
+    Propose(Ballot, Bytes),
+    /// The value is chosen.
+    Chosen(Bytes),
+    /// A voter has promised a higher ballot: begin a new ballot after a pause.
+    Beaten,
+}
+
+#[derive(Debug)]
+enum BallotStep {
+    Preparing(BTreeMap<NodeId, Option<(Ballot, Bytes)>>),
+    Proposing(Bytes, BTreeSet<NodeId>),
+    Over,
+}
+
+/// One node's proposal for one epoch.
+#[derive(Debug)]
+pub(crate) struct Proposer {
+    epoch: u64,
+    voters: Vec<NodeId>,
+    quorum: usize,
+    wanted: Bytes,
+    ballot: Ballot,
+    beat: u64,
+    step: BallotStep,
+}
+
+impl Proposer {
+    /// Returns a proposer of the value `wanted` for `epoch`, which needs `quorum` of the voters.
+    /// [`begin`](Self::begin) starts the first ballot.
+    pub(crate) fn new(
+        epoch: u64,
+        voters: Vec<NodeId>,
+        quorum: usize,
+        wanted: Bytes,
+        own: Ballot,
+    ) -> Self {
+        Self {
+            epoch,
+            voters,
+            quorum,
+            wanted,
+            beat: own.round,
+            ballot: own,
+            step: BallotStep::Over,
+        }
+    }
+
+    pub(crate) const fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// The value that this proposer wants, chosen or not.
+    pub(crate) const fn wanted(&self) -> &Bytes {
+        &self.wanted
+    }
+
+    /// Starts the next ballot, above every ballot seen so far.
+    pub(crate) fn begin(&mut self) -> Ballot {
+        self.ballot.round = self.ballot.round.max(self.beat) + 1;
+        self.step = BallotStep::Preparing(BTreeMap::new());
+        self.ballot
+    }
+
+    /// Returns what to resend: the ballot, the value in phase 2, and the voters that have not
+    /// answered.
+    pub(crate) fn open(&self) -> Option<(Ballot, Option<Bytes>, Vec<NodeId>)> {
+        let silent = |known: &dyn Fn(&NodeId) -> bool| {
+            let voters = self.voters.iter().copied();
+            voters.filter(|node| !known(node)).collect()
+        };
+        match &self.step {
+            BallotStep::Preparing(promises) => {
+                let silent = silent(&|node| promises.contains_key(node));
+                Some((self.ballot, None, silent))
+            }
+            BallotStep::Proposing(value, accepted) => {
+                let silent = silent(&|node| accepted.contains(node));
+                Some((self.ballot, Some(value.clone()), silent))
+            }
+            BallotStep::Over => None,
+        }
+    }
+
+    /// Handles a voter's answer.
+    pub(crate) fn vote(&mut self, from: NodeId, ballot: Ballot, vote: Vote) -> Turn {
+        if ballot != self.ballot || !self.voters.contains(&from) {
+            return Turn::Wait;
+        }
+        let quorum = self.quorum;
+        match (vote, &mut self.step) {
+            (Vote::Refused(other), BallotStep::Preparing(_) | BallotStep::Proposing(..)) => {
+                self.beat = self.beat.max(other.round_to_beat());
+                self.step = BallotStep::Over;
+                Turn::Beaten
+            }
+            (Vote::Promise(accepted), BallotStep::Preparing(promises)) => {
+                promises.insert(from, accepted);
+                if promises.len() < quorum {
+                    return Turn::Wait;
+                }
+                // A value that was accepted earlier may have been chosen already, so it replaces
+                // our own.
+                let earlier = promises.values().flatten();
+                let earlier = earlier.max_by_key(|(ballot, _)| *ballot);
+                let value = earlier.map_or_else(|| self.wanted.clone(), |(_, v)| v.clone());
+                self.step = BallotStep::Proposing(value.clone(), BTreeSet::new());
+                Turn::Propose(self.ballot, value)
+            }
+            (Vote::Accepted, BallotStep::Proposing(value, accepted)) => {
+                accepted.insert(from);
+                if accepted.len() < quorum {
+                    return Turn::Wait;
+                }
+                let value = value.clone();
+                self.step = BallotStep::Over;
+                Turn::Chosen(value)
+            }
+            (Vote::Promise(_) | Vote::Accepted | Vote::Refused(_), _) => Turn::Wait,
+        }
+    }
+}

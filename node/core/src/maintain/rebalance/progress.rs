@@ -1,0 +1,304 @@
+//! Decides when a ring change takes its next step.
+//!
+//! All members report their progress to each other. A member that sees the condition of the next
+//! step fulfilled proposes it; the first voter that is up goes first.
+//!
+//! Not decided here: how a step is agreed on (`voting`), and how data moves (`pulling`, `cleanup`).
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Voter};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::floors::after_loss;
+use crate::{
+    cluster::{Cluster, takes_part},
+    effect::outbox::{Outbox, Then},
+    maintain::{
+        lifecycle::{directory::Directory, generations},
+        rebalance::change::RingChange,
+    },
+    message::{
+        RpcId,
+        ring::{Progress, RingMessage},
+    },
+    replica::Replica,
+    runtime::{context::Cx, operation::Operations},
+};
+
+/// How often members report their progress to each other during a change.
+const BEAT: Duration = Duration::from_millis(200);
+/// How often one peer, in turn, gets this node's progress report while no ring change runs.
+pub(super) const REST: Duration = Duration::from_secs(1);
+
+impl RingChange {
+    /// Returns the next timeout of the cleanup, the current proposal or the progress report.
+    pub(crate) fn wakes(&self) -> Instant {
+        let cleanup = self.rebalance.cleanup.as_ref();
+        let cleanup =
+            cleanup.filter(|cleanup| cleanup.ticket.is_none() && cleanup.pushes.is_empty());
+        let wakes = cleanup.map(|cleanup| cleanup.again);
+        let wakes = wakes.into_iter().chain(self.voting_wakes());
+        wakes.fold(self.next_beat, Instant::min)
+    }
+
+    /// Runs the timers of voting, registration, quarantine and progress reports that are due.
+    pub(crate) fn timeout(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+    ) {
+        self.voting_timeout(cx, operations, directory);
+        directory.quarantine_timeout(cx);
+        if directory.registration_timeout(cx) {
+            self.drive_rebuild(cx, operations, directory);
+            directory.stay_alert(cx);
+        }
+        if self.next_beat <= cx.now.mono {
+            self.beat(cx);
+        }
+        self.carry_on(cx, operations, directory);
+    }
+
+    /// Starts the transfers, the cleanup, the rebuild or the next step of a ring change, wherever
+    /// their conditions hold.
+    pub(crate) fn carry_on(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+    ) {
+        directory.quarantine_on_rejoin(cx);
+        if cx.replica.is_quarantining() {
+            return;
+        }
+        self.start_pulls(cx, operations);
+        self.cleanup(cx, operations);
+        self.come_back(cx);
+        self.advance(cx, directory);
+        self.drive_rebuild(cx, operations, directory);
+        self.refill.drive(cx, operations);
+    }
+
+    /// Returns this node's progress in the current ring change, as reported to the members.
+    pub(crate) fn progress(&self, cluster: &Cluster, replica: &Replica, out: &Outbox) -> Progress {
+        let outside = !takes_part(&cluster.config, cluster.me);
+        // A node outside the ring reports that it holds no data only once it has delivered its
+        // hints, and has recorded on disk that it is empty.
+        let coming = |then: &Then| matches!(then, Then::CameBack(_));
+        let is_away = replica.generations.is_away() || out.is_writing(coming);
+        let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
+        let rebalance = &self.rebalance;
+        let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
+        Progress {
+            epoch: cluster.config.epoch.get(),
+            uuid: replica.identity().uuid.get(),
+            staged: xxh3_64(&self.staged.to_bytes()),
+            done: count(rebalance.done.len()),
+            total: count(rebalance.tasks.len()),
+            bytes: rebalance.bytes,
+            disk_bytes: cluster.surroundings.disk_bytes,
+            disk_free: cluster.surroundings.disk_free,
+            clean: rebalance.clean && !waits,
+            draining: cluster.is_draining(),
+        }
+    }
+
+    /// The progress of each member, this node included, as far as reported in this epoch.
+    pub(crate) fn progresses(&self, cx: &Cx<'_>) -> BTreeMap<NodeId, Progress> {
+        let mut all = self.reports.clone();
+        all.insert(cx.cluster.me, self.progress(cx.cluster, cx.replica, cx.out));
+        all
+    }
+
+    fn beat(&mut self, cx: &mut Cx<'_>) {
+        let progress = self.progress(cx.cluster, cx.replica, cx.out);
+        let news = self.rebalance.is_news(progress.clean, cx.now.mono);
+        let busy = cx.cluster.config.phase != Phase::Stable || news;
+        self.next_beat = cx.now.mono + if busy { BEAT } else { REST };
+        let mut peers = cx.cluster.config.concerned();
+        peers.extend(cx.cluster.pending_members.keys().copied());
+        peers.retain(|node| *node != cx.cluster.me);
+        // A node outside the ring always reports to all peers: tombstone GC waits until all know it is empty.
+        let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
+        if !busy && !outside && !peers.is_empty() {
+            // Report to one peer at a time, in rotation. Reports never stop, because a peer ignores
+            // them until it has heard of this node.
+            self.next_peer = (self.next_peer + 1) % peers.len();
+            peers = vec![peers.swap_remove(self.next_peer)];
+        }
+        // Peers that do not know this node's new address can learn it only from this node.
+        peers.extend(cx.cluster.addresses.unaware());
+        peers.sort_unstable();
+        peers.dedup();
+        for node in &peers {
+            cx.send_ring(*node, RpcId(0), RingMessage::Beat(progress));
+        }
+        cx.cluster.tell_members(cx.out, &peers);
+    }
+
+    /// Sends this node's ring change progress to a peer that may not have it yet.
+    pub(crate) fn tell(&mut self, cx: &mut Cx<'_>, node: NodeId) {
+        let progress = self.progress(cx.cluster, cx.replica, cx.out);
+        cx.send_ring(node, RpcId(0), RingMessage::Beat(progress));
+    }
+
+    /// Reports this node's progress to all others at once.
+    pub(crate) fn tell_all(&mut self, cx: &mut Cx<'_>) {
+        let progress = self.progress(cx.cluster, cx.replica, cx.out);
+        let mut peers = cx.cluster.config.concerned();
+        peers.extend(cx.cluster.pending_members.keys().copied());
+        peers.retain(|node| *node != cx.cluster.me);
+        for node in peers {
+            cx.send_ring(node, RpcId(0), RingMessage::Beat(progress));
+        }
+    }
+
+    pub(crate) fn beaten(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+        from: NodeId,
+        progress: Progress,
+    ) {
+        let ours = cx.cluster.config.epoch.get();
+        if progress.epoch < ours {
+            return cx.send_config(from);
+        }
+        if ours < progress.epoch {
+            return cx.send_ring(from, RpcId(0), RingMessage::Want);
+        }
+        let bytes = self.staged.to_bytes();
+        if xxh3_64(&bytes) != progress.staged {
+            cx.send_ring(from, RpcId(0), RingMessage::Staged(bytes.into()));
+        }
+        if cx.cluster.knows(from) {
+            self.note_pending(cx, from, progress.clean);
+            if self.reports.insert(from, progress).is_none() {
+                // The peer may have adopted this configuration only after our last progress report,
+                // so report again.
+                self.tell(cx, from);
+            }
+        }
+        self.carry_on(cx, operations, directory);
+    }
+
+    /// Proposes the next phase of the ring change once every member has completed the current one.
+    fn advance(&mut self, cx: &mut Cx<'_>, directory: &mut Directory) {
+        let config = std::sync::Arc::clone(&cx.cluster.config);
+        if config.phase == Phase::Stable || self.proposing.is_some() {
+            return;
+        }
+        let replaced = self.replaced_directories(cx, &config);
+        if replaced.is_empty() && !self.is_step_done(cx, &config) {
+            self.ready_since = None;
+            return;
+        }
+        let now = cx.now.mono;
+        let since = *self.ready_since.get_or_insert(now);
+        let mut up = config.voters.iter().filter(|v| cx.cluster.is_up(v.node));
+        let rank = up.position(|voter| voter.node == cx.cluster.me);
+        let rank = u32::try_from(rank.unwrap_or(config.voters.len())).unwrap_or(u32::MAX);
+        if now < since + Duration::from_secs(1).saturating_mul(rank) {
+            return;
+        }
+        let uuid = |node| self.uuid_of(cx, directory, node);
+        // No member is suspended during a change, so new owners may have copied from an emptied directory.
+        let is_lost = |named: &Voter| uuid(named.node) != named.uuid;
+        let mut directories = config.voters.iter().chain(&config.joining_or_leaving);
+        let next = if !replaced.is_empty() {
+            config.naming(&replaced, config.note.clone())
+        } else if config.phase == Phase::Moving {
+            config.switched(uuid)
+        } else if directories.any(is_lost) {
+            after_loss(cx, config.settled(uuid))
+        } else {
+            config.settled(uuid)
+        };
+        self.propose_alone(cx, &next);
+    }
+
+    /// Returns the joining members whose data directory was replaced during the ring change.
+    ///
+    /// The lost directory may have cast a Paxos vote for a write that reached the old owners only after the
+    /// new directory had copied their records. So the new directory is recorded in a configuration of its
+    /// own, which invalidates all open Paxos rounds and restarts the transfers.
+    fn replaced_directories(&self, cx: &Cx<'_>, config: &ClusterConfig) -> Vec<Voter> {
+        let all = config.joining_or_leaving.iter();
+        let joining = all.filter(|named| {
+            config.phase == Phase::Moving && config.directory(named.node).is_none()
+        });
+        let replaced = |named: &Voter| {
+            let uuid = if named.node == cx.cluster.me {
+                cx.replica.identity().uuid
+            } else {
+                NodeUuid::new(self.reports.get(&named.node)?.uuid)
+            };
+            (uuid != named.uuid).then_some(Voter { uuid, ..*named })
+        };
+        joining.filter_map(replaced).collect()
+    }
+
+    fn is_step_done(&self, cx: &Cx<'_>, config: &ClusterConfig) -> bool {
+        let reports = self.progresses(cx);
+        config.concerned().iter().all(|node| {
+            let Some(report) = reports.get(node) else {
+                return false;
+            };
+            // A member that is being rebuilt must report like any other; the change does not wait
+            // for its rebuild.
+            let pulled = config.phase != Phase::Moving || report.done == report.total;
+            report.epoch == config.epoch.get() && pulled
+        })
+    }
+
+    /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
+    /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
+    pub(crate) fn come_back(&mut self, cx: &mut Cx<'_>) {
+        let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
+        let holds = !self.rebalance.is_clean() || keeps_hints_outside(cx);
+        if outside && cx.replica.generations.is_away() && !holds {
+            generations::come_back(cx);
+        }
+    }
+
+    /// True if `node` is outside the ring, and has reported that it holds no records or hints.
+    pub(crate) fn has_left_empty(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        !takes_part(&cx.cluster.config, node) && self.empty_outside.contains(&node)
+    }
+
+    /// Returns any node outside the ring that has not yet reported that it holds no records or hints.
+    pub(crate) fn unclean_pending(&self, cx: &Cx<'_>) -> Option<NodeId> {
+        let config = &cx.cluster.config;
+        let outside = cx.cluster.pending_members.keys().copied();
+        // A barred node cannot report, and must not be able to stop tombstone GC by asking to join.
+        let outside = outside.filter(|node| !cx.cluster.is_barred(*node));
+        let mut outside = outside.chain(config.concerned());
+        let unclean =
+            |node: &NodeId| !takes_part(config, *node) && !self.empty_outside.contains(node);
+        outside.find(unclean)
+    }
+
+    /// Handles the report of a node outside the ring on whether it is empty. An empty node stays
+    /// empty: it merges nothing before it rejoins the ring.
+    pub(crate) fn note_pending(&mut self, cx: &mut Cx<'_>, node: NodeId, clean: bool) {
+        if takes_part(&cx.cluster.config, node) {
+            return;
+        }
+        if clean {
+            let empty = &mut self.empty_outside;
+            empty.retain(|node| cx.cluster.knows(*node));
+            empty.insert(node);
+        } else {
+            self.empty_outside.remove(&node);
+        }
+    }
+}
+
+/// True if this node is outside the ring and still keeps hints. It has to deliver them first.
+fn keeps_hints_outside(cx: &Cx<'_>) -> bool {
+    !takes_part(&cx.cluster.config, cx.cluster.me) && cx.replica.holds_hint_in(&(0..=u64::MAX))
+}

@@ -1,0 +1,238 @@
+//! Pulls the ranges that this node gains from their old owners, and serves the new owners of the
+//! ranges that it loses.
+//!
+//! A new owner pulls each range from every old owner that was not declared dead, one after the
+//! other, and stores which transfers are complete.
+//!
+//! Not decided here: how one transfer runs (`sync::pull`).
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_ring::{NodeId, Phase};
+
+use crate::{
+    effect::outbox::{Purpose, Then},
+    maintain::{
+        lifecycle::directory::Directory,
+        rebalance::{change::RingChange, transfers::Serving},
+        sync::{
+            merkle::hash::Hasher,
+            pull::{PullOp, pulls_max, scan},
+        },
+    },
+    message::{
+        RpcId,
+        ring::{Item, PullRequest, RingMessage},
+    },
+    replica::{Caller, Job, OpKey},
+    runtime::{context::Cx, operation::Operations},
+    storage::{
+        RecordKey, Ticket, Unreadable, Write, format,
+        generations::{Generations, slot_of},
+        ring::META_PULLED_KEY,
+    },
+};
+
+/// The node saves its list of completed range transfers to disk after this many more have completed.
+const SAVE_EVERY: usize = 16;
+
+impl RingChange {
+    pub(super) fn start_pulls(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
+        if cx.cluster.config.phase != Phase::Moving {
+            return;
+        }
+        while self.rebalance.running.len() < pulls_max(cx) {
+            let rebalance = &self.rebalance;
+            // Pull a range from one source at a time. The next source then sends only the records
+            // that are still missing.
+            let tokens = |at: usize| (rebalance.tasks[at].first, rebalance.tasks[at].last);
+            let busy = rebalance.running.values().map(|at| tokens(*at));
+            let busy: BTreeSet<(u64, u64)> = busy.collect();
+            let open = |at: &usize| !rebalance.done.contains(at) && !busy.contains(&tokens(*at));
+            let up = |at: &usize| cx.cluster.reaches(rebalance.tasks[*at].source);
+            let Some(at) = (0..rebalance.tasks.len()).find(|at| open(at) && up(at)) else {
+                return;
+            };
+            let range = rebalance.tasks[at];
+            let key = cx.out.op_key();
+            let op = PullOp::start(cx, key, range);
+            self.rebalance.running.insert(key, at);
+            operations.run(key, op);
+        }
+    }
+
+    /// Counts the bytes of a page that a transfer has merged.
+    pub(crate) const fn received(&mut self, bytes: u64) {
+        self.rebalance.bytes += bytes;
+        self.received_bytes += bytes;
+    }
+
+    /// Handles the end of a transfer, and starts the next ones.
+    pub(crate) fn pulled(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+        key: OpKey,
+    ) {
+        if self.refill.pulled(key) {
+            return self.refill.drive(cx, operations);
+        }
+        if directory.rebuild.pulled(key) {
+            return self.drive_rebuild(cx, operations, directory);
+        }
+        let rebalance = &mut self.rebalance;
+        if let Some(at) = rebalance.running.remove(&key) {
+            rebalance.done.insert(at);
+            let complete = rebalance.is_complete();
+            if complete || rebalance.done.len() >= rebalance.saved + SAVE_EVERY {
+                rebalance.saved = rebalance.done.len();
+                let bytes = rebalance.pulled_bytes(cx.replica.identity().uuid);
+                let write = Write::meta(META_PULLED_KEY, bytes);
+                cx.out.persist(vec![write], Then::Nothing);
+            }
+            if complete {
+                self.next_beat = cx.now.mono;
+            }
+        }
+        self.start_pulls(cx, operations);
+    }
+
+    /// Handles a new owner's pull request: starts reading the next page of the range from the store.
+    pub(crate) fn serve_pull(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        request: PullRequest,
+    ) {
+        let PullRequest {
+            first,
+            last,
+            after,
+            held,
+            ..
+        } = request;
+        // A repeated request must not start another scan: the disk is still busy with the first one.
+        let is_same = |open: &Serving| (open.to, open.id, &open.after) == (from, id, &after);
+        if self.rebalance.serving.values().any(is_same) {
+            return;
+        }
+        if self.rebalance.serving.len() >= cx.limits.scans_max {
+            let error = Some("limit scans is reached".to_owned());
+            let (items, next) = (Vec::new(), Bytes::new());
+            let page = RingMessage::Page {
+                after,
+                items,
+                next,
+                error,
+                share: 0,
+                generations: Vec::new(),
+            };
+            return cx.send_ring(from, id, page);
+        }
+        let ticket = scan(cx, Purpose::Transfer, first, last, &after);
+        let serving = Serving {
+            to: from,
+            id,
+            after,
+            slots: slot_of(first)..=slot_of(last),
+            held: held.into_iter().collect(),
+            generations: cx.replica.generations.clone(),
+        };
+        self.rebalance.serving.insert(ticket, serving);
+    }
+
+    /// Sends a page of records that the store has read to the new owner that is pulling it.
+    pub(crate) fn scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        ticket: Ticket,
+        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        more: bool,
+    ) {
+        if let Some(serving) = self.rebalance.serving.remove(&ticket) {
+            send_page(cx, serving, page, more);
+        }
+    }
+}
+
+fn send_page(
+    cx: &mut Cx<'_>,
+    serving: Serving,
+    page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+    more: bool,
+) {
+    let Serving {
+        to,
+        id,
+        after,
+        slots,
+        held,
+        generations,
+    } = serving;
+    let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
+    let mut items = Vec::new();
+    let (mut next, mut error) = (Bytes::new(), None);
+    match page {
+        Err(unreadable) => error = Some(unreadable.reason),
+        Ok(page) => {
+            if more && let Some((key, _)) = page.last() {
+                next = successor(key);
+            }
+            for (store_key, record) in page {
+                if !held.is_empty() && held.contains(&hasher.stored(&store_key, &record)) {
+                    continue;
+                }
+                // The range has all buckets, also those that must not leave this site.
+                let item = readable(cx, &store_key, record, &generations);
+                items.extend(item.filter(|item| {
+                    !cx.cluster.is_abroad(to) || cx.cluster.belongs_to(to, &item.key)
+                }));
+            }
+        }
+    }
+    let page = RingMessage::Page {
+        after,
+        items,
+        next,
+        error,
+        share: cx.governor.lend(),
+        generations: slots
+            .map(|slot| (slot, generations.of(slot)))
+            .filter(|(_, generation)| *generation != 0)
+            .collect(),
+    };
+    let message = crate::message::Message::Ring { id, message: page };
+    cx.out.send(to, crate::message::Class::Bulk, message);
+}
+
+/// Returns a stored record as an item to send to the new owner. If it is damaged, returns `None` and
+/// starts its recovery; the new owner gets the record from the other replicas.
+fn readable(
+    cx: &mut Cx<'_>,
+    store_key: &Bytes,
+    record: Bytes,
+    generations: &Generations,
+) -> Option<Item> {
+    let key = RecordKey::parse(store_key)?;
+    if format::decode(&key, &record).is_err() {
+        cx.submit_for(Caller::Nobody, &key, Job::Read);
+        return None;
+    }
+    let generation = generations.of(slot_of(key.token));
+    Some(Item {
+        key,
+        record,
+        generation,
+    })
+}
+
+/// The smallest key above `key`.
+pub(super) fn successor(key: &[u8]) -> Bytes {
+    let mut next = Vec::with_capacity(key.len() + 1);
+    next.extend_from_slice(key);
+    next.push(0);
+    next.into()
+}

@@ -1,0 +1,176 @@
+//! Decides how a node is rebuilt if its data directory is not the one that the cluster
+//! configuration names.
+//!
+//! First, the members agree to suspend the node: what it has acknowledged no longer counts.
+//! Operations in progress are planned again, so that no write counts an acknowledgement of lost
+//! data. Then the node pulls its partitions, range by range, from every other owner. When that is
+//! complete, it proposes the configuration that names its directory.
+//!
+//! In a new cluster, whose configuration names no data directories yet, the first member that is up
+//! proposes the directory uuids that it knows.
+//!
+//! Not decided here: when members refuse a data directory (`lifecycle::registration`), and how a
+//! configuration is agreed on (`voting`).
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Voter};
+
+use crate::{
+    effect::event::Event,
+    maintain::{
+        lifecycle::{
+            directory::Directory,
+            rebuild::{Rebuild, tasks},
+        },
+        rebalance::{change::RingChange, floors::after_loss},
+        sync::pull::{PullOp, pulls_max},
+    },
+    runtime::{context::Cx, operation::Operations},
+};
+
+/// How long a new cluster waits for all initial members to announce their data directory UUIDs.
+/// After that, only the known UUIDs are proposed for the cluster configuration.
+const FOUNDERS_WAIT: Duration = Duration::from_secs(3);
+
+impl RingChange {
+    /// Takes the next step towards a cluster configuration that lists this node's data directory as
+    /// valid, rebuilding the directory from other replicas if necessary.
+    pub(crate) fn drive_rebuild(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+    ) {
+        let config = std::sync::Arc::clone(&cx.cluster.config);
+        if config.phase != Phase::Stable || !directory.is_accepted() || cx.replica.is_quarantining()
+        {
+            return;
+        }
+        let me = cx.cluster.me;
+        let Some(named) = config.directory(me) else {
+            return;
+        };
+        let identity = *cx.replica.identity();
+        if named == identity.uuid {
+            if identity.rebuilding {
+                cx.out.event(Event::Rebuilt);
+                directory.set_rebuilding(cx, false);
+            }
+            directory.rebuild = Rebuild::default();
+        } else if named == NodeUuid::NONE {
+            self.refill(cx, operations, directory, &config);
+        } else if config.voters.len() == 1 {
+            self.claim_directory(cx, &config);
+        } else if cx.must_rebuild() {
+            if self.proposing.is_none() {
+                let note = format!("{} is being rebuilt", cx.cluster.name(me));
+                let next = after_loss(cx, config.suspending(&[me], note));
+                self.propose_alone(cx, &next);
+            }
+        } else {
+            self.name_founders(cx, directory, &config);
+        }
+    }
+
+    /// Proposes a configuration that lists this node's data directory as valid, without a rebuild:
+    /// this node is the only voting member, so no other copies exist.
+    fn claim_directory(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
+        let (node, uuid) = (cx.cluster.me, cx.replica.identity().uuid);
+        if self.proposing.is_none() {
+            let words = "the only member is named".to_owned();
+            let mut next = config.naming(&[Voter { node, uuid }], words);
+            if config.directory(node) != Some(NodeUuid::ANY) {
+                next = after_loss(cx, next);
+            }
+            self.propose_alone(cx, &next);
+        }
+    }
+
+    fn name_founders(
+        &mut self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        config: &ClusterConfig,
+    ) {
+        let unnamed = |voter: &&Voter| voter.uuid == NodeUuid::ANY;
+        let nameless: Vec<NodeId> = config
+            .voters
+            .iter()
+            .filter(unnamed)
+            .map(|v| v.node)
+            .collect();
+        let me = cx.cluster.me;
+        let own = cx.replica.identity().uuid;
+        let known = nameless.iter().filter_map(|node| {
+            let node = *node;
+            let uuid = if node == me {
+                own
+            } else {
+                directory.only_of(node)?
+            };
+            Some(Voter { node, uuid })
+        });
+        let known: Vec<Voter> = known.collect();
+        let now = cx.now.mono;
+        let since = *directory.rebuild.founders_since.get_or_insert(now);
+        let mut up = config.voters.iter().filter(|v| cx.cluster.is_up(v.node));
+        let rank = up.position(|voter| voter.node == me).unwrap_or(0);
+        let rank = u32::try_from(rank).unwrap_or(u32::MAX);
+        let mut wait = Duration::from_secs(1).saturating_mul(rank);
+        if known.len() < nameless.len() {
+            wait += FOUNDERS_WAIT;
+        }
+        if since + wait <= now && !known.is_empty() && self.proposing.is_none() {
+            let note = format!("{}; their directories are named", config.note);
+            self.propose_alone(cx, &config.naming(&known, note));
+        }
+    }
+
+    /// Fetches this node's token ranges from the other owners, then proposes a configuration that
+    /// lists its data directory as valid.
+    fn refill(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+        config: &ClusterConfig,
+    ) {
+        let placements = cx.cluster.catalogue.placements();
+        let of = Some((config.ring.hash(), placements.clone()));
+        if directory.rebuild.of != of {
+            let tasks = tasks(config, cx.cluster.me, &placements);
+            cx.out.event(Event::Rebuilding {
+                transfers: tasks.len(),
+            });
+            directory.rebuild = Rebuild {
+                of,
+                tasks,
+                ..Rebuild::default()
+            };
+        }
+        let rebuild = &directory.rebuild;
+        if rebuild.done.len() == rebuild.tasks.len() {
+            if self.proposing.is_none() && self.rebalance.is_clean() {
+                let (node, uuid) = (cx.cluster.me, cx.replica.identity().uuid);
+                let words = format!("{} has been rebuilt", cx.cluster.name(node));
+                self.propose_alone(cx, &config.naming(&[Voter { node, uuid }], words));
+            }
+            return;
+        }
+        while directory.rebuild.running.len() < pulls_max(cx) {
+            let rebuild = &directory.rebuild;
+            let busy: BTreeSet<usize> = rebuild.running.values().copied().collect();
+            let open = |at: &usize| !rebuild.done.contains(at) && !busy.contains(at);
+            let up = |at: &usize| cx.cluster.reaches(rebuild.tasks[*at].source);
+            let Some(at) = (0..rebuild.tasks.len()).find(|at| open(at) && up(at)) else {
+                return;
+            };
+            let range = rebuild.tasks[at];
+            let key = cx.out.op_key();
+            let op = PullOp::start(cx, key, range);
+            directory.rebuild.running.insert(key, at);
+            operations.run(key, op);
+        }
+    }
+}

@@ -1,0 +1,378 @@
+//! Tests of how data moves to its new owners, and of requests during the move.
+
+use bytes::Bytes;
+use quorate_ring::{Placement, Token};
+use quorate_wire::{Limit, RingRequest};
+
+use super::*;
+use crate::{
+    maintain::sync::merkle::hash::Hasher,
+    message::{
+        Verdict,
+        ring::{Item, PullRequest},
+    },
+    node::fixture::moving,
+    storage::generations::{Generations, slot_of},
+};
+
+/// Delivers a copy of the key's record that another node has replicated under ring epoch `epoch`.
+fn copy(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
+    let place = fixture.place(key);
+    let copy = Message::Replicate {
+        id: RpcId(1),
+        epoch,
+        key: place,
+        record: fixture.record(key, "value"),
+        generation: 0,
+    };
+    fixture.hear(2, copy);
+}
+
+/// True if the node acknowledged the replicated record, false if it refused its epoch; else `None`.
+fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
+    let answers = fixture.take(|message| match message {
+        Message::Replicated {
+            verdict: Verdict::Durable,
+            ..
+        } => Some(true),
+        Message::Ring {
+            message: RingMessage::Stale(_),
+            ..
+        } => Some(false),
+        _ => None,
+    });
+    answers.first().map(|(_, acknowledged)| *acknowledged)
+}
+
+/// Returns a key that `n1` owns now, and whose owners change under `config` if and only if `moves`.
+fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
+    fixture.key_with(|address, owners| {
+        owners.contains(&node(1)) && config.moved(Token::new(address.token)) == moves
+    })
+}
+
+#[test]
+fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
+    for dead in [None, Some(node(5))] {
+        let mut fixture = Fixture::new(5);
+        let before = fixture.config().ring;
+        let mut without = moving(&fixture.config(), &[1, 2, 3, 4]);
+        without.dead.extend(dead);
+        fixture.adopt(&without);
+        let pulled = fixture.transfer(&[]);
+        assert!(!pulled.is_empty());
+        for (_, tokens) in &pulled {
+            let same = pulled.iter().filter(|(_, other)| other == tokens);
+            let mut sources: Vec<NodeId> = same.map(|(from, _)| *from).collect();
+            let owners = before.owners(Token::new(*tokens.start()), Placement::new(3));
+            let mut owners = owners.to_vec();
+            owners.retain(|owner| *owner != node(1) && Some(*owner) != dead);
+            sources.sort_unstable();
+            owners.sort_unstable();
+            assert_eq!(sources, owners);
+        }
+    }
+}
+
+/// A pull request's id, its first token, and the hashes of the records that the node already holds.
+type Pulled = (RpcId, u64, Vec<u64>);
+
+fn pulls(fixture: &mut Fixture) -> Vec<(NodeId, Pulled)> {
+    fixture.take(|message| match message {
+        Message::Ring {
+            id,
+            message: RingMessage::Pull(PullRequest { first, held, .. }),
+        } => Some((*id, *first, held.clone())),
+        _ => None,
+    })
+}
+
+#[test]
+fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
+    let mut fixture = Fixture::new(5);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key_with(|address, owners| {
+        let token = Token::new(address.token);
+        !owners.contains(&node(1))
+            && config
+                .ring
+                .owners(token, Placement::new(3))
+                .contains(&node(1))
+    });
+    let place = fixture.place(&key);
+    let item = Item {
+        key: place,
+        record: fixture.record(&key, "value"),
+        generation: 0,
+    };
+    fixture.adopt(&config);
+    let mut sent = 0;
+    let mut known = Vec::new();
+    while sent < 3 {
+        for (from, (id, first, held)) in pulls(&mut fixture) {
+            let tokens = config
+                .ring
+                .partitions()
+                .tokens(config.ring.partitions().of(Token::new(item.key.token)));
+            let is_its = first == *tokens.start();
+            if is_its {
+                known.push(held.len());
+                sent += 1;
+            }
+            let message = RingMessage::Page {
+                after: Bytes::new(),
+                next: Bytes::new(),
+                items: if is_its && held.is_empty() {
+                    vec![item.clone()]
+                } else {
+                    Vec::new()
+                },
+                error: None,
+                share: 0,
+                generations: Vec::new(),
+            };
+            fixture.answer(from, Message::Ring { id, message });
+        }
+        fixture.pass(300);
+    }
+    assert_eq!(known, [0, 1, 1]);
+}
+
+#[test]
+fn an_old_owner_leaves_out_what_the_new_one_holds() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.written(put);
+    let place = fixture.place(&key);
+    let record = fixture.raw(&key).expect("it is stored");
+    let mut hasher = Hasher::new(&fixture.node.shared.cluster.context_key, node(9));
+    let store_key = place.store_key();
+    let hash = hasher.stored(&store_key, &record);
+    for (held, expected) in [(vec![hash ^ 1], 1), (vec![hash], 0)] {
+        let message = RingMessage::Pull(PullRequest {
+            epoch: fixture.config().epoch,
+            after: Bytes::new(),
+            first: 0,
+            last: u64::MAX,
+            held,
+        });
+        fixture.hear(
+            2,
+            Message::Ring {
+                id: RpcId(1),
+                message,
+            },
+        );
+        let pages = fixture.take(|message| match message {
+            Message::Ring {
+                message: RingMessage::Page { items, .. },
+                ..
+            } => Some(items.len()),
+            _ => None,
+        });
+        assert_eq!(pages, [(node(2), expected)]);
+    }
+}
+
+#[test]
+fn reads_follow_when_every_member_has_its_data() {
+    let mut fixture = Fixture::new(3);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    fixture.transfer(&[]);
+    for from in 2..=4 {
+        report(&mut fixture, from, |progress| {
+            progress.total = 8;
+            progress.done = if from == 4 { 7 } else { 8 };
+        });
+    }
+    fixture.pass(5_000);
+    let ballots = |fixture: &mut Fixture| {
+        let said = said(fixture);
+        let ballots = said.iter();
+        ballots
+            .filter(|(_, message)| matches!(message, RingMessage::Prepare { .. }))
+            .count()
+    };
+    assert_eq!(ballots(&mut fixture), 0, "n4 would answer reads without it");
+    report(&mut fixture, 4, |_| {});
+    fixture.pass(5_000);
+    assert_ne!(ballots(&mut fixture), 0);
+}
+
+#[test]
+fn a_copy_that_was_planned_before_a_change_is_refused_where_data_moves() {
+    let mut fixture = Fixture::new(5);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    let before = fixture.config().epoch;
+    for moves in [true, false] {
+        let key = key(&fixture, &config, moves);
+        fixture.adopt(&config);
+        copy(&mut fixture, &key, before);
+        assert_eq!(acknowledged(&mut fixture), Some(!moves));
+    }
+}
+
+#[test]
+fn a_copy_that_a_change_has_overtaken_is_not_acknowledged() {
+    let mut fixture = Fixture::new(5);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    let key = key(&fixture, &config, true);
+    fixture.hold_disk();
+    fixture.adopt(&config);
+    let before = fixture.config().epoch;
+    copy(&mut fixture, &key, before);
+    fixture.release_disk();
+    assert_eq!(acknowledged(&mut fixture), Some(false));
+}
+
+#[test]
+fn a_message_from_a_later_configuration_waits_until_that_is_known() {
+    let mut fixture = Fixture::new(3);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key(true);
+    copy(&mut fixture, &key, config.epoch);
+    assert_eq!(acknowledged(&mut fixture), None);
+    assert_eq!(said(&mut fixture), [(node(2), RingMessage::Want)]);
+    fixture.adopt(&config);
+    assert_eq!(acknowledged(&mut fixture), Some(true));
+}
+
+/// A node that has just ceased to own the key that it holds.
+fn former_owner() -> (Fixture, String) {
+    let mut fixture = Fixture::new(3);
+    let config = settled(&fixture.config(), &[1, 2, 3, 4]);
+    let key = fixture.key_with(|address, _| {
+        let owners = config
+            .ring
+            .owners(Token::new(address.token), Placement::new(3));
+        !owners.contains(&node(1))
+    });
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.written(put);
+    fixture.copies();
+    fixture.adopt(&config);
+    (fixture, key)
+}
+
+#[test]
+fn a_cleanup_does_not_wait_for_a_record_of_an_old_generation() {
+    let (mut fixture, _) = former_owner();
+    let (owner, id) = fixture.copies()[0];
+    let verdict = Verdict::Overloaded(Limit::WriteGeneration);
+    fixture.answer(owner, Message::Replicated { id, verdict });
+    fixture.pass(3_000);
+    assert!(
+        fixture.copies().iter().any(|(_, new)| *new != id),
+        "it is read again"
+    );
+}
+
+#[test]
+fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
+    let (mut fixture, key) = former_owner();
+    let mut pushed = fixture.copies();
+    assert_eq!(pushed.len(), 3);
+    let last = pushed.pop().expect("there are three");
+    for (to, id) in pushed {
+        fixture.durable(to, id);
+    }
+    assert!(fixture.stored(&key).is_some(), "one owner may lack it");
+    fixture.durable(last.0, last.1);
+    assert!(fixture.stored(&key).is_none());
+}
+
+#[test]
+fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() {
+    let (mut fixture, key) = former_owner();
+    fixture.node.shared.replica.forget_cached();
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    for (to, id) in fixture.copies() {
+        fixture.durable(to, id);
+    }
+    // Only the read before the deletion hangs.
+    assert_eq!(fixture.lose_held(), 1);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3]));
+    let token = fixture.place(&key).token;
+    let partitions = fixture.config().ring.partitions();
+    let its_first = *partitions.tokens(partitions.of(Token::new(token))).start();
+    let mut claimed = Vec::new();
+    for _ in 0..20 {
+        for (from, (id, first, held)) in pulls(&mut fixture) {
+            claimed.extend((first == its_first).then_some(held.len()));
+            let message = RingMessage::Page {
+                after: Bytes::new(),
+                next: Bytes::new(),
+                items: Vec::new(),
+                error: None,
+                share: 0,
+                generations: Vec::new(),
+            };
+            fixture.answer(from, Message::Ring { id, message });
+        }
+        fixture.pass(300);
+    }
+    assert_eq!(claimed, [0, 0, 0], "each old owner must send the record");
+}
+
+#[test]
+fn a_repeated_request_for_a_page_starts_no_second_scan() {
+    let mut fixture = Fixture::new(3);
+    fixture.hold_disk();
+    for _ in 0..3 {
+        let message = RingMessage::Pull(PullRequest {
+            epoch: fixture.config().epoch,
+            after: Bytes::new(),
+            first: 0,
+            last: u64::MAX,
+            held: Vec::new(),
+        });
+        fixture.hear(
+            2,
+            Message::Ring {
+                id: RpcId(1),
+                message,
+            },
+        );
+    }
+    fixture.release_disk();
+    let said = said(&mut fixture);
+    let pages = said
+        .iter()
+        .filter(|(_, message)| matches!(message, RingMessage::Page { .. }));
+    assert_eq!(pages.count(), 1);
+}
+
+#[test]
+fn a_change_can_be_taken_back_until_reads_follow_it() {
+    let mut fixture = Fixture::new(3);
+    let config = moving(&fixture.config(), &[1, 2, 3, 4]);
+    fixture.adopt(&config);
+    let abort = |fixture: &mut Fixture| fixture.ring(RingRequest::Abort);
+    let taken_back = abort(&mut fixture);
+    assert!(fixture.reply(taken_back).is_none(), "it is being agreed on");
+    fixture.adopt(&config.switched(|_| NodeUuid::ANY));
+    let late = abort(&mut fixture);
+    assert_eq!(fixture.code(late), "conflict");
+}
+
+/// The write generations are all that is left of keys whose tombstones were collected.
+#[test]
+fn a_new_owner_adopts_the_write_generations_of_the_old_ones() {
+    let mut fixture = Fixture::new(5);
+    let generation = Generations::next(0, fixture.config().epoch);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    let (from, (id, first, _)) = pulls(&mut fixture).remove(0);
+    let message = RingMessage::Page {
+        after: Bytes::new(),
+        next: Bytes::new(),
+        items: Vec::new(),
+        error: None,
+        share: 0,
+        generations: vec![(slot_of(first), generation)],
+    };
+    fixture.answer(from, Message::Ring { id, message });
+    fixture.pass(1_000);
+    assert_eq!(fixture.node.shared.replica.generation(first), generation);
+}

@@ -1,0 +1,173 @@
+//! How one member votes on the next configuration, and gets one chosen.
+
+use bytes::Bytes;
+
+use super::*;
+use crate::{effect::event::Event, node::fixture::moving};
+
+fn ballot(round: u64) -> Ballot {
+    Ballot {
+        round,
+        uuid: 2,
+        boot: 1,
+    }
+}
+
+/// Delivers another member's Paxos message to the node, and returns the node's vote, if any.
+fn vote(fixture: &mut Fixture, from: usize, message: RingMessage) -> Option<Vote> {
+    tell(fixture, from, message);
+    let mut votes = said(fixture).into_iter();
+    votes.find_map(|(_, message)| match message {
+        RingMessage::Voted { vote, .. } => Some(vote),
+        _ => None,
+    })
+}
+
+/// A configuration in which `n3` leaves the ring.
+fn leave(fixture: &Fixture) -> ClusterConfig {
+    moving(&fixture.config(), &[1, 2])
+}
+
+fn prepare(fixture: &Fixture, round: u64) -> RingMessage {
+    RingMessage::Prepare {
+        epoch: next(fixture),
+        ballot: ballot(round),
+    }
+}
+
+fn propose(fixture: &Fixture, round: u64, config: &ClusterConfig) -> RingMessage {
+    RingMessage::Propose {
+        epoch: next(fixture),
+        ballot: ballot(round),
+        value: config.to_bytes().into(),
+    }
+}
+
+/// The value that the node proposes after a promise of `n2`.
+fn proposed(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterConfig {
+    let (epoch, ballot) = (next(fixture), prepared(fixture));
+    let vote = Vote::Promise(promise);
+    tell(
+        fixture,
+        2,
+        RingMessage::Voted {
+            epoch,
+            ballot,
+            vote,
+        },
+    );
+    let value = said(fixture)
+        .into_iter()
+        .find_map(|(_, message)| match message {
+            RingMessage::Propose { value, .. } => Some(value),
+            _ => None,
+        });
+    let value = value.expect("a majority has promised");
+    ClusterConfig::from_bytes(&value).expect("it is well formed")
+}
+
+#[test]
+fn a_voter_tells_a_rival_what_it_has_accepted() {
+    let mut fixture = Fixture::new(3);
+    let leave = leave(&fixture);
+    let (first, accept) = (prepare(&fixture, 5), propose(&fixture, 5, &leave));
+    assert_eq!(vote(&mut fixture, 2, first), Some(Vote::Promise(None)));
+    assert_eq!(vote(&mut fixture, 2, accept), Some(Vote::Accepted));
+    let rival = prepare(&fixture, 6);
+    let accepted = Some((ballot(5), leave.to_bytes().into()));
+    assert_eq!(vote(&mut fixture, 3, rival), Some(Vote::Promise(accepted)));
+}
+
+#[test]
+fn a_voter_keeps_its_promise_after_a_restart() {
+    let mut fixture = Fixture::new(3);
+    let rival = prepare(&fixture, 6);
+    vote(&mut fixture, 3, rival);
+    fixture.restart();
+    fixture.pass(500);
+    let late = propose(&fixture, 5, &leave(&fixture));
+    let refused = Some(Vote::Refused(ballot(6)));
+    assert_eq!(vote(&mut fixture, 2, late), refused);
+}
+
+#[test]
+fn a_voter_accepts_only_what_follows_the_configuration_in_force() {
+    let mut fixture = Fixture::new(3);
+    let other = ClusterConfig {
+        previous: 1,
+        ..leave(&fixture)
+    };
+    let strange = propose(&fixture, 5, &other);
+    assert_eq!(vote(&mut fixture, 2, strange), None);
+}
+
+#[test]
+fn a_proposer_completes_what_its_rival_has_begun() {
+    let mut fixture = Fixture::new(3);
+    stage(&mut fixture);
+    let digest = plan(&mut fixture);
+    let request = commit(&mut fixture, &digest);
+    let leave = leave(&fixture);
+    let accepted = Some((ballot(1), leave.to_bytes().into()));
+    assert_eq!(proposed(&mut fixture, accepted), leave);
+    fixture.adopt(&leave);
+    assert_eq!(fixture.code(request), "conflict", "another change has won");
+}
+
+#[test]
+fn a_beaten_proposer_begins_again_above_its_rival() {
+    let mut fixture = Fixture::new(3);
+    stage(&mut fixture);
+    let digest = plan(&mut fixture);
+    commit(&mut fixture, &digest);
+    let (epoch, beaten) = (next(&fixture), prepared(&mut fixture));
+    let refused = RingMessage::Voted {
+        epoch,
+        ballot: beaten,
+        vote: Vote::Refused(ballot(50)),
+    };
+    tell(&mut fixture, 2, refused);
+    fixture.pass(500);
+    assert!(ballot(50) < prepared(&mut fixture));
+}
+
+#[test]
+fn an_accepted_change_that_nobody_completes_is_proposed_again() {
+    let mut fixture = Fixture::new(3);
+    let leave = leave(&fixture);
+    let accept = propose(&fixture, 5, &leave);
+    assert_eq!(vote(&mut fixture, 2, accept), Some(Vote::Accepted));
+    fixture.pass(2_500);
+    assert!(
+        said(&mut fixture).is_empty(),
+        "its proposer may still do it"
+    );
+    fixture.pass(2_500);
+    assert_eq!(proposed(&mut fixture, None), leave);
+}
+
+#[test]
+fn a_configuration_is_in_force_when_it_is_on_disk() {
+    let mut fixture = Fixture::new(3);
+    let leave = leave(&fixture);
+    fixture.hold_disk();
+    fixture.adopt(&leave);
+    assert_ne!(fixture.config(), leave);
+    fixture.release_disk();
+    assert_eq!(fixture.config(), leave);
+    fixture.restart();
+    assert_eq!(fixture.config(), leave);
+}
+
+#[test]
+fn a_configuration_with_another_past_is_reported_and_not_adopted() {
+    let mut fixture = Fixture::new(3);
+    let other = ClusterConfig {
+        previous: 1,
+        ..leave(&fixture)
+    };
+    fixture.adopt(&other);
+    assert_ne!(fixture.config(), other);
+    let fork = |event: &Event| matches!(event, Event::RingFork { .. });
+    assert!(fixture.events.iter().any(fork));
+}

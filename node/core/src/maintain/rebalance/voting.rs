@@ -1,0 +1,402 @@
+//! Decides how this node votes on the next cluster configuration, and gets one chosen as a
+//! proposer.
+//!
+//! The node sends a vote only once the acceptor's state is on disk. A proposer repeats its message to voters
+//! that have not answered, and starts a new ballot when a higher one preempts it. A proposal ends when the
+//! node adopts any configuration for its epoch, or at its deadline. A voter that has accepted a
+//! configuration, and does not learn that it was chosen, proposes that configuration itself.
+//!
+//! Not decided here: what is proposed, and when.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, NodeId, NodeUuid, RingEpoch};
+use quorate_wire::{ErrorBody, ErrorCode, Response};
+
+use crate::{
+    effect::outbox::Then,
+    maintain::{
+        lifecycle::directory::Directory,
+        rebalance::{
+            change::{Proposing, RingChange},
+            paxos::{Proposer, Turn},
+        },
+    },
+    message::{
+        Message, RpcId,
+        paxos::{Ballot, Vote},
+        ring::RingMessage,
+    },
+    runtime::{
+        context::{Cx, Origin},
+        operation::Operations,
+    },
+    storage::{Write, ring::META_ACCEPTOR_KEY},
+};
+
+/// How long a proposer waits before it repeats a message. Added jitter separates rival proposers.
+const AGAIN: Duration = Duration::from_millis(200);
+/// How long a voter waits for its accepted configuration to be chosen before proposing it itself.
+const ORPHANED: Duration = Duration::from_secs(3);
+/// The timeout of a configuration proposal for which no client waits.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// The longest pause of a beaten proposer. It leaves time for further ballots within `PATIENCE`.
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// Returns the bound of a beaten proposer's random pause. A ballot needs two undisturbed round trips, and
+/// each voter may be a rival. Between sites, `AGAIN` alone would let them beat each other for ever.
+fn backoff(cx: &Cx<'_>) -> Duration {
+    let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
+    let remote = voters.filter(|node| cx.cluster.is_abroad(*node));
+    let round_trips: Duration = remote.map(|node| cx.cluster.gossip.round_trip(node)).sum();
+    (AGAIN + round_trips * 3).min(BACKOFF_MAX)
+}
+
+/// How many voters of a configuration are up and may vote, and how many there are.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct VotersUp {
+    pub(crate) up: usize,
+    pub(crate) all: usize,
+}
+
+impl RingChange {
+    /// Proposes a configuration. Answers the client `origin` when the epoch is decided, or at `until`.
+    pub(crate) fn propose(
+        &mut self,
+        cx: &mut Cx<'_>,
+        config: &ClusterConfig,
+        origin: Option<Origin>,
+        until: Instant,
+    ) {
+        self.round += 1;
+        let identity = cx.replica.identity();
+        let own = Ballot {
+            round: self.round,
+            uuid: identity.uuid.get(),
+            // Ballots must be unique, so use the random id of the data directory's latest
+            // checkpoint: a restored directory may repeat its boot counter.
+            boot: identity.incarnations.newest().1,
+        };
+        let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
+        let wanted = config.to_bytes().into();
+        let voters: Vec<NodeId> = voters.collect();
+        let quorum = quorum(cx, voters.len());
+        let proposer = Proposer::new(config.epoch.get(), voters, quorum, wanted, own);
+        let deadline = until.max(cx.now.mono + AGAIN);
+        self.proposing = Some(Proposing {
+            proposer,
+            origin,
+            then: None,
+            again: cx.now.mono,
+            beaten: true,
+            deadline,
+        });
+        self.begin_ballot(cx);
+    }
+
+    /// Proposes a configuration for which no client waits.
+    pub(crate) fn propose_alone(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
+        let until = cx.now.mono + PATIENCE;
+        self.propose(cx, config, None, until);
+    }
+
+    fn begin_ballot(&mut self, cx: &mut Cx<'_>) {
+        let pause = AGAIN + cx.jitter(AGAIN);
+        let Some(proposing) = &mut self.proposing else {
+            return;
+        };
+        let ballot = proposing.proposer.begin();
+        self.round = self.round.max(ballot.round);
+        proposing.beaten = false;
+        proposing.again = cx.now.mono + pause;
+        self.say_again(cx);
+    }
+
+    /// Sends the ballot's current Paxos message to the voters that have not answered it.
+    fn say_again(&mut self, cx: &mut Cx<'_>) {
+        let Some(proposing) = &self.proposing else {
+            return;
+        };
+        let epoch = RingEpoch::new(proposing.proposer.epoch());
+        let Some((ballot, value, silent)) = proposing.proposer.open() else {
+            return;
+        };
+        for node in silent {
+            let message = match &value {
+                None => RingMessage::Prepare { epoch, ballot },
+                Some(value) => RingMessage::Propose {
+                    epoch,
+                    ballot,
+                    value: value.clone(),
+                },
+            };
+            cx.send_ring(node, RpcId(0), message);
+        }
+    }
+
+    pub(crate) fn prepare(
+        &mut self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        from: NodeId,
+        epoch: RingEpoch,
+        ballot: Ballot,
+    ) {
+        if is_decided(cx, from, epoch) || !may_vote(cx, directory, epoch) {
+            return;
+        }
+        if let Some(acceptor) = &mut self.acceptor {
+            let vote = acceptor.prepare(ballot);
+            self.round = self.round.max(acceptor.promised().round_to_beat());
+            self.store_vote(cx, from, epoch, ballot, vote);
+        }
+    }
+
+    pub(crate) fn accept(
+        &mut self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        from: NodeId,
+        epoch: RingEpoch,
+        ballot: Ballot,
+        value: Bytes,
+    ) {
+        if is_decided(cx, from, epoch) || !may_vote(cx, directory, epoch) {
+            return;
+        }
+        let config = ClusterConfig::from_bytes(&value);
+        let follows = config.is_ok_and(|config| {
+            config.epoch == epoch && config.previous == cx.cluster.config.hash()
+        });
+        if !follows {
+            return;
+        }
+        if let Some(acceptor) = &mut self.acceptor {
+            let vote = acceptor.accept(ballot, value);
+            self.accepted_since.get_or_insert(cx.now.mono);
+            self.store_vote(cx, from, epoch, ballot, vote);
+        }
+    }
+
+    pub(crate) fn voted(
+        &mut self,
+        cx: &mut Cx<'_>,
+        directory: &mut Directory,
+        from: NodeId,
+        epoch: RingEpoch,
+        ballot: Ballot,
+        vote: Vote,
+    ) {
+        let Some(proposing) = &mut self.proposing else {
+            return;
+        };
+        if proposing.proposer.epoch() != epoch.get() {
+            return;
+        }
+        match proposing.proposer.vote(from, ballot, vote) {
+            Turn::Wait => {}
+            Turn::Propose(..) => self.say_again(cx),
+            Turn::Beaten => {
+                proposing.beaten = true;
+                let backoff = backoff(cx);
+                let pause = cx.jitter(backoff);
+                proposing.again = cx.now.mono + pause;
+            }
+            Turn::Chosen(value) => {
+                if let Ok(config) = ClusterConfig::from_bytes(&value) {
+                    spread(cx, &config);
+                    Self::learn(cx, directory, Arc::new(config));
+                }
+            }
+        }
+    }
+
+    /// Ends this node's proposal if the adopted configuration decides its epoch, and answers the
+    /// proposal's client.
+    pub(crate) fn decided(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
+        if let Some(origin) = self.forced_by.take() {
+            let answer = self.ring_answer(cx);
+            cx.reply(origin, Response::RingChange(Box::new(answer)));
+        }
+        let epoch = config.epoch.get();
+        let over = |proposing: &mut Proposing| proposing.proposer.epoch() <= epoch;
+        let Some(proposing) = self.proposing.take_if(over) else {
+            return;
+        };
+        let Some(origin) = proposing.origin else {
+            return;
+        };
+        let won = config.to_bytes()[..] == proposing.proposer.wanted()[..];
+        if won && let Some(next) = &proposing.then {
+            return self.propose(cx, next, Some(origin), proposing.deadline);
+        }
+        let response = if won {
+            Response::RingChange(Box::new(self.ring_answer(cx)))
+        } else {
+            let message = format!(
+                "another change was agreed on first: ring {epoch} is {} ({}). Run ring plan again",
+                config.phase.as_str(),
+                config.note,
+            );
+            Response::Error(ErrorBody::new(ErrorCode::Conflict, message))
+        };
+        cx.reply(origin, response);
+    }
+
+    /// Resends this node's configuration proposal, or ends it at its deadline. Without a proposal,
+    /// proposes any configuration that this node accepted and that was not chosen in time.
+    pub(crate) fn voting_timeout(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+    ) {
+        let now = cx.now.mono;
+        if let Some(proposing) = &mut self.proposing {
+            if proposing.deadline <= now {
+                let origin = proposing.origin.take();
+                self.proposing = None;
+                if let Some(origin) = origin {
+                    let message = "no majority of the ring's members answered in time; the \
+                                   change may still be agreed on. See quorate ring show";
+                    let error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
+                    cx.reply(origin, Response::Error(error));
+                }
+                self.propose_definitions(cx, operations, directory);
+            } else if proposing.again <= now {
+                if proposing.beaten {
+                    self.begin_ballot(cx);
+                } else {
+                    let pause = AGAIN + cx.jitter(AGAIN);
+                    if let Some(proposing) = &mut self.proposing {
+                        proposing.again = now + pause;
+                    }
+                    self.say_again(cx);
+                }
+            }
+            return;
+        }
+        let Some(acceptor) = &self.acceptor else {
+            return;
+        };
+        let Some((_, value)) = acceptor.accepted() else {
+            return;
+        };
+        let since = self.accepted_since.unwrap_or(now);
+        if since + ORPHANED <= now
+            && let Ok(config) = ClusterConfig::from_bytes(value)
+            && config.epoch.get() == cx.cluster.config.epoch.get() + 1
+        {
+            self.accepted_since = Some(now + cx.jitter(ORPHANED));
+            self.propose_alone(cx, &config);
+        }
+    }
+
+    pub(crate) fn voting_wakes(&self) -> Option<Instant> {
+        let proposing = self.proposing.as_ref();
+        proposing.map(|proposing| proposing.again.min(proposing.deadline))
+    }
+
+    /// The uuid of the data directory that a member last reported or announced; zero if unknown.
+    pub(crate) fn uuid_of(&self, cx: &Cx<'_>, directory: &Directory, node: NodeId) -> NodeUuid {
+        if node == cx.cluster.me {
+            return cx.replica.identity().uuid;
+        }
+        let reported = self.reports.get(&node);
+        let reported = reported.map(|report| NodeUuid::new(report.uuid));
+        let known = reported.or_else(|| directory.last_of(node));
+        known.unwrap_or(NodeUuid::ANY)
+    }
+
+    /// The number of a configuration's voters that are up and may vote, and of all its voters.
+    pub(crate) fn voters_up(
+        &self,
+        cx: &Cx<'_>,
+        directory: &Directory,
+        config: &ClusterConfig,
+    ) -> VotersUp {
+        let up = config.voters.iter().filter(|voter| {
+            let uuid = match self.uuid_of(cx, directory, voter.node) {
+                NodeUuid::ANY => voter.uuid,
+                known => known,
+            };
+            let votes = voter.uuid != NodeUuid::NONE && config.may_vote(voter.node, uuid);
+            cx.cluster.is_up(voter.node) && votes
+        });
+        VotersUp {
+            up: up.count(),
+            all: config.voters.len(),
+        }
+    }
+
+    /// Answers a proposer once the acceptor's state is on disk.
+    fn store_vote(
+        &self,
+        cx: &mut Cx<'_>,
+        to: NodeId,
+        epoch: RingEpoch,
+        ballot: Ballot,
+        vote: Vote,
+    ) {
+        if let Some(acceptor) = &self.acceptor {
+            let message = RingMessage::Voted {
+                epoch,
+                ballot,
+                vote,
+            };
+            let answer = Message::Ring {
+                id: RpcId(0),
+                message,
+            };
+            let write = Write::meta(META_ACCEPTOR_KEY, acceptor.to_bytes());
+            cx.out
+                .persist(vec![write], Then::Send(to, Box::new(answer)));
+        }
+    }
+}
+
+/// Sends the chosen configuration to every member.
+fn spread(cx: &mut Cx<'_>, config: &ClusterConfig) {
+    let bytes: Bytes = config.to_bytes().into();
+    for node in config.concerned() {
+        if node != cx.cluster.me {
+            let message = RingMessage::ClusterConfig(bytes.clone());
+            cx.send_ring(node, RpcId(0), message);
+        }
+    }
+}
+
+/// Returns the number of votes that a proposal of this node needs.
+///
+/// A member that has lost its acceptor's state does not vote. Its proposals need enough of the
+/// other voters to intersect every majority.
+fn quorum(cx: &Cx<'_>, voters: usize) -> usize {
+    let majority = voters / 2 + 1;
+    let is_one = cx.cluster.config.directory(cx.cluster.me).is_some();
+    if is_one && voters != 1 && cx.must_rebuild() {
+        voters - majority + 1
+    } else {
+        majority
+    }
+}
+
+fn may_vote(cx: &Cx<'_>, directory: &Directory, epoch: RingEpoch) -> bool {
+    let identity = cx.replica.identity();
+    let config = &cx.cluster.config;
+    let alone = config.voters.len() == 1;
+    epoch.get() == config.epoch.get() + 1
+        && directory.is_accepted()
+        && !cx.must_rebuild()
+        && (alone || config.may_vote(cx.cluster.me, identity.uuid))
+}
+
+/// Returns true if `epoch` is already decided, and then sends the proposer the current configuration.
+fn is_decided(cx: &mut Cx<'_>, from: NodeId, epoch: RingEpoch) -> bool {
+    let decided = epoch <= cx.cluster.config.epoch;
+    if decided {
+        cx.send_config(from);
+    }
+    decided
+}

@@ -1,0 +1,369 @@
+//! Warns operators about a plan before its commit: disks that are too small, quorums that cannot be
+//! reached while data moves, and members that are down and delay the change.
+//!
+//! These are estimates from the last reports of the nodes. Nothing here decides anything.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
+use quorate_wire::{BucketInfo, Mode};
+
+use crate::{
+    cluster::buckets::REPLICAS,
+    message::ring::Progress,
+    model::quorum::{Quorum, QuorumSettings, Threshold},
+};
+
+/// The facts that the warnings are based on.
+pub(super) struct PlanWarnings<'a> {
+    pub(super) old: &'a Ring,
+    pub(super) plan: &'a Plan,
+    pub(super) buckets: &'a [BucketInfo],
+    /// Members, old and new, that are down and not declared dead.
+    pub(super) down: BTreeSet<NodeId>,
+    pub(super) reports: &'a BTreeMap<NodeId, Progress>,
+    pub(super) name: &'a dyn Fn(NodeId) -> String,
+}
+
+/// Estimates the bytes of one replica of a partition, from the disk usage that its holder reported.
+pub(super) fn replica_bytes(
+    plan: &Plan,
+    reports: &BTreeMap<NodeId, Progress>,
+    holder: NodeId,
+) -> u64 {
+    let disk = reports.get(&holder).map_or(0, |report| report.disk_bytes);
+    let held = plan.held.get(&holder).map_or(0, |held| held.0);
+    disk / held.max(1)
+}
+
+/// Names the kinds of request that fail in this bucket without a write quorum.
+fn needs_w(bucket: &BucketInfo) -> &'static str {
+    if bucket.mode == Mode::Strong {
+        "reads and writes"
+    } else {
+        "writes"
+    }
+}
+
+/// Describes the quorums of each bucket for which a plan changes them. Both lists have the same order.
+pub(super) fn quorum_changes(
+    before: &[BucketInfo],
+    after: &[BucketInfo],
+    plan: &Plan,
+) -> Vec<String> {
+    let describe = |bucket: &BucketInfo, ring: &Ring| {
+        let settings = QuorumSettings::of(bucket);
+        let sites = ring.counts(bucket.placement());
+        let smaller = sites.filter(|(_, n)| *n < bucket.n && bucket.mode != Mode::Strong);
+        let mut parts = vec![settings.to_string()];
+        parts.extend(smaller.map(|(site, n)| format!("({site}: {})", settings.scaled(n))));
+        parts.join(" ")
+    };
+    let change = |(before, after): (&BucketInfo, &BucketInfo)| {
+        let old = describe(before, &plan.old);
+        let new = describe(after, &plan.ring);
+        (old != new).then(|| format!("bucket {}: {old} becomes {new}", after.name))
+    };
+    before.iter().zip(after).filter_map(change).collect()
+}
+
+/// Says for each site of a ring with several what its loss would take away.
+pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
+    let loss = |site: &str| {
+        let [mut gone, mut stopped, mut fragile, mut newest] = [(); 4].map(|()| Vec::new());
+        let has_the_majority = 2 * ring.members_in(site).count() >= ring.members().len();
+        for bucket in buckets {
+            let owners = ring.partition_owners(Partition(0), bucket.placement());
+            let is_there = |node: &&NodeId| {
+                ring.member(**node)
+                    .is_some_and(|member| member.site == site)
+            };
+            let there = owners.iter().filter(is_there).count();
+            match bucket.mode {
+                _ if there == 0 => {}
+                _ if there == owners.len() => gone.push(bucket.name.as_str()),
+                Mode::Strong if 2 * there >= owners.len() => stopped.push(bucket.name.as_str()),
+                Mode::Strong if has_the_majority => fragile.push(bucket.name.as_str()),
+                Mode::Strong => {}
+                Mode::Siblings | Mode::Lww | Mode::Counter => newest.push(bucket.name.as_str()),
+            }
+        }
+        let kinds = [
+            ("all keys of", gone),
+            ("the majority of the strong keys of", stopped),
+            ("(once other nodes restart) the strong keys of", fragile),
+            ("its newest writes to", newest),
+        ];
+        let kinds = kinds.iter().filter(|(_, names)| !names.is_empty());
+        let mut lost: Vec<_> = kinds
+            .map(|(what, names)| format!("{what} {}", names.join(", ")))
+            .collect();
+        if has_the_majority {
+            lost.push("the majority that changes the ring and the buckets".to_owned());
+        }
+        let lost = if lost.is_empty() {
+            "nothing".to_owned()
+        } else {
+            lost.join("; ")
+        };
+        format!("losing {site} takes {lost}")
+    };
+    ring.sites()
+        .filter(|_| ring.has_several_sites())
+        .map(loss)
+        .collect()
+}
+
+impl PlanWarnings<'_> {
+    pub(super) fn warnings(&self) -> Vec<String> {
+        let mut warnings = self.lost();
+        warnings.extend(self.lost_sites());
+        warnings.extend(self.capacity());
+        warnings.extend(self.few_replicas());
+        warnings.extend(self.waits());
+        warnings.extend(self.quorums());
+        warnings
+    }
+
+    /// Warns about buckets in which some keys have all their replicas on members that the plan declares dead.
+    fn lost(&self) -> Vec<String> {
+        let all = self.old.partitions().count();
+        let is_lost = |at: &u32, placement: Placement| {
+            let owners = self.old.partition_owners(Partition(*at), placement);
+            owners.iter().all(|owner| self.plan.dead.contains(owner))
+        };
+        let mut names: BTreeMap<Placement, Vec<&str>> = BTreeMap::new();
+        for bucket in self.buckets {
+            names
+                .entry(bucket.placement())
+                .or_default()
+                .push(&bucket.name);
+        }
+        let counted = names.into_iter().map(|(placement, names)| {
+            let count = (0..all).filter(|at| is_lost(at, placement)).count();
+            (count, placement, names.join(", "))
+        });
+        let lost = counted.filter(|(count, ..)| *count != 0);
+        lost.map(|(count, placement, names)| {
+            let placement = self.old.describe(placement);
+            format!(
+                "all keys in {count} of {all} partitions are lost in these buckets with {placement}: {names}"
+            )
+        })
+        .collect()
+    }
+
+    /// Warns about sites whose members are all declared dead.
+    fn lost_sites(&self) -> Vec<String> {
+        let is_dead = |site: &&str| {
+            self.old
+                .members_in(site)
+                .all(|member| self.plan.dead.contains(&member.id))
+        };
+        let lost = |site| {
+            format!(
+                "site {site} is given up: the writes that it acknowledged with sites = 1 are lost, \
+                 unless they have reached another site"
+            )
+        };
+        self.old.sites().filter(is_dead).map(lost).collect()
+    }
+
+    /// Warns about nodes that get more data than they have room for.
+    fn capacity(&self) -> Vec<String> {
+        let mut gets: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for step in &self.plan.moves {
+            *gets.entry(step.to).or_default() += replica_bytes(self.plan, self.reports, step.from);
+        }
+        let free = |node: &NodeId| self.reports.get(node).map_or(0, |report| report.disk_free);
+        // Old copies are deleted only after the ring change, and the storage engine needs spare space.
+        let tight = gets
+            .into_iter()
+            .filter(|(node, bytes)| free(node) != 0 && free(node) < bytes + bytes / 4);
+        tight
+            .map(|(node, bytes)| {
+                let (name, has) = ((self.name)(node), free(&node) >> 20);
+                let gets = bytes >> 20;
+                format!("{name} gets about {gets} MiB and has {has} MiB free: give it less weight")
+            })
+            .collect()
+    }
+
+    fn waits(&self) -> Option<String> {
+        let names: Vec<String> = self.down.iter().map(|node| (self.name)(*node)).collect();
+        (!names.is_empty()).then(|| {
+            format!(
+                "{} is down: the change waits until it is back, unless it is removed with --dead",
+                names.join(", ")
+            )
+        })
+    }
+
+    /// Warns about buckets that were created with few replicas. They do not grow with the ring.
+    fn few_replicas(&self) -> Option<String> {
+        let count = |ring: &Ring| ring.members().len();
+        let (old, new) = (count(self.old), count(&self.plan.ring));
+        let is_small = |bucket: &&BucketInfo| usize::from(bucket.n) < new.min(REPLICAS.into());
+        let small = self.buckets.iter().filter(is_small);
+        let named = small.map(|bucket| format!("{} (n={})", bucket.name, bucket.n));
+        let named: Vec<String> = named.collect();
+        (old < new && !named.is_empty() && !self.plan.ring.has_several_sites()).then(|| {
+            format!(
+                "these buckets keep their number of replicas, however many nodes there are: {}. For \
+                 more: quorate bucket set BUCKET --n N",
+                named.join(", ")
+            )
+        })
+    }
+
+    /// Warns about buckets whose writes need more old or new owners than are up.
+    fn quorums(&self) -> Vec<String> {
+        let new = &self.plan.ring;
+        let moving: BTreeSet<Partition> = self.plan.moves.iter().map(|m| m.partition).collect();
+        let lacks = |ring: &Ring, partition: Partition, bucket: &BucketInfo| {
+            let token = Token::new(*new.partitions().tokens(partition).start());
+            let partition = ring.partitions().of(token);
+            let quorum = |site| {
+                Quorum::for_site(Threshold::of_writes(bucket), ring, partition, bucket, site)
+            };
+            // Nobody writes in a site that is given up.
+            let is_away = |node| self.down.contains(&node) || self.plan.dead.contains(&node);
+            new.sites().any(|site| !quorum(site).can_be_met(is_away))
+        };
+        let mut warnings = Vec::new();
+        for bucket in self.buckets {
+            let w = bucket.w.max(bucket.pw);
+            let short = moving.iter().filter(|partition| {
+                lacks(self.old, **partition, bucket) || lacks(new, **partition, bucket)
+            });
+            let short = short.count();
+            if short != 0 {
+                let (what, name) = (needs_w(bucket), &bucket.name);
+                warnings.push(format!(
+                    "{what} of bucket {name} fail in {short} partitions while data moves: they \
+                     need w={w} of the old and of the new owners"
+                ));
+            }
+        }
+        warnings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Change, ClusterConfig, Member, Partitions, Staged};
+
+    use super::*;
+
+    fn member(name: &str) -> Member {
+        Member::new(name, "127.0.0.1:1", "z", 1).unwrap()
+    }
+
+    fn warnings(down: &[&str], free: u64, w: u8) -> Vec<String> {
+        let join = [("n1", Change::Join(member("n4")))];
+        warnings_of(join, down, free, w)
+    }
+
+    fn warnings_of<const CHANGES: usize>(
+        changes: [(&str, Change); CHANGES],
+        down: &[&str],
+        free: u64,
+        w: u8,
+    ) -> Vec<String> {
+        warnings_for((3, w), changes, down, free)
+    }
+
+    fn warnings_for<const CHANGES: usize>(
+        (n, w): (u8, u8),
+        changes: [(&str, Change); CHANGES],
+        down: &[&str],
+        free: u64,
+    ) -> Vec<String> {
+        let names = ["n1", "n2", "n3"];
+        let members = names.map(member).to_vec();
+        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let config = ClusterConfig::founding(ring);
+        let mut staged = Staged::new(config.epoch);
+        for (name, change) in changes {
+            staged.stage(NodeId::of_name(name), change);
+        }
+        let plan = Plan::new(&config, &staged, Placement::new(3)).unwrap();
+        let report = |name: &str| {
+            let progress = Progress {
+                disk_bytes: 160 << 20,
+                disk_free: free,
+                ..Progress::default()
+            };
+            (NodeId::of_name(name), progress)
+        };
+        let reports = ["n1", "n2", "n3", "n4"].map(report).into();
+        let bucket = BucketInfo {
+            name: "b".to_owned(),
+            n,
+            w,
+            ..BucketInfo::default()
+        };
+        let plan_warnings = PlanWarnings {
+            old: &config.ring,
+            plan: &plan,
+            buckets: &[bucket],
+            down: down.iter().map(|name| NodeId::of_name(name)).collect(),
+            reports: &reports,
+            name: &|node| {
+                let member = plan.ring.member(node);
+                member.map_or_else(String::new, |member| member.name.clone())
+            },
+        };
+        plan_warnings.warnings()
+    }
+
+    #[test]
+    fn nothing_is_said_of_a_plan_that_is_well() {
+        assert!(warnings(&[], 1 << 40, 2).is_empty());
+    }
+
+    #[test]
+    fn quorums_shrink_with_the_ring() {
+        let leave = ["n2", "n3"].map(|name| (name, Change::Leave(name.to_owned())));
+        assert!(warnings_of(leave, &[], 1 << 40, 3).is_empty());
+    }
+
+    #[test]
+    fn keys_without_another_replica_are_lost_with_their_node() {
+        let remove = || [("n1", Change::Remove("n1".to_owned()))];
+        let found = warnings_for((1, 1), remove(), &["n1"], 1 << 40);
+        assert!(
+            found[0].starts_with("all keys in ") && found[0].ends_with("with n=1: b"),
+            "{found:?}"
+        );
+        let found = warnings_for((3, 1), remove(), &["n1"], 1 << 40);
+        assert!(!found.iter().any(|line| line.contains("lost")), "{found:?}");
+    }
+
+    #[test]
+    fn a_bucket_that_stays_small_is_named() {
+        let join = || [("n1", Change::Join(member("n4")))];
+        let found = warnings_for((1, 1), join(), &[], 1 << 40);
+        assert!(found[0].contains("b (n=1)"), "{found:?}");
+        assert!(warnings_for((3, 1), join(), &[], 1 << 40).is_empty());
+    }
+
+    #[test]
+    fn a_disk_that_is_too_small_is_named() {
+        let found = warnings(&[], 130 << 20, 2);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].starts_with("n4 gets about 120 MiB and has 130 MiB free"));
+    }
+
+    #[test]
+    fn who_is_down_holds_it_up_and_quorums_that_need_it_fail() {
+        let found = warnings(&["n2"], 1 << 40, 2);
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert!(found[0].starts_with("n2 is down"));
+        let found = warnings(&["n2"], 1 << 40, 3);
+        assert!(
+            found[1].contains("bucket b fail in 12 partitions"),
+            "{found:?}"
+        );
+    }
+}

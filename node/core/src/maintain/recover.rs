@@ -1,0 +1,67 @@
+//! Decides when a damaged record is recovered from the other replicas, and how many recoveries run
+//! at the same time.
+//!
+//! Not decided here: what the recovered record is (the read operation and the replica).
+
+use std::time::Duration;
+
+use crate::{
+    effect::event::Event,
+    replica::Damage,
+    runtime::{context::Cx, operation::Operations},
+    serve::{get::plain::ReadOp, strong::recover::RecoveryOp},
+};
+
+/// How long a recovery waits for the answers of all other replicas.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// Counts the damaged records that this process has found and repaired.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct DamageTotals {
+    pub(crate) found: u64,
+    /// Unreadable records that were replaced by a readable record.
+    pub(crate) mended: u64,
+}
+
+/// Handles a record that was found damaged: reads it from all other replicas, unless that is in
+/// progress. A damaged hint is lost; its owner gets the data from the other replicas.
+pub(crate) fn recover(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    totals: &mut DamageTotals,
+    damage: &Damage,
+) {
+    let address = &damage.location().key;
+    let is_hint = damage.location().is_hint();
+    if !is_hint && operations.recoveries().contains_key(address) {
+        return;
+    }
+    if is_hint || matches!(damage, Damage::Unreadable(_)) {
+        totals.found += 1;
+        cx.out.event(Event::CorruptRecord {
+            key: address.clone(),
+        });
+    }
+    // If too many recoveries are running, skip this one. The next access to the key tries again.
+    if is_hint
+        || cx.cluster.catalogue.placement(address.bucket).is_none()
+        || operations.recoveries().len() >= cx.limits.recoveries_max
+    {
+        return;
+    }
+    let key = cx.out.op_key();
+    if cx.cluster.catalogue.strong(address.bucket).is_some() {
+        if let Some(op) = RecoveryOp::start(cx, key, address.clone()) {
+            operations.run_recovery(address.clone(), key, op);
+        }
+        return;
+    }
+    let deadline = cx.now.mono + PATIENCE;
+
+    if let Some(op) = ReadOp::recovery(cx, key, address.clone(), deadline) {
+        operations.run_recovery(address.clone(), key, op);
+    }
+}
+
+#[cfg(test)]
+mod tests;

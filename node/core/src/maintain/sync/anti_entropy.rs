@@ -1,0 +1,825 @@
+//! Merkle anti-entropy: pairs of replicas compare their trees, and exchange the records that
+//! differ.
+//!
+//! This module decides when each pair is compared, how many comparisons run at once, and when the
+//! local tree is built and audited. The node with the smaller id leads the comparisons of a pair;
+//! each comparison repairs both nodes. Comparisons start at jittered intervals, and early when a
+//! peer is up again or an operator asks for one. The governor sets their pace.
+//!
+//! `session` contains the steps of a comparison, `answer` the answers of the other node, and
+//! `layout` the pairs and what they compare.
+
+mod answer;
+mod layout;
+mod reports;
+mod session;
+mod trees;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::Limit;
+
+use self::{
+    answer::PendingAnswer,
+    layout::{Layout, PairKey},
+    session::{Session, SessionStatus},
+    trees::Trees,
+};
+use super::{
+    merkle::{
+        forest::{Forest, saved::BATCH_LEAVES},
+        leaves::Wanted,
+    },
+    scrub::{LOOK_TASK, Scrub},
+};
+use crate::{
+    cluster::Cluster,
+    effect::{
+        event::Event,
+        outbox::{Purpose, Then},
+    },
+    maintain::{
+        expiry::Expiry,
+        gc::{self, queue::Queue},
+    },
+    message::{
+        RpcId,
+        maintenance::ScrubProgress,
+        sync::{KeyRange, Portions, TreeMessage, TreeReadiness},
+    },
+    replica::{Caller, Done, Job, RecordChange, Refusal},
+    runtime::{context::Cx, governor::Work, resend::Resend},
+    storage::{
+        RecordKey, ScanResult, Ticket, Write,
+        gap::Gap,
+        trie::{LEAVES, first_token, leaf_of},
+    },
+};
+
+/// Maximum number of Merkle tree comparisons that this node leads at once, within its site. As many may run
+/// with other sites, so that those slow ones never hold up local repair.
+const SESSIONS_MAX: usize = 2;
+/// Maximum number of peers' requests that wait for the local store at once.
+const ANSWERS_MAX: usize = 32;
+const TICK: Duration = Duration::from_millis(250);
+const RETRY_MIN: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(512);
+/// Interval for storing the Merkle leaf hashes that could not be written in the same batch as their record.
+const SAVE_PAUSE: Duration = Duration::from_secs(1);
+/// A walk reads a whole leaf on both nodes, and a busy leaf nearly always differs. So the leaf is then left
+/// alone for this many times as long as the reading took.
+const REST_FACTOR: u32 = 20;
+
+/// The state of anti-entropy with one peer, for the buckets with one replica count (placement).
+#[derive(Debug)]
+struct Pair {
+    next: Instant,
+    /// The pause after a failed comparison.
+    after_failure: Resend,
+    agreed: Option<Instant>,
+    generation: u64,
+    behind: u64,
+    moved_keys: u64,
+    moved_bytes: u64,
+    trouble: &'static str,
+    /// The wide leaves that were walked a moment ago, and until when they are left alone. They all rest
+    /// equally long, so that one session compares them all again.
+    resting: Option<(BTreeSet<u32>, Instant)>,
+}
+
+/// Anti-entropy with Merkle trees.
+#[derive(Debug)]
+pub(crate) struct AntiEntropy {
+    forest: Forest,
+    layout: Layout,
+    pairs: BTreeMap<PairKey, Pair>,
+    sessions: BTreeMap<u64, Session>,
+    answers: BTreeMap<u64, PendingAnswer>,
+    next_task: u64,
+    next_tick: Instant,
+    /// The background scan of the local store pauses until this instant.
+    scan_rests: Instant,
+    /// When the background scan requested its current page from the store.
+    scan_begun: Instant,
+    /// When this node next writes the Merkle leaf hashes that are outdated on disk.
+    next_save: Instant,
+    /// Schedules the scrub: the periodic scan of all records for disk damage.
+    scrub: Scrub,
+    /// The records whose expired values wait for removal.
+    expiry: Expiry,
+    /// Number of records of dropped buckets that this pass of the background scan has found.
+    removed: u64,
+    /// How many times operators have requested anti-entropy with all peers.
+    generation: u64,
+    /// The number of keys known to differ from a peer. Also the peer whose last successful
+    /// comparison is the oldest, and the time of that comparison.
+    behind: (u64, Option<(NodeId, Instant)>),
+}
+
+impl AntiEntropy {
+    pub(crate) fn new(cluster: &Cluster) -> Self {
+        let now = cluster.now.mono;
+        Self {
+            forest: Forest::new(&cluster.context_key, cluster.me, cluster.gossip.life()),
+            layout: Layout::default(),
+            pairs: BTreeMap::new(),
+            sessions: BTreeMap::new(),
+            answers: BTreeMap::new(),
+            next_task: 0,
+            next_tick: now,
+            scan_rests: now,
+            scan_begun: now,
+            next_save: now,
+            scrub: Scrub::new(now),
+            expiry: Expiry::default(),
+            removed: 0,
+            generation: 0,
+            behind: (0, None),
+        }
+    }
+
+    fn task(&mut self) -> u64 {
+        self.next_task += 1;
+        self.next_task
+    }
+
+    /// Updates which peers this node compares Merkle trees with, after a change of the ring or the buckets.
+    fn refresh(&mut self, cx: &mut Cx<'_>) {
+        let placements = cx.cluster.catalogue.placements();
+        if !self
+            .layout
+            .refresh(&cx.cluster.ring, cx.cluster.me, placements)
+        {
+            return;
+        }
+        // A bucket may have moved to another tree.
+        self.forest.learn(&cx.cluster.catalogue);
+        let mut before = std::mem::take(&mut self.pairs);
+        let keys: Vec<PairKey> = self.layout.pairs().collect();
+        for key in keys {
+            let pair = before.remove(&key).unwrap_or_else(|| Pair {
+                next: cx.now.mono + cx.jitter(Duration::from_secs(1)),
+                after_failure: Resend::new(RETRY_MIN).at_most(RETRY_MAX),
+                agreed: None,
+                generation: 0,
+                behind: 0,
+                moved_keys: 0,
+                moved_bytes: 0,
+                trouble: "",
+                resting: None,
+            });
+            self.pairs.insert(key, pair);
+        }
+        let layout = &self.layout;
+        self.sessions
+            .retain(|_, session| !layout.domain((session.peer, session.placement)).is_empty());
+    }
+
+    /// Returns when anti-entropy next checks for work that is due.
+    pub(crate) const fn ticks_at(&self) -> Instant {
+        self.next_tick
+    }
+
+    fn tick(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        self.next_tick = now + TICK;
+        self.refresh(cx);
+        self.forest.learn(&cx.cluster.catalogue);
+        self.save(cx);
+        if self.expiry.take_expired(cx) {
+            self.scrub.hasten();
+        }
+        let started = cx.cluster.started;
+        let led = self
+            .pairs
+            .iter()
+            .filter(|((peer, _), _)| cx.cluster.me < *peer);
+        let agreed = led.map(|((peer, _), pair)| (*peer, pair.agreed.unwrap_or(started)));
+        self.behind = (
+            self.pairs.values().map(|pair| pair.behind).sum(),
+            agreed.min_by_key(|(_, agreed)| *agreed),
+        );
+        if !self.forest.is_built() {
+            return;
+        }
+        let due = self.pairs.iter().filter(|((peer, placement), pair)| {
+            let running = |s: &Session| s.peer == *peer && s.placement == *placement;
+            cx.cluster.me < *peer
+                && pair.next <= now
+                && cx.cluster.reaches(*peer)
+                && !self.sessions.values().any(running)
+        });
+        let mut due: Vec<(Instant, PairKey)> = due.map(|(key, pair)| (pair.next, *key)).collect();
+        due.sort_unstable();
+        for (_, pair) in due {
+            let is_alike = |session: &&Session| {
+                cx.cluster.is_abroad(session.peer) == cx.cluster.is_abroad(pair.0)
+            };
+            if self.sessions.values().filter(is_alike).count() >= SESSIONS_MAX {
+                continue;
+            }
+            let id = self.task();
+            // An operator's request compares all leaves.
+            let state = self
+                .pairs
+                .get_mut(&pair)
+                .filter(|state| state.generation == self.generation);
+            let resting = state.map(|state| {
+                state.resting.take_if(|(_, until)| *until <= now);
+                state
+                    .resting
+                    .clone()
+                    .map(|(leaves, _)| leaves)
+                    .unwrap_or_default()
+            });
+            let session = Session::new(cx, id, pair, self.generation, resting);
+            self.sessions.insert(id, session);
+            self.advance(cx, id);
+        }
+    }
+
+    /// Stores the Merkle leaf hashes that could not be written in the same batch as their record.
+    fn save(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        if now < self.next_save {
+            return;
+        }
+        let writes = self.forest.save(cx.replica).unwrap_or_default();
+        if writes.len() < BATCH_LEAVES {
+            self.next_save = now + SAVE_PAUSE;
+        }
+        if !writes.is_empty() {
+            cx.out.persist(writes, Then::Saved);
+        }
+    }
+
+    /// Requests from the store the next page of the scan that builds, corrects or audits the Merkle tree.
+    fn scan(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        if self.forest.is_loading() {
+            if self.scan_rests <= now
+                && let Some(command) = self.forest.load(cx.out.ticket())
+            {
+                self.scan_begun = now;
+                cx.out.scan(Purpose::Trees, command);
+            }
+            return;
+        }
+        let audit = self.scrub.is_due(now) && self.expiry.wakes(now).is_none();
+        if now < self.scan_rests || (!self.forest.has_work() && !audit) {
+            return;
+        }
+        if self.forest.is_scanning() {
+            return;
+        }
+        if let Some(command) = self.forest.begin(cx.out.ticket(), audit) {
+            self.scan_begun = now;
+            if audit {
+                self.scrub.begin();
+            }
+            cx.out.scan(Purpose::Trees, command);
+        }
+    }
+
+    fn advance(&mut self, cx: &mut Cx<'_>, id: u64) {
+        self.with_session(cx, id, Session::advance);
+    }
+
+    /// Runs one step of a comparison session with a peer, and removes the session if it has ended.
+    fn with_session(
+        &mut self,
+        cx: &mut Cx<'_>,
+        id: u64,
+        act: impl FnOnce(&mut Session, &mut Cx<'_>, &mut Trees<'_>) -> SessionStatus,
+    ) {
+        let Some(mut session) = self.sessions.remove(&id) else {
+            return;
+        };
+        let mut trees = Trees {
+            forest: &mut self.forest,
+            layout: &self.layout,
+        };
+        let mut outcome = act(&mut session, cx, &mut trees);
+        if outcome == SessionStatus::Going {
+            outcome = session.advance(cx, &mut trees);
+        }
+        if outcome == SessionStatus::Going {
+            self.sessions.insert(id, session);
+        } else {
+            self.ended(cx, &session, outcome);
+        }
+    }
+
+    fn ended(&mut self, cx: &mut Cx<'_>, session: &Session, outcome: SessionStatus) {
+        let now = cx.now.mono;
+        let interval = cx.limits.anti_entropy_interval;
+        let jitter = cx.jitter(interval / 2);
+        let Some(pair) = self.pairs.get_mut(&(session.peer, session.placement)) else {
+            return;
+        };
+        let tally = session.tally;
+        if !session.walked.is_empty() {
+            let (leaves, until) = pair.resting.get_or_insert_with(|| (BTreeSet::new(), now));
+            leaves.extend(&session.walked);
+            *until = now.max(*until) + session.read_for * REST_FACTOR;
+        }
+        pair.moved_keys += tally.moved_keys;
+        pair.moved_bytes += tally.moved_bytes;
+        pair.behind = tally.behind;
+        if let SessionStatus::Failed(why) = outcome {
+            pair.trouble = why;
+            // A busy peer takes a part each time. Backing off further would only prolong the repair.
+            if tally.moved_keys > 0 {
+                pair.after_failure.reset();
+            }
+            let wait = pair.after_failure.double();
+            pair.next = now + wait.min(interval) + jitter / 4;
+        } else {
+            pair.trouble = "";
+            pair.after_failure.reset();
+            pair.behind = 0;
+            pair.agreed = Some(session.begun);
+            pair.generation = session.generation;
+            pair.next = now + interval * 3 / 4 + jitter;
+            if cx.cluster.is_abroad(session.peer) {
+                let ms_ago =
+                    u64::try_from(now.since(session.begun).as_millis()).unwrap_or(u64::MAX);
+                answer::send(
+                    cx,
+                    session.peer,
+                    RpcId(0),
+                    TreeMessage::Agreed {
+                        placement: session.placement,
+                        ms_ago,
+                    },
+                );
+            }
+        }
+        if session.generation < self.generation {
+            pair.next = now + RETRY_MIN / 4;
+        }
+        cx.out.event(Event::Compared {
+            peer: session.peer,
+            agreed: outcome == SessionStatus::Agreed,
+            moved_keys: tally.moved_keys,
+            moved_bytes: tally.moved_bytes,
+        });
+    }
+
+    /// Starts answering a peer's request that needs the store or the replica.
+    fn make(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: TreeMessage) {
+        if self.answers.len() >= ANSWERS_MAX {
+            cx.out.event(Event::Refused {
+                limit: Limit::TreeAnswers,
+            });
+            return;
+        }
+        let task = self.task();
+        let trees = Trees {
+            forest: &mut self.forest,
+            layout: &self.layout,
+        };
+        let answer = match question {
+            TreeMessage::AskLeaves {
+                placement,
+                leaves,
+                range,
+                ..
+            } => {
+                let wanted = Wanted::Keys(
+                    cx.limits.chunk_records * layout::portions(cx.cluster, from).chunks_listed,
+                );
+                PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
+            }
+            TreeMessage::AskChunks {
+                placement,
+                leaves,
+                after,
+                ends,
+            } => {
+                let until = ends.last().cloned().flatten();
+                let (range, wanted) = (
+                    KeyRange { after, until },
+                    Wanted::Sums(ends, cx.limits.chunk_records),
+                );
+                PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
+            }
+            TreeMessage::Pull { places } => Some(PendingAnswer::pull(cx, from, id, task, places)),
+            TreeMessage::Push { records } => Some(PendingAnswer::push(cx, from, id, task, records)),
+            TreeMessage::Ask { .. }
+            | TreeMessage::Sums { .. }
+            | TreeMessage::Leaves { .. }
+            | TreeMessage::Pulled { .. }
+            | TreeMessage::Chunks { .. }
+            | TreeMessage::Pushed { .. }
+            | TreeMessage::AskRoots { .. }
+            | TreeMessage::Agreed { .. }
+            | TreeMessage::Roots { .. } => None,
+        };
+        if let Some(answer) = answer {
+            self.answers.insert(task, answer);
+            self.send_finished(cx, task);
+        }
+    }
+
+    fn send_finished(&mut self, cx: &mut Cx<'_>, task: u64) {
+        if self.answers.get(&task).is_some_and(PendingAnswer::finished)
+            && let Some(answer) = self.answers.remove(&task)
+        {
+            let (to, rpc) = (answer.from, answer.rpc);
+            answer::send(cx, to, rpc, answer.into_message());
+        }
+    }
+
+    fn ask(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, question: &TreeMessage) {
+        let TreeMessage::Ask {
+            epoch,
+            placement,
+            branches,
+            doubtful,
+        } = question
+        else {
+            return;
+        };
+        for leaf in doubtful.iter().take(Portions::NEAR.leaves) {
+            self.forest.doubt((*leaf).min(LEAVES - 1));
+        }
+        let readiness = if *epoch != cx.cluster.ring.epoch() {
+            TreeReadiness::OtherRing
+        } else if self.forest.is_built() {
+            TreeReadiness::Ready
+        } else {
+            TreeReadiness::Building
+        };
+        let trees = Trees {
+            forest: &mut self.forest,
+            layout: &self.layout,
+        };
+        let body = if readiness == TreeReadiness::Ready {
+            answer::sums(&trees, from, *placement, branches)
+        } else {
+            let differing = Vec::new();
+            TreeMessage::Sums {
+                readiness,
+                differing,
+            }
+        };
+        answer::send(cx, from, id, body);
+    }
+
+    fn scanned_own(
+        &mut self,
+        cx: &mut Cx<'_>,
+        candidates: &mut Queue,
+        recovering: usize,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+    ) {
+        let (replica, catalogue) = (&cx.replica, &cx.cluster.catalogue);
+        let progress = self.forest.scanned(ticket, items, more, replica, catalogue);
+        for (store_key, _) in items.iter().flatten() {
+            if let Some(key) =
+                RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))
+            {
+                cx.replica.occupancy.note(&key);
+                self.scrub.count(cx, &key);
+            }
+        }
+        if let Some(leaf) = progress.complete_below {
+            cx.replica.occupancy.complete_below(first_token(leaf));
+        }
+        let sizes = items
+            .iter()
+            .flatten()
+            .map(|(key, value)| key.len() + value.len());
+        let bytes = sizes.sum();
+        let records = items.as_ref().map_or(0, Vec::len);
+        self.scrub.page(records, bytes, progress.damaged);
+        self.scrub.step(cx, recovering);
+        self.expiry.found(cx, progress.mortal);
+        self.removed += progress.dropped.len() as u64;
+        for address in progress.dropped {
+            // The result is ignored: if the replica refuses the job, the next scan finds the record
+            // again.
+            cx.submit_for(Caller::Nobody, &address, Job::Remove);
+        }
+        if progress.round && self.removed > 0 {
+            let records = std::mem::take(&mut self.removed);
+            cx.out.event(Event::DroppedRemoved { records });
+        }
+        if progress.is_first {
+            candidates.begin_pass();
+        }
+        candidates.found(progress.gc_candidates, |key| gc::proposal(cx, key));
+        if progress.round {
+            candidates.end_pass();
+        }
+        if progress.corrected > 0 {
+            let leaves = progress.corrected;
+            cx.out.event(Event::TreeCorrected { leaves });
+        }
+        if let Some(command) = progress.next {
+            cx.out.scan(Purpose::Trees, command);
+            return;
+        }
+        let now = cx.now.mono;
+        let took = now.since(self.scan_begun).max(Duration::from_millis(1));
+        let rest = cx.governor.rest_of(Work::Scrub, took);
+        self.scan_rests = now + rest;
+        if !self.forest.has_work() {
+            let per_second = cx.limits.scrub_bytes_per_second;
+            self.scan_rests = now + rest.max(self.scrub.pace(bytes, per_second));
+        }
+        if progress.round {
+            self.scrub.round(cx);
+        }
+    }
+
+    /// Updates the Merkle tree after the store has completed a write of a record.
+    pub(crate) fn changed(&mut self, cx: &Cx<'_>, change: RecordChange) {
+        self.expiry.stored(&change.new);
+        self.forest.changed(&change, &cx.cluster.catalogue);
+    }
+
+    /// Adds the new leaf hash to a batch of writes, so that record and hash are stored atomically.
+    pub(crate) fn writing(&mut self, cx: &Cx<'_>, ticket: Ticket, writes: &mut Vec<Write>) {
+        let catalogue = &cx.cluster.catalogue;
+        self.forest.writing(ticket, writes, cx.replica, catalogue);
+    }
+
+    /// Handles the end of a write of leaf hashes. `is_stored` is false if the disk was full.
+    pub(crate) fn saved(&mut self, is_stored: bool) {
+        self.forest.saved(is_stored);
+    }
+
+    /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
+    /// unreadable or suspect.
+    pub(crate) fn doubted(&mut self, token: u64) {
+        self.forest.doubt(leaf_of(token));
+    }
+
+    /// Schedules a rescan of the Merkle leaves in a gap, a token range that the store lost to damage.
+    /// Their hashes may still include the lost records.
+    pub(crate) fn lost(&mut self, gap: Gap) {
+        for leaf in leaf_of(gap.first)..=leaf_of(gap.last) {
+            self.forest.doubt(leaf);
+        }
+    }
+
+    /// Handles a peer's anti-entropy request or answer.
+    pub(crate) fn message(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        message: TreeMessage,
+    ) {
+        self.refresh(cx);
+        match message {
+            TreeMessage::Ask { .. } => self.ask(cx, from, id, &message),
+            TreeMessage::AskLeaves { .. }
+            | TreeMessage::AskChunks { .. }
+            | TreeMessage::Pull { .. }
+            | TreeMessage::Push { .. } => {
+                self.make(cx, from, id, message);
+            }
+            TreeMessage::Agreed { placement, ms_ago } => self.agreed(cx, (from, placement), ms_ago),
+            TreeMessage::AskRoots { compare } => self.roots(cx, from, id, compare),
+            TreeMessage::Sums { .. }
+            | TreeMessage::Leaves { .. }
+            | TreeMessage::Pulled { .. }
+            | TreeMessage::Chunks { .. }
+            | TreeMessage::Pushed { .. } => {
+                let found = self.sessions.values().find(|s| s.expects(from, id));
+                if let Some(session) = found.map(Session::id) {
+                    self.with_session(cx, session, |session, cx, trees| {
+                        session.answer(cx, trees, message)
+                    });
+                }
+            }
+            // A `Roots` message carries Merkle roots for an operator's status request, and is handled there.
+            TreeMessage::Roots { .. } => {}
+        }
+    }
+
+    /// Handles the result of a replica job that anti-entropy has submitted.
+    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &RecordKey, done: Done) {
+        if task == LOOK_TASK {
+            return self.scrub.looked(cx, address, &done);
+        }
+        if matches!(done, Done::Refused(Refusal::EqualDotsDiffer)) {
+            let session = self.sessions.get(&task).map(|session| session.peer);
+            let from = session.or_else(|| self.answers.get(&task).map(|answer| answer.from));
+            cx.out.event(Event::EqualDotsDiffer {
+                key: address.clone(),
+                from: from.unwrap_or(cx.cluster.me),
+            });
+        }
+        let generation = cx.replica.generation(address.token);
+        if let Some(answer) = self.answers.get_mut(&task) {
+            answer.done(address, done, generation);
+            self.send_finished(cx, task);
+        } else {
+            self.with_session(cx, task, |session, _, _| {
+                session.done(address, done, generation);
+                SessionStatus::Going
+            });
+        }
+    }
+
+    /// Handles a page of the store that anti-entropy has requested. Keys whose tombstones may be
+    /// collected are added to `candidates`.
+    pub(crate) fn scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        candidates: &mut Queue,
+        recovering: usize,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+    ) {
+        if self.forest.loads(ticket) {
+            self.forest.loaded(items, more, &cx.cluster.catalogue);
+            // Pause as long as this page took, so that loading the stored leaf hashes gets half of the time
+            // however busy the node is. Peers cannot compare with this node until the hashes are loaded.
+            let now = cx.now.mono;
+            self.scan_rests = now + now.since(self.scan_begun);
+            return;
+        }
+        if self.forest.is_waiting_for(ticket) {
+            return self.scanned_own(cx, candidates, recovering, ticket, items, more);
+        }
+        let mut trees = Trees {
+            forest: &mut self.forest,
+            layout: &self.layout,
+        };
+        for (task, answer) in &mut self.answers {
+            match answer.scanned(cx, &mut trees, ticket, items, more) {
+                None => {}
+                Some(false) => return,
+                Some(true) => {
+                    let task = *task;
+                    if let Some(answer) = self.answers.remove(&task) {
+                        let (to, rpc) = (answer.from, answer.rpc);
+                        answer::send(cx, to, rpc, answer.into_message());
+                    }
+                    return;
+                }
+            }
+        }
+        let mut found = None;
+        for (id, session) in &mut self.sessions {
+            if session.scanned(cx, &mut trees, ticket, items, more) {
+                found = Some(*id);
+                break;
+            }
+        }
+        if let Some(id) = found {
+            self.advance(cx, id);
+        }
+    }
+
+    /// Schedules the Merkle tree comparisons with a peer earlier, because it was down and may have
+    /// missed writes.
+    pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
+        for (_, pair) in self.pairs.iter_mut().filter(|((node, _), _)| *node == peer) {
+            let soon = cx.now.mono + cx.jitter(Duration::from_secs(1));
+            pair.next = pair.next.min(soon);
+            pair.after_failure.reset();
+        }
+    }
+
+    /// Runs the work that is due. Early calls are harmless. `recovering` is the number of damaged
+    /// records that are being recovered.
+    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, recovering: usize) {
+        let now = cx.now.mono;
+        if self.next_tick <= now {
+            self.tick(cx);
+        }
+        self.expiry.step(cx);
+        self.scrub.step(cx, recovering);
+        self.scan(cx);
+        let due = |session: &&Session| session.wake().is_some_and(|wake| wake <= now);
+        let due: Vec<u64> = self
+            .sessions
+            .values()
+            .filter(due)
+            .map(Session::id)
+            .collect();
+        for id in due {
+            self.advance(cx, id);
+        }
+    }
+
+    /// When `timeout` should be called next.
+    pub(crate) fn poll_timeout(&self) -> Instant {
+        let expiry = self.expiry.wakes(self.next_tick);
+        let wakes = self.sessions.values().filter_map(Session::wake).min();
+        let mut next = wakes.map_or(self.next_tick, |wake| wake.min(self.next_tick));
+        if !self.forest.is_scanning() {
+            let scan = if self.forest.has_work() {
+                self.scan_rests
+            } else if let Some(expiry) = expiry {
+                expiry
+            } else {
+                self.scrub
+                    .wakes()
+                    .map_or(self.next_tick, |at| at.max(self.scan_rests))
+            };
+            next = next.min(scan);
+        }
+        expiry.map_or(next, |expiry| next.min(expiry))
+    }
+
+    /// Returns the progress of the scrub, the scan of all records for damage. With `begin`, first
+    /// requests a new scan.
+    pub(crate) fn scrub(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
+        let now = cx.now.mono;
+        if begin {
+            if self.scrub.wish(now) {
+                self.forest.rewind();
+            }
+            self.scan_rests = now;
+        }
+        self.scrub.progress(now, self.forest.reached_millionths())
+    }
+
+    /// Returns the ids of the sessions in progress.
+    pub(crate) fn comparisons(&self) -> impl Iterator<Item = u64> {
+        self.sessions.keys().copied()
+    }
+
+    /// Returns the name, current size and size limit of each of anti-entropy's in-memory collections.
+    pub(crate) fn load(&self) -> Vec<(&'static str, usize, usize)> {
+        vec![
+            ("tree_sessions", self.sessions.len(), 2 * SESSIONS_MAX),
+            ("tree_answers", self.answers.len(), ANSWERS_MAX),
+            ("tree_doubts", self.forest.doubts(), LEAVES as usize),
+        ]
+    }
+
+    /// The number of keys known to differ from a peer. Also the peer whose last successful
+    /// comparison is the oldest, and the time of that comparison.
+    pub(crate) fn behind(&self) -> (u64, Option<(NodeId, Instant)>) {
+        self.behind
+    }
+
+    /// True once the scrub (a scan of all records) that was requested under the number `wish` has
+    /// finished, and the expired values that it found are removed.
+    pub(crate) fn has_scrubbed(&self, wish: u64) -> bool {
+        self.scrub.has_fulfilled(wish) && self.expiry.wakes(self.next_tick).is_none()
+    }
+
+    /// When the last scrub, a scan of all records for damage, ended.
+    pub(crate) fn scrubbed(&self) -> Option<Instant> {
+        self.scrub.ended()
+    }
+
+    /// Checks the Merkle trees against all records of a store, and describes a difference. None if they
+    /// agree, or if the trees are not ready.
+    pub(crate) fn audit(&self, cluster: &Cluster, objects: &[(Bytes, Bytes)]) -> Option<String> {
+        self.is_ready()
+            .then(|| {
+                self.forest.differs(
+                    &cluster.context_key,
+                    cluster.me,
+                    objects,
+                    &cluster.catalogue,
+                )
+            })
+            .flatten()
+    }
+
+    /// Checks the leaf hashes on disk against these records, and describes a difference. Returns
+    /// `None` if they agree, or if a restart would not use the hashes.
+    pub(crate) fn audit_stored(
+        cluster: &Cluster,
+        objects: &[(Bytes, Bytes)],
+        stored: Vec<(Bytes, Bytes)>,
+    ) -> Option<String> {
+        let mut next = Forest::new(&cluster.context_key, cluster.me, cluster.gossip.life());
+        next.loaded(&Ok(stored), false, &cluster.catalogue);
+        next.is_built()
+            .then(|| {
+                next.differs(
+                    &cluster.context_key,
+                    cluster.me,
+                    objects,
+                    &cluster.catalogue,
+                )
+            })
+            .flatten()
+    }
+
+    /// True if the Merkle trees cover all stored records.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.forest.is_sure()
+    }
+}

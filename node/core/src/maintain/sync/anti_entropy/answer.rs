@@ -1,0 +1,273 @@
+//! Answers the questions of peers that lead a comparison: hashes, lists, records and merges.
+//!
+//! This node answers requests for hashes at once. Other requests need the store or the replica, so only
+//! a limited number run at a time. The node drops requests beyond that limit, and the peer repeats
+//! them.
+
+use bytes::Bytes;
+use quorate_ring::{NodeId, Placement};
+
+use super::layout::portions;
+use super::trees::Trees;
+use crate::{
+    effect::{event::Event, outbox::Purpose},
+    maintain::sync::merkle::leaves::{LeafScan, Wanted},
+    message::{
+        Class, Message, ReplicaState, RpcId,
+        sync::{Branch, Differing, KeyRange, Portions, TreeMessage, TreeReadiness},
+    },
+    replica::{Caller, Done, Held, Job, Merge},
+    runtime::context::Cx,
+    storage::{RecordKey, ScanResult, Ticket, format},
+};
+
+/// An answer to a peer's request, pending until the local store or replica has done its work.
+#[derive(Debug)]
+pub(super) struct PendingAnswer {
+    pub(super) from: NodeId,
+    pub(super) rpc: RpcId,
+    making: PendingWork,
+}
+
+#[derive(Debug)]
+enum PendingWork {
+    Leaves {
+        ticket: Ticket,
+        scan: Box<LeafScan>,
+    },
+    Pull {
+        open: usize,
+        /// How many more bytes of records the answer may have.
+        room: usize,
+        records: Vec<(RecordKey, ReplicaState, u64)>,
+    },
+    Push {
+        open: usize,
+        failed: u32,
+    },
+}
+
+/// Returns the subtrees whose local hashes differ from the peer's.
+pub(super) fn sums(
+    trees: &Trees<'_>,
+    from: NodeId,
+    placement: Placement,
+    branches: &[Branch],
+) -> TreeMessage {
+    let domain = trees.layout.domain((from, placement));
+    let trie = trees.forest.trie(placement);
+    let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(prefix, domain));
+    let differing = branches
+        .iter()
+        .take(Portions::FAR.branches)
+        .filter(|branch| sum(branch.prefix) != branch.sum)
+        .map(|branch| Differing {
+            prefix: branch.prefix,
+            sums: branch.prefix.children().map(sum).collect(),
+        });
+    TreeMessage::Sums {
+        readiness: TreeReadiness::Ready,
+        differing: differing.collect(),
+    }
+}
+
+pub(super) fn send(cx: &mut Cx<'_>, to: NodeId, id: RpcId, body: TreeMessage) {
+    cx.out.send(to, Class::Bulk, Message::Tree { id, body });
+}
+
+impl PendingAnswer {
+    /// Starts listing or summing up the keys of these Merkle leaves. Skips leaves that the two nodes do not
+    /// both own.
+    pub(super) fn leaves(
+        cx: &mut Cx<'_>,
+        trees: &Trees<'_>,
+        (from, rpc): (NodeId, RpcId),
+        placement: Placement,
+        leaves: Vec<u32>,
+        range: KeyRange,
+        wanted: Wanted,
+    ) -> Option<Self> {
+        let domain = trees.layout.domain((from, placement));
+        let ours = |leaf: &u32| {
+            let at = domain.partition_point(|span| span.end <= *leaf);
+            domain.get(at).is_some_and(|span| span.first <= *leaf)
+        };
+        let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
+        leaves.truncate(Portions::FAR.leaves);
+        let ticket = cx.out.ticket();
+        let width = portions(cx.cluster, from).leaves_scanned;
+        let (scan, command) = LeafScan::start(ticket, placement, leaves, range, wanted, width);
+        let Some(command) = command else {
+            send(cx, from, rpc, list(scan));
+            return None;
+        };
+        cx.out.scan(Purpose::Trees, command);
+        Some(Self {
+            from,
+            rpc,
+            making: PendingWork::Leaves {
+                ticket,
+                scan: Box::new(scan),
+            },
+        })
+    }
+
+    /// Starts reading the records that the peer has asked for.
+    pub(super) fn pull(
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        rpc: RpcId,
+        task: u64,
+        mut places: Vec<RecordKey>,
+    ) -> Self {
+        places.truncate(Portions::FAR.parcel_keys);
+        for place in &places {
+            cx.submit_for(Caller::Tree(task), place, Job::Read);
+        }
+        Self {
+            from,
+            rpc,
+            making: PendingWork::Pull {
+                open: places.len(),
+                room: portions(cx.cluster, from).parcel_bytes,
+                records: Vec::new(),
+            },
+        }
+    }
+
+    /// Starts merging the records that the peer has sent.
+    pub(super) fn push(
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        rpc: RpcId,
+        task: u64,
+        records: Vec<(RecordKey, Bytes, u64)>,
+    ) -> Self {
+        let (mut open, mut failed) = (0, 0);
+        for (place, bytes, generation) in records {
+            if generation < cx.replica.generation(place.token) {
+                cx.tell_behind(from, place.token);
+            }
+            if !cx.cluster.belongs_here(&place) {
+                // The ring has changed since the comparison began. Do not bring back a record that
+                // this node has given up.
+                failed += 1;
+                continue;
+            }
+            let Ok(record) = format::decode(&place, &bytes) else {
+                failed += 1;
+                cx.out.event(Event::DamagedMessage { from });
+                continue;
+            };
+            let job = Job::Merge(Merge::of(record, bytes, generation));
+            open += 1;
+            cx.submit_for(Caller::Tree(task), &place, job);
+        }
+        Self {
+            from,
+            rpc,
+            making: PendingWork::Push { open, failed },
+        }
+    }
+
+    /// Records the result of reading or merging one record for this answer. `generation` is the current
+    /// write generation, a counter that tombstone collection raises.
+    pub(super) fn done(&mut self, address: &RecordKey, done: Done, generation: u64) {
+        match &mut self.making {
+            PendingWork::Pull {
+                open,
+                room,
+                records,
+            } => {
+                *open = open.saturating_sub(1);
+                let state = match done {
+                    Done::Read(Held::Present(stored)) => {
+                        ReplicaState::Present(stored.bytes.clone())
+                    }
+                    Done::Read(Held::Absent) => ReplicaState::Absent,
+                    Done::Read(Held::Unreadable) => ReplicaState::Unreadable,
+                    Done::Refused(_)
+                    | Done::Stored { .. }
+                    | Done::GcRequest(_)
+                    | Done::Strong(_)
+                    | Done::Coordinated { .. } => return,
+                };
+                let size = match &state {
+                    ReplicaState::Present(bytes) => bytes.len(),
+                    ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => 0,
+                };
+                // Leave out records that exceed the answer's size limit; the peer asks for them again.
+                // The first record is always included.
+                if records.is_empty() || size <= *room {
+                    *room = room.saturating_sub(size);
+                    records.push((address.clone(), state, generation));
+                }
+            }
+            PendingWork::Push { open, failed } => {
+                *open = open.saturating_sub(1);
+                if !matches!(done, Done::Stored { .. }) {
+                    *failed += 1;
+                }
+            }
+            PendingWork::Leaves { .. } => {}
+        }
+    }
+
+    /// Handles a page of the store. Returns `None` if the page belongs to another scan, else
+    /// whether the key list is complete.
+    pub(super) fn scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        trees: &mut Trees<'_>,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+    ) -> Option<bool> {
+        let PendingWork::Leaves { ticket: own, scan } = &mut self.making else {
+            return None;
+        };
+        if *own != ticket {
+            return None;
+        }
+        let hasher = trees.forest.hasher();
+        let Some(command) = scan.scanned(ticket, items, more, hasher, &cx.cluster.catalogue) else {
+            for address in std::mem::take(&mut scan.damaged) {
+                cx.submit_for(Caller::Nobody, &address, Job::Read);
+            }
+            return Some(true);
+        };
+        cx.out.scan(Purpose::Trees, command);
+        Some(false)
+    }
+
+    /// Returns true once the replica has finished all jobs of this answer.
+    pub(super) fn finished(&self) -> bool {
+        match &self.making {
+            PendingWork::Leaves { .. } => false,
+            PendingWork::Pull { open, .. } | PendingWork::Push { open, .. } => *open == 0,
+        }
+    }
+
+    pub(super) fn into_message(self) -> TreeMessage {
+        match self.making {
+            PendingWork::Leaves { scan, .. } => list(*scan),
+            PendingWork::Pull { records, .. } => TreeMessage::Pulled { records },
+            PendingWork::Push { failed, .. } => TreeMessage::Pushed { failed },
+        }
+    }
+}
+
+fn list(scan: LeafScan) -> TreeMessage {
+    if let Wanted::Sums(..) = scan.wanted {
+        let chunks = scan.chunks.iter().filter(|_| !scan.blind);
+        let sums = chunks.map(|(_, sum)| *sum).collect();
+        return TreeMessage::Chunks { sums };
+    }
+    TreeMessage::Leaves {
+        // Keys in an unreadable part of the store are missing from the list. The peer then pushes their
+        // records, which repairs them.
+        entries: scan.entries,
+        more: scan.more,
+        blind: scan.blind,
+    }
+}

@@ -1,0 +1,10 @@
+//! Bundles the local Merkle trees and the token ranges shared with peers, for use in comparisons.
+
+use super::layout::Layout;
+use crate::maintain::sync::merkle::forest::Forest;
+
+/// This node's Merkle trees, and the ranges that it shares with each peer.
+pub(crate) struct Trees<'a> {
+    pub(crate) forest: &'a mut Forest,
+    pub(crate) layout: &'a Layout,
+}

@@ -1,0 +1,78 @@
+//! Remembers when this node last agreed with its partners in each other site, also over a restart.
+//!
+//! The comparisons keep that in memory only. Without this, a node that restarts during a cut could not say
+//! what the loss of a site would cost. What is stored may be older than the truth, so it stays a bound.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_wire::SiteLag;
+
+use super::anti_entropy::AntiEntropy;
+use crate::{
+    effect::outbox::Then,
+    runtime::context::Cx,
+    storage::{Write, fact::Format, ring::META_AGREED_KEY},
+};
+
+const FORMAT: Format = Format {
+    magic: *b"QAGR",
+    version: 1,
+};
+/// The pause between two writes.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// For each other site, a unix time in milliseconds: all that was written before is in both sites.
+#[derive(Debug)]
+pub(crate) struct SiteLags {
+    agreed_ms: BTreeMap<String, u64>,
+    next: Instant,
+}
+
+impl SiteLags {
+    /// `stored` is the value on disk, if there is one. If it is damaged, the lags are unknown.
+    pub(crate) fn new(stored: Option<&Bytes>, now: Instant) -> Self {
+        let parse = |value: &Bytes| rmp_serde::from_slice(FORMAT.decode(value).ok()?).ok();
+        Self {
+            agreed_ms: stored.and_then(parse).unwrap_or_default(),
+            next: now,
+        }
+    }
+
+    /// Returns the lags that the comparisons know, and else those of before. `now_ms` is the cluster's time.
+    pub(crate) fn complete(&self, mut lags: Vec<SiteLag>, now_ms: Option<u64>) -> Vec<SiteLag> {
+        for lag in &mut lags {
+            let stored = || Some(now_ms?.saturating_sub(*self.agreed_ms.get(&lag.site)?) / 1_000);
+            lag.agreed_seconds_ago = lag.agreed_seconds_ago.or_else(stored);
+        }
+        lags
+    }
+
+    /// Stores the lags from time to time. It needs no timer: the comparisons wake the node often enough.
+    pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, sync: &AntiEntropy) {
+        if cx.now.mono < self.next {
+            return;
+        }
+        self.next = cx.now.mono + PAUSE;
+        let Some(now_ms) = cx.cluster_time_ms() else {
+            return;
+        };
+        let mut agreed_ms = BTreeMap::new();
+        for lag in sync.site_lags(cx.cluster) {
+            let known = lag
+                .agreed_seconds_ago
+                .map(|age| now_ms.saturating_sub((age + 1) * 1_000));
+            let at_ms = known.max(self.agreed_ms.get(&lag.site).copied());
+            agreed_ms.extend(at_ms.map(|at_ms| (lag.site, at_ms)));
+        }
+        if agreed_ms.is_empty() || agreed_ms == self.agreed_ms {
+            return;
+        }
+        self.agreed_ms = agreed_ms;
+        let bytes = rmp_serde::to_vec(&self.agreed_ms).expect("names and numbers can be encoded");
+        let value = FORMAT.encode(|out| out.extend(bytes));
+        cx.out
+            .persist(vec![Write::meta(META_AGREED_KEY, value)], Then::Nothing);
+    }
+}

@@ -1,0 +1,681 @@
+//! Keeps the hash tries of this node in step with its store.
+//!
+//! The tries live in memory. Each completed write adds the difference of the new and the old hash
+//! to its leaf. Each write also stores the sum of its leaf, in the same batch as the record, so a
+//! start only reads the sums (`persistence`). Without stored sums, a background scan builds the tries
+//! leaf by leaf, and no peer receives a hash until it is complete. Then the same scan continues for
+//! ever, as an audit of the tries against the store: each scanned leaf is replaced by what is
+//! stored. So it also finds records that the store has lost.
+//!
+//! A scan is exact although writes continue. If a key was written since the scan began, or is being
+//! written, its last completed state counts, not the state that the scan read.
+//!
+//! An unreadable record adds a hash that no other node can have. A leaf whose hash is in doubt is
+//! scanned again.
+
+mod persistence;
+pub(crate) mod saved;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_ring::{NodeId, NodeUuid, Placement};
+
+use self::saved::Saved;
+use super::{hash::Hasher, leaf_set::LeafSet};
+use crate::{
+    cluster::buckets::Catalogue,
+    maintain::gc::GcCandidate,
+    message::BucketId,
+    model::{
+        key::successor,
+        versions::{Container, ContextKey},
+    },
+    replica::{Held, RecordChange, Replica},
+    storage::{
+        Bounds, Command, RecordKey, ScanResult, Table, Ticket,
+        trie::{LEAVES, Span, Trie, first_token, leaf_of},
+    },
+};
+
+/// Maximum number of records in one page of a store scan.
+const PAGE_ITEMS: usize = 256;
+/// Maximum number of bytes in one page of a store scan.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// The most keys that may be written during one scan.
+const TOUCHED_MAX: usize = 32_768;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reason {
+    /// The leaf has never been scanned.
+    First,
+    /// The leaf must be scanned because its hash was not saved before a restart, or lacks the records
+    /// of a new bucket.
+    Unread,
+    /// The hash of the leaf may be wrong.
+    Doubt,
+    /// The leaf is scanned by the routine background check of hashes against records.
+    Audit,
+}
+
+#[derive(Debug)]
+struct Scan {
+    ticket: Ticket,
+    reason: Reason,
+    /// The Merkle leaves that this scan covers. The scan replaces a leaf's hash once it has read the
+    /// whole leaf.
+    span: Span,
+    /// The store key at which the requested page begins.
+    start: Bytes,
+    /// During a binary search for a damaged disk block: the range of leaves that contains the first
+    /// leaf whose records cannot be read.
+    search: Option<Span>,
+    /// The records of the current page, and those before it that are damaged, with their hashes.
+    found: BTreeMap<RecordKey, u64>,
+    /// Keys written since the page before, with the hashes of their latest states.
+    touched: BTreeMap<RecordKey, u64>,
+    /// If the first leaf has several pages: the last key of the earlier ones, and for each bucket the sum of
+    /// their records that are not in `found`. Writes keep it up to date.
+    passed: Option<(RecordKey, BTreeMap<BucketId, u64>)>,
+    /// True between two pages of one leaf.
+    is_paused: bool,
+}
+
+/// How far a scan of Merkle leaves has got after one page of records.
+enum Reach {
+    /// The scan's first leaf has more records after this one.
+    Paused(RecordKey),
+    /// The scan searches for damage. This store command reads the next page.
+    Further(Command),
+    /// The scan has read all leaves below `end`, except the leaf `blind`, which the store could not list.
+    Through { end: u32, blind: Option<u32> },
+}
+
+impl Scan {
+    /// Notes that a record's hash has changed from `old`, if that is known. Returns false if the scan can no
+    /// longer be exact, or would take too much memory.
+    fn follow(&mut self, address: &RecordKey, old: Option<u64>, new: u64) -> bool {
+        if !(self.span.first..self.span.end).contains(&leaf_of(address.token)) {
+            return true;
+        }
+        match &mut self.passed {
+            Some((last, sums)) if address <= last && !self.found.contains_key(address) => {
+                let sum = sums.entry(address.bucket).or_default();
+                *sum = sum.wrapping_add(new).wrapping_sub(old.unwrap_or(0));
+                old.is_some()
+            }
+            Some(_) | None => {
+                self.touched.insert(address.clone(), new);
+                self.touched.len() <= TOUCHED_MAX
+            }
+        }
+    }
+
+    fn reach(&mut self, items: ScanResult<'_>, more: bool) -> Reach {
+        let last = items.as_ref().ok().and_then(|items| items.last());
+        let search = match (last, self.search) {
+            (Some((last, _)), search) if more || search.is_some() => {
+                self.search = None;
+                let key = RecordKey::parse(last);
+                let end = key.as_ref().map_or(LEAVES, |key| leaf_of(key.token));
+                let Some(key) = key.filter(|_| end == self.span.first) else {
+                    return Reach::Through { end, blind: None };
+                };
+                self.start = successor(last);
+                return Reach::Paused(key);
+            }
+            (None, Some(search)) if items.is_ok() => Span {
+                first: middle(search),
+                ..search
+            },
+            (Some(_) | None, None) if items.is_ok() && !more => {
+                let (end, blind) = (self.span.end, None);
+                return Reach::Through { end, blind };
+            }
+            // The page contains damage at an unknown place. Find the damaged leaf by binary search:
+            // list the first half of the span, and see whether that fails too.
+            (_, Some(search)) => Span {
+                end: middle(search),
+                ..search
+            },
+            (_, None) => Span {
+                first: RecordKey::parse(&self.start).map_or(0, |key| leaf_of(key.token)),
+                end: self.span.end,
+            },
+        };
+        self.search = Some(search);
+        if search.end - search.first == 1 {
+            let (end, blind) = (search.end, Some(search.first));
+            return Reach::Through { end, blind };
+        }
+        let before = Span {
+            end: middle(search),
+            ..search
+        };
+        Reach::Further(page(self.ticket, self.start.clone(), before))
+    }
+}
+
+/// Returns the middle leaf of a range of at least two Merkle leaves.
+const fn middle(span: Span) -> u32 {
+    span.first + (span.end - span.first) / 2
+}
+
+/// What the Merkle tree's scan has found in one page of the store.
+#[derive(Debug, Default)]
+pub(crate) struct PageFindings {
+    /// The store command that reads the next page at once, in a search for damage.
+    pub(crate) next: Option<Command>,
+    /// Number of leaves whose hashes were wrong.
+    pub(crate) corrected: u64,
+    /// The keys of records that are unreadable, or marked as possibly lacking writes.
+    pub(crate) damaged: Vec<RecordKey>,
+    /// Records with expiring values, each with its first expiry time.
+    pub(crate) mortal: Vec<(RecordKey, u64)>,
+    /// Records of dropped buckets.
+    pub(crate) dropped: Vec<RecordKey>,
+    /// Records that are candidates for garbage collection.
+    pub(crate) gc_candidates: Vec<GcCandidate>,
+    /// True if this is the first page of a pass over all records.
+    pub(crate) is_first: bool,
+    /// Set if the scans have now shown all records in the leaves below this one.
+    pub(crate) complete_below: Option<u32>,
+    /// True if the scan reached the end of the token space.
+    pub(crate) round: bool,
+}
+
+/// This node's Merkle trees: one for each replica count (placement) that a bucket uses.
+#[derive(Debug)]
+pub(crate) struct Forest {
+    /// The uuid of this node's data directory, and its boot counter.
+    life: (NodeUuid, u64),
+    hasher: Hasher,
+    tries: BTreeMap<Placement, Trie>,
+    /// The placement (replica count) of each bucket whose records the tries include.
+    placements: BTreeMap<BucketId, Placement>,
+    /// The Merkle leaves with records of buckets that this node does not know yet, and the hash of the
+    /// bucket catalogue when they were scanned. They are rescanned when the catalogue changes.
+    strange: Option<(u64, LeafSet)>,
+    /// The initial scan has covered all Merkle leaves below this leaf number.
+    frontier: u32,
+    unread: LeafSet,
+    doubts: LeafSet,
+    /// The Merkle leaf at which the background check of hashes against records continues.
+    cursor: u32,
+    /// Scans have shown every record in the leaves below this one.
+    listed: u32,
+    scan: Option<Scan>,
+    saved: Saved,
+}
+
+impl Forest {
+    pub(crate) fn new(secret: &ContextKey, me: NodeId, life: (NodeUuid, u64)) -> Self {
+        Self {
+            life,
+            hasher: Hasher::new(secret, me),
+            tries: BTreeMap::new(),
+            placements: BTreeMap::new(),
+            strange: None,
+            frontier: 0,
+            unread: LeafSet::default(),
+            doubts: LeafSet::default(),
+            cursor: 0,
+            listed: 0,
+            scan: None,
+            saved: Saved::default(),
+        }
+    }
+
+    pub(crate) fn trie(&self, placement: Placement) -> Option<&Trie> {
+        self.tries.get(&placement)
+    }
+
+    pub(crate) fn hasher(&mut self) -> &mut Hasher {
+        &mut self.hasher
+    }
+
+    /// True once every leaf has been scanned.
+    pub(crate) const fn is_built(&self) -> bool {
+        self.frontier == LEAVES
+    }
+
+    /// Returns true if no leaf waits for a rescan, so that the hashes cover all completed writes.
+    pub(crate) fn is_sure(&self) -> bool {
+        self.is_built() && !self.has_work() && self.strange.is_none()
+    }
+
+    /// Returns true if the store command with this ticket belongs to the current scan.
+    pub(crate) fn is_waiting_for(&self, ticket: Ticket) -> bool {
+        let scan = self.scan.as_ref();
+        scan.is_some_and(|scan| scan.ticket == ticket && !scan.is_paused)
+    }
+
+    /// True while the store reads a page.
+    pub(crate) fn is_scanning(&self) -> bool {
+        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.awaits_page()
+    }
+
+    /// True if leaves wait to be scanned.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.is_built() || !self.unread.is_empty() || !self.doubts.is_empty()
+    }
+
+    pub(crate) const fn doubts(&self) -> usize {
+        self.unread.len() + self.doubts.len()
+    }
+
+    /// Marks a leaf to be scanned again.
+    pub(crate) fn doubt(&mut self, leaf: u32) {
+        if self.is_loading() {
+            self.unread.insert(leaf);
+        } else if leaf < self.frontier {
+            self.doubts.insert(leaf);
+        }
+    }
+
+    /// Restarts the audit, the background check of hashes against records, at the first leaf. A page
+    /// that the audit is still reading will be ignored.
+    pub(crate) fn rewind(&mut self) {
+        self.cursor = 0;
+        self.scan.take_if(|scan| scan.reason == Reason::Audit);
+    }
+
+    /// The part of the token space that the current background scan has covered, in millionths.
+    pub(crate) fn reached_millionths(&self) -> u32 {
+        let leaves = u64::from(if self.is_built() {
+            self.cursor
+        } else {
+            self.frontier
+        });
+        u32::try_from(leaves * 1_000_000 / u64::from(LEAVES)).unwrap_or(1_000_000)
+    }
+
+    /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket was
+    /// dropped, and rescans the leaves that held records of an unknown bucket.
+    pub(crate) fn learn(&mut self, catalogue: &Catalogue) {
+        self.forget_dropped(catalogue);
+        let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
+        if let Some((_, leaves)) = self.strange.take_if(known) {
+            self.scan = None;
+            let mut next = leaves.next(0);
+            while let Some(leaf) = next {
+                self.unread.insert(leaf);
+                next = leaves.next(leaf + 1);
+            }
+        }
+    }
+
+    /// Begins to rebuild the tries if they include records of a bucket that was dropped, or has another
+    /// placement now.
+    fn forget_dropped(&mut self, catalogue: &Catalogue) {
+        let before = self.placements.len();
+        self.placements
+            .retain(|id, placement| catalogue.placement(*id) == Some(*placement));
+        if self.placements.len() < before {
+            // Reset only the scan's progress. The leaf hashes stay until the scan replaces them,
+            // because they must equal the hashes on disk.
+            self.unread = LeafSet::default();
+            self.doubts = LeafSet::default();
+            self.frontier = 0;
+            self.cursor = 0;
+            self.scan = None;
+        }
+    }
+
+    /// Returns the placement (replica count) of a record's bucket, which selects its Merkle tree. None
+    /// if the bucket was dropped, or is unknown.
+    fn placement(
+        &mut self,
+        bucket: BucketId,
+        leaf: u32,
+        catalogue: &Catalogue,
+    ) -> Option<Placement> {
+        if catalogue.is_dropped(bucket) {
+            return None;
+        }
+        if let Some(placement) = self.placements.get(&bucket) {
+            return Some(*placement);
+        }
+        let Some(placement) = catalogue.placement(bucket) else {
+            let unknown = || (catalogue.hash(), LeafSet::default());
+            self.strange.get_or_insert_with(unknown).1.insert(leaf);
+            self.saved.outdated.insert(leaf);
+            return None;
+        };
+        self.placements.insert(bucket, placement);
+        Some(placement)
+    }
+
+    /// Updates the hash of the leaf that holds a changed record.
+    pub(crate) fn changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
+        let RecordChange { location, old, new } = change;
+        let address = &location.key;
+        let leaf = leaf_of(address.token);
+        let is_readable = !matches!(old, Held::Unreadable);
+        let (old, new) = (
+            self.hasher.held(address, old),
+            self.hasher.held(address, new),
+        );
+        // A scan that cannot follow the change begins again later.
+        self.scan
+            .take_if(|scan| !scan.follow(address, is_readable.then_some(old), new));
+        if self.frontier <= leaf {
+            return;
+        }
+        if !is_readable {
+            // The record's earlier contribution to the leaf hash is unknown, so rescan the leaf.
+            self.doubt(leaf);
+        }
+        if let Some(placement) = self.placement(address.bucket, leaf, catalogue) {
+            let trie = self.tries.entry(placement).or_default();
+            trie.add(leaf, new.wrapping_sub(old));
+        } else {
+            self.saved.outdated.insert(leaf);
+        }
+    }
+
+    /// Starts the next scan, and returns its first store command. Leaves that may be wrong or were
+    /// never scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
+    /// nothing to scan.
+    pub(crate) fn begin(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
+        if self.is_scanning() || self.is_loading() {
+            return None;
+        }
+        if let Some(scan) = &mut self.scan {
+            (scan.ticket, scan.is_paused) = (ticket, false);
+            return Some(page(ticket, scan.start.clone(), scan.span));
+        }
+        let all = |first| Span { first, end: LEAVES };
+        let unread = self.unread.next(0).map(|leaf| (Reason::Unread, leaf));
+        let again = || self.doubts.next(0).map(|leaf| (Reason::Doubt, leaf));
+        let (reason, span) = match unread.or_else(again) {
+            Some((reason, first)) => {
+                let end = first + 1;
+                (reason, Span { first, end })
+            }
+            None if !self.is_built() => (Reason::First, all(self.frontier)),
+            None if audit => (Reason::Audit, all(self.cursor)),
+            None => return None,
+        };
+        let start = edge(span.first);
+        let command = page(ticket, start.clone(), span);
+        self.scan = Some(Scan {
+            ticket,
+            reason,
+            span,
+            start,
+            search: None,
+            found: BTreeMap::new(),
+            touched: BTreeMap::new(),
+            passed: None,
+            is_paused: false,
+        });
+        Some(command)
+    }
+
+    /// Handles a page of the current scan, and updates the hashes of the leaves that it completes.
+    pub(crate) fn scanned(
+        &mut self,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+        replica: &Replica,
+        catalogue: &Catalogue,
+    ) -> PageFindings {
+        // Forget dropped buckets first. Otherwise the audit would report their missing records as
+        // wrong hashes.
+        self.forget_dropped(catalogue);
+        let mut progress = PageFindings::default();
+        let Some(mut open) = self.scan.take_if(|scan| scan.ticket == ticket) else {
+            return progress;
+        };
+        progress.is_first =
+            matches!(open.reason, Reason::First | Reason::Audit) && open.start == edge(0);
+        if let Ok(items) = items {
+            for (store_key, value) in items {
+                self.take(
+                    &mut open,
+                    store_key,
+                    value,
+                    replica,
+                    catalogue,
+                    &mut progress,
+                );
+            }
+        }
+        let (end, blind) = match open.reach(items, more) {
+            Reach::Paused(last) => {
+                self.pass(&mut open, last, replica);
+                self.scan = Some(open);
+                return progress;
+            }
+            Reach::Further(command) => {
+                progress.next = Some(command);
+                self.scan = Some(open);
+                return progress;
+            }
+            Reach::Through { end, blind } => (end, blind),
+        };
+        let span = Span {
+            first: open.span.first,
+            end,
+        };
+        let reason = open.reason;
+        if span.first <= self.listed && self.listed < end && blind.is_none() {
+            self.listed = end;
+            progress.complete_below = Some(end);
+        }
+        let corrected = self.take_over(open, span, blind, replica, catalogue);
+        match reason {
+            Reason::First => self.frontier = end,
+            Reason::Unread => {}
+            Reason::Doubt => progress.corrected = corrected,
+            Reason::Audit => {
+                progress.corrected = corrected;
+                self.cursor = end % LEAVES;
+            }
+        }
+        progress.round = end == LEAVES && matches!(reason, Reason::First | Reason::Audit);
+        self.unread.clear(span);
+        self.doubts.clear(span);
+        progress
+    }
+
+    fn take(
+        &mut self,
+        scan: &mut Scan,
+        store_key: &Bytes,
+        value: &Bytes,
+        replica: &Replica,
+        catalogue: &Catalogue,
+        told: &mut PageFindings,
+    ) {
+        let Some(address) = RecordKey::parse(store_key) else {
+            return;
+        };
+        if catalogue.is_dropped(address.bucket) {
+            return told.dropped.push(address);
+        }
+        let held = replica.decoded(&(&address).into(), value);
+        let hash = self.hasher.held(&address, &held);
+        if let Some(at_ms) = held.container().and_then(Container::expires_at_ms) {
+            told.mortal.push((address.clone(), at_ms));
+        }
+        let is_single = matches!(scan.reason, Reason::Unread | Reason::Doubt);
+        if !is_single && let Some(container) = held.container() {
+            told.gc_candidates
+                .extend(GcCandidate::of(&address, container));
+        }
+        if !is_single && held.is_suspect() {
+            told.damaged.push(address.clone());
+        }
+        scan.found.insert(address, hash);
+    }
+
+    /// Returns the hashes of the records that a scan has not summed up yet, as of now.
+    fn states(
+        &mut self,
+        open: &mut Scan,
+        span: Span,
+        replica: &Replica,
+    ) -> BTreeMap<RecordKey, u64> {
+        let mut states = std::mem::take(&mut open.found);
+        states.append(&mut open.touched);
+        states.retain(|address, _| (span.first..span.end).contains(&leaf_of(address.token)));
+        let first = first_token(span.first).unwrap_or(u64::MAX);
+        let last = first_token(span.end).map_or(u64::MAX, |end| end - 1);
+        // For a key with a write in progress, hash its last completed state. The scan may have read
+        // either state.
+        for (address, held) in replica.durable(first..=last) {
+            let is_passed = open
+                .passed
+                .as_ref()
+                .is_some_and(|(last, _)| address <= last);
+            if !is_passed || states.contains_key(address) {
+                states.insert(address.clone(), self.hasher.held(address, held));
+            }
+        }
+        states
+    }
+
+    /// Pauses a scan within its first leaf, and sums up the records up to `last`. So the memory of a scan
+    /// does not grow with a collection. Later pages will show what was written to later keys.
+    fn pass(&mut self, scan: &mut Scan, last: RecordKey, replica: &Replica) {
+        let first = scan.span.first;
+        let states = self.states(
+            scan,
+            Span {
+                first,
+                end: first + 1,
+            },
+            replica,
+        );
+        let mut sums = scan.passed.take().map(|(_, sums)| sums).unwrap_or_default();
+        for (address, hash) in states.into_iter().filter(|(address, _)| *address <= last) {
+            // The write that repairs a damaged record may not know what the scan has read.
+            if hash == self.hasher.doubt(&address) {
+                scan.found.insert(address, hash);
+            } else {
+                let sum = sums.entry(address.bucket).or_default();
+                *sum = sum.wrapping_add(hash);
+            }
+        }
+        (scan.passed, scan.is_paused) = (Some((last, sums)), true);
+    }
+
+    /// Replaces the leaf hashes in a span by those computed from the scanned records. Returns how many
+    /// were wrong.
+    fn take_over(
+        &mut self,
+        mut open: Scan,
+        span: Span,
+        blind: Option<u32>,
+        replica: &Replica,
+        catalogue: &Catalogue,
+    ) -> u64 {
+        let states = self.states(&mut open, span, replica).into_iter();
+        let states = states.map(|(address, hash)| (leaf_of(address.token), address.bucket, hash));
+        let passed = open.passed.into_iter().flat_map(|(_, sums)| sums);
+        let passed = passed.map(|(bucket, sum)| (span.first, bucket, sum));
+        let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
+        for (leaf, bucket, hash) in states.chain(passed) {
+            if hash != 0
+                && let Some(placement) = self.placement(bucket, leaf, catalogue)
+            {
+                let leaves = sums.entry(placement).or_default();
+                let sum = leaves.entry(leaf).or_default();
+                *sum = sum.wrapping_add(hash);
+            }
+        }
+        for placement in sums.keys() {
+            self.tries.entry(*placement).or_default();
+        }
+        if let Some(leaf) = blind {
+            let hash = self.hasher.doubt_of_leaf(leaf);
+            for placement in self.tries.keys() {
+                let leaves = sums.entry(*placement).or_default();
+                let sum = leaves.entry(leaf).or_default();
+                *sum = sum.wrapping_add(hash);
+            }
+        }
+        let none = BTreeMap::new();
+        let mut wrong = 0;
+        for (placement, trie) in &mut self.tries {
+            let right = sums.get(placement).unwrap_or(&none);
+            let gone: Vec<u32> = trie
+                .used(span)
+                .map(|(leaf, _)| leaf)
+                .filter(|leaf| !right.contains_key(leaf))
+                .collect();
+            let gone = gone.into_iter().map(|leaf| (leaf, 0));
+            for (leaf, sum) in right.iter().map(|(leaf, sum)| (*leaf, *sum)).chain(gone) {
+                if trie.leaf(leaf) != sum {
+                    wrong += 1;
+                    trie.set(leaf, sum);
+                    self.saved.outdated.insert(leaf);
+                }
+            }
+        }
+        wrong
+    }
+
+    /// Checks the Merkle trees against the given records, which must be all stored records. Describes a
+    /// difference, if there is one.
+    pub(crate) fn differs(
+        &self,
+        secret: &ContextKey,
+        me: NodeId,
+        objects: &[(Bytes, Bytes)],
+        catalogue: &Catalogue,
+    ) -> Option<String> {
+        let mut hasher = Hasher::new(secret, me);
+        let mut right: BTreeMap<Placement, Trie> = BTreeMap::new();
+        for (store_key, value) in objects {
+            let key = RecordKey::parse(store_key)?;
+            if catalogue.is_dropped(key.bucket) {
+                continue;
+            }
+            let placement = catalogue.placement(key.bucket)?;
+            let hash = hasher.held(&key, &Held::decode(&key, value));
+            right
+                .entry(placement)
+                .or_default()
+                .add(leaf_of(key.token), hash);
+        }
+        let empty = Trie::default();
+        let all = Span {
+            first: 0,
+            end: LEAVES,
+        };
+        let placements: BTreeSet<&Placement> = self.tries.keys().chain(right.keys()).collect();
+        placements.into_iter().find_map(|placement| {
+            let ours = self.tries.get(placement).unwrap_or(&empty);
+            let right = right.get(placement).unwrap_or(&empty);
+            let mut leaves = ours.used(all).chain(right.used(all));
+            let is_wrong =
+                |leaf| ours.leaf(leaf) != right.leaf(leaf) && !self.unread.contains(leaf);
+            let (leaf, _) = leaves.find(|(leaf, _)| is_wrong(*leaf))?;
+            let (is, should) = (ours.leaf(leaf), right.leaf(leaf));
+            Some(format!(
+                "leaf {leaf} of {placement} is {is:x}, stored is {should:x}"
+            ))
+        })
+    }
+}
+
+/// Returns the lowest store key in a Merkle leaf. Empty if `leaf` is one past the last leaf.
+pub(crate) fn edge(leaf: u32) -> Bytes {
+    first_token(leaf).map_or_else(Bytes::new, |token| RecordKey::first(token).store_key())
+}
+
+fn page(ticket: Ticket, start: Bytes, span: Span) -> Command {
+    Command::Scan {
+        ticket,
+        table: Table::Objects,
+        bounds: Bounds::new(start, edge(span.end), PAGE_ITEMS, PAGE_BYTES),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,192 @@
+//! Tests that whenever a node's process ends, the next process loads Merkle trees that match the records.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use proptest::prelude::*;
+
+use crate::{
+    effect::event::Event,
+    node::fixture::{Fixture, address},
+    storage::{Table, identity::table::Opinion, trees, trie::leaf_of},
+};
+
+/// Returns test keys of which some share a Merkle leaf and some do not.
+fn keys(fixture: &Fixture) -> Vec<String> {
+    let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
+    for number in 0..4_000 {
+        let key = format!("key-{number}");
+        let leaf = leaf_of(address(&fixture.node.shared.cluster, &key).token);
+        leaves.entry(leaf).or_default().push(key);
+    }
+    let (shared, alone): (Vec<_>, Vec<_>) = leaves.into_values().partition(|keys| keys.len() > 1);
+    let mut keys = shared.into_iter().take(3).flatten().collect::<Vec<_>>();
+    assert!(keys.len() >= 6, "some keys share a leaf");
+    keys.extend(alone.into_iter().take(2).flatten());
+    keys
+}
+
+/// Asserts that the leaf hashes a restart would load match the records. True if it would load any.
+fn check(fixture: &Fixture) -> bool {
+    let (objects, stored) = (fixture.table(Table::Objects), fixture.table(Table::Trees));
+    let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
+    let differs = fixture.node.view().audit_stored_tree(&objects, stored);
+    assert_eq!(differs, None);
+    is_sealed
+}
+
+fn is_ready(fixture: &Fixture) -> bool {
+    let differs = fixture
+        .node
+        .view()
+        .audit_tree(&fixture.table(Table::Objects));
+    assert_eq!(differs, None);
+    fixture.node.view().is_tree_ready()
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Put(usize),
+    Delete(usize),
+    /// The simulated disk stops completing writes, until the next `Hold` step.
+    Hold,
+    /// The disk is full until the next `Fill` step.
+    Fill,
+    Pass(u64),
+    Restart,
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        8 => (0_usize..8).prop_map(Step::Put),
+        2 => (0_usize..8).prop_map(Step::Delete),
+        2 => Just(Step::Hold),
+        1 => Just(Step::Fill),
+        2 => (1_u64..1_500).prop_map(Step::Pass),
+        1 => Just(Step::Restart),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn the_stored_trees_fit_the_records_after_every_batch(
+        steps in prop::collection::vec(step(), 0..60),
+    ) {
+        let mut fixture = Fixture::new(1);
+        let keys = keys(&fixture);
+        let mut holds = false;
+        for step in steps {
+            match step {
+                Step::Put(key) => {
+                    fixture.put(&keys[key], |_| ());
+                }
+                Step::Delete(key) => {
+                    fixture.delete(&keys[key], None);
+                }
+                Step::Hold if holds => fixture.release_disk(),
+                Step::Hold => fixture.hold_disk(),
+                Step::Fill => fixture.is_disk_full = !fixture.is_disk_full,
+                Step::Pass(ms) => fixture.pass(ms),
+                Step::Restart => fixture.restart(),
+            }
+            holds = match step {
+                Step::Hold => !holds,
+                Step::Restart => false,
+                Step::Put(_) | Step::Delete(_) | Step::Fill | Step::Pass(_) => holds,
+            };
+            check(&fixture);
+        }
+        fixture.is_disk_full = false;
+        fixture.release_disk();
+        // Wait until the background scan resumes. It pauses as long as its last page took, which is at
+        // most the duration of all test steps.
+        fixture.pass(60 * 1_500 + 5_000);
+        prop_assert!(check(&fixture) && is_ready(&fixture));
+        let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
+        prop_assert!(!fixture.events.iter().any(is_correction));
+    }
+}
+
+#[test]
+fn a_start_loads_the_trees_and_reads_no_record() {
+    let mut fixture = Fixture::new(1);
+    for key in keys(&fixture) {
+        fixture.put(&key, |_| ());
+    }
+    fixture.pass(2_000);
+    assert!(check(&fixture));
+    // Put a record directly into the store. A Merkle tree rebuilt from the records would include it; a
+    // tree loaded from stored hashes would not.
+    let planted = fixture.record("unknown", "value");
+    fixture.plant("unknown", planted);
+    fixture.restart();
+    fixture.pass(2_000);
+    let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { leaves: 1 });
+    assert!(fixture.events.iter().any(is_correction), "by the scrub");
+    assert!(is_ready(&fixture) && check(&fixture));
+}
+
+#[test]
+fn a_disk_may_be_slow_to_load_the_trees() {
+    let mut fixture = Fixture::new(1);
+    fixture.put("key", |_| ());
+    fixture.pass(2_000);
+    fixture.restart();
+    fixture.hold_disk();
+    fixture.pass(2_000);
+    assert!(!fixture.node.view().is_tree_ready());
+    fixture.release_disk();
+    fixture.pass(10_000);
+    assert!(is_ready(&fixture) && check(&fixture));
+}
+
+#[test]
+fn without_a_seal_the_trees_are_built_from_the_records() {
+    let mut fixture = Fixture::new(1);
+    for key in keys(&fixture) {
+        fixture.put(&key, |_| ());
+    }
+    fixture.pass(2_000);
+    fixture.write(vec![trees::unseal()]);
+    fixture.plant("unknown", Bytes::from_static(b"rotten"));
+    assert!(!check(&fixture));
+    fixture.restart();
+    fixture.pass(2_000);
+    assert!(is_ready(&fixture) && check(&fixture));
+}
+
+#[test]
+fn a_seal_counts_only_if_the_last_process_has_renewed_it() {
+    let mut fixture = Fixture::new(1);
+    fixture.put("key", |_| ());
+    fixture.pass(2_000);
+    fixture.restart();
+    // Imitate a release that changes records but updates neither the leaf hashes nor their validity seal.
+    let planted = fixture.record("unknown", "value");
+    fixture.plant("unknown", planted);
+    fixture.restart();
+    fixture.pass(2_000);
+    let is_correction = |event: &Event| matches!(event, Event::TreeCorrected { .. });
+    assert!(
+        !fixture.events.iter().any(is_correction),
+        "it was built from the records"
+    );
+    assert!(is_ready(&fixture) && check(&fixture));
+}
+
+#[test]
+fn a_quarantine_breaks_the_seal() {
+    let mut fixture = Fixture::new(3);
+    fixture.put("key", |write| write.w = Some(1));
+    fixture.pass(2_000);
+    assert!(check(&fixture));
+    fixture.opinion = Some(Opinion::Refused);
+    fixture.put("another", |write| write.w = Some(1));
+    fixture.hold_disk();
+    fixture.pass(2_500);
+    fixture.release_disk();
+    assert_eq!(fixture.quarantined(), 2);
+    assert!(!check(&fixture));
+}

@@ -1,0 +1,57 @@
+//! Tracks which Merkle leaf hashes are on disk. `persistence` reads and writes them.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_ring::Placement;
+
+use crate::{maintain::sync::merkle::leaf_set::LeafSet, message::BucketId, storage::Ticket};
+
+/// Maximum number of leaf hashes in one write, and in one page that is read.
+pub(crate) const BATCH_LEAVES: usize = 4_096;
+
+/// The state of the leaf hashes on disk.
+#[derive(Debug)]
+pub(super) struct Saved {
+    /// The store key of the next page of leaf hashes to load, and the store command's ticket while that
+    /// page is being read. `None` once all hashes are loaded.
+    pub(super) load: Option<(Bytes, Option<Ticket>)>,
+    /// The buckets that the stored hashes cover, as listed in the seal: the marker on disk that
+    /// declares the hashes valid. `None` without a seal.
+    pub(super) sealed: Option<BTreeMap<BucketId, Placement>>,
+    /// True once this process has renewed the marker that declares the stored hashes valid.
+    pub(super) is_renewed: bool,
+    /// Leaves whose hashes on disk are unknown, or differ from those in memory.
+    pub(super) outdated: LeafSet,
+    /// The batch of leaf hashes that is being written.
+    pub(super) saving: Option<Saving>,
+}
+
+/// A batch of leaf hashes that is being written.
+#[derive(Debug)]
+pub(super) struct Saving {
+    pub(super) leaves: Vec<u32>,
+    pub(super) seal: Option<BTreeMap<BucketId, Placement>>,
+}
+
+impl Default for Saved {
+    fn default() -> Self {
+        Self {
+            load: Some((Bytes::from_static(&[0]), None)),
+            sealed: None,
+            is_renewed: false,
+            outdated: LeafSet::default(),
+            saving: None,
+        }
+    }
+}
+
+impl Saved {
+    /// True if the stored leaf hashes may include records of this bucket. That requires the bucket to be
+    /// listed in their validity marker (the seal); otherwise a restart would not notice that it was dropped.
+    pub(super) fn may_include(&self, bucket: BucketId) -> bool {
+        let next = self.saving.as_ref().and_then(|saving| saving.seal.as_ref());
+        let mut seals = self.sealed.iter().chain(next);
+        seals.all(|seal| seal.contains_key(&bucket))
+    }
+}

@@ -1,0 +1,151 @@
+//! Decides what a record adds to the hash of its leaf: a keyed hash of bucket, key, versions and
+//! clock.
+//!
+//! - Ids of superseded operations are left out, since each node forgets them at its own time.
+//! - The value of a version that expires is left out too, since each replica removes it at its own
+//!   time. The hash of its request represents it.
+//! - A record without any history adds nothing, as if it were absent.
+//! - An unreadable record adds a hash that no other node can have, so it never looks absent or
+//!   equal. A suspect record adds that hash to its own.
+
+use std::fmt;
+
+use bytes::{BufMut as _, BytesMut};
+use quorate_ring::{NodeId, NodeUuid};
+use xxhash_rust::xxh3::xxh3_64_with_secret;
+
+use crate::{
+    model::versions::{Container, ContextKey, Stamp, codec},
+    replica::Held,
+    storage::RecordKey,
+};
+
+const SECRET_BYTES: usize = 192;
+/// Values longer than this many bytes are hashed separately, not copied into the record's hash input.
+const INLINE_MAX: usize = 512;
+
+/// Hashes records with a secret of the cluster.
+pub(crate) struct Hasher {
+    secret: [u8; SECRET_BYTES],
+    me: NodeId,
+    scratch: BytesMut,
+}
+
+impl fmt::Debug for Hasher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Hasher").finish_non_exhaustive()
+    }
+}
+
+impl Hasher {
+    pub(crate) fn new(cluster: &ContextKey, me: NodeId) -> Self {
+        let mut secret = [0; SECRET_BYTES];
+        cluster.derive("leaf hashes", &mut secret);
+        Self {
+            secret,
+            me,
+            scratch: BytesMut::new(),
+        }
+    }
+
+    /// The hash that a key's record adds to its leaf.
+    pub(crate) fn held(&mut self, key: &RecordKey, held: &Held) -> u64 {
+        match held {
+            Held::Absent => 0,
+            Held::Unreadable => self.doubt(key),
+            Held::Present(stored) => *stored.sum.get_or_init(|| {
+                let state = self.state(key, &stored.record.container);
+                if stored.record.suspect {
+                    state.wrapping_add(self.doubt(key))
+                } else {
+                    state
+                }
+            }),
+        }
+    }
+
+    /// The hash of a key's versions and clock. Zero if there are none.
+    pub(crate) fn state(&mut self, key: &RecordKey, container: &Container) -> u64 {
+        if container.clock().is_empty() {
+            return 0;
+        }
+        self.begin(key);
+        codec::put_clock(&mut self.scratch, container.clock());
+        for (dot, sibling) in container.siblings() {
+            let lasts = sibling.expires_at_ms.is_none();
+            let value = sibling.value.as_ref().filter(|_| lasts);
+            let out = &mut self.scratch;
+            out.put_u128_le(dot.actor.uuid.get());
+            out.put_u64_le(dot.actor.epoch);
+            out.put_u64_le(dot.n);
+            out.put_u64_le(sibling.op.principal);
+            out.put_u128_le(sibling.op.id);
+            out.put_u64_le(sibling.request_hash);
+            out.put_u64_le(sibling.written_at_ms);
+            out.put_u64_le(sibling.expires_at_ms.map_or(0, |at| at.saturating_add(1)));
+            out.put_u64_le(container.stamp().map_or(0, Stamp::get));
+            if let Some(content_type) = &sibling.content_type {
+                out.put_slice(content_type.as_str().as_bytes());
+            }
+            out.put_u64_le(value.map_or(u64::MAX, |value| value.len() as u64));
+            match value {
+                Some(value) if value.len() <= INLINE_MAX => out.put_slice(value),
+                Some(value) => out.put_u64_le(xxh3_64_with_secret(value, &self.secret)),
+                None => {}
+            }
+        }
+        self.finish()
+    }
+
+    /// Returns the hash of a record's stored bytes. Unlike the record's Merkle hash, it also covers the
+    /// ids of recent operations.
+    pub(crate) fn stored(&mut self, store_key: &[u8], record: &[u8]) -> u64 {
+        self.begin_other(0, store_key);
+        self.scratch.put_slice(record);
+        self.finish()
+    }
+
+    /// Returns a hash for a damaged record. It differs on every node, so the record never compares
+    /// as equal.
+    pub(crate) fn doubt(&mut self, key: &RecordKey) -> u64 {
+        self.begin(key);
+        self.finish_as_own()
+    }
+
+    /// Returns a hash for a leaf whose keys cannot be read. It differs on every node.
+    pub(crate) fn doubt_of_leaf(&mut self, leaf: u32) -> u64 {
+        self.begin_other(u64::MAX, &leaf.to_le_bytes());
+        self.finish_as_own()
+    }
+
+    /// Returns a check value for stored leaf hashes. It depends on the hash key, the data directory
+    /// and its boot counter.
+    pub(crate) fn life(&mut self, (uuid, boot): (NodeUuid, u64)) -> u64 {
+        self.begin_other(boot, &uuid.get().to_le_bytes());
+        self.finish_as_own()
+    }
+
+    fn begin(&mut self, key: &RecordKey) {
+        self.scratch.clear();
+        key.bind(|part| self.scratch.put_slice(part));
+    }
+
+    /// Starts hashing an input that is not a record. `kind` is hashed too, so that different kinds of
+    /// input get different hashes.
+    fn begin_other(&mut self, kind: u64, name: &[u8]) {
+        self.scratch.clear();
+        self.scratch.put_u64_le(kind);
+        self.scratch.put_u64_le(name.len() as u64);
+        self.scratch.put_slice(name);
+    }
+
+    /// Finishes the hash with this node's id, so that no other node computes the same one.
+    fn finish_as_own(&mut self) -> u64 {
+        self.scratch.put_u64_le(self.me.get());
+        self.finish()
+    }
+
+    fn finish(&mut self) -> u64 {
+        xxh3_64_with_secret(&self.scratch, &self.secret).max(1)
+    }
+}

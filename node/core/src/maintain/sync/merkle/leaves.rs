@@ -1,0 +1,463 @@
+//! Lists the keys and clocks in some Merkle leaves, and decides which records two replicas must exchange.
+//!
+//! The list is read from the store, not from memory: the trie shows that a leaf differs, the store
+//! shows which keys do.
+//!
+//! After a cut, a leaf differs for nearly each new key, and one store command for each leaf would take most
+//! of the time. So a page may cover several leaves, while few other records lie between them.
+
+use bytes::Bytes;
+use quorate_ring::{NodeUuid, Placement};
+
+use super::{forest::edge, hash::Hasher};
+use crate::{
+    cluster::buckets::Catalogue,
+    message::sync::{ASK_CHUNKS_MAX, Holds, KeyRange, LeafKey},
+    model::key::successor,
+    replica::Held,
+    storage::{Bounds, Command, RecordKey, ScanResult, Table, Ticket, trie::leaf_of},
+};
+
+const PAGE_ITEMS: usize = 256;
+const PAGE_BYTES: usize = 512 << 10;
+/// A page that covers several leaves is worth this many records between them, for each leaf.
+const BETWEEN_MAX: usize = 4;
+/// The leader of a comparison sums up about this many bytes of records for one request.
+const SUMMED_BYTES: usize = 16 << 20;
+
+/// What a scan of Merkle leaves is for.
+#[derive(Debug)]
+pub(crate) enum Wanted {
+    /// The list of the first keys, at most this many.
+    Keys(usize),
+    /// The ends and sums of the first chunks with this many records each.
+    Chunks(usize),
+    /// The sums of the chunks with these ends, which the peer has made of this many records each.
+    Sums(Vec<Option<RecordKey>>, usize),
+}
+
+/// A scan that lists the keys and clocks in some Merkle leaves, or sums them up in chunks.
+#[derive(Debug)]
+pub(crate) struct LeafScan {
+    placement: Placement,
+    pub(crate) wanted: Wanted,
+    /// The leaves to read, in ascending order.
+    leaves: Vec<u32>,
+    /// The first leaf of the current page, as an index into `leaves`.
+    at: usize,
+    /// Where the current page starts, if not at the edge of its first leaf.
+    resumed: Option<Bytes>,
+    /// How many leaves the current page covers. It doubles with each page, up to `width_max`.
+    width: usize,
+    width_max: usize,
+    until: Option<RecordKey>,
+    pub(crate) entries: Vec<LeafKey>,
+    /// The complete chunks, each with its last key and its sum.
+    pub(crate) chunks: Vec<(Option<RecordKey>, u64)>,
+    /// The sum of the chunk that is not complete.
+    sum: u64,
+    /// How many records were summed up, and their bytes.
+    summed: (usize, usize),
+    /// True if the scan has stopped before the end of its range.
+    pub(crate) more: bool,
+    /// True if damage has kept the store from listing some keys.
+    pub(crate) blind: bool,
+    /// The keys of records that are unreadable, or marked as possibly lacking writes.
+    pub(crate) damaged: Vec<RecordKey>,
+}
+
+impl LeafScan {
+    /// Starts the scan, whose pages cover at most `width_max` leaves each. The caller must pass the returned
+    /// command to the store.
+    pub(crate) fn start(
+        ticket: Ticket,
+        placement: Placement,
+        mut leaves: Vec<u32>,
+        KeyRange { after, until }: KeyRange,
+        wanted: Wanted,
+        width_max: usize,
+    ) -> (Self, Option<Command>) {
+        let first = after.as_ref().map_or(0, |place| leaf_of(place.token));
+        let last = until
+            .as_ref()
+            .map_or(u32::MAX, |place| leaf_of(place.token));
+        leaves.retain(|leaf| (first..=last).contains(leaf));
+        let resumed = after.filter(|_| leaves.first() == Some(&first));
+        let mut scan = Self {
+            placement,
+            wanted,
+            leaves,
+            at: 0,
+            resumed: resumed.map(|place| successor(&place.store_key())),
+            width: 1,
+            width_max,
+            until,
+            entries: Vec::new(),
+            chunks: Vec::new(),
+            sum: 0,
+            summed: (0, 0),
+            more: false,
+            blind: false,
+            damaged: Vec::new(),
+        };
+        let command = scan.page(ticket);
+        (scan, command)
+    }
+
+    /// Returns the leaves that the current page covers.
+    fn covered(&self) -> &[u32] {
+        &self.leaves[self.at..self.leaves.len().min(self.at + self.width)]
+    }
+
+    /// Searches the covered leaves for that of a key in the current page. `Err` if it lies between two.
+    fn find(&self, store_key: &Bytes) -> Result<usize, usize> {
+        match store_key.first_chunk() {
+            Some(token) if self.width > 1 => {
+                let leaf = leaf_of(u64::from_be_bytes(*token));
+                self.covered().binary_search(&leaf)
+            }
+            Some(_) | None => Ok(0),
+        }
+    }
+
+    /// Returns the command for the next page. If the range is over, completes the last chunks.
+    fn page(&mut self, ticket: Ticket) -> Option<Command> {
+        let (Some(&first), Some(&last)) = (self.covered().first(), self.covered().last()) else {
+            if let Wanted::Chunks(_) = self.wanted {
+                self.close_chunk(None);
+            }
+            self.close_chunks_before(None);
+            return None;
+        };
+        let until = self
+            .until
+            .as_ref()
+            .filter(|until| leaf_of(until.token) == last);
+        let end = until.map_or_else(|| edge(last + 1), |until| successor(&until.store_key()));
+        Some(Command::Scan {
+            ticket,
+            table: Table::Objects,
+            bounds: Bounds::new(
+                self.resumed.clone().unwrap_or_else(|| edge(first)),
+                end,
+                PAGE_ITEMS,
+                PAGE_BYTES,
+            ),
+        })
+    }
+
+    /// Takes a page of the store. Returns the next store command, or `None` when the scan is complete.
+    pub(crate) fn scanned(
+        &mut self,
+        ticket: Ticket,
+        items: ScanResult<'_>,
+        more: bool,
+        hasher: &mut Hasher,
+        catalogue: &Catalogue,
+    ) -> Option<Command> {
+        let Ok(items) = items else {
+            // Damage must hide no more than its own leaf, so a wider page is repeated leaf by leaf.
+            if self.covered().len() == 1 {
+                (self.blind, self.at, self.resumed) = (true, self.at + 1, None);
+            }
+            (self.width, self.width_max) = (1, 1);
+            return self.page(ticket);
+        };
+        let mut between = 0;
+        for (store_key, value) in items {
+            if self.find(store_key).is_err() {
+                between += 1;
+            } else if self.is_full() {
+                self.more = true;
+                return None;
+            } else {
+                self.take(store_key, value, hasher, catalogue);
+            }
+        }
+        let stop = items.last().filter(|_| more);
+        let (finished, resumed) = match stop.map(|(key, _)| (self.find(key), key)) {
+            None => (self.covered().len(), None),
+            Some((Ok(finished), key)) => (finished, Some(successor(key))),
+            Some((Err(finished), _)) => (finished, None),
+        };
+        (self.at, self.resumed) = (self.at + finished, resumed);
+        if between > BETWEEN_MAX * finished {
+            self.width_max = self.width.div_ceil(2);
+        }
+        self.width = self.width_max.min(2 * self.width);
+        self.page(ticket)
+    }
+
+    fn is_full(&self) -> bool {
+        let (records, bytes) = self.summed;
+        match self.wanted {
+            Wanted::Keys(max) => max <= self.entries.len(),
+            Wanted::Chunks(_) => ASK_CHUNKS_MAX <= self.chunks.len() || SUMMED_BYTES <= bytes,
+            // This node may have far more records in these chunks. Their sums then differ anyway.
+            Wanted::Sums(_, each) => {
+                2 * ASK_CHUNKS_MAX * each <= records || 2 * SUMMED_BYTES <= bytes
+            }
+        }
+    }
+
+    fn take(
+        &mut self,
+        store_key: &Bytes,
+        value: &Bytes,
+        hasher: &mut Hasher,
+        catalogue: &Catalogue,
+    ) {
+        let Some(place) = RecordKey::parse(store_key) else {
+            return;
+        };
+        if catalogue.placement(place.bucket) != Some(self.placement) {
+            return;
+        }
+        let held = Held::decode(&place, value);
+        if !matches!(self.wanted, Wanted::Keys(_)) {
+            let hash = hasher.held(&place, &held);
+            return self.add(place, hash, value.len());
+        }
+        if held.is_suspect() {
+            self.damaged.push(place.clone());
+        }
+        let holds = match &held {
+            Held::Present(stored) if stored.record.container.clock().is_empty() => return,
+            Held::Present(stored) => Holds::Record {
+                clock: stored.record.container.clock().clone(),
+                hash: hasher.state(&place, &stored.record.container),
+            },
+            Held::Absent => return,
+            Held::Unreadable => Holds::Unreadable,
+        };
+        self.entries.push(LeafKey { place, holds });
+    }
+
+    /// Adds a record to its chunk.
+    fn add(&mut self, place: RecordKey, hash: u64, bytes: usize) {
+        self.close_chunks_before(Some(&place));
+        self.sum = self.sum.wrapping_add(hash);
+        self.summed = (self.summed.0 + 1, self.summed.1 + bytes);
+        if let Wanted::Chunks(each) = self.wanted
+            && (self.summed.0.is_multiple_of(each) || self.is_full())
+        {
+            self.close_chunk(Some(place));
+        }
+    }
+
+    /// Completes the peer's chunks that end before a key, or all of them.
+    fn close_chunks_before(&mut self, place: Option<&RecordKey>) {
+        while let Wanted::Sums(ends, _) = &self.wanted
+            && let Some(end) = ends.get(self.chunks.len())
+            && place.is_none_or(|place| end.as_ref().is_some_and(|end| end < place))
+        {
+            self.close_chunk(end.clone());
+        }
+    }
+
+    fn close_chunk(&mut self, end: Option<RecordKey>) {
+        self.chunks.push((end, std::mem::take(&mut self.sum)));
+    }
+}
+
+/// The records that two replicas must exchange to become equal.
+#[derive(Debug, Default)]
+pub(crate) struct LeafDifference {
+    /// Keys for which the peer has versions that we lack.
+    pub(crate) pulls: Vec<RecordKey>,
+    /// Keys for which we have versions that the peer lacks.
+    pub(crate) pushes: Vec<RecordKey>,
+    /// Number of keys that differ.
+    pub(crate) keys: u64,
+    /// Leaves in which a key differs.
+    pub(crate) leaves: Vec<u32>,
+}
+
+/// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
+pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
+    let mut found = LeafDifference::default();
+    let (mut a, mut b) = (ours.iter().peekable(), theirs.iter().peekable());
+    loop {
+        let order = match (a.peek(), b.peek()) {
+            (Some(a), Some(b)) => a.place.cmp(&b.place),
+            (Some(_), None) => std::cmp::Ordering::Less,
+            (None, Some(_)) => std::cmp::Ordering::Greater,
+            (None, None) => return found,
+        };
+        let our = if order.is_le() { a.next() } else { None };
+        let their = if order.is_ge() { b.next() } else { None };
+        let Some(place) = our.or(their).map(|entry| &entry.place) else {
+            return found;
+        };
+        let (pull, push) = directions(our, their);
+        if !pull && !push {
+            continue;
+        }
+        found.keys += 1;
+        let leaf = leaf_of(place.token);
+        if found.leaves.last() != Some(&leaf) {
+            found.leaves.push(leaf);
+        }
+        if pull {
+            found.pulls.push(place.clone());
+        }
+        if push {
+            found.pushes.push(place.clone());
+        }
+    }
+}
+
+/// Returns whether a key has to be pulled, and whether it has to be pushed. A record that the other
+/// node's clock covers is not sent.
+fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
+    let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.holds) {
+        Some(Holds::Record { clock, hash }) => Some((clock.clone(), *hash)),
+        Some(Holds::Unreadable) | None => None,
+    };
+    match (readable(our), readable(their)) {
+        (None, None) => (false, false),
+        (None, Some(_)) => (true, false),
+        (Some(_), None) => (false, true),
+        (Some((_, ours)), Some((_, theirs))) if ours == theirs => (false, false),
+        (Some((ours, _)), Some((theirs, _))) => {
+            let (above, below) = (ours.dominates(&theirs), theirs.dominates(&ours));
+            // Transfer from the node whose clock is ahead. If the clocks are concurrent, or equal
+            // although the versions differ, transfer in both directions.
+            // The notes and marks of a counter change without its clock.
+            let is_counter = ours.iter().any(|(actor, _)| actor.uuid == NodeUuid::ANY);
+            (!above || below || is_counter, !below || above || is_counter)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::NodeId;
+
+    use super::*;
+    use crate::{
+        model::versions::{Actor, Clock, ContextKey, Dot},
+        storage::{BucketId, Unreadable, trie::first_token},
+    };
+
+    fn entry(key: u8, counters: &[(u8, u64)], hash: u64) -> LeafKey {
+        let mut clock = Clock::new();
+        for (uuid, n) in counters {
+            let uuid = NodeUuid::new(u128::from(*uuid));
+            let actor = Actor { uuid, epoch: 1 };
+            clock.insert(Dot { actor, n: *n });
+        }
+        LeafKey {
+            place: RecordKey {
+                token: u64::from(key) << 56,
+                bucket: BucketId(1),
+                key: Bytes::copy_from_slice(&[key]),
+            },
+            holds: Holds::Record { clock, hash },
+        }
+    }
+
+    fn unreadable(key: u8) -> LeafKey {
+        let holds = Holds::Unreadable;
+        LeafKey {
+            holds,
+            ..entry(key, &[], 0)
+        }
+    }
+
+    fn keys(places: &[RecordKey]) -> Vec<u8> {
+        places.iter().map(|place| place.key[0]).collect()
+    }
+
+    #[test]
+    fn only_what_differs_moves_and_in_the_direction_of_causality() {
+        let ours = [
+            entry(1, &[(1, 1)], 1),
+            entry(2, &[(1, 1)], 2),
+            entry(3, &[(1, 2)], 3),
+            entry(4, &[(1, 1)], 4),
+            entry(6, &[(1, 1), (2, 1)], 6),
+            entry(8, &[(1, 1)], 8),
+            unreadable(9),
+        ];
+        let theirs = [
+            entry(1, &[(1, 1)], 1),
+            entry(3, &[(1, 1)], 33),
+            entry(4, &[(1, 1), (2, 1)], 44),
+            entry(5, &[(1, 1)], 5),
+            entry(6, &[(1, 1), (3, 1)], 66),
+            entry(8, &[(1, 1)], 88),
+            entry(9, &[(1, 1)], 9),
+        ];
+        let found = compare(&ours, &theirs);
+        assert_eq!(keys(&found.pulls), [4, 5, 6, 8, 9]);
+        assert_eq!(keys(&found.pushes), [2, 3, 6, 8]);
+        assert_eq!(found.keys, 7);
+        let back = compare(&theirs, &ours);
+        assert_eq!(keys(&back.pulls), keys(&found.pushes));
+        assert_eq!(keys(&back.pushes), keys(&found.pulls));
+    }
+
+    /// Lists `leaves` in a store that has `each` records in each of its first 2,000 leaves, and cannot read
+    /// leaf `damaged`. Returns the keys, and how many commands and records that took.
+    fn list(
+        leaves: &[u32],
+        each: u64,
+        damaged: u32,
+        width: usize,
+    ) -> (Vec<RecordKey>, usize, usize) {
+        let catalogue = Catalogue::founding(3);
+        let (bucket, placement) = (catalogue.find("default").unwrap().id, Placement::new(3));
+        let mut hasher = Hasher::new(&ContextKey::new([1; 32]), NodeId::new(1));
+        let tokens =
+            (0..2_000).flat_map(|leaf| (0..each).map(move |at| first_token(leaf).unwrap() + at));
+        let store: Vec<Bytes> = tokens
+            .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
+            .collect();
+        let (range, wanted) = (KeyRange::default(), Wanted::Keys(usize::MAX));
+        let (mut scan, mut next) =
+            LeafScan::start(Ticket(1), placement, leaves.to_vec(), range, wanted, width);
+        let (mut commands, mut records) = (0, 0);
+        while let Some(Command::Scan { ticket, bounds, .. }) = next {
+            let [start, end] =
+                [&bounds.start, &bounds.end].map(|edge| store.partition_point(|key| key < edge));
+            let page = store[start..end].iter().take(bounds.items_max);
+            let page: Vec<_> = page.map(|key| (key.clone(), Bytes::new())).collect();
+            (commands, records) = (commands + 1, records + page.len());
+            let more = start + page.len() < end;
+            let is_damaged = (bounds.start..bounds.end).contains(&edge(damaged));
+            let items = if is_damaged {
+                Err(Unreadable {
+                    reason: String::new(),
+                })
+            } else {
+                Ok(page)
+            };
+            next = scan.scanned(ticket, &items, more, &mut hasher, &catalogue);
+        }
+        assert_eq!(scan.blind, leaves.contains(&damaged));
+        let keys = scan.entries.into_iter().map(|entry| entry.place);
+        (keys.collect(), commands, records)
+    }
+
+    #[test]
+    fn wide_pages_list_the_same_keys_with_few_commands_and_little_waste() {
+        for (step, each) in [(1, 1), (2, 1), (3, 0), (1, 100), (2, 3), (50, 1), (7, 40)] {
+            let leaves: Vec<u32> = (0..2_000).step_by(step).collect();
+            for damaged in [700, 701, 5_000] {
+                let (keys, commands, records) = list(&leaves, each, damaged, 1);
+                assert_eq!(commands, leaves.len());
+                let (same, fewer, more) = list(&leaves, each, damaged, 256);
+                assert_eq!(keys, same);
+                assert!(more <= records + BETWEEN_MAX * leaves.len() + 2 * PAGE_ITEMS);
+                assert!(damaged < 2_000 || step > 3 || each > 3 || fewer * 20 < commands);
+            }
+        }
+    }
+
+    #[test]
+    fn two_unreadable_records_cannot_help_each_other() {
+        let found = compare(&[unreadable(1)], &[unreadable(1)]);
+        assert_eq!(found.keys, 0);
+    }
+}

@@ -1,0 +1,460 @@
+//! Transfers the records of one range from a previous owner, page by page.
+//!
+//! A new owner pulls each range from several nodes, which hold mostly the same records. So it first
+//! reads its own records of the page, and sends their hashes along; only the others are transferred.
+//!
+//! The records of a page are merged one by one. The next page is requested when all of them are
+//! durable here; a lost or refused page is requested again. Between pages, the transfer pauses as
+//! the governors of both nodes require. The local governor alone is not enough: a new owner may
+//! have no clients yet, and would pull as fast as it can. If members are far apart, more
+//! transfers run at the same time, and each pauses longer, so that the load stays the same.
+//!
+//! The new owner also adopts the write generations of the source. They are all that is left of
+//! collected keys: the versions of a strong key that is created again begin above them.
+
+use std::{collections::VecDeque, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::{ClusterConfig, NodeId, Placement, Ring, Token};
+
+use crate::{
+    effect::{
+        event::{Event, Mark},
+        notice::{News, Notice},
+        outbox::Purpose,
+    },
+    maintain::sync::merkle::hash::Hasher,
+    message::{
+        Class, Message, RpcId,
+        gc::GcMessage,
+        ring::{Item, PullRequest, RingMessage},
+    },
+    replica::{Caller, Done, Job, Merge, OpKey, Refusal},
+    runtime::{
+        context::Cx,
+        governor::{SHARE_ALL, Work},
+        operation::{Flow, Operation, Spawned},
+    },
+    storage::{Bounds, Command, RecordKey, Table, Ticket, format},
+};
+
+/// The pause after a transferred page grows with the time that the page took. At most this much of that
+/// time counts.
+const REST_MAX: Duration = Duration::from_millis(100);
+/// Maximum number of records that are merged at once.
+const MERGES_MAX: usize = 8;
+/// Maximum number of records in a page.
+const PAGE_ITEMS: usize = 256;
+/// A page ends with the record that reaches this size, in bytes.
+const PAGE_BYTES: usize = 256 << 10;
+
+/// Number of concurrent transfers if network latency is negligible.
+const PULLS_NEAR: usize = 4;
+/// The typical time to read and merge one page of records. The more of these fit into a network round
+/// trip, the more range transfers run concurrently.
+const PAGE_TIME: Duration = Duration::from_millis(5);
+/// The largest factor by which network latency raises the number of concurrent transfers.
+const OVERLAP_MAX: u8 = 8;
+
+/// How many transfers may run at the same time.
+pub(crate) fn pulls_max(cx: &Cx<'_>) -> usize {
+    PULLS_NEAR * usize::from(overlap(cx))
+}
+
+/// Returns the factor by which network latency raises the number of concurrent transfers.
+fn overlap(cx: &Cx<'_>) -> u8 {
+    let pages = cx.cluster.gossip.round_trip_max().as_micros() / PAGE_TIME.as_micros();
+    u8::try_from(pages).map_or(OVERLAP_MAX, |pages| pages.clamp(1, OVERLAP_MAX))
+}
+
+/// A range of tokens to pull from one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Range {
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    pub(crate) source: NodeId,
+    /// True if this node owned the range before, and has lost its data.
+    pub(crate) again: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum PullStep {
+    /// This node reads its own records in the next page's range, to tell the source which ones to leave out.
+    Comparing,
+    /// This node waits for the page that it has requested from the source.
+    Asking,
+    /// A page is being merged. Contains the start of the next page.
+    Merging(Bytes),
+    /// This node pauses before it requests the next page.
+    Resting,
+    /// All pages are merged. The transfer ends after a pause, which delays the next transfer.
+    Ending,
+    /// This node is storing the source's write generations: the counters that fence off records from
+    /// before a tombstone collection.
+    Adopting,
+}
+
+#[derive(Debug)]
+pub(crate) struct PullOp {
+    key: OpKey,
+    range: Range,
+    after: Bytes,
+    step: PullStep,
+    /// Hashes of the records that this node already holds in the page's range.
+    held: Vec<u64>,
+    /// Records of the page that are not being merged yet.
+    items: VecDeque<Item>,
+    /// The source's write generations: for each token range (slot), a counter that tombstone collection
+    /// raises.
+    generations: Vec<(u8, u64)>,
+    outstanding: usize,
+    refused: bool,
+    /// How many records are merged at once. It halves after a refused page: with a limit of the replica below
+    /// it, the end of a page would be refused every time.
+    window: usize,
+    /// True if neither node had any record in the last page's range.
+    empty: bool,
+    /// The share of its time that the source node allows this transfer to use, in thousandths.
+    lent: u32,
+    sent: Instant,
+    again: Instant,
+}
+
+impl PullOp {
+    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, range: Range) -> Self {
+        let now = cx.now.mono;
+        let mut op = Self {
+            key,
+            range,
+            after: Bytes::new(),
+            step: PullStep::Comparing,
+            held: Vec::new(),
+            items: VecDeque::new(),
+            generations: Vec::new(),
+            outstanding: 0,
+            refused: false,
+            window: MERGES_MAX,
+            empty: true,
+            lent: SHARE_ALL,
+            sent: now,
+            again: now,
+        };
+        op.compare(cx);
+        op
+    }
+
+    /// Reads this node's records in the range of the next page. The source can then leave out those
+    /// that are identical.
+    fn compare(&mut self, cx: &mut Cx<'_>) {
+        if cx.replica.is_removing() {
+            // The cleanup of an earlier ring change may delete a record after the scan has seen it.
+            self.held.clear();
+            return self.ask(cx);
+        }
+        let Range { first, last, .. } = self.range;
+        scan(cx, Purpose::Comparison(self.key), first, last, &self.after);
+        self.step = PullStep::Comparing;
+        self.again = cx.now.mono + cx.limits.timeout_max;
+    }
+
+    fn ask(&mut self, cx: &mut Cx<'_>) {
+        let message = RingMessage::Pull(PullRequest {
+            epoch: cx.cluster.ring.epoch(),
+            first: self.range.first,
+            last: self.range.last,
+            after: self.after.clone(),
+            held: self.held.clone(),
+        });
+        let id = RpcId(self.key.0);
+        cx.out.send(
+            self.range.source,
+            Class::Bulk,
+            Message::Ring { id, message },
+        );
+        self.step = PullStep::Asking;
+        self.sent = cx.now.mono;
+        self.again = cx.now.mono + cx.limits.replica_limit_max * 2;
+    }
+
+    /// Submits the page's next records for merging. Only a few run at once, because the replica limits
+    /// how many keys may have work in progress.
+    fn merge_some(&mut self, cx: &mut Cx<'_>) {
+        while self.outstanding < self.window
+            && let Some(item) = self.items.pop_front()
+        {
+            self.merge(cx, item);
+        }
+    }
+
+    fn merge(&mut self, cx: &mut Cx<'_>, item: Item) {
+        let known = cx.cluster.catalogue.placement(item.key.bucket);
+        let dropped = cx.cluster.catalogue.is_dropped(item.key.bucket);
+        if dropped
+            || known
+                .is_some_and(|placement| !gains(cx, item.key.token, placement, self.range.again))
+        {
+            return;
+        }
+        let Ok(decoded) = format::decode(&item.key, &item.record) else {
+            let from = self.range.source;
+            cx.out.event(Event::DamagedMessage { from });
+            self.refused = true;
+            return;
+        };
+        if item.generation < cx.replica.generation(item.key.token) {
+            cx.tell_behind(self.range.source, item.key.token);
+        }
+
+        let job = Job::Merge(Merge::of(decoded, item.record, item.generation));
+        self.outstanding += 1;
+        cx.submit_for(Caller::Op(self.key), &item.key, job);
+    }
+
+    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let PullStep::Merging(next) = &self.step else {
+            return self.wait();
+        };
+        if self.outstanding > 0 {
+            return self.wait();
+        }
+        if self.refused {
+            self.window = self.window.div_ceil(2);
+            self.rest(cx, REST_MAX * 5);
+            return self.wait();
+        }
+        let next = next.clone();
+        let travel = cx.cluster.gossip.round_trip(self.range.source);
+        let took = cx.now.mono.since(self.sent).saturating_sub(travel);
+        let rest = if self.empty {
+            Duration::ZERO
+        } else {
+            let share = self.lent.min(cx.governor.share()) / u32::from(overlap(cx));
+            let rest = cx
+                .governor
+                .rest_with(Work::Transfer, took.min(REST_MAX), share);
+            rest.saturating_sub(travel)
+        };
+        if !next.is_empty() {
+            self.after = next;
+            self.rest(cx, rest);
+            return self.wait();
+        }
+        if rest.is_zero() {
+            return self.end(cx);
+        }
+        self.rest(cx, rest);
+        self.step = PullStep::Ending;
+        self.wait()
+    }
+
+    /// Ends the transfer, once this node has stored the source's write generations (the counters that
+    /// fence off records from before a tombstone collection).
+    fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.is_behind(cx) {
+            for &(slot, generation) in &self.generations {
+                let body = GcMessage::Behind { slot, generation };
+                cx.out.send(
+                    cx.cluster.me,
+                    Class::Bulk,
+                    Message::Gc { id: RpcId(0), body },
+                );
+            }
+            self.rest(cx, REST_MAX * 5);
+            self.step = PullStep::Adopting;
+            return self.wait();
+        }
+        cx.out.tell(News::Pulled(self.key));
+        Flow::Over
+    }
+
+    fn is_behind(&self, cx: &Cx<'_>) -> bool {
+        let mut theirs = self.generations.iter();
+        theirs.any(|(slot, generation)| cx.replica.generations.of(*slot) < *generation)
+    }
+
+    fn rest(&mut self, cx: &Cx<'_>, pause: Duration) {
+        self.step = PullStep::Resting;
+        self.again = cx.now.mono + pause;
+    }
+}
+
+impl Operation for PullOp {
+    /// Ends the transfer, which is valid for one ring epoch only. The node starts a new transfer if it
+    /// still needs the range.
+    fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
+        Flow::Over
+    }
+
+    fn refresh(&mut self, cx: &mut Cx<'_>, _: u8) -> Flow {
+        if self.step == PullStep::Adopting && !self.is_behind(cx) {
+            return self.end(cx);
+        }
+        self.wait()
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(self.again)
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+        match notice {
+            Notice::Local(Done::Stored { .. }) => {}
+            // Request the page again only if the refusal is temporary. A record that can never be
+            // merged has already been reported.
+            Notice::Local(Done::Refused(refusal)) => {
+                let again = matches!(refusal, Refusal::Limit(_) | Refusal::OldGeneration);
+                self.refused |= again;
+            }
+            Notice::Page(page) if self.step == PullStep::Comparing => {
+                let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
+                let held = page
+                    .iter()
+                    .flatten()
+                    .map(|(key, record)| hasher.stored(key, record));
+                self.held = held.collect();
+                self.ask(cx);
+                return self.wait();
+            }
+            Notice::Local(_)
+            | Notice::Read(_)
+            | Notice::Repaired(_)
+            | Notice::SlowRead
+            | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
+            | Notice::Answered(..)
+            | Notice::Page(_) => {
+                return self.wait();
+            }
+        }
+        self.outstanding = self.outstanding.saturating_sub(1);
+        self.merge_some(cx);
+        self.check(cx)
+    }
+
+    fn on_ring(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RingMessage) -> Flow {
+        let RingMessage::Page {
+            after,
+            items,
+            next,
+            error,
+            share,
+            generations,
+        } = answer
+        else {
+            return self.wait();
+        };
+        if from != self.range.source || after != self.after || self.step != PullStep::Asking {
+            return self.wait();
+        }
+        if error.is_some() {
+            self.rest(cx, REST_MAX * 5);
+            return self.wait();
+        }
+        // A source in another site may have read a full page, and left all of it out.
+        let is_last = next.is_empty();
+        self.step = PullStep::Merging(next);
+        self.refused = false;
+        self.lent = share;
+        self.again = cx.now.mono + cx.limits.timeout_max;
+        let mut bytes = 0;
+        for item in &items {
+            bytes += item.record.len() as u64;
+        }
+        self.empty = items.is_empty() && self.held.is_empty() && is_last;
+        if items.len() > MERGES_MAX {
+            cx.out.event(Event::Reached(Mark::PageMergedInParts));
+        }
+        self.items = items.into();
+        self.generations = generations;
+        cx.out.tell(News::Received(bytes));
+        self.merge_some(cx);
+        self.check(cx)
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.again <= cx.now.mono {
+            match self.step {
+                PullStep::Ending | PullStep::Adopting => return self.end(cx),
+                PullStep::Asking => self.ask(cx),
+                PullStep::Comparing | PullStep::Resting => self.compare(cx),
+                PullStep::Merging(_) => {}
+            }
+        }
+        self.wait()
+    }
+}
+
+/// Reads a page of this node's records in a range of tokens. `after` is where the previous page
+/// ended; empty for the first page.
+pub(crate) fn scan(
+    cx: &mut Cx<'_>,
+    purpose: Purpose,
+    first: u64,
+    last: u64,
+    after: &Bytes,
+) -> Ticket {
+    let start = if after.is_empty() {
+        RecordKey::first(first).store_key()
+    } else {
+        after.clone()
+    };
+    let end = last
+        .checked_add(1)
+        .map_or_else(Bytes::new, |end| RecordKey::first(end).store_key());
+    scan_page(cx, purpose, Table::Objects, start, end)
+}
+
+/// Starts a store scan for one page of a table between two store keys.
+pub(crate) fn scan_page(
+    cx: &mut Cx<'_>,
+    purpose: Purpose,
+    table: Table,
+    start: Bytes,
+    end: Bytes,
+) -> Ticket {
+    let ticket = cx.out.ticket();
+    let command = Command::Scan {
+        ticket,
+        table,
+        bounds: Bounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
+    };
+    cx.out.scan(purpose, command);
+    ticket
+}
+
+/// True if a ring change makes `me` pull the token's records of the buckets with this placement. A new owner
+/// must. So must one that stays while the owners get fewer, or the placement gets other counts: those that
+/// stay may be exactly those that have missed a write.
+pub(crate) fn must_pull(
+    config: &ClusterConfig,
+    me: NodeId,
+    token: Token,
+    placement: Placement,
+) -> bool {
+    let ring = &config.ring;
+    let keeps_its_place = config.old.as_ref().is_some_and(|old| {
+        let sizes = |ring: &'_ Ring| -> Vec<usize> {
+            let sites = ring.site_owners(ring.partitions().of(token), placement);
+            sites.map(|site| site.nodes.len()).collect()
+        };
+        old.owners(token, placement).contains(&me)
+            && old.counts(placement).eq(ring.counts(placement))
+            && sizes(old)
+                .into_iter()
+                .zip(sizes(ring))
+                .all(|(before, after)| before <= after)
+    });
+    ring.owners(token, placement).contains(&me) && !keeps_its_place
+}
+
+/// True if this node takes a pulled record. With `again`, it has lost its data and takes all that it owns.
+fn gains(cx: &Cx<'_>, token: u64, placement: Placement, again: bool) -> bool {
+    let (config, token, me) = (&cx.cluster.config, Token::new(token), cx.cluster.me);
+    if again {
+        config.ring.owners(token, placement).contains(&me)
+    } else {
+        must_pull(config, me, token, placement)
+    }
+}

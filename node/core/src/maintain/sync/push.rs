@@ -1,0 +1,153 @@
+//! Moves one record from a node that does not own it to all owners, then deletes it here.
+//!
+//! The record is deleted only after every owner has confirmed that it has merged and synced it, and
+//! only if neither the record nor the ring has changed meanwhile. Otherwise it stays for the next
+//! cleanup.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::Limit;
+
+use crate::{
+    effect::notice::{News, Notice},
+    message::{Class, RpcId, Verdict},
+    replica::{Job, OpKey},
+    runtime::{
+        context::Cx,
+        operation::{Flow, Operation, Spawned},
+        resend::Resend,
+    },
+    storage::RecordKey,
+};
+
+/// How long the cleanup after a ring change tries to deliver one record to its owners.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub(crate) struct PushOp {
+    key: OpKey,
+    address: RecordKey,
+    record: Bytes,
+    /// The write generation (a counter that tombstone collection raises) when the record was read.
+    generation: u64,
+    silent: BTreeSet<NodeId>,
+    dropping: bool,
+    resend: Resend,
+    deadline: Instant,
+}
+
+impl PushOp {
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        address: RecordKey,
+        owners: Vec<NodeId>,
+        record: Bytes,
+        generation: u64,
+    ) -> Self {
+        let mut op = Self {
+            key,
+            address,
+            record,
+            generation,
+            silent: owners.into_iter().collect(),
+            dropping: false,
+            resend: Resend::new(cx.limits.replica_limit_max / 4),
+            deadline: cx.now.mono + PATIENCE,
+        };
+        op.send(cx);
+        op.resend.start(cx.now.mono);
+        op
+    }
+
+    fn send(&self, cx: &mut Cx<'_>) {
+        for node in &self.silent {
+            let id = RpcId(self.key.0);
+            let message = cx
+                .cluster
+                .replicate(&self.address, id, &self.record, self.generation);
+            cx.out.send(*node, Class::Bulk, message);
+        }
+    }
+
+    fn end(&self, cx: &mut Cx<'_>) -> Flow {
+        // The deletion may still wait for the disk, and this node may own the key again by then.
+        cx.replica.withdraw(&self.address, self.key);
+        cx.out.tell(News::Pushed(self.key));
+        Flow::Over
+    }
+}
+
+impl Operation for PushOp {
+    fn wait(&self) -> Flow {
+        if self.dropping {
+            return Flow::Until(self.deadline);
+        }
+        Flow::Until(self.resend.due().min(self.deadline))
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+        match notice {
+            Notice::Local(_) => self.end(cx),
+            Notice::Read(_)
+            | Notice::Repaired(_)
+            | Notice::SlowRead
+            | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
+            | Notice::Answered(..)
+            | Notice::Page(_) => self.wait(),
+        }
+    }
+
+    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: Verdict) -> Flow {
+        match verdict {
+            // An owner must confirm that the record is synced to disk. If the cluster runs without
+            // durable writes, `Stored` is enough.
+            Verdict::Durable => {
+                self.silent.remove(&from);
+            }
+            Verdict::Stored if !cx.replica.writes_are_durable() => {
+                self.silent.remove(&from);
+            }
+            Verdict::Failed(_) => return self.end(cx),
+            // The record was read before a tombstone collection, so the owner will refuse every resend.
+            // Give up; the next cleanup pass reads the record again.
+            Verdict::Overloaded(Limit::WriteGeneration) if !self.dropping => {
+                return self.end(cx);
+            }
+            Verdict::Stored | Verdict::Overloaded(_) => return self.wait(),
+        }
+        if self.silent.is_empty() && !self.dropping {
+            self.dropping = true;
+            // The replica deletes its record only if it still equals the record that the owners received.
+            let job = Job::Drop(self.record.clone());
+            cx.submit(self.key, &self.address, job);
+        }
+        self.wait()
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.deadline <= cx.now.mono {
+            return self.end(cx);
+        }
+        if self.resend.is_due(cx.now.mono) && !self.dropping {
+            self.send(cx);
+            self.resend.back_off(cx.now.mono);
+        }
+        self.wait()
+    }
+
+    /// Ends the delivery, because the new ring may give the record other owners.
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.dropping {
+            // Too late to stop: the local deletion is submitted, and every owner of the old ring has
+            // the record.
+            return self.wait();
+        }
+        self.end(cx)
+    }
+}

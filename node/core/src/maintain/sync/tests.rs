@@ -1,0 +1,181 @@
+//! How differences between replicas are found and repaired without any client.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use crate::{
+    effect::event::Event,
+    message::{
+        Message, ReplicaState, RpcId,
+        sync::{Differing, Holds, LeafKey, Portions, TreeMessage, TreeReadiness},
+    },
+    model::versions::tests::sample::{minter, put},
+    node::fixture::{Fixture, node},
+    storage::{
+        RecordKey,
+        trie::{Prefix, leaf_of},
+    },
+};
+
+fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
+    fixture.take(|message| match message {
+        Message::Tree { id, body } => Some((*id, body.clone())),
+        _ => None,
+    })
+}
+
+/// Plays peer `n2` in a Merkle tree comparison; `n2` holds only the key `has`. Returns the first `Pull`
+/// or `Push` that the node sends.
+fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
+    let leaf = has.map(|entry| leaf_of(entry.place.token));
+    let sum = |prefix: Prefix| {
+        let span = prefix.span();
+        u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
+    };
+    for _ in 0..100 {
+        fixture.pass(50);
+        for (from, (id, question)) in questions(fixture) {
+            let body = match question {
+                _ if from != node(2) => continue,
+                TreeMessage::Ask { branches, .. } => TreeMessage::Sums {
+                    readiness: TreeReadiness::Ready,
+                    differing: branches
+                        .iter()
+                        .filter(|branch| sum(branch.prefix) != branch.sum)
+                        .map(|branch| Differing {
+                            prefix: branch.prefix,
+                            sums: branch.prefix.children().map(sum).collect(),
+                        })
+                        .collect(),
+                },
+                TreeMessage::AskLeaves { .. } => TreeMessage::Leaves {
+                    entries: has.cloned().into_iter().collect(),
+                    more: false,
+                    blind,
+                },
+                moves => return (id, moves),
+            };
+            fixture.answer(from, Message::Tree { id, body });
+        }
+    }
+    panic!("nothing is moved");
+}
+
+#[test]
+fn a_replica_that_lacks_a_record_is_sent_it() {
+    let mut fixture = Fixture::new(3);
+    let put = fixture.put("cart", |write| write.w = Some(1));
+    fixture.written(put);
+    let (_, moves) = compare(&mut fixture, None, false);
+    let record = fixture.raw("cart").expect("it is stored");
+    let records = vec![(fixture.place("cart"), record, 0)];
+    assert_eq!(moves, TreeMessage::Push { records });
+}
+
+#[test]
+fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
+    let mut fixture = Fixture::new(3);
+    fixture.put("cart", |write| write.w = Some(1));
+    let (_, moves) = compare(&mut fixture, None, true);
+    let places = vec![fixture.place("cart")];
+    assert_eq!(moves, TreeMessage::Pull { places });
+}
+
+#[test]
+fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
+    let mut fixture = Fixture::new(3);
+    fixture.put("cart", |write| write.w = Some(1));
+    let record = ReplicaState::Present(fixture.raw("cart").expect("it is stored"));
+    for _ in 0..20 {
+        let (id, moves) = compare(&mut fixture, None, true);
+        let body = match moves {
+            TreeMessage::Pull { .. } => TreeMessage::Pulled {
+                records: vec![(fixture.place("cart"), record.clone(), 0)],
+            },
+            _ => TreeMessage::Pushed { failed: 0 },
+        };
+        fixture.answer(node(2), Message::Tree { id, body });
+        let pairs = fixture.node.view().pairs();
+        assert!(pairs.iter().all(|pair| pair.agreed_ms_ago.is_none()));
+        if pairs
+            .iter()
+            .any(|pair| pair.trouble.contains("cannot be listed"))
+        {
+            return;
+        }
+    }
+    panic!("the comparison does not fail");
+}
+
+#[test]
+fn a_record_that_is_larger_than_a_parcel_travels_alone() {
+    let mut fixture = Fixture::new(3);
+    let record = fixture.record("cart", &"x".repeat(Portions::NEAR.parcel_bytes));
+    fixture.plant("cart", record.clone());
+    let places = vec![fixture.place("cart")];
+    let (id, body) = (RpcId(7), TreeMessage::Pull { places });
+    fixture.hear(2, Message::Tree { id, body });
+    let records = vec![(fixture.place("cart"), ReplicaState::Present(record), 0)];
+    let answer = (node(2), (id, TreeMessage::Pulled { records }));
+    assert!(questions(&mut fixture).contains(&answer));
+}
+
+#[test]
+fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
+    let mut fixture = Fixture::new(3);
+    let written = fixture.put("cart", |write| write.w = Some(1));
+    fixture.written(written);
+    let place: RecordKey = fixture.place("cart");
+    let theirs = put(None, &mut minter(9), 9, &[], Some("theirs"));
+    let clock = theirs.clock().clone();
+    let entry = LeafKey {
+        place: place.clone(),
+        holds: Holds::Record { clock, hash: 1 },
+    };
+    let (id, moves) = compare(&mut fixture, Some(&entry), false);
+    let places = vec![place.clone()];
+    assert_eq!(moves, TreeMessage::Pull { places });
+    let record = ReplicaState::Present(fixture.record("cart", "theirs"));
+    let records = vec![(place, record, 0)];
+    let body = TreeMessage::Pulled { records };
+    fixture.hear(2, Message::Tree { id, body });
+    let merged = fixture.stored("cart").expect("it is stored");
+    assert_eq!(merged.container.siblings().len(), 2);
+}
+
+#[test]
+fn a_scrub_finds_damage_before_anybody_reads_the_record() {
+    let mut fixture = Fixture::new(3);
+    fixture.plant("cart", Bytes::from_static(b"rotten"));
+    fixture.node.scrub(true);
+    fixture.pass(2_000);
+    let found = |event: &Event| matches!(event, Event::Scrubbed { damaged: 1, .. });
+    assert!(fixture.events.iter().any(found));
+    let recovery = fixture.take(|message| match message {
+        Message::Fetch { full_max: None, .. } => Some(()),
+        _ => None,
+    });
+    assert!(!recovery.is_empty(), "other replicas may still have it");
+}
+
+#[test]
+fn an_expired_value_leaves_a_tombstone_when_no_clock_shows_it_any_more() {
+    let mut fixture = Fixture::new(3);
+    let put = fixture.put("session", |write| {
+        write.w = Some(1);
+        write.ttl_ms = Some(1_000);
+    });
+    fixture.written(put);
+    for (ms, expected) in [(5_000, false), (10_000, true)] {
+        fixture.pass(ms);
+        fixture.node.scrub(true);
+        fixture.pass(2_000);
+        let record = fixture.stored("session").expect("its dot is still needed");
+        assert_eq!(record.container.is_all_tombstones(), expected);
+    }
+}

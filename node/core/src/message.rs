@@ -1,0 +1,381 @@
+//! Declares every message between nodes.
+//!
+//! Any message may be lost, duplicated, delayed or reordered without harm: each reply names its
+//! request, and each change is a merge. The types here are plain data.
+//!
+//! Serde derives the bytes from the declarations, so the names of variants and fields are part of
+//! the protocol. A reader skips fields that it does not know, and drops a message with an unknown
+//! variant. A field that is added after a release needs `#[serde(default)]`.
+
+mod basics;
+pub mod feed;
+pub mod gc;
+pub mod hint;
+pub mod maintenance;
+pub mod paxos;
+pub mod query;
+pub mod ring;
+pub mod strong;
+pub mod sync;
+#[cfg(test)]
+mod tests;
+pub mod wire;
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use quorate_ring::{NodeId, NodeUuid, RingEpoch};
+use quorate_wire::{NodeStatus, Response, WriteRequest};
+use serde::{Deserialize, Serialize};
+
+pub use quorate_wire::CredentialId;
+
+pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, ScannedKey, Verdict};
+use self::{
+    feed::FeedMessage, gc::GcMessage, hint::HintMessage, maintenance::MaintenanceMessage,
+    query::QueryMessage, ring::RingMessage, strong::StrongMessage, sync::TreeMessage,
+};
+pub use crate::storage::BucketId;
+use crate::storage::{
+    RecordKey,
+    identity::table::{Announcement, KnownIncarnation, Opinion},
+};
+
+/// A protocol that a node serves to clients on a port of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ClientProtocol {
+    /// HTTP and HTTPS.
+    Http,
+    /// The protocol of Redis.
+    Redis,
+}
+
+/// The `HOST:PORT` at which a node serves each protocol.
+pub type ClientAddresses = BTreeMap<ClientProtocol, String>;
+
+/// A [`Message::Replicate`] that one owner passes on to the others of its site. Each answers the coordinator.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Relay {
+    /// The node that coordinates the write.
+    pub coordinator: NodeId,
+    /// The owners to which the receiver passes the message on.
+    pub onward: Vec<NodeId>,
+    /// As in `Replicate`.
+    pub id: RpcId,
+    /// The epoch of the coordinator's cluster configuration.
+    pub epoch: RingEpoch,
+    /// The record's key.
+    pub key: RecordKey,
+    /// The record, or the delta of the write.
+    pub record: Bytes,
+    /// The coordinator's write generation.
+    pub generation: u64,
+}
+
+impl Relay {
+    /// Returns the message that the coordinator would have sent directly.
+    #[must_use]
+    pub fn into_replicate(self) -> Message {
+        let Self {
+            id,
+            epoch,
+            key,
+            record,
+            generation,
+            ..
+        } = self;
+        Message::Replicate {
+            id,
+            epoch,
+            key,
+            record,
+            generation,
+        }
+    }
+}
+
+/// A message between nodes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Message {
+    /// Asks a node of the key's preference list to coordinate a put or delete.
+    Forward(ForwardRequest),
+    /// The answer to a forwarded request.
+    Forwarded {
+        /// The id of the [`Message::Forward`] request that this answers.
+        id: RpcId,
+        /// The response for the client.
+        response: Response,
+    },
+    /// Asks a replica to merge a record and to answer when it is durable.
+    Replicate {
+        /// The request's id, which [`Message::Replicated`] repeats.
+        id: RpcId,
+        /// The epoch (version number) of the sender's cluster configuration.
+        epoch: RingEpoch,
+        /// The record's key.
+        key: RecordKey,
+        /// The record to merge or the delta of a write, in the format of `storage::format`.
+        record: Bytes,
+        /// The sender's write generation (the fencing token of tombstone GC) when it read or
+        /// created the record.
+        generation: u64,
+    },
+    /// A `Replicate` for the owners of another site.
+    Relay(Box<Relay>),
+    /// The answer to a `Replicate`.
+    Replicated {
+        /// The id of the [`Message::Replicate`] request that this answers.
+        id: RpcId,
+        /// Whether the record is stored, and how durably.
+        verdict: Verdict,
+    },
+    /// The answer to a `Replicate` or an `Accept` with a delta whose base the replica does not include.
+    /// Nothing was stored. It asks for the whole record.
+    BaseMissing {
+        /// From the request.
+        id: RpcId,
+        /// The record's key. The write may have ended when this answer arrives.
+        key: RecordKey,
+    },
+    /// Asks a replica for its record of a key.
+    Fetch {
+        /// The request's id, which [`Message::Fetched`] repeats.
+        id: RpcId,
+        /// The epoch (version number) of the sender's cluster configuration.
+        epoch: RingEpoch,
+        /// The record's key.
+        key: RecordKey,
+        /// If the values exceed this many bytes, the replica may leave them out. None asks for a full read.
+        full_max: Option<u32>,
+        /// The XXH3 hash of a record that the sender has. A replica with the same bytes does not send them.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        known: Option<u64>,
+    },
+    /// The answer to a `Fetch`.
+    Fetched {
+        /// The id of the [`Message::Fetch`] request that this answers.
+        id: RpcId,
+        /// The record or its absence.
+        state: ReplicaState,
+        /// True if this replica may have lost an earlier state of the key. Its answer must not
+        /// count towards a read quorum.
+        suspect: bool,
+        /// True if the record is a digest: each value is present but empty. Sent only if the
+        /// request allowed it with `full_max`.
+        digest: bool,
+        /// The replica's write generation (the fencing token of tombstone GC) when it read the record.
+        generation: u64,
+        /// For a strongly consistent key: true if this replica has accepted the record in a Paxos
+        /// round that no ring change has invalidated, or if it certainly has no record of the key.
+        accepted: bool,
+    },
+    /// Asks for one page of a bucket's keys whose tokens lie in `first..=last`.
+    Scan(ScanRequest),
+    /// The answer to a `Scan`: one page of keys.
+    Scanned {
+        /// The id of the [`Message::Scan`] request that this answers.
+        id: RpcId,
+        /// The page's keys in order, each with a digest of its record.
+        items: Vec<ScannedKey>,
+        /// Where this page ends. None at the end of the range.
+        end: Option<RecordKey>,
+        /// The reason, if the scan failed.
+        error: Option<String>,
+    },
+    /// Follows a node's log, or waits for a change of its records.
+    Feed {
+        /// The request's id, which the answers repeat.
+        id: RpcId,
+        /// The request or answer.
+        body: FeedMessage,
+    },
+    /// Reads a range of items, or of the entries of an index.
+    Query {
+        /// The request's id, which the answer repeats; zero if the message needs no answer.
+        id: RpcId,
+        /// The request or answer.
+        body: QueryMessage,
+    },
+    /// Asks a node for its status.
+    Status {
+        /// The request's id, which [`Message::StatusReport`] repeats.
+        id: RpcId,
+    },
+    /// The answer to a `Status`.
+    StatusReport {
+        /// The id of the [`Message::Status`] request that this answers.
+        id: RpcId,
+        /// The answering node's status, as one row in the output of the `cluster status` command.
+        status: Box<NodeStatus>,
+    },
+    /// Compares replicas by their Merkle trees.
+    Tree {
+        /// The request's id, which the answer repeats.
+        id: RpcId,
+        /// The request or answer.
+        body: TreeMessage,
+    },
+    /// Stores and delivers hints for replicas that are down.
+    Hint {
+        /// The request's id, which the answer repeats.
+        id: RpcId,
+        /// The request or answer.
+        body: HintMessage,
+    },
+    /// Controls a node's maintenance: scrub, inspection, quarantine, drain.
+    Maintenance {
+        /// The request's id, which the answer repeats.
+        id: RpcId,
+        /// The request or answer.
+        body: MaintenanceMessage,
+    },
+    /// Agrees on garbage collection of tombstones.
+    Gc {
+        /// The request's id, which the answer repeats; zero if the message needs no answer.
+        id: RpcId,
+        /// The request or answer.
+        body: GcMessage,
+    },
+    /// A Paxos request or answer about a key of a strongly consistent bucket.
+    Strong {
+        /// The request's id, which the answer repeats.
+        id: RpcId,
+        /// The request or answer.
+        body: StrongMessage,
+    },
+    /// Agrees on ring changes and carries them out.
+    Ring {
+        /// Identifies a request; zero if the message needs no answer.
+        id: RpcId,
+        /// The request or answer.
+        message: RingMessage,
+    },
+    /// Lists the pending members that the sender knows: nodes that have joined but are not in the
+    /// ring.
+    Members {
+        /// The nodes that have joined but are not in the ring, encoded by
+        /// `cluster::pending::records_to_bytes`.
+        members: Bytes,
+    },
+    /// Announces the sender's process and data directory. It is the first message of a process, and
+    /// is repeated from time to time.
+    Announce {
+        /// The sender's data directory and the latest checkpoints of its history, which reveal a rollback.
+        who: Announcement,
+        /// A data directory that the process has abandoned because another process used it too.
+        left: Option<NodeUuid>,
+        /// The latest checkpoints (incarnations) that the sender knows of other nodes' data directories.
+        heard: Vec<KnownIncarnation>,
+    },
+    /// The answer to an `Announce`, sent once the answering node has stored the announcement durably.
+    Announced(AnnounceAnswer),
+    /// Asks for an answer, to find out whether the sender reaches the receiver.
+    Heartbeat {
+        /// The heartbeat's id, which [`Message::HeartbeatAnswer`] repeats.
+        id: RpcId,
+        /// Where the sender serves clients now.
+        #[serde(default, skip_serializing_if = "ClientAddresses::is_empty")]
+        addresses: ClientAddresses,
+    },
+    /// The answer to a `Heartbeat`.
+    HeartbeatAnswer {
+        /// The id of the [`Message::Heartbeat`] that this answers.
+        id: RpcId,
+        /// The node's wall clock in unix milliseconds.
+        wall_ms: u64,
+        /// Where the sender serves clients now.
+        #[serde(default, skip_serializing_if = "ClientAddresses::is_empty")]
+        addresses: ClientAddresses,
+    },
+    /// A SWIM membership message.
+    Gossip(quorate_gossip::Message),
+    /// A note between the Redis interfaces of two nodes, such as a published message. The server sends
+    /// and receives it, at most once; the core ignores it.
+    Redis {
+        /// The note, in the server's format.
+        note: Bytes,
+    },
+    /// The sender's load in one second. The server sends and receives it, at most once; the core ignores it.
+    Load(Box<LoadReport>),
+}
+
+/// The requests of clients that one node has answered in one second.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LoadReport {
+    /// The second, in Unix time by the cluster's clock.
+    pub second: u64,
+    /// Gets.
+    pub reads: u32,
+    /// Puts and deletes.
+    pub writes: u32,
+    /// Listings, queries, waits, and pages of feeds.
+    pub others: u32,
+    /// Requests that ended with an error of the cluster.
+    pub failed: u32,
+    /// Requests that ended with an error of the caller.
+    pub refused: u32,
+    /// The durations of the reads without an error: pairs of a histogram's bin and its count.
+    pub read_times: Vec<(u8, u32)>,
+    /// The same for writes.
+    pub write_times: Vec<(u8, u32)>,
+}
+
+/// A client's write that another node has passed on.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ForwardRequest {
+    /// The request's id, which [`Message::Forwarded`] repeats.
+    pub id: RpcId,
+    /// The client that sent the request to the forwarding node.
+    pub principal: Principal,
+    /// Time left until the client's deadline.
+    pub budget: Duration,
+    /// The bucket that the write's name stands for at the sender.
+    pub bucket: BucketId,
+    /// The write; a delete if it has no value.
+    pub write: WriteRequest,
+    /// True if the receiver should coordinate as a fallback for a replica that is down or
+    /// silent.
+    pub is_fallback: bool,
+    /// The sender's write generation (the fencing token of tombstone GC). If the receiver's is higher, this
+    /// write may already have been applied, and its key deleted and garbage-collected since.
+    pub generation: u64,
+}
+
+/// A request for one page of a bucket's keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanRequest {
+    /// The request's id, which [`Message::Scanned`] repeats.
+    pub id: RpcId,
+    /// The epoch (version number) of the sender's cluster configuration.
+    pub epoch: RingEpoch,
+    /// The bucket.
+    pub bucket: BucketId,
+    /// First token of the range.
+    pub first: u64,
+    /// Last token of the range, included.
+    pub last: u64,
+    /// Continue after this key. None starts at the beginning of the range.
+    pub after: Option<RecordKey>,
+    /// Return only keys with this prefix.
+    pub prefix: Bytes,
+    /// Maximum number of keys to return.
+    pub limit: u32,
+}
+
+/// A member's answer to an `Announce`: whether the announced process may use its data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnnounceAnswer {
+    /// The announced data directory.
+    pub uuid: NodeUuid,
+    /// The sequence number of the data directory's checkpoint (incarnation) that was announced.
+    pub number: u64,
+    /// The random id of the announced checkpoint of the data directory. It tells diverged copies apart.
+    pub mark: u64,
+    /// Whether the process may continue under the data directory's UUID.
+    pub opinion: Opinion,
+    /// The epoch (version number) of the answering node's cluster configuration.
+    pub epoch: RingEpoch,
+    /// True if the data of the node that answers counts towards read quorums.
+    pub counts: bool,
+}

@@ -1,0 +1,238 @@
+//! Every message has fixed bytes and survives encoding and decoding; malformed bytes are refused.
+
+mod samples;
+
+use std::{fmt::Write as _, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use proptest::prelude::*;
+use quorate_ring::{Placement, RingEpoch};
+use quorate_wire::{
+    DecodeError, Frame, WriteRequest,
+    frame::{HEADER_BYTES, kind},
+};
+
+use self::samples::{place, samples};
+use crate::{
+    message::{
+        BucketId, ForwardRequest, Message, Principal, ReplicaState, Role, RpcId, ScannedKey,
+        Verdict,
+        sync::{Branch, TreeMessage},
+        wire::{decode, decode_frame, encode},
+    },
+    storage::{RecordKey, trie::Prefix},
+};
+
+/// The frame of each sample in hex, one on each line. A line that changes is a change of the
+/// protocol.
+const GOLDEN: &str = include_str!("tests/golden.txt");
+
+fn decode_body(body: &[u8]) -> Result<Message, DecodeError> {
+    decode_frame(&Frame {
+        kind: kind::PEER_MESSAGE,
+        flags: 0,
+        id: 0,
+        body: Bytes::copy_from_slice(body),
+    })
+}
+
+#[test]
+fn every_message_has_its_golden_bytes() {
+    let mut found = String::new();
+    for message in samples() {
+        let frame = encode(&message).unwrap();
+        assert_eq!(decode(&frame).unwrap(), message);
+        for byte in frame {
+            write!(found, "{byte:02x}").unwrap();
+        }
+        found.push('\n');
+    }
+    assert!(found == GOLDEN, "golden.txt differs from:\n{found}");
+}
+
+#[test]
+fn a_record_is_bytes_on_the_wire_and_not_an_array_of_numbers() {
+    let message = Message::Replicate {
+        id: RpcId(u64::MAX),
+        epoch: RingEpoch::FIRST,
+        key: place(),
+        record: Bytes::from(vec![200; 1_000]),
+        generation: 0,
+    };
+    assert!(encode(&message).unwrap().len() < 1_100);
+}
+
+#[test]
+fn a_cut_or_padded_frame_is_refused() {
+    for message in samples() {
+        let whole = encode(&message).unwrap();
+        for end in 0..whole.len() {
+            assert!(decode(&whole.slice(..end)).is_err());
+        }
+        let body = &whole[HEADER_BYTES..];
+        for end in 0..body.len() {
+            assert!(
+                decode_body(&body[..end]).is_err(),
+                "{message:?} cut at {end}"
+            );
+        }
+        assert!(
+            decode_body(&[body, &[0xc0]].concat()).is_err(),
+            "{message:?} padded"
+        );
+    }
+}
+
+#[test]
+fn an_unknown_field_is_skipped_and_an_unknown_variant_is_refused() {
+    let (id, verdict) = (RpcId(1), Verdict::Durable);
+    let later = b"\x81\xaaReplicated\x83\xa2id\x01\xa7verdict\xa7Durable\xa5later\x92\x01\x02";
+    assert_eq!(
+        decode_body(later).unwrap(),
+        Message::Replicated { id, verdict }
+    );
+    assert!(decode_body(b"\x81\xaaReplicated\x82\xa2id\x01\xa7verdict\xa5Later").is_err());
+    assert!(decode_body(b"\x81\xa5Later\x80").is_err());
+}
+
+#[test]
+fn a_frame_of_another_kind_is_refused() {
+    let body = encode(&samples()[0]).unwrap().slice(HEADER_BYTES..);
+    let frame = Frame {
+        kind: 999,
+        flags: 0,
+        id: 0,
+        body,
+    };
+    assert!(matches!(
+        decode_frame(&frame),
+        Err(DecodeError::UnknownKind { kind: 999 })
+    ));
+}
+
+#[test]
+fn hostile_lengths_are_refused() {
+    let hostile: [&[u8]; 4] = [
+        b"\xc6\xff\xff\xff\xff", // bin of 4 GiB
+        b"\xdd\xff\xff\xff\xff", // array of 4 G items
+        b"\xdf\xff\xff\xff\xff", // map of 4 G entries
+        &[0x91; 4_000],          // arrays in arrays
+    ];
+    let positions: [&[u8]; 4] = [
+        b"",
+        b"\x81\xa7Scanned\x81\xa5items",
+        b"\x81\xa7Scanned\x81\xa5later",
+        b"\x81\xa6Gossip\x81\xa7updates",
+    ];
+    for position in positions {
+        for item in hostile {
+            assert!(decode_body(&[position, item].concat()).is_err());
+        }
+    }
+}
+
+#[test]
+fn prefixes_that_do_not_exist_are_refused() {
+    for (depth, bits) in [(21, 0), (8, 256), (255, 1)] {
+        let prefix = Prefix { depth, bits };
+        let body = TreeMessage::Ask {
+            epoch: RingEpoch::FIRST,
+            placement: Placement::new(3),
+            branches: vec![Branch { prefix, sum: 0 }],
+            doubtful: Vec::new(),
+        };
+        let id = RpcId(1);
+        assert!(decode(&encode(&Message::Tree { id, body }).unwrap()).is_err());
+    }
+}
+
+fn messages() -> impl Strategy<Value = Message> {
+    let bytes = || prop::collection::vec(any::<u8>(), 0..300).prop_map(Bytes::from);
+    let replicate = (any::<(u64, u64, u64, u64, u64)>(), bytes(), bytes()).prop_map(
+        |((id, epoch, bucket, token, generation), key, record)| Message::Replicate {
+            id: RpcId(id),
+            epoch: RingEpoch::new(epoch),
+            key: RecordKey::new(token, BucketId(bucket), key),
+            record,
+            generation,
+        },
+    );
+    let fetched = (any::<(u64, bool, u8, u64)>(), bytes());
+    let fetched = fetched.prop_map(
+        |((id, suspect, state, generation), record)| Message::Fetched {
+            id: RpcId(id),
+            suspect,
+            digest: state % 3 == 1 && generation % 2 == 1,
+            generation,
+            state: match state % 3 {
+                0 => ReplicaState::Absent,
+                1 => ReplicaState::Present(record),
+                _ => ReplicaState::Unreadable,
+            },
+            accepted: false,
+        },
+    );
+    let end = prop::option::of((any::<u64>(), bytes()));
+    let scanned = ((any::<u64>(), end), any::<Option<String>>());
+    let items = prop::collection::vec((any::<u64>(), bytes(), bytes()), 0..5);
+    let scanned = (scanned, items).prop_map(|(((id, end), error), items)| Message::Scanned {
+        id: RpcId(id),
+        items: items
+            .into_iter()
+            .map(|(token, key, record)| ScannedKey {
+                key: RecordKey::new(token, BucketId(1), key),
+                record,
+            })
+            .collect(),
+        end: end.map(|(token, key)| RecordKey::new(token, BucketId(1), key)),
+        error,
+    });
+    let forward = (any::<(u64, u32, u32)>(), any::<String>(), bytes());
+    let forward = forward.prop_map(|((id, budget, timeout_ms), name, value)| {
+        Message::Forward(ForwardRequest {
+            id: RpcId(id),
+            principal: Principal::internal(name, Role::Admin),
+            bucket: BucketId(1),
+            budget: Duration::from_micros(u64::from(budget)),
+            write: WriteRequest {
+                value: Some(value),
+                issued_ms: id,
+                timeout_ms,
+                ..WriteRequest::default()
+            },
+            is_fallback: timeout_ms % 2 == 0,
+            generation: budget.into(),
+        })
+    });
+    prop_oneof![replicate, fetched, scanned, forward]
+}
+
+proptest! {
+    #[test]
+    fn any_message_survives_its_bytes(message in messages()) {
+        prop_assert_eq!(decode(&encode(&message).unwrap()).unwrap(), message);
+    }
+
+    #[test]
+    fn random_bytes_never_panic(
+                body in prop::collection::vec(any::<u8>(), 0..200),
+    ) {
+        let body = Bytes::from(body);
+        let _ = decode(&body);
+        let _ = decode_frame(&Frame { kind: kind::PEER_MESSAGE, flags: 0, id: 1, body });
+    }
+
+    #[test]
+    fn a_flipped_byte_never_panics(
+        which in any::<usize>(),
+        at in any::<usize>(),
+        to in any::<u8>(),
+    ) {
+        let samples = samples();
+        let message = &samples[which % samples.len()];
+        let mut bytes = BytesMut::from(&encode(message).unwrap()[..]);
+        let at = at % bytes.len();
+        bytes[at] = to;
+        let _ = decode(&bytes.freeze());
+    }
+}

@@ -1,0 +1,85 @@
+//! Members of sets: an observed-remove set (OR-set) whose tags are the operation ids of the adds.
+//!
+//! An add is a blind put of the empty value. A remove that has seen one copy of a retried add ends them all.
+//! So an add must not simply replace the adds that its coordinator holds: it may be such a copy, and would
+//! take along adds that no remove has seen. The empty values stay side by side instead, and readers see one.
+
+use std::cmp::Reverse;
+
+use bytes::Bytes;
+
+use super::{Container, Sibling};
+use crate::model::versions::{
+    dot::{Dot, OpId},
+    mint::VersionWrite,
+};
+
+/// A member keeps its newest adds, this many. An older add is lost only if removes have seen all of these,
+/// and it has begun before them.
+const ADDS_KEPT: usize = 8;
+
+impl Sibling {
+    /// True for the empty value without a type, which says that an item is a member of its set.
+    pub(crate) fn is_member(&self) -> bool {
+        self.value.as_ref().is_some_and(Bytes::is_empty) && self.content_type.is_none()
+    }
+
+    /// Orders adds by their first attempts, so that all coordinators agree on the oldest.
+    fn seniority(&self) -> (u64, OpId) {
+        (self.op.first_sent_ms(self.written_at_ms), self.op)
+    }
+}
+
+impl Container {
+    /// Returns the values that a reader is shown at `now_ms`. Of the empty ones, that is the last to expire.
+    pub fn shown_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
+        let live = self.live_values(now_ms);
+        let members = live.clone().filter(|(_, sibling)| sibling.is_member());
+        let last = members.max_by_key(|(_, sibling)| (sibling.end_ms(), sibling.seniority()));
+        let last = last.map(|(dot, _)| dot);
+        live.filter(move |(dot, sibling)| !sibling.is_member() || Some(*dot) == last)
+    }
+
+    /// Returns the versions that the answer to the write `op` lists: its `new` one, tombstones, and what a
+    /// reader is shown. An add stands for the other adds of its member.
+    pub(crate) fn shown_to_writer(
+        &self,
+        op: OpId,
+        new: Option<Dot>,
+        now_ms: u64,
+    ) -> impl Iterator<Item = (Dot, &Sibling)> {
+        let own = self.siblings().filter(|(_, sibling)| sibling.op == op);
+        let member = own
+            .chain(self.shown_values(now_ms))
+            .find(|(_, sibling)| sibling.is_member());
+        let member = member.map(|(dot, _)| dot);
+        self.siblings().filter(move |(dot, sibling)| {
+            if sibling.is_member() {
+                return Some(*dot) == member;
+            }
+            Some(*dot) == new || sibling.value.is_none() || sibling.is_live_value(now_ms)
+        })
+    }
+
+    /// Returns a copy without the adds that `add` replaces: the oldest beyond the limit, and earlier ones
+    /// that would outlive it. Returns `None` if there are none, and in the other modes.
+    #[must_use]
+    pub(crate) fn without_old_adds(&self, add: &VersionWrite) -> Option<Self> {
+        let mut adds: Vec<_> = self
+            .siblings
+            .iter()
+            .filter(|(_, held)| held.is_member())
+            .collect();
+        adds.sort_by_key(|(_, held)| Reverse(held.seniority()));
+        let mut gone = adds.split_off(adds.len().min(ADDS_KEPT - 1));
+        // The latest add sets the member's ttl.
+        gone.extend(adds.into_iter().filter(|(_, held)| {
+            let is_earlier = held.seniority() < (add.op.first_sent_ms(add.written_at_ms), add.op);
+            is_earlier
+                && add
+                    .expires_at_ms
+                    .is_some_and(|end_ms| end_ms < held.end_ms())
+        }));
+        self.without(&gone)
+    }
+}

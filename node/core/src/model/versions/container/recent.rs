@@ -1,0 +1,247 @@
+//! Remembers the ids of operations whose versions were superseded, so that a retry is not applied twice.
+//!
+//! The list is limited by count and by age, and ids that leave it go to the writer table, which is stored
+//! among them. Forgetting an id can bring back a duplicate, but cannot lose a version.
+//!
+//! A write must not pay for the length of the list. So the list has two parts: a short *tail*, which
+//! writes change, and an immutable *page*, which they share. Now and then the tail is *folded* into a new
+//! page, and only then are ids forgotten.
+
+mod page;
+
+use std::{iter, mem};
+
+use bytes::Bytes;
+
+use self::page::Page;
+pub use self::page::RecentOp;
+use crate::model::versions::{
+    dot::OpHash,
+    writers::{self, DatedOp},
+};
+
+/// A key keeps at least this many ids of superseded operations, the newest ones, until they are older
+/// than [`RECENT_WINDOW_MS`].
+pub const RECENT_MIN: usize = 64;
+
+/// A fold keeps at most this many ids of superseded operations, besides the writer table.
+pub const RECENT_MAX: usize = 1_024;
+
+/// A key keeps more than [`RECENT_MIN`] operation ids only if they are at most this many milliseconds
+/// older than the newest. A request that the client has retried at another node may still be in transit
+/// for that long.
+pub const RECENT_BURST_MS: u64 = 10_000;
+
+/// How long a key keeps the id of a superseded write, in milliseconds. A later retry may create a duplicate.
+pub const RECENT_WINDOW_MS: u64 = 15 * 60 * 1_000;
+
+/// A list with fewer ids has no page.
+const PAGE_OPS_MIN: usize = 32;
+
+/// Expired ids stay in a page for this many more milliseconds, so that not each of them costs a new page.
+const PAGE_GRACE_MS: u64 = 60 * 1_000;
+
+/// The superseded operations that a key remembers. Two lists are equal if they have the same ids, however
+/// these are divided between page and tail.
+#[derive(Clone, Debug, Default, Eq)]
+pub(crate) struct RecentOps {
+    page: Page,
+    /// The ids since the last fold, strictly ascending by hash. An entry overrides that of the page.
+    tail: Vec<RecentOp>,
+    /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped.
+    pub(super) forgotten_ms: u64,
+}
+
+impl PartialEq for RecentOps {
+    fn eq(&self, other: &Self) -> bool {
+        let is_same = self.tail == other.tail && self.page == other.page;
+        self.forgotten_ms == other.forgotten_ms && (is_same || self.iter().eq(other.iter()))
+    }
+}
+
+impl RecentOps {
+    /// Makes a list from an encoded page, which may be empty, and a tail. `None` if either is malformed.
+    pub(crate) fn from_parts(page: Bytes, tail: Vec<RecentOp>, forgotten_ms: u64) -> Option<Self> {
+        let page = Page::decode(page)?;
+        tail.is_sorted_by(|a, b| a.op < b.op).then_some(Self {
+            page,
+            tail,
+            forgotten_ms,
+        })
+    }
+
+    /// Returns a list without ids that has forgotten as much as this one.
+    pub(super) fn emptied(&self) -> Self {
+        Self {
+            forgotten_ms: self.forgotten_ms,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the encoded page, which is empty if there is none, and the tail.
+    pub(crate) fn parts(&self) -> (&Bytes, &[RecentOp]) {
+        (self.page.bytes(), &self.tail)
+    }
+
+    /// Replaces the page by equal bytes in another buffer.
+    pub(crate) fn share_page(&mut self, bytes: Bytes) {
+        self.page.share(bytes);
+    }
+
+    /// Returns an upper bound of the number of ids.
+    pub(super) fn len(&self) -> usize {
+        self.page.len() + self.tail.len()
+    }
+
+    /// Returns all operations, ascending by hash.
+    pub(super) fn iter(&self) -> impl Iterator<Item = RecentOp> {
+        let (mut page, mut tail) = (self.page.iter().peekable(), self.tail.iter().peekable());
+        iter::from_fn(move || {
+            let next = tail.peek().map(|known| known.op);
+            page.next_if(|known| Some(known.op) == next);
+            page.next_if(|known| next.is_none_or(|next| known.op < next))
+                .or_else(|| tail.next().copied())
+        })
+    }
+
+    pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
+        match self.tail.binary_search_by(|known| known.op.cmp(&op)) {
+            Ok(index) => Some(self.tail[index]),
+            Err(_) => self.page.find(op),
+        }
+    }
+
+    pub(super) fn holds(&self, op: OpHash) -> bool {
+        self.find(op).is_some()
+    }
+
+    /// True if an operation that is not found may have been dropped.
+    pub(super) fn may_have_dropped(&self, wanted: DatedOp) -> bool {
+        let paged = self.page.iter_from(wanted.op);
+        let later = paged.take_while(|known| known.op.follows(wanted.op));
+        let mut known = later.chain(self.tail.iter().copied());
+        wanted.at_ms <= self.forgotten_ms || known.any(|known| known.dated().stands_for(wanted))
+    }
+
+    /// Removes an operation because it has a live version. Returns true if it was listed.
+    pub(super) fn remove(&mut self, op: OpHash) -> bool {
+        let is_listed = self.holds(op);
+        if self.page.find(op).is_some() {
+            self.unfold();
+        }
+        self.tail.retain(|known| known.op != op);
+        is_listed
+    }
+
+    /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
+    pub(super) fn forget_expired(&mut self, now_ms: u64) {
+        let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
+        let times = self.page.times_ms();
+        if times.is_some_and(|(oldest, _)| oldest.saturating_add(PAGE_GRACE_MS) < since) {
+            self.unfold();
+        }
+        let forgotten = self.tail.extract_if(.., |known| known.at_ms < since);
+        self.forgotten_ms = forgotten.fold(self.forgotten_ms, |at, known| at.max(known.at_ms));
+    }
+
+    /// Adds the ids that another replica remembers. Returns true if the list changed.
+    pub(super) fn merge(&mut self, theirs: &Self) -> bool {
+        if self.page.is_empty() && !theirs.page.is_empty() {
+            // The usual case is a delta that meets a whole list. Sharing the page makes that cheap.
+            let ours = mem::replace(&mut self.tail, theirs.tail.clone());
+            self.page = theirs.page.clone();
+            for known in ours {
+                self.remember(known);
+            }
+            return true;
+        }
+        let page = (self.page != theirs.page).then(|| theirs.page.iter());
+        let mut changed = false;
+        for known in page
+            .into_iter()
+            .flatten()
+            .chain(theirs.tail.iter().copied())
+        {
+            changed |= !self.has_outlived(known) && self.remember(known);
+        }
+        changed
+    }
+
+    /// Adds one id. Returns true if the list changed.
+    pub(super) fn remember(&mut self, known: RecentOp) -> bool {
+        match self.tail.binary_search_by(|held| held.op.cmp(&known.op)) {
+            Ok(index) => {
+                let held = &mut self.tail[index];
+                let merged = held.merged(known);
+                mem::replace(held, merged) != merged
+            }
+            Err(index) => {
+                let paged = self.page.find(known.op);
+                let merged = paged.map_or(known, |held| held.merged(known));
+                let is_news = paged != Some(merged);
+                if is_news {
+                    self.tail.insert(index, merged);
+                }
+                is_news
+            }
+        }
+    }
+
+    /// Folds the tail into a new page if that is due. A fold forgets the oldest ids beyond the limits, and
+    /// notes the time up to which ids were forgotten.
+    pub(super) fn forget_oldest(&mut self) {
+        if !self.is_fold_due() {
+            return;
+        }
+        let mut ops: Vec<_> = self.iter().collect();
+        let newest = ops.iter().map(|known| known.at_ms).max().unwrap_or(0);
+        let since = newest.saturating_sub(RECENT_BURST_MS);
+        let young = ops.iter().filter(|known| since <= known.at_ms).count();
+        let excess = ops
+            .len()
+            .saturating_sub(young.clamp(RECENT_MIN, RECENT_MAX));
+        let mut unlisted_ms = 0;
+        if excess > 0 {
+            let mut ages: Vec<_> = ops.iter().map(RecentOp::dated).collect();
+            let last_unlisted = *ages.select_nth_unstable(excess - 1).1;
+            unlisted_ms = last_unlisted.at_ms;
+            let listed_since_ms = ages[excess..].iter().min().map_or(0, |first| first.at_ms);
+            let unlisted = ops.extract_if(.., |known| known.dated() <= last_unlisted);
+            let horizon_ms = &mut self.forgotten_ms;
+            let table = writers::table_of(
+                unlisted.collect(),
+                RecentOp::dated,
+                listed_since_ms,
+                horizon_ms,
+            );
+            ops.extend(table);
+            ops.sort_by_key(|known| known.op);
+        }
+        self.page = Page::of(&ops, unlisted_ms);
+        self.tail = Vec::new();
+    }
+
+    /// The ids themselves decide when a fold is due, not their number. So replicas fold at the same write
+    /// even if they have come by different ways, and then have equal pages again.
+    fn is_fold_due(&self) -> bool {
+        if self.page.is_empty() {
+            return self.tail.len() >= PAGE_OPS_MIN;
+        }
+        // Each write stores the tail, and each fold the page. Their sum is least near the square root.
+        let interval = self.page.len().isqrt().next_power_of_two();
+        let ends_tail = |known: &RecentOp| known.op.is_one_in(interval);
+        self.tail.len() >= 4 * interval || self.tail.iter().any(ends_tail)
+    }
+
+    /// Moves the ids of the page into the tail.
+    fn unfold(&mut self) {
+        self.tail = self.iter().collect();
+        self.page = Page::default();
+    }
+
+    /// True if this list may have dropped `known`, and the next fold would drop it again.
+    fn has_outlived(&self, known: RecentOp) -> bool {
+        let unlisted_ms = self.page.unlisted_ms();
+        unlisted_ms.is_some_and(|ms| known.at_ms <= ms) && self.may_have_dropped(known.dated())
+    }
+}

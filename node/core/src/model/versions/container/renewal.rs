@@ -1,0 +1,95 @@
+//! Renewals: a version gets a new expiry, and keeps its dot and its operation id.
+//!
+//! So a put or delete that has seen the version replaces it, however often it was renewed. The expiry is a
+//! last-write-wins register. It belongs to the operation, so the duplicates of a retried write share it.
+//!
+//! A renewal still takes a dot, which only the clock keeps. Hints, read repair, anti-entropy and sessions
+//! compare clocks, and so notice a missing renewal like any other write.
+
+use super::{Container, Sibling, superseded};
+use crate::model::versions::dot::Dot;
+
+impl Sibling {
+    /// When the value expires, in unix milliseconds; `u64::MAX` if it never does.
+    pub(super) fn end_ms(&self) -> u64 {
+        self.expires_at_ms.unwrap_or(u64::MAX)
+    }
+
+    /// Orders the expiries of one version. The greatest wins.
+    pub(super) fn expiry_rank(&self) -> (u64, u64) {
+        (self.renewed_at_ms, self.end_ms())
+    }
+
+    /// True if this is a renewed copy of the write that made `other`.
+    fn renews(&self, other: &Self) -> bool {
+        self.renewed_at_ms > 0 && self.op == other.op && self.request_hash == other.request_hash
+    }
+}
+
+impl Container {
+    /// Turns the new version under `dot` into a renewal: values that are live at `now_ms` take its expiry.
+    /// Its operation is remembered, so that a retry is not applied again.
+    pub(crate) fn renew_with(&mut self, dot: Dot, now_ms: u64) {
+        let Some(at) = self.position(dot) else {
+            return;
+        };
+        let (_, renewal) = self.siblings.remove(at);
+        self.recent
+            .remember(superseded(&renewal, renewal.written_at_ms));
+        self.recent.forget_oldest();
+        let date_ms = renewal.op.first_sent_ms(renewal.written_at_ms);
+        for (_, sibling) in &mut self.siblings {
+            if sibling.is_live_value(now_ms) {
+                // A renewal wins over those that it has read, whatever their dates.
+                let least_ms = sibling.renewed_at_ms.saturating_add(1);
+                sibling.renewed_at_ms = date_ms.max(least_ms);
+                sibling.expires_at_ms = renewal.expires_at_ms;
+            }
+        }
+    }
+
+    /// Returns the renewed versions of both states. Call it before a merge drops duplicates.
+    pub(super) fn renewals_with(&self, other: &Self) -> Vec<Sibling> {
+        let both = self
+            .siblings()
+            .chain(other.siblings())
+            .map(|(_, sibling)| sibling);
+        both.filter(|sibling| sibling.renewed_at_ms > 0)
+            .cloned()
+            .collect()
+    }
+
+    /// Gives each version the latest of its `renewals`. Returns true if one changed.
+    pub(super) fn adopt(&mut self, renewals: &[Sibling]) -> bool {
+        let rank = |sibling: &Sibling| (sibling.expiry_rank(), sibling.value.is_none());
+        let mut changed = false;
+        for (_, ours) in &mut self.siblings {
+            let newer = renewals
+                .iter()
+                .filter(|copy| copy.renews(ours) && rank(ours) < rank(copy));
+            let Some(latest) = newer.max_by_key(|copy| rank(copy)) else {
+                continue;
+            };
+            // This replica may have removed the value at its old expiry. Otherwise it keeps its own bytes,
+            // because a digest has none.
+            if ours.value.is_none() || latest.value.is_none() {
+                ours.value.clone_from(&latest.value);
+            }
+            ours.renewed_at_ms = latest.renewed_at_ms;
+            ours.expires_at_ms = latest.expires_at_ms;
+            changed = true;
+        }
+        changed
+    }
+
+    /// True if this state has removed a value as expired which `other` has renewed. A digest or a delta of
+    /// `other` cannot bring that value back.
+    pub(super) fn lacks_renewed_value(&self, other: &Self) -> bool {
+        let mut expired = self.siblings().filter(|(_, ours)| ours.is_expired_form());
+        expired.any(|(_, ours)| {
+            other
+                .live_values(0)
+                .any(|(_, theirs)| theirs.renews(ours) && ours.expiry_rank() < theirs.expiry_rank())
+        })
+    }
+}

@@ -1,0 +1,180 @@
+//! The default mode: concurrent versions are all kept, as siblings.
+//!
+//! A write replaces only the versions in its context, so that no value is lost. Clients that write
+//! without contexts would therefore accumulate tombstones and expired values without end. These *spent*
+//! versions have no value to lose, so the coordinator drops them whenever it creates a version. The clock
+//! still covers them, so a merge drops them on the other replicas too.
+
+use std::cmp::Reverse;
+
+use bytes::Bytes;
+
+use super::{Container, ExpiredLimits, ModeState, Sibling, Superseded, superseded};
+use crate::model::versions::{
+    context::Context,
+    dot::{Dot, OpId},
+};
+
+impl Container {
+    /// Adds a version under a new dot, as a sibling of the existing versions.
+    pub(in crate::model::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
+        self.mode = ModeState::Siblings;
+        self.clock.insert(dot);
+        let index = self.siblings.partition_point(|(held, _)| *held < dot);
+        self.siblings.insert(index, (dot, sibling));
+    }
+
+    /// Merges the versions, and adds the discarded ones to `gone`. Returns true if the versions changed.
+    ///
+    /// A version survives if both sides have it. It also survives if the side without it has neither
+    /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
+    /// with the lowest dot survives.
+    pub(super) fn sync_siblings(&mut self, other: &Self, gone: &mut Superseded) -> bool {
+        let renewals = self.renewals_with(other);
+        let (mut new, mut expired) = (Vec::new(), false);
+        for (dot, their) in &other.siblings {
+            match self.position(*dot) {
+                Some(at)
+                    if their.is_expired_form()
+                        && their.expiry_rank() == self.siblings[at].1.expiry_rank() =>
+                {
+                    expired |= self.siblings[at].1.value.take().is_some();
+                }
+                Some(_) => {}
+                None if self.let_go(*dot, their.op) => {
+                    gone.push(superseded(their, their.written_at_ms));
+                }
+                None => new.push((*dot, their.clone())),
+            }
+        }
+        let before = self.siblings.len();
+        self.siblings.retain(|(dot, ours)| {
+            let stays = other.position(*dot).is_some() || !other.let_go(*dot, ours.op);
+            if !stays {
+                gone.push(superseded(ours, ours.written_at_ms));
+            }
+            stays
+        });
+        let (kept, added) = (self.siblings.len(), new.len());
+        if added > 0 {
+            self.siblings.reserve_exact(added);
+            self.siblings.append(&mut new);
+            self.siblings.sort_by_key(|(dot, _)| *dot);
+        }
+        let renewed = self.adopt(&renewals);
+        if expired || (added > 0 && kept > 0) {
+            self.collapse();
+        }
+        kept < before || added > 0 || expired || renewed
+    }
+
+    /// The index of the version with this dot.
+    pub(super) fn position(&self, dot: Dot) -> Option<usize> {
+        let found = self.siblings.binary_search_by_key(&dot, |(held, _)| *held);
+        found.ok()
+    }
+
+    /// True if this state has superseded the version: its clock covers `dot`, or it lists `op` as
+    /// superseded. Call it only for a version that this state does not hold.
+    fn let_go(&self, dot: Dot, op: OpId) -> bool {
+        self.clock.covers(dot) || self.recent.holds(op.hash())
+    }
+
+    /// Records which operations a retried write has replaced, from the write's `context`. This state
+    /// may not know them, if it has learnt the write's id only from the context of a later write.
+    /// Returns true if the state changed.
+    ///
+    /// No version is added here, so a reused id must not remove one. The context is therefore used only
+    /// if every version that it covers is already superseded.
+    pub(crate) fn learn_replaced(
+        &mut self,
+        op: OpId,
+        context: &Context,
+        issued_ms: u64,
+        now_ms: u64,
+    ) -> bool {
+        let Context { clock, seen, .. } = context;
+        let is_news = self.knows(op) == Some(0)
+            && self.mode == ModeState::Siblings
+            && seen.iter().any(|op| !self.recent.holds(op.hash()))
+            && self.clock.dominates(clock)
+            && self.siblings().all(|(dot, _)| !clock.covers(dot))
+            && self.siblings().any(|(_, live)| !seen.contains(&live.op));
+        if is_news {
+            self.discard(context, issued_ms, now_ms);
+        }
+        is_news
+    }
+
+    /// Returns a copy without tombstones and expired values. Returns `None` if there is nothing to drop,
+    /// and in the other modes, which have only one version.
+    ///
+    /// The most recently expired values stay, as many as `kept` allows. If this node's wall clock is
+    /// ahead, they may not really have expired.
+    #[must_use]
+    pub(crate) fn without_spent(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
+        let is_spent = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
+        let mut spent: Vec<_> = self.siblings.iter().filter(is_spent).collect();
+        if spent.is_empty() || self.mode != ModeState::Siblings {
+            return None;
+        }
+        // Sort the most recently expired values first, because they are kept. Tombstones sort last, and
+        // are never kept.
+        spent.sort_by_key(|(dot, sibling)| {
+            let expires = sibling.expires_at_ms.filter(|_| sibling.value.is_some());
+            (Reverse(expires), *dot)
+        });
+        let mut bytes = 0;
+        let stays = spent.iter().take(kept.count).take_while(|(_, sibling)| {
+            bytes += sibling.value.as_ref().map_or(0, Bytes::len);
+            sibling.value.is_some() && bytes <= kept.bytes
+        });
+        let stays = stays.count();
+        let gone = spent.split_off(stays);
+        self.without(&gone)
+    }
+
+    /// Returns a copy in which these versions are superseded.
+    pub(super) fn without(&self, gone: &[&(Dot, Sibling)]) -> Option<Self> {
+        if gone.is_empty() || self.mode != ModeState::Siblings {
+            return None;
+        }
+        let mut rest = self.clone();
+        rest.siblings
+            .retain(|(dot, _)| gone.iter().all(|(dropped, _)| dropped != dot));
+        for (_, sibling) in gone {
+            if rest.siblings.iter().all(|(_, live)| live.op != sibling.op) {
+                rest.recent
+                    .remember(superseded(sibling, sibling.written_at_ms));
+            }
+        }
+        Some(rest)
+    }
+
+    /// Removes the duplicate versions of retried writes, and keeps the one with the lowest dot.
+    /// Different values under one operation id are a client's mistake, and all stay, so that no value
+    /// is lost. An expired version has no value left, so its request hash is compared instead.
+    pub(super) fn collapse(&mut self) {
+        let siblings = &mut self.siblings;
+        let mut index = 1;
+        while index < siblings.len() {
+            let (earlier, later) = siblings.split_at(index);
+            let (_, this) = &later[0];
+            let twin = earlier
+                .iter()
+                .any(|(_, other)| other.op == this.op && is_twin(other, this));
+            if twin {
+                siblings.remove(index);
+            } else {
+                index += 1;
+            }
+        }
+    }
+}
+
+/// True if two versions with the same operation id are duplicates from a retry, not from a reused id.
+fn is_twin(one: &Sibling, other: &Sibling) -> bool {
+    let expired = one.is_expired_form() || other.is_expired_form();
+    let is_equal = one.value == other.value && one.content_type == other.content_type;
+    is_equal || (expired && one.request_hash == other.request_hash)
+}

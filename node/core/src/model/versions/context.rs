@@ -1,0 +1,255 @@
+//! Causal contexts: what a client has read of a key, authenticated with a MAC ("sealed") so that the
+//! client can only return it unchanged.
+//!
+//! A forged context could delete versions that its author never saw. So a context carries a keyed
+//! BLAKE3 hash over the cluster, the bucket, the key and its content. It is opaque but not secret:
+//! its clock contains node UUIDs and counters, but no values.
+//!
+//! Not decided here: where the cluster's secret comes from, and how it is rotated.
+
+use std::fmt;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{
+    clock::Clock,
+    codec::{self, Malformed, Reader},
+    counter::{FoldRound, Mark, Seen},
+    dot::OpId,
+    stamp::Stamp,
+};
+use crate::model::key::RecordKey;
+
+/// Maximum number of operation ids in a causal context. The ids let a write also replace duplicates of
+/// the versions that its writer has read. If an id is left out, such a duplicate can survive until
+/// replicas merge.
+pub const SEEN_MAX: usize = 128;
+
+const FORMAT: u8 = 1;
+
+const MAC_BYTES: usize = 16;
+const OP_BYTES: usize = 24;
+
+/// The versions that a writer had read. An empty context belongs to a blind write, which replaces
+/// nothing.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Context {
+    /// Covers every version that the writer was shown.
+    pub clock: Clock,
+    /// The ids of the operations that wrote the versions the writer was shown, strictly ascending.
+    pub seen: Vec<OpId>,
+    /// In last-write-wins buckets: the highest timestamp that the writer was shown.
+    pub stamp: Option<Stamp>,
+    /// In counter buckets: the state of each share that the writer was shown.
+    pub counter: Option<Box<Seen>>,
+    /// A hash of the values that the reader was shown; zero if there were none. A waiter compares it, since
+    /// values expire without a change of the clock. Writes ignore it.
+    pub shown: u32,
+}
+
+/// Why a node refused the causal context that a client sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BadContext {
+    /// The context was issued for another key.
+    #[error("the context belongs to another key")]
+    OtherKey,
+    /// This release does not know the context's format version.
+    #[error("the context has format {0}; this release knows {FORMAT}")]
+    UnknownFormat(u8),
+    /// This cluster did not issue the context for this bucket and key, or it was changed since.
+    #[error("the context is damaged, forged, or of another cluster or bucket")]
+    NotOurs,
+}
+
+impl Context {
+    /// Makes a context. Sorts the operation ids in `seen`, and keeps at most [`SEEN_MAX`] of them.
+    #[must_use]
+    pub fn new(clock: Clock, mut seen: Vec<OpId>) -> Self {
+        seen.sort_unstable();
+        seen.dedup();
+        seen.truncate(SEEN_MAX);
+        Self {
+            clock,
+            seen,
+            ..Self::default()
+        }
+    }
+
+    /// Sets the highest last-write-wins timestamp that the writer was shown.
+    #[must_use]
+    pub fn with_stamp(self, stamp: Option<Stamp>) -> Self {
+        Self { stamp, ..self }
+    }
+
+    /// True if the writer had read nothing.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.clock.is_empty() && self.seen.is_empty()
+    }
+}
+
+/// The cluster's secret key for the MAC that protects causal contexts from forgery.
+#[derive(Clone)]
+pub struct ContextKey([u8; 32]);
+
+impl fmt::Debug for ContextKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ContextKey(..)")
+    }
+}
+
+impl ContextKey {
+    /// Wraps a secret that only the nodes of the cluster know.
+    #[must_use]
+    pub const fn new(secret: [u8; 32]) -> Self {
+        Self(secret)
+    }
+
+    /// Derives a secret for another purpose. Each purpose must have its own name.
+    pub(crate) fn derive(&self, purpose: &str, out: &mut [u8]) {
+        let mut hasher = blake3::Hasher::new_keyed(&self.0);
+        // The derived secret cannot equal a context's MAC: the input of a MAC begins with 32 bytes, and
+        // every `purpose` is shorter.
+        hasher.update(purpose.as_bytes());
+        hasher.finalize_xof().fill(out);
+    }
+
+    /// Encodes a context and adds its MAC. The result is the opaque bytes that a client receives.
+    #[must_use]
+    pub fn seal(&self, cluster: u128, key: &RecordKey, context: &Context) -> Bytes {
+        let clock_bytes = codec::clock_bytes(&context.clock);
+        let bytes = 1 + 8 + clock_bytes + 10 + 8 + context.seen.len() * OP_BYTES + MAC_BYTES;
+        let mut out = BytesMut::with_capacity(bytes);
+        out.put_u8(FORMAT);
+        out.put_u32_le(short_hash(&key.key, 0));
+        out.put_u32_le(context.shown);
+        codec::put_clock(&mut out, &context.clock);
+        codec::put_count(&mut out, context.seen.len());
+        for op in &context.seen {
+            out.put_u64_le(op.principal);
+            out.put_u128_le(op.id);
+        }
+        if let Some(stamp) = context.stamp {
+            out.put_u64_le(stamp.get());
+        }
+        if let Some(counter) = &context.counter {
+            for round in [counter.voted, counter.base] {
+                out.put_u64_le(round.epoch);
+                out.put_u64_le(round.number);
+            }
+            for (_, mark) in &counter.shares {
+                codec::put_signed(&mut out, mark.total);
+            }
+        }
+        let mac = self.mac(cluster, key, &out);
+        out.put_slice(&mac);
+        out.freeze()
+    }
+
+    /// Verifies and decodes a context that a client returned for this key.
+    ///
+    /// # Errors
+    ///
+    /// If this cluster did not issue the context for this bucket and key, or it was changed since.
+    pub fn open(
+        &self,
+        cluster: u128,
+        key: &RecordKey,
+        sealed: &[u8],
+    ) -> Result<Context, BadContext> {
+        let (body, mac) = sealed
+            .split_last_chunk::<MAC_BYTES>()
+            .ok_or(BadContext::NotOurs)?;
+        let mut reader = Reader::new(body);
+        match reader.byte() {
+            Ok(FORMAT) => {}
+            Ok(other) => return Err(BadContext::UnknownFormat(other)),
+            Err(Malformed) => return Err(BadContext::NotOurs),
+        }
+        if !same(&self.mac(cluster, key, body), mac) {
+            // The MAC is wrong, so the context is refused in any case. The unauthenticated hash of the
+            // key only selects the more helpful error.
+            let hash = reader.array().map(u32::from_le_bytes);
+            return match hash {
+                Ok(hash) if hash != short_hash(&key.key, 0) => Err(BadContext::OtherKey),
+                Ok(_) | Err(Malformed) => Err(BadContext::NotOurs),
+            };
+        }
+        read_body(reader).map_err(|Malformed| BadContext::NotOurs)
+    }
+
+    fn mac(&self, cluster: u128, key: &RecordKey, body: &[u8]) -> [u8; MAC_BYTES] {
+        let mut hasher = blake3::Hasher::new_keyed(&self.0);
+        hasher.update(&cluster.to_le_bytes());
+        key.bind(|part| {
+            hasher.update(part);
+        });
+        hasher.update(body);
+        let hash = hasher.finalize();
+        *hash
+            .as_bytes()
+            .first_chunk()
+            .expect("a hash is longer than its part")
+    }
+}
+
+/// Returns a hash of 32 bits that is never zero.
+pub(super) fn short_hash(bytes: &[u8], seed: u64) -> u32 {
+    u32::try_from(xxh3_64_with_seed(bytes, seed) >> 32)
+        .unwrap_or_default()
+        .max(1)
+}
+
+fn read_body(mut reader: Reader<'_>) -> Result<Context, Malformed> {
+    reader.array::<4>()?;
+    let shown = u32::from_le_bytes(reader.array()?);
+    let clock = reader.clock()?;
+    let count = reader.count(OP_BYTES)?;
+    let mut seen = Vec::with_capacity(count);
+    for _ in 0..count {
+        seen.push(OpId {
+            principal: u64::from_le_bytes(reader.array()?),
+            id: u128::from_le_bytes(reader.array()?),
+        });
+    }
+    // The number of bytes that are left tells the optional last field: a timestamp, or a counter's state.
+    let (stamp, counter) = match reader.remaining() {
+        0 => (None, None),
+        8 => (Some(Stamp::new(u64::from_le_bytes(reader.array()?))), None),
+        _ => (None, Some(Box::new(read_counter(&mut reader, &clock)?))),
+    };
+    reader.end()?;
+    Ok(Context {
+        clock,
+        seen,
+        stamp,
+        counter,
+        shown,
+    })
+}
+
+fn read_counter(reader: &mut Reader<'_>, clock: &Clock) -> Result<Seen, Malformed> {
+    let mut round = || {
+        let epoch = u64::from_le_bytes(reader.array()?);
+        let number = u64::from_le_bytes(reader.array()?);
+        Ok(FoldRound { epoch, number })
+    };
+    let (voted, base) = (round()?, round()?);
+    // The first entry of the clock belongs to the base.
+    let shares = clock.iter().skip(1).map(|(actor, n)| {
+        let total = reader.signed()?;
+        Ok((actor, Mark { n, total }))
+    });
+    Ok(Seen {
+        shares: shares.collect::<Result<_, _>>()?,
+        voted,
+        base,
+    })
+}
+
+/// Compares in constant time, so that the duration does not reveal the first difference.
+fn same(a: &[u8; MAC_BYTES], b: &[u8; MAC_BYTES]) -> bool {
+    let different = a.iter().zip(b).fold(0, |bits, (a, b)| bits | (a ^ b));
+    std::hint::black_box(different) == 0
+}

@@ -1,0 +1,146 @@
+//! Folding keeps a counter small: old notes, and the shares of actors that have ended, become one sum
+//! for each window.
+//!
+//! The owners agree only on that *part*. The rest of the counter may change all the time.
+
+use quorate_ring::NodeUuid;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{Counter, FoldRound, Increment, Note, Share, Windows};
+use crate::model::versions::dot::Actor;
+
+/// The sum of all that was folded.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Base {
+    /// The round of the last fold; zero if there was none.
+    pub round: FoldRound,
+    /// The sums. Empty if every folded increment was deleted or had expired.
+    pub sums: Windows,
+    /// The shares that the last fold took, ascending. Merges drop them. Older states are fenced off.
+    pub names: Vec<Actor>,
+    /// The notes up to this time, in unix milliseconds, are folded, and are never made again.
+    pub upto_ms: u64,
+}
+
+impl Counter {
+    /// Returns the actor under which a data directory goes on counting, if it has a share.
+    #[must_use]
+    pub fn newest_of(&self, uuid: NodeUuid) -> Option<Actor> {
+        self.shares
+            .keys()
+            .rfind(|actor| actor.uuid == uuid)
+            .copied()
+    }
+
+    /// Returns the base that would fold all that is not newer than `upto_ms`, without its round. `owners`
+    /// are the data directories of the key's owners. `None` if there is nothing to fold.
+    #[must_use]
+    pub fn propose(&self, owners: &[NodeUuid], upto_ms: u64) -> Option<Base> {
+        let upto_ms = upto_ms.max(self.base.upto_ms);
+        let is_open = |actor: Actor| {
+            owners.contains(&actor.uuid) && self.newest_of(actor.uuid) == Some(actor)
+        };
+        let mut names: Vec<Actor> = self.shares.keys().copied().collect();
+        names.retain(|actor| !is_open(*actor) && self.is_at_rest(*actor, upto_ms));
+        let mut base = Base {
+            names,
+            upto_ms,
+            ..Base::default()
+        };
+        base.sums = self.sums(self.folded_shares(&base), self.folded_notes(&base));
+        let is_news = !base.names.is_empty() || self.folded_notes(&base).next().is_some();
+        is_news.then_some(base)
+    }
+
+    /// True if there is such a share, and neither it nor a note about it is newer than `upto_ms`.
+    fn is_at_rest(&self, actor: Actor, upto_ms: u64) -> bool {
+        let mut newer = self.notes.values().filter(|note| upto_ms < note.at_ms);
+        let share = self.shares.get(&actor);
+        share.is_some_and(|share| share.touched_ms() <= upto_ms)
+            && !newer.any(|note| note.dots.iter().any(|dot| dot.actor == actor))
+    }
+
+    fn folded_shares<'a>(&'a self, base: &'a Base) -> impl Iterator<Item = &'a Share> {
+        base.names.iter().filter_map(|actor| self.shares.get(actor))
+    }
+
+    fn folded_notes<'a>(
+        &'a self,
+        base: &'a Base,
+    ) -> impl Iterator<Item = (&'a Increment, &'a Note)> {
+        let notes = self.notes.iter();
+        notes.filter(|(_, note)| note.at_ms <= base.upto_ms)
+    }
+
+    /// Returns a hash of the part that `base` folds. `None` if this state cannot fold it.
+    #[must_use]
+    pub fn part(&self, base: &Base) -> Option<u128> {
+        let is_at_rest = |actor: &Actor| self.is_at_rest(*actor, base.upto_ms);
+        let sums = self.sums(self.folded_shares(base), self.folded_notes(base));
+        if !base.names.iter().all(is_at_rest) || sums != base.sums {
+            return None;
+        }
+        let mut hash = Xxh3::new();
+        hash_round(&mut hash, self.base.round);
+        self.folded_shares(base)
+            .for_each(|share| hash_share(&mut hash, share));
+        self.folded_notes(base)
+            .for_each(|note| hash_note(&mut hash, note));
+        Some(hash.digest128())
+    }
+
+    /// Takes over the base that the owners have agreed on, if this state's last vote was for it.
+    pub fn commit(&mut self, base: Base) -> bool {
+        let is_promised = self.voted == base.round;
+        if is_promised {
+            self.merge(&Self {
+                base,
+                ..Self::default()
+            });
+        }
+        is_promised
+    }
+
+    /// Returns a hash of the whole state. The dot of a share stands for its list and its end.
+    #[must_use]
+    pub fn hash(&self) -> u64 {
+        let mut hash = Xxh3::new();
+        for (actor, share) in &self.shares {
+            hash_actor(&mut hash, *actor);
+            hash_share(&mut hash, share);
+        }
+        self.notes
+            .iter()
+            .for_each(|note| hash_note(&mut hash, note));
+        for round in [self.base.round, self.voted, self.wiped] {
+            hash_round(&mut hash, round);
+        }
+        hash.update(&self.deleted_ms.to_le_bytes());
+        hash.update(&self.expired.0.to_le_bytes());
+        hash.digest()
+    }
+}
+
+fn hash_round(hash: &mut Xxh3, round: FoldRound) {
+    hash.update(&round.epoch.to_le_bytes());
+    hash.update(&round.number.to_le_bytes());
+}
+
+fn hash_actor(hash: &mut Xxh3, actor: Actor) {
+    hash.update(&actor.uuid.get().to_le_bytes());
+    hash.update(&actor.epoch.to_le_bytes());
+}
+
+fn hash_share(hash: &mut Xxh3, share: &Share) {
+    hash.update(&share.now.n.to_le_bytes());
+    hash.update(&share.deleted.n.to_le_bytes());
+}
+
+fn hash_note(hash: &mut Xxh3, (increment, note): (&Increment, &Note)) {
+    hash.update(&increment.op.to_bytes());
+    for dot in &note.dots {
+        hash_actor(hash, dot.actor);
+        hash.update(&dot.n.to_le_bytes());
+    }
+}

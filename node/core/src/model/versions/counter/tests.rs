@@ -1,0 +1,503 @@
+//! Plays histories of one counter on the owners A, B, C and the fallbacks F, G, without any quorum.
+//!
+//! Beside each state travels the plain truth: the operations that it has seen, and those that a delete had
+//! seen. The value must be the sum of the others, each once, until the first of its copies expires.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::{collection::vec, prelude::*, sample::select};
+use quorate_ring::NodeUuid;
+
+use super::*;
+use crate::{
+    model::versions::{Container, Minter, digest, receive},
+    storage::{BucketId, RecordKey, format},
+};
+
+const NODES: [&str; 5] = ["A", "B", "C", "F", "G"];
+const OWNERS: usize = 3;
+
+/// A replica's state, and the truth about it.
+#[derive(Clone, Debug, Default)]
+struct Held {
+    state: Option<Container>,
+    seen: BTreeSet<u32>,
+    removed: BTreeSet<u32>,
+    /// The end that each copy of an operation got when it was applied.
+    ends: BTreeSet<(End, u32)>,
+    generation: u64,
+}
+
+impl Held {
+    fn counter(&self) -> Counter {
+        self.state
+            .as_ref()
+            .and_then(Container::counter)
+            .cloned()
+            .unwrap_or_default()
+    }
+
+    fn read(&self, now_ms: u64) -> Option<i64> {
+        let state = self.state.as_ref()?.at(now_ms);
+        let (_, version) = state.live_values(now_ms).next()?;
+        str::from_utf8(version.value.as_ref()?)
+            .unwrap()
+            .parse()
+            .ok()
+    }
+
+    fn store(&mut self, counter: Counter) {
+        self.state = Some(Container::of_counter(counter));
+    }
+
+    fn forget(&mut self) {
+        *self = Self {
+            generation: self.generation,
+            ..Self::default()
+        };
+    }
+}
+
+struct World {
+    nodes: [(Minter, Held); 5],
+    unanswered: BTreeSet<Dot>,
+    /// A message on its way, and what a client has read.
+    message: Held,
+    context: Held,
+    /// The folds that the owners have agreed on.
+    agreed: Vec<Base>,
+    /// Operation k is sent at time k. Those up to `retired` arrive no more.
+    sent: BTreeMap<u32, bool>,
+    retired: u32,
+    listed: usize,
+    /// The time by which counters expire.
+    now_ms: u64,
+    lifetime: Lifetime,
+}
+
+fn amount(op: u32) -> i64 {
+    (-8_i64).pow(op)
+}
+
+fn uuid(node: usize) -> NodeUuid {
+    NodeUuid::new(node as u128 + 1)
+}
+
+impl World {
+    fn play(history: &str, listed: usize) -> Self {
+        let mut world = Self {
+            nodes: std::array::from_fn(|node| {
+                (Minter::new(uuid(node), 1, u64::MAX), Held::default())
+            }),
+            unanswered: BTreeSet::new(),
+            message: Held::default(),
+            context: Held::default(),
+            agreed: Vec::new(),
+            sent: BTreeMap::new(),
+            retired: 0,
+            listed,
+            now_ms: 1,
+            lifetime: Lifetime::Until(End::NEVER),
+        };
+        for step in history
+            .split("; ")
+            .chain(["handoff F A", "handoff G A", "settle"])
+        {
+            world.step(&step.split(' ').collect::<Vec<_>>());
+            for (_, held) in &world.nodes {
+                let ended = held.ends.iter().filter(|(end, _)| end.0 <= world.now_ms);
+                let expired: BTreeSet<u32> = ended.map(|(_, op)| *op).collect();
+                let sum = held
+                    .seen
+                    .difference(&held.removed)
+                    .filter(|op| !expired.contains(op))
+                    .copied()
+                    .map(amount)
+                    .sum::<i64>();
+                assert_eq!(
+                    held.read(world.now_ms).unwrap_or(0),
+                    sum,
+                    "at {step:?} of {history:?}: {held:?}"
+                );
+            }
+        }
+        let owners = world.nodes[..OWNERS].iter().map(|(_, held)| held.counter());
+        assert!(
+            owners
+                .clone()
+                .all(|counter| counter == world.nodes[0].1.counter()),
+            "{history:?}"
+        );
+        world
+    }
+
+    fn step(&mut self, words: &[&str]) {
+        let node = |at: usize| NODES.iter().position(|name| *name == words[at]).unwrap();
+        match words[0] {
+            "add" | "retry" => self.add(
+                node(1),
+                words[2].parse().unwrap(),
+                words[0] == "retry",
+                words.get(3).copied(),
+            ),
+            "read" => self.context = self.nodes[node(1)].1.clone(),
+            "delete" => self.delete(node(1)),
+            "send" => self.message = self.nodes[node(1)].1.clone(),
+            "take" => self.take(node(1), &self.message.clone()),
+            "sync" => self.sync(node(1), node(2)),
+            "handoff" => {
+                self.sync(node(1), node(2));
+                self.nodes[node(1)].1.forget();
+            }
+            "settle" => [(1, 0), (2, 0), (0, 1), (0, 2)]
+                .repeat(3)
+                .into_iter()
+                .for_each(|(from, to)| self.sync(from, to)),
+            "restart" => self.restart(node(1)),
+            "damage" => self.nodes[node(1)].1.forget(),
+            "age" => self.retired = self.sent.keys().last().copied().unwrap_or(0),
+            "fold" => _ = self.fold(),
+            "commit" => self.commit(node(1)),
+            "collect" => self.nodes[..OWNERS]
+                .iter_mut()
+                .for_each(|(_, held)| held.forget()),
+            "tick" => self.now_ms += 1,
+            "ttl" => {
+                self.lifetime = words[1]
+                    .parse()
+                    .map_or(Lifetime::Until(End::NEVER), Lifetime::Ttl);
+            }
+            "expire" => {
+                if let Some(state) = &mut self.nodes[node(1)].1.state {
+                    state.expire(self.now_ms);
+                }
+            }
+            other => panic!("{other} is no step"),
+        }
+    }
+
+    /// The `outcome` is `unknown` if the client gets no answer, and `cut` if the power fails after the new
+    /// state was sent, and before it is stored.
+    fn add(&mut self, node: usize, op: u32, is_retry: bool, outcome: Option<&str>) {
+        // A short list forgets an acknowledged first attempt, which is the counter's one limit.
+        let is_beyond = self
+            .sent
+            .get(&op)
+            .is_some_and(|is_acknowledged| !is_retry || *is_acknowledged && self.listed == 1);
+        let increment = Increment {
+            op: OpHash::new(op.into()),
+            amount: amount(op),
+        };
+        let (minter, held) = &mut self.nodes[node];
+        let mut counter = held.counter();
+        if op <= self.retired || is_beyond || counter.admit(increment, op.into(), is_retry).is_err()
+        {
+            return;
+        }
+        *self.sent.entry(op).or_default() |= !is_retry && outcome.is_none();
+        counter.expire(self.now_ms);
+        let fresh = counter.fresh_end(self.now_ms, self.lifetime);
+        let newest = counter.newest_of(minter.uuid());
+        let goes_on = newest.is_none_or(|actor| !counter.outlasts(actor, fresh));
+        let clock = held.state.as_ref().map(Container::clock);
+        let (actor, _) = minter.actor(clock.filter(|_| goes_on)).unwrap();
+        counter.enter_window(actor, fresh);
+        let end = counter.shares[&actor].end;
+        assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
+        let answer = |dot| {
+            if self.unanswered.contains(&dot) {
+                Answer::Missing
+            } else {
+                Answer::Acknowledged
+            }
+        };
+        let dot = counter
+            .count(actor, (increment, op.into()), is_retry, self.listed, answer)
+            .unwrap();
+        let mut new = held.clone();
+        new.store(counter);
+        new.seen.insert(op);
+        new.ends.insert((end, op));
+        self.unanswered.extend(outcome.map(|_| dot));
+        if outcome == Some("cut") {
+            self.message = new;
+            self.restart(node);
+        } else {
+            *held = new;
+        }
+    }
+
+    fn restart(&mut self, node: usize) {
+        let minter = &mut self.nodes[node].0;
+        *minter = Minter::new(uuid(node), minter.take().unwrap(), u64::MAX);
+    }
+
+    fn delete(&mut self, node: usize) {
+        let held = &mut self.nodes[node].1;
+        let mut counter = held.counter();
+        if held.state.is_some() && counter.delete(&self.context.counter().seen()).is_ok() {
+            held.store(counter);
+            held.removed.extend(&self.context.seen);
+        }
+    }
+
+    fn sync(&mut self, from: usize, to: usize) {
+        // A sender whose state is refused as too old reads it again.
+        let generation = self.nodes[to].1.generation;
+        self.take(
+            to,
+            &Held {
+                generation,
+                ..self.nodes[from].1.clone()
+            },
+        );
+    }
+
+    fn take(&mut self, node: usize, message: &Held) {
+        let (minter, held) = &mut self.nodes[node];
+        let Some(container) = message
+            .state
+            .clone()
+            .filter(|_| held.generation <= message.generation)
+        else {
+            return;
+        };
+        let key = RecordKey::new(1, BucketId(1), "k".into());
+        let bytes = format::encode(&key, &format::Record::of(container));
+        let incoming = format::decode(&key, &bytes).unwrap().container;
+        assert_eq!(Some(&incoming), message.state.as_ref());
+        let merged = receive(held.state.as_ref(), incoming, minter)
+            .unwrap()
+            .container;
+        if let Some(before) = &held.state {
+            assert_eq!(
+                digest(before) == digest(&merged),
+                *before == merged,
+                "trees must see every change"
+            );
+        }
+        held.state = Some(merged);
+        held.seen.extend(&message.seen);
+        held.ends.extend(&message.ends);
+        held.removed.extend(&message.removed);
+    }
+
+    /// Runs a round up to the decision, with no other step in between. The tests of `gc` cover its messages.
+    fn fold(&mut self) -> Option<()> {
+        let directories: Vec<_> = (0..OWNERS).map(uuid).collect();
+        let first = self.nodes[0].1.counter();
+        let mut base = first.propose(&directories, self.retired.into())?;
+        base.round.number = self.nodes[0].0.take().ok()?;
+        for (minter, held) in &mut self.nodes[..OWNERS] {
+            let mut counter = held.counter();
+            let is_counting = counter
+                .newest_of(minter.uuid())
+                .is_some_and(|own| base.names.contains(&own));
+            counter
+                .part(&base)
+                .filter(|part| Some(*part) == first.part(&base) && !is_counting)?;
+            counter.voted = base.round;
+            held.store(counter);
+        }
+        self.nodes[OWNERS..]
+            .iter()
+            .all(|(_, hint)| hint.state.is_none())
+            .then_some(())?;
+        self.nodes
+            .iter_mut()
+            .for_each(|(_, held)| held.generation += 1);
+        self.agreed.push(base);
+        Some(())
+    }
+
+    fn commit(&mut self, node: usize) {
+        let held = &mut self.nodes[node].1;
+        let mut counter = held.counter();
+        if self
+            .agreed
+            .last()
+            .is_some_and(|base| counter.commit(base.clone()))
+        {
+            held.store(counter);
+        }
+    }
+
+    fn value(&self) -> Option<i64> {
+        self.nodes[0].1.read(self.now_ms)
+    }
+}
+
+/// Each history ends with a wrong value if its rule is left out.
+macro_rules! histories {
+    ($($name:ident: $history:literal,)*) => {$(
+        #[test]
+        fn $name() {
+            World::play(&$history.replace("FOLD", "settle; age; fold"), 1);
+        }
+    )*};
+}
+
+histories! {
+    the_later_state_of_a_share_wins_over_the_higher_one: "add A 2; settle; add A 3",
+    a_restarted_node_begins_a_new_share: "add A 1; add A 2 cut; take B; add A 3",
+    a_node_without_a_record_begins_a_new_share: "add F 1; handoff F C; add F 2",
+    a_node_that_hears_of_its_lost_increments_begins_a_new_share:
+        "add A 1; settle; add A 2; sync A B; damage A; sync C A; add A 3",
+    a_folded_share_is_not_continued: "add G 1; handoff G B; FOLD; commit C; sync A G; add G 2",
+    a_retry_leaves_a_note: "retry A 1; add A 2; retry F 1",
+    a_merge_links_the_copies_of_an_increment: "add A 1 unknown; retry F 1",
+    an_unanswered_increment_becomes_a_note: "add A 1 unknown; retry F 1; add A 2",
+    a_delete_subtracts_what_it_saw_from_a_share_that_grows: "add C 1; read C; delete C; add C 2",
+    an_increment_is_deleted_with_any_of_its_copies: "add A 1 unknown; retry B 1; read B; delete B",
+    a_delete_needs_all_that_its_context_saw: "add B 1; add A 2; read B; delete A",
+    a_context_from_before_a_vote_is_refused: "add F 1; handoff F A; read A; FOLD; delete B; commit C",
+    a_delete_that_saw_the_vote_removes_its_base: "add F 1; handoff F A; FOLD; commit C; read A; delete A",
+    an_expired_count_does_not_join_a_later_window: "ttl 1; add A 1; tick; add C 2",
+    a_share_leaves_its_count_in_the_old_window: "ttl 1; add A 1; settle; tick; add A 2",
+    an_increment_ends_with_its_first_copy: "ttl 2; add B 1 unknown; tick; retry A 1; settle; tick",
+    a_shorter_ttl_holds_for_new_increments: "add A 1; settle; ttl 1; add A 2; add B 3; tick",
+    a_fold_keeps_the_windows_apart:
+        "ttl 2; add F 1; tick; add G 2; handoff F A; handoff G A; FOLD; commit A; tick; tick",
+    only_old_increments_are_folded: "retry A 1; settle; fold; commit A; add F 1",
+    a_commit_needs_a_record_with_its_vote:
+        "add F 1; handoff F A; FOLD; commit A; read A; delete A; settle; collect; commit B",
+    a_merge_drops_the_shares_that_the_base_names: "add F 1; handoff F C; FOLD; commit A",
+    a_folded_increment_is_not_noted_again: "add B 1 unknown; retry C 1; FOLD; commit A",
+}
+
+#[test]
+fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
+    let actor = Actor {
+        uuid: NodeUuid::new(1),
+        epoch: 1,
+    };
+    let increment = |op| Increment {
+        op: OpHash::new(op),
+        amount: 1,
+    };
+    let kept_ms = crate::model::versions::WRITER_KEPT_MS;
+    for (age_ms, answer, is_resent, retry) in [
+        (kept_ms, Answer::Acknowledged, false, Uncounted::Known),
+        (kept_ms + 1, Answer::Acknowledged, false, Uncounted::TooOld),
+        (kept_ms + 1, Answer::Acknowledged, true, Uncounted::Known),
+        (kept_ms + 1, Answer::Missing, false, Uncounted::Known),
+        (kept_ms + 1, Answer::Open, false, Uncounted::Known),
+    ] {
+        let mut counter = Counter::default();
+        for dated in [(increment(1), 1), (increment(2), 1 + age_ms)] {
+            counter
+                .count(actor, dated, is_resent, 1, |_| answer)
+                .unwrap();
+        }
+        assert_eq!(counter.admit(increment(1), 1, true), Err(retry));
+    }
+}
+
+#[test]
+fn the_share_on_which_an_owner_counts_is_not_folded() {
+    let world = World::play(
+        "add B 1; add F 2; handoff F A; settle; age; fold; add B 3; commit C",
+        1,
+    );
+    assert_eq!(
+        world
+            .agreed
+            .iter()
+            .map(|base| base.sums[&End::NEVER])
+            .collect::<Vec<_>>(),
+        [amount(2)]
+    );
+}
+
+#[test]
+fn a_deleted_counter_has_no_value_and_counts_again_from_zero() {
+    assert_eq!(World::play("add A 1; read A; delete A", 9).value(), None);
+    assert_eq!(
+        World::play("add A 1; read A; delete A; delete A; add A 2", 9).value(),
+        Some(amount(2))
+    );
+}
+
+#[test]
+fn the_ttl_runs_from_the_first_increment_and_a_delete_starts_it_afresh() {
+    let value = |history| World::play(history, 9).value();
+    assert_eq!(value("ttl 2; add A 1; settle; tick; add B 2; tick"), None);
+    assert_eq!(
+        value("add A 1; ttl 1; read A; delete A; add A 2; tick"),
+        None
+    );
+    assert_eq!(
+        value("ttl 2; add A 1; tick; read A; delete A; add A 2; tick"),
+        Some(amount(2))
+    );
+}
+
+#[test]
+fn a_slow_clock_neither_shows_nor_joins_a_window_that_has_ended() {
+    let world = World::play("ttl 2; add A 1; settle; tick; tick; expire A", 9);
+    let (_, held) = &world.nodes[1];
+    assert_eq!(held.read(1), None);
+    assert_eq!(held.counter().fresh_end(1, Lifetime::Ttl(2)), End(5));
+}
+
+fn steps() -> impl Strategy<Value = String> {
+    let phrases = [
+        "add X N",
+        "add X N",
+        "add X N",
+        "add X N unknown",
+        "add X N cut",
+        "retry X M",
+        "retry X M unknown",
+        "sync X Y",
+        "handoff F Y",
+        "handoff G Y",
+        "send X",
+        "take X",
+        "settle",
+        "restart X",
+        "tick",
+        "tick",
+        "expire X",
+        "ttl 1",
+        "ttl 3",
+        "ttl none",
+        "read X",
+        "delete X",
+        "read X; delete X",
+        "handoff F A; handoff G A; settle; age; fold",
+        "commit Y",
+        "commit Y",
+    ];
+    let step = (
+        select(phrases.to_vec()),
+        0..NODES.len(),
+        0..OWNERS,
+        0..3_u32,
+    );
+    vec(step, 5..50).prop_map(|steps| {
+        let mut op = 0;
+        let steps = steps.into_iter().map(|(phrase, node, owner, back)| {
+            op = 18.min(op + u32::from(phrase.contains('N')));
+            let phrase = phrase.replace('X', NODES[node]).replace('Y', NODES[owner]);
+            phrase
+                .replace('N', &op.to_string())
+                .replace('M', &op.saturating_sub(back).to_string())
+        });
+        steps.collect::<Vec<_>>().join("; ")
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2_000))]
+
+    #[test]
+    fn every_history_counts_right_and_one_fold_leaves_a_share_for_each_owner(
+        history in steps(),
+        listed in select(vec![1, 99]),
+    ) {
+        let healed = format!("{history}; handoff F A; handoff G A; settle; age; fold; commit A");
+        let counter = World::play(&healed, listed).nodes[0].1.counter();
+        prop_assert!(counter.shares.len() <= OWNERS && counter.notes.is_empty(), "{counter:?}");
+    }
+}

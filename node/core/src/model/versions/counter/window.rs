@@ -1,0 +1,133 @@
+//! The expiry of counters. Each increment gets an *end* when it is applied, and that end never changes.
+//!
+//! The increments with one end are a *window*. A counter usually has one. It has more if two nodes began
+//! to count without hearing of each other, or if the ttl has become shorter. One end for the whole counter
+//! would not do: a merge would give the counts of an expired window the end of the next one.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::{Counter, Increment, Note, Share};
+use crate::model::versions::dot::{Actor, Dot};
+
+/// When increments expire, in unix milliseconds. The default has always passed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct End(pub u64);
+
+impl End {
+    /// The end of increments without a ttl.
+    pub const NEVER: Self = Self(u64::MAX);
+
+    /// Returns the time in unix milliseconds, or `None` for [`NEVER`](Self::NEVER).
+    #[must_use]
+    pub fn at_ms(self) -> Option<u64> {
+        (self != Self::NEVER).then_some(self.0)
+    }
+}
+
+/// The sum of each window.
+pub type Windows = BTreeMap<End, i64>;
+
+/// How long a new window lasts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lifetime {
+    /// For this many milliseconds.
+    Ttl(u64),
+    /// Until this end.
+    Until(End),
+}
+
+impl Counter {
+    /// Returns the windows that have increments which are neither deleted nor known to have expired.
+    #[must_use]
+    pub fn windows(&self) -> Windows {
+        self.sums(self.shares.values(), self.notes.iter())
+    }
+
+    /// Adds up what is live of the base, these shares and these notes.
+    pub(super) fn sums<'a>(
+        &self,
+        shares: impl Iterator<Item = &'a Share>,
+        notes: impl Iterator<Item = (&'a Increment, &'a Note)>,
+    ) -> Windows {
+        let mut sums = Windows::new();
+        if self.wiped < self.base.round {
+            sums.clone_from(&self.base.sums);
+        }
+        let mut add = |end: End, amount: i64| {
+            let sum = sums.entry(end).or_default();
+            *sum = sum.wrapping_add(amount);
+        };
+        for share in shares.filter(|share| share.is_live()) {
+            add(share.end, share.net());
+        }
+        for (increment, note) in notes.filter(|(_, note)| note.dots.len() > 1) {
+            for end in self.surplus(note) {
+                add(end, increment.amount.wrapping_neg());
+            }
+        }
+        sums.retain(|end, _| self.expired < *end);
+        sums
+    }
+
+    /// Returns the ends of those copies of an increment that must not count. Only the copy that ends first
+    /// counts, and only while no copy is deleted.
+    fn surplus(&self, note: &Note) -> impl Iterator<Item = End> + use<> {
+        let end = |dot: &Dot| {
+            // A copy that was folded cannot be subtracted, so it is the one that counts.
+            let Some(share) = self.shares.get(&dot.actor) else {
+                return Some(End::default());
+            };
+            (share.deleted.n < dot.n).then_some(share.end)
+        };
+        let mut ends: Vec<End> = note.dots.iter().filter_map(end).collect();
+        ends.sort_unstable();
+        let counted = usize::from(ends.len() == note.dots.len());
+        ends.into_iter().skip(counted)
+    }
+
+    /// Ends the windows whose end is at or before `now_ms`.
+    pub fn expire(&mut self, now_ms: u64) {
+        let ends = self.shares.values().map(|share| share.end);
+        let ends = ends.chain(self.base.sums.keys().copied());
+        let passed = ends.filter(|end| end.0 <= now_ms);
+        self.expired = passed.fold(self.expired, End::max);
+    }
+
+    /// Returns the end of a window that begins at `now_ms`. No increment of that time may end later.
+    #[must_use]
+    pub fn fresh_end(&self, now_ms: u64, lifetime: Lifetime) -> End {
+        match lifetime {
+            // The clock that has ended the last window may be ahead of this one.
+            Lifetime::Ttl(ttl_ms) => End(now_ms.max(self.expired.0).saturating_add(ttl_ms)),
+            Lifetime::Until(end) => end,
+        }
+    }
+
+    /// Returns the end of an actor's share, if some of its increments still count.
+    fn live_end(&self, actor: Actor) -> Option<End> {
+        let share = self.shares.get(&actor)?;
+        (share.is_live() && self.expired < share.end).then_some(share.end)
+    }
+
+    /// True if the share of `actor` ends after `fresh`, as it does when the ttl has become shorter. The
+    /// next increment then needs a new share.
+    #[must_use]
+    pub fn outlasts(&self, actor: Actor, fresh: End) -> bool {
+        self.live_end(actor).is_some_and(|end| fresh < end)
+    }
+
+    /// Prepares the share of `actor` for an increment, which must follow. A share in which nothing counts
+    /// joins the first window that ends by `fresh`, or else begins one that ends then.
+    pub fn enter_window(&mut self, actor: Actor, fresh: End) {
+        if self.live_end(actor).is_some() {
+            return;
+        }
+        let end = self.windows().into_keys().fold(fresh, End::min);
+        let share = self.shares.entry(actor).or_default();
+        // The expired increments of the share must not get its new end.
+        share.deleted = share.now;
+        share.end = end;
+    }
+}

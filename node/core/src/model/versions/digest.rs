@@ -1,0 +1,55 @@
+//! Hashes the part of a key's state that must be equal at all owners: its versions and its clock.
+//!
+//! Remembered operation ids are left out, because each replica forgets them at its own time. A
+//! version counts with its dot, and with whether it still has a value. That is enough: a dot names
+//! only one version, a renewal raises the clock, and each replica removes expired values at its own time.
+
+use std::borrow::Borrow;
+
+use bytes::{BufMut as _, BytesMut};
+use quorate_wire::Version;
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
+
+use super::{codec, container::Container};
+
+/// Hashes versions and clock. Equal states have equal digests.
+pub(crate) fn digest(container: &Container) -> u128 {
+    let mut out = BytesMut::with_capacity(256);
+    codec::put_clock(&mut out, container.clock());
+    for (dot, sibling) in container.siblings() {
+        out.put_u128_le(dot.actor.uuid.get());
+        out.put_u64_le(dot.actor.epoch);
+        out.put_u64_le(dot.n);
+        out.put_u8(u8::from(sibling.value.is_some()));
+    }
+    xxh3_128(&out)
+}
+
+/// Returns a key's digest for a key listing: a hash of the dots and expiries of its values, in any order.
+/// A client can compute the same digest from the answer to a read.
+pub fn listed_digest(values: impl IntoIterator<Item: Borrow<Version>>) -> u64 {
+    values.into_iter().fold(0, |sum, value| {
+        let Version {
+            dot, expires_at_ms, ..
+        } = value.borrow();
+        sum.wrapping_add(xxh3_64_with_seed(
+            dot.as_bytes(),
+            expires_at_ms.unwrap_or(0),
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::versions::tests::sample::{minter, put};
+
+    #[test]
+    fn a_value_that_was_removed_makes_a_difference_and_remembered_ids_do_not() {
+        let mut minter = minter(1);
+        let one = put(None, &mut minter, 1, &[], Some("milk"));
+        let two = put(Some(&one), &mut minter, 2, &[], None);
+        assert_ne!(digest(&one), digest(&two));
+        assert_eq!(digest(&one), digest(&one.clone()));
+    }
+}

@@ -1,0 +1,412 @@
+//! Operations on the state of a strong key.
+
+use std::sync::Arc;
+
+use bytes::{BufMut as _, Bytes, BytesMut};
+use quorate_wire::ContentType;
+
+use super::{Ballot, KnownOp, OpOutcome, OpRefusal, Strong};
+use crate::model::versions::{
+    container::{Container, RECENT_WINDOW_MS, Sibling},
+    dot::{OpId, short_hash},
+    writers::DatedOp,
+};
+
+/// What an operation does to the value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Update {
+    /// Leaves the value as it is.
+    Read,
+    /// Replaces the value, or deletes it if the new one is `None`.
+    Set(Option<Bytes>),
+    /// Adds to a decimal number. An absent key counts as 0.
+    Increment(i64),
+    /// Appends bytes to the value.
+    Append(Bytes),
+    /// Changes only when the value expires. Refused if there is no value.
+    Renew,
+    /// Deletes an expired value, if the key still has this version number. Ignores this node's wall
+    /// clock, because another node has already seen the value expire.
+    Expire(u64),
+}
+
+/// When an operation may be applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// The operation is unconditional.
+    #[default]
+    None,
+    /// The key must have this version number, whether or not it has a value.
+    Version(u64),
+    /// The key must never have been written, or its tombstone must have been garbage-collected.
+    New,
+    /// The key must have no value.
+    Absent,
+}
+
+/// The lower bound of the versions that writes to a strong bucket get.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct BucketFloor {
+    pub(crate) version: u64,
+    /// The first write generation of the epoch that set the floor. The floor covers all earlier ones.
+    pub(crate) generation: u64,
+}
+
+impl BucketFloor {
+    /// Returns the bounds for a key with this write generation.
+    pub(crate) const fn of_key(self, generation: u64) -> VersionFloor {
+        VersionFloor {
+            bucket: self.version,
+            generation: generation.saturating_sub(self.generation),
+        }
+    }
+
+    /// Returns the write generation from which a new key begins at `version` or above.
+    pub(crate) const fn generation_for(self, version: u64) -> u64 {
+        version.saturating_sub(self.version) + self.generation
+    }
+}
+
+/// Lower bounds for version numbers, so that a key never repeats a number after its history was lost or its
+/// tombstone was collected.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct VersionFloor {
+    /// A number above all versions that may have been lost.
+    pub bucket: u64,
+    /// How far tombstone collections have raised the key's write generation since then. Its sum with the
+    /// field `bucket` is above the version number of every collected tombstone.
+    pub generation: u64,
+}
+
+impl VersionFloor {
+    /// The version of a key before its first write.
+    const fn first(self) -> u64 {
+        self.bucket.saturating_add(self.generation)
+    }
+}
+
+/// An operation on a strong key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StrongCommand {
+    /// The operation's id.
+    pub op: OpId,
+    /// Hash of the request. Not zero.
+    pub request_hash: u64,
+    /// What the operation does to the value.
+    pub update: Update,
+    /// The media type of the value that [`Update::Set`] writes. Other updates keep the type.
+    pub content_type: Option<ContentType>,
+    /// The condition under which the operation is applied.
+    pub condition: Condition,
+    /// When the new value expires, in unix milliseconds.
+    pub expires_at_ms: Option<u64>,
+    /// Maximum size of the result in bytes.
+    pub value_bytes_max: usize,
+    /// True if another Paxos proposer may be handling a retry of this operation. If the operation is
+    /// refused, the key then remembers the refusal, so that every attempt gets the same answer.
+    pub is_elsewhere: bool,
+    /// Evidence that this is not the retry of an operation whose id the key has already forgotten.
+    pub anchor: Anchor,
+    /// When the client first sent the operation, in unix milliseconds; the same in every attempt. Zero
+    /// if unknown.
+    pub sent_ms: u64,
+    /// True if the new value inherits the expiry time of the old value.
+    pub keeps_expiry: bool,
+}
+
+/// Evidence that a request is not the retry of an operation whose id the key has forgotten. The
+/// evidence is the list of operations that the key remembered when the request arrived. A key forgets
+/// oldest first: while it remembers one of these, it has forgotten nothing that was applied later.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Anchor {
+    /// The key's state has not changed since the request arrived, so no operation id was forgotten meanwhile.
+    Now,
+    /// Identifies, by the hashes of their ballots, the operations that the key remembered when the
+    /// request arrived.
+    After(Arc<[u64]>),
+    /// The proposer did not know the key's state when the request arrived. Only the request's send time
+    /// can then show that it is not the retry of a forgotten operation.
+    Nothing,
+}
+
+/// Returns the ballot hashes (marks) of the operations that a strong key's state remembers.
+pub(crate) fn marks(state: &Container) -> Arc<[u64]> {
+    let ops = state.strong().map_or(&[][..], |strong| &strong.ops);
+    ops.iter().map(|known| known.mark).collect()
+}
+
+/// The answer to an operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpAnswer {
+    /// The operation's outcome. For a retry, it is the remembered outcome of the earlier attempt.
+    Done(OpOutcome),
+    /// The id was used for another request.
+    OpIdReused,
+    /// The outcome is unknown: an earlier attempt may have taken effect, but the key no longer
+    /// remembers operations that old.
+    Unknown,
+    /// The operation was a read: the caller answers with the state.
+    Read,
+}
+
+impl Strong {
+    /// True if the key remembers enough to recognise `command` as a retry. If the command is not
+    /// found, it is then certainly new.
+    fn remembers(&self, command: &StrongCommand, now_ms: u64) -> bool {
+        let wanted = DatedOp {
+            at_ms: command.sent_ms,
+            op: command.op.hash(),
+        };
+        if self
+            .writers
+            .iter()
+            .any(|last| last.dated().stands_for(wanted))
+        {
+            return false;
+        }
+        let known = match &command.anchor {
+            Anchor::Now => true,
+            Anchor::After(marks) => self.ops.iter().any(|known| marks.contains(&known.mark)),
+            Anchor::Nothing => false,
+        };
+        // Every other operation that was dropped was sent no later than `forgot_ms`, so a
+        // command that was sent later is not one of them.
+        known || self.forgot_ms < command.sent_ms || self.forgot_ms + RECENT_WINDOW_MS < now_ms
+    }
+}
+
+/// The next state of a key, while operations are applied to it.
+#[derive(Debug)]
+struct NextState {
+    value: Option<Bytes>,
+    content_type: Option<ContentType>,
+    op: OpId,
+    request_hash: u64,
+    written_at_ms: u64,
+    expires_at_ms: Option<u64>,
+    strong: Strong,
+    floor: VersionFloor,
+    /// The operations of this Paxos proposal, which `strong` does not list yet.
+    applied: Vec<KnownOp>,
+    changed: bool,
+}
+
+impl NextState {
+    fn new(base: &Container, floor: VersionFloor) -> Self {
+        let last = base.siblings().next().map(|(_, sibling)| sibling.clone());
+        let strong = base.strong().cloned().unwrap_or_else(|| Strong {
+            version: floor.first(),
+            ..Strong::default()
+        });
+        let last = last.unwrap_or_else(|| Sibling {
+            value: None,
+            op: OpId {
+                principal: 0,
+                id: 0,
+            },
+            request_hash: 0,
+            renewed_at_ms: 0,
+            written_at_ms: 0,
+            expires_at_ms: None,
+            content_type: None,
+        });
+        Self {
+            value: last.value,
+            content_type: last.content_type,
+            op: last.op,
+            request_hash: last.request_hash,
+            written_at_ms: last.written_at_ms,
+            expires_at_ms: last.expires_at_ms,
+            strong,
+            floor,
+            applied: Vec::new(),
+            changed: false,
+        }
+    }
+
+    fn write(&mut self, value: Option<Bytes>, expires_at_ms: Option<u64>, now_ms: u64) -> u64 {
+        if value.is_none() {
+            self.content_type = None;
+        }
+        self.value = value;
+        self.expires_at_ms = expires_at_ms;
+        self.written_at_ms = now_ms;
+        // A key below the floor keeps its version until its next write, so that the holder of a lock can
+        // still renew it. That write jumps above all versions that may have been lost.
+        if self.strong.version < self.floor.bucket {
+            self.strong.version = self.floor.first();
+        }
+        self.strong.version += 1;
+        self.changed = true;
+        self.strong.version
+    }
+
+    fn apply(&mut self, command: &StrongCommand, is_new: bool, mark: u64, now_ms: u64) -> OpAnswer {
+        if self.expires_at_ms.is_some_and(|at| at <= now_ms) && self.value.is_some() {
+            self.write(None, None, now_ms);
+        }
+        match command.update {
+            Update::Read => return OpAnswer::Read,
+            Update::Expire(version) => {
+                if self.strong.version == version && self.expires_at_ms.is_some() {
+                    self.write(None, None, now_ms);
+                }
+                return OpAnswer::Read;
+            }
+            Update::Set(_) | Update::Increment(_) | Update::Append(_) | Update::Renew => {}
+        }
+        let (op, request_hash) = (command.op.hash(), short_hash(command.request_hash));
+        let mut known = self
+            .strong
+            .ops
+            .iter()
+            .chain(self.strong.writers.iter())
+            .chain(&self.applied);
+        if let Some(known) = known.find(|known| known.op == op) {
+            return if known.request_hash == request_hash {
+                OpAnswer::Done(known.outcome)
+            } else {
+                OpAnswer::OpIdReused
+            };
+        }
+        if !is_new {
+            return OpAnswer::Unknown;
+        }
+        let outcome = match self.result(command) {
+            Ok((value, number)) => {
+                (self.op, self.request_hash) = (command.op, command.request_hash);
+                let expires = if command.keeps_expiry && self.value.is_some() {
+                    self.expires_at_ms
+                } else {
+                    command.expires_at_ms.filter(|_| value.is_some())
+                };
+                if let Update::Set(_) = command.update {
+                    self.content_type.clone_from(&command.content_type);
+                }
+                let version = self.write(value, expires, now_ms);
+                OpOutcome::Applied { version, number }
+            }
+            Err(why) => OpOutcome::Refused(why),
+        };
+        if matches!(outcome, OpOutcome::Applied { .. }) || command.is_elsewhere {
+            self.changed = true;
+            self.applied.push(KnownOp {
+                op,
+                request_hash,
+                outcome,
+                mark,
+                sent_ms: command.sent_ms.max(now_ms),
+            });
+        }
+        OpAnswer::Done(outcome)
+    }
+
+    /// Returns the new value and, for an increment, the sum. `Err` says why the operation is refused.
+    fn result(&self, command: &StrongCommand) -> Result<(Option<Bytes>, Option<i64>), OpRefusal> {
+        if command.update == Update::Renew && self.value.is_none() {
+            return Err(OpRefusal::NoValue);
+        }
+        let version = self.strong.version;
+        let applied = |known: &KnownOp| matches!(known.outcome, OpOutcome::Applied { .. });
+        let holds = match command.condition {
+            Condition::None => true,
+            Condition::Version(wanted) => version == wanted,
+            Condition::New => {
+                let is_all_listed = self.strong.forgot_ms == 0 && self.strong.writers.is_empty();
+                is_all_listed && !self.strong.ops.iter().chain(&self.applied).any(applied)
+            }
+            Condition::Absent => self.value.is_none(),
+        };
+        if !holds {
+            return Err(OpRefusal::Condition);
+        }
+        let held = self.value.as_deref();
+        let (value, number) = match &command.update {
+            Update::Set(value) => (value.clone(), None),
+            Update::Increment(by) => {
+                let before = held.map_or(Ok(0), number)?;
+                let sum = before.checked_add(*by).ok_or(OpRefusal::Range)?;
+                (Some(sum.to_string().into()), Some(sum))
+            }
+            Update::Append(more) => {
+                let held = held.unwrap_or_default();
+                let mut value = BytesMut::with_capacity(held.len() + more.len());
+                value.put_slice(held);
+                value.put_slice(more);
+                (Some(value.freeze()), None)
+            }
+            Update::Renew | Update::Read | Update::Expire(_) => (self.value.clone(), None),
+        };
+        if value.as_ref().map_or(0, Bytes::len) > command.value_bytes_max {
+            return Err(OpRefusal::TooLarge);
+        }
+        Ok((value, number))
+    }
+}
+
+/// Parses a decimal number in exactly the form that [`Update::Increment`] writes.
+fn number(value: &[u8]) -> Result<i64, OpRefusal> {
+    let text = std::str::from_utf8(value).map_err(|_| OpRefusal::NoNumber)?;
+    let number: i64 = text.parse().map_err(|_| OpRefusal::NoNumber)?;
+    if text == number.to_string() {
+        Ok(number)
+    } else {
+        Err(OpRefusal::NoNumber)
+    }
+}
+
+/// Applies operations to a strong key's state, in order. The resulting state has `ballot`, and is `None`
+/// if nothing has changed.
+#[must_use]
+pub fn apply(
+    base: &Container,
+    ballot: Ballot,
+    floor: VersionFloor,
+    commands: &[StrongCommand],
+    now_ms: u64,
+) -> (Option<Container>, Vec<OpAnswer>) {
+    let mut draft = NextState::new(base, floor);
+    let mark = ballot.mark();
+    let answers = commands.iter().map(|command| {
+        let is_new = base
+            .strong()
+            .is_none_or(|strong| strong.remembers(command, now_ms));
+        draft.apply(command, is_new, mark, now_ms)
+    });
+    let answers = answers.collect();
+    if !draft.changed {
+        return (None, answers);
+    }
+    draft.strong.touched_ms = now_ms.max(draft.strong.touched_ms);
+    (Some(draft.into_container(ballot)), answers)
+}
+
+/// Returns the state `base` under a new ballot, to be proposed again. An absent key becomes a tombstone.
+#[must_use]
+pub fn renewed(base: &Container, ballot: Ballot, floor: VersionFloor, now_ms: u64) -> Container {
+    let mut draft = NextState::new(base, floor);
+    if base.strong().is_none() {
+        draft.strong.touched_ms = now_ms;
+        draft.written_at_ms = now_ms;
+    }
+    draft.into_container(ballot)
+}
+
+impl NextState {
+    fn into_container(mut self, ballot: Ballot) -> Container {
+        self.strong.list(&self.applied);
+        let sibling = Sibling {
+            value: self.value,
+            content_type: self.content_type,
+            op: self.op,
+            request_hash: self.request_hash,
+            renewed_at_ms: 0,
+            written_at_ms: self.written_at_ms,
+            expires_at_ms: self.expires_at_ms,
+        };
+        Container::of_strong(ballot, sibling, self.strong)
+    }
+}
+
+#[cfg(test)]
+mod tests;

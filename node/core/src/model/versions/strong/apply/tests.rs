@@ -1,0 +1,279 @@
+//! Tests how operations change one strong key's state, without a cluster.
+
+use super::*;
+use crate::model::versions::strong::{OPS_KEPT, OPS_STEP};
+use crate::model::versions::{WRITER_KEPT_MS, strong::Round};
+
+const NOW_MS: u64 = 1_000;
+
+fn ballot(n: u64) -> Ballot {
+    Ballot {
+        round: Round::first(1 << 32),
+        n,
+    }
+}
+
+fn command(id: u128, update: Update) -> StrongCommand {
+    StrongCommand {
+        op: OpId { principal: 1, id },
+        request_hash: 1,
+        update,
+        condition: Condition::None,
+        expires_at_ms: None,
+        value_bytes_max: 100,
+        is_elsewhere: false,
+        anchor: Anchor::Now,
+        sent_ms: 0,
+        keeps_expiry: false,
+        content_type: None,
+    }
+}
+
+fn set(text: &'static str) -> Update {
+    Update::Set(Some(Bytes::from_static(text.as_bytes())))
+}
+
+/// A key, and the number of proposals so far.
+#[derive(Default)]
+struct Key(Container, u64);
+
+impl Key {
+    fn run(&mut self, command: &StrongCommand, now_ms: u64) -> OpAnswer {
+        self.1 += 1;
+        let commands = std::slice::from_ref(command);
+        let (next, answers) = apply(
+            &self.0,
+            ballot(self.1),
+            VersionFloor::default(),
+            commands,
+            now_ms,
+        );
+        self.0 = next.unwrap_or_else(|| self.0.clone());
+        answers[0]
+    }
+
+    /// Applies `update` to the key under an unused operation id.
+    fn new_op(&mut self, update: Update) -> OpAnswer {
+        let id = 1_000 + u128::from(self.1);
+        self.run(&command(id, update), NOW_MS)
+    }
+
+    /// Increments the key when an operation of `NOW_MS` has become too old for the writer table.
+    fn much_later(&mut self) {
+        let add = command(1_000 + u128::from(self.1), Update::Increment(1));
+        self.run(&add, NOW_MS + WRITER_KEPT_MS + 1);
+    }
+
+    fn value(&self, now_ms: u64) -> Option<&[u8]> {
+        self.0.value(now_ms).map(|value| &value[..])
+    }
+}
+
+fn applied(version: u64) -> OpAnswer {
+    let number = None;
+    OpAnswer::Done(OpOutcome::Applied { version, number })
+}
+
+fn sum(version: u64, number: i64) -> OpAnswer {
+    let number = Some(number);
+    OpAnswer::Done(OpOutcome::Applied { version, number })
+}
+
+const fn refused(why: OpRefusal) -> OpAnswer {
+    OpAnswer::Done(OpOutcome::Refused(why))
+}
+
+#[test]
+fn a_number_is_what_an_increment_writes() {
+    let mut key = Key::default();
+    assert_eq!(key.new_op(Update::Increment(-3)), sum(1, -3));
+    assert_eq!(
+        key.new_op(Update::Increment(i64::MAX)),
+        sum(2, i64::MAX - 3)
+    );
+    assert_eq!(key.new_op(Update::Increment(4)), refused(OpRefusal::Range));
+    for text in [
+        "",
+        "a",
+        "+1",
+        "01",
+        "-0",
+        "1.0",
+        " 1",
+        "9223372036854775808",
+    ] {
+        key.new_op(set(text));
+        assert_eq!(
+            key.new_op(Update::Increment(1)),
+            refused(OpRefusal::NoNumber)
+        );
+    }
+}
+
+#[test]
+fn a_value_grows_up_to_the_maximum() {
+    let mut key = Key::default();
+    let half = || Update::Append(Bytes::from_static(&[b'x'; 50]));
+    assert_eq!(key.new_op(half()), applied(1));
+    assert_eq!(key.new_op(half()), applied(2));
+    let one = Update::Append(Bytes::from_static(b"x"));
+    assert_eq!(key.new_op(one), refused(OpRefusal::TooLarge));
+    assert_eq!(key.value(NOW_MS), Some(&[b'x'; 100][..]));
+}
+
+#[test]
+fn a_condition_is_about_the_version_or_about_a_missing_value() {
+    let mut key = Key::default();
+    let mut id = 0;
+    let mut put = |key: &mut Key, condition| {
+        id += 1;
+        let write = StrongCommand {
+            condition,
+            ..command(id, set("v"))
+        };
+        key.run(&write, NOW_MS)
+    };
+    assert_eq!(
+        put(&mut key, Condition::Version(1)),
+        refused(OpRefusal::Condition)
+    );
+    assert_eq!(put(&mut key, Condition::Absent), applied(1));
+    assert_eq!(
+        put(&mut key, Condition::Absent),
+        refused(OpRefusal::Condition)
+    );
+    assert_eq!(put(&mut key, Condition::Version(1)), applied(2));
+    assert_eq!(
+        put(&mut key, Condition::Version(1)),
+        refused(OpRefusal::Condition)
+    );
+    assert_eq!(key.new_op(Update::Set(None)), applied(3));
+    assert_eq!(put(&mut key, Condition::Version(3)), applied(4));
+}
+
+#[test]
+fn a_repeated_operation_gets_its_first_answer() {
+    let mut key = Key::default();
+    let add = command(7, Update::Increment(1));
+    assert_eq!(key.run(&add, NOW_MS), sum(1, 1));
+    assert_eq!(key.new_op(Update::Increment(5)), sum(2, 6));
+    let retry = StrongCommand {
+        anchor: Anchor::Nothing,
+        ..add.clone()
+    };
+    assert_eq!(key.run(&retry, NOW_MS), sum(1, 1));
+    let other = StrongCommand {
+        request_hash: 2,
+        ..add
+    };
+    assert_eq!(key.run(&other, NOW_MS), OpAnswer::OpIdReused);
+    assert_eq!(key.value(NOW_MS), Some(&b"6"[..]));
+}
+
+#[test]
+fn a_refusal_is_remembered_if_the_operation_may_be_elsewhere() {
+    for is_elsewhere in [false, true] {
+        let mut key = Key::default();
+        key.new_op(set("v"));
+        let create = StrongCommand {
+            condition: Condition::Absent,
+            is_elsewhere,
+            ..command(7, set("w"))
+        };
+        assert_eq!(key.run(&create, NOW_MS), refused(OpRefusal::Condition));
+        key.new_op(Update::Set(None));
+        let second = key.run(&create, NOW_MS);
+        assert_eq!(second == refused(OpRefusal::Condition), is_elsewhere);
+    }
+}
+
+#[test]
+fn a_forgotten_operation_is_neither_applied_again_nor_called_new() {
+    let mut key = Key::default();
+    let add = command(7, Update::Increment(1));
+    key.run(&add, NOW_MS);
+    let mut known = marks(&key.0);
+    for _ in 1..OPS_KEPT + OPS_STEP {
+        // Note which operations the key remembers just before the next operation is applied.
+        known = marks(&key.0);
+        key.much_later();
+    }
+    let retry = |anchor| StrongCommand {
+        anchor,
+        ..add.clone()
+    };
+    assert_eq!(key.run(&retry(Anchor::Nothing), NOW_MS), OpAnswer::Unknown);
+    let sent = |sent_ms| StrongCommand {
+        sent_ms,
+        ..retry(Anchor::Nothing)
+    };
+    assert_eq!(key.run(&sent(NOW_MS), NOW_MS), OpAnswer::Unknown);
+    let arrived = Anchor::After(known);
+    assert_eq!(key.run(&retry(arrived), NOW_MS), sum(81, 81));
+}
+
+#[test]
+fn the_time_of_an_operation_proves_that_it_was_not_forgotten() {
+    let forgot = || {
+        let mut key = Key::default();
+        key.new_op(Update::Increment(1));
+        for _ in 1..OPS_KEPT + OPS_STEP {
+            key.much_later();
+        }
+        key
+    };
+    let retry = |sent_ms| StrongCommand {
+        anchor: Anchor::Nothing,
+        sent_ms,
+        ..command(7, Update::Increment(1))
+    };
+    assert_eq!(forgot().run(&retry(NOW_MS + 1), NOW_MS), sum(81, 81));
+    assert_eq!(forgot().run(&retry(0), NOW_MS), OpAnswer::Unknown);
+    let later = NOW_MS + RECENT_WINDOW_MS + 1;
+    assert_eq!(forgot().run(&retry(0), later), sum(81, 81));
+}
+
+#[test]
+fn an_expired_value_is_deleted_by_whoever_finds_it() {
+    let mut key = Key::default();
+    let short = StrongCommand {
+        expires_at_ms: Some(NOW_MS + 5),
+        ..command(1, Update::Increment(1))
+    };
+    assert_eq!(key.run(&short, NOW_MS), sum(1, 1));
+    let keeps = StrongCommand {
+        keeps_expiry: true,
+        ..command(2, Update::Increment(1))
+    };
+    assert_eq!(key.run(&keeps, NOW_MS + 4), sum(2, 2));
+    assert_eq!(key.value(NOW_MS + 5), None);
+    let read = command(3, Update::Read);
+    assert_eq!(key.run(&read, NOW_MS + 5), OpAnswer::Read);
+    assert_eq!(
+        key.value(NOW_MS),
+        None,
+        "it does not return if a clock is behind"
+    );
+    assert_eq!(
+        key.run(&command(4, Update::Increment(1)), NOW_MS),
+        sum(4, 1)
+    );
+}
+
+#[test]
+fn operations_of_one_proposal_see_each_other() {
+    let commands = [
+        command(1, Update::Increment(1)),
+        command(2, Update::Increment(1)),
+        command(1, Update::Increment(1)),
+    ];
+    let (next, answers) = apply(
+        &Container::new(),
+        ballot(1),
+        VersionFloor::default(),
+        &commands,
+        NOW_MS,
+    );
+    assert_eq!(answers, [sum(1, 1), sum(2, 2), sum(1, 1)]);
+    assert_eq!(next.unwrap().ballot(), Some(ballot(1)));
+}

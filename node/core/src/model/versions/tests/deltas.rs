@@ -1,0 +1,127 @@
+//! Deltas: what they leave out, and who can complete them. `model` sends them in every history.
+
+use proptest::prelude::*;
+
+use super::sample::{NOW_MS, coordinated, minter, op, put, write};
+use crate::model::versions::{
+    Container, Delta, Stamp, receive,
+    strong::{
+        Ballot, Round,
+        apply::{Anchor, Condition, StrongCommand, Update, VersionFloor, apply},
+    },
+};
+
+/// Returns `local` after it has merged the delta. None if it lacks the base.
+fn merged(local: Option<&Container>, delta: &Delta) -> Option<Container> {
+    let mut state = delta.outline.clone();
+    state.complete(&delta.base, local).then(|| {
+        let received = receive(local, state, &mut minter(9));
+        received.expect("no dot is reused").container
+    })
+}
+
+#[test]
+fn a_delta_has_neither_older_values_nor_older_ids() {
+    let mut a = minter(1);
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
+    let three = put(Some(&two), &mut a, 3, &[], Some("three"));
+    let four = put(Some(&three), &mut a, 4, &[&two], Some("four"));
+    let delta = four.since(&three, &[op(2), op(4)]);
+    let values = delta
+        .outline
+        .siblings()
+        .filter_map(|(_, s)| s.value.clone());
+    assert_eq!(values.collect::<Vec<_>>(), ["", "four"]);
+    assert!(delta.outline.knows(op(1)).is_none() && delta.outline.knows(op(2)).is_some());
+    assert_eq!(merged(Some(&three), &delta).as_ref(), Some(&four));
+    assert_eq!(merged(Some(&four), &delta).as_ref(), Some(&four));
+    assert_eq!(merged(Some(&two), &delta), None);
+    assert_eq!(merged(None, &delta), None);
+}
+
+#[test]
+fn a_value_that_has_expired_here_does_not_come_back_empty() {
+    let mut a = minter(1);
+    let mut mortal = write(1, Some("one"));
+    mortal.expires_at_ms = Some(NOW_MS + 1);
+    let one = coordinated(None, &mut a, mortal);
+    let mut two = put(Some(&one), &mut a, 2, &[], Some("two"));
+    let (delta, mut here) = (two.since(&one, &[op(2)]), one);
+    assert!(here.expire(NOW_MS + 1) && two.expire(NOW_MS + 1));
+    assert_eq!(merged(Some(&here), &delta), Some(two));
+}
+
+#[test]
+fn the_last_write_keeps_its_value_when_a_late_retry_loses() {
+    let mut a = minter(1);
+    let mut stamped = |local: Option<&Container>, id, at_ms| {
+        let mut write = write(id, Some("value"));
+        (write.stamp, write.repeated) = (Some(Stamp::at_ms(at_ms)), true);
+        coordinated(local, &mut a, write)
+    };
+    let winner = stamped(None, 1, NOW_MS);
+    let after = stamped(Some(&winner), 2, NOW_MS - 1);
+    let later = stamped(Some(&after), 3, NOW_MS + 1);
+    let delta = after.since(&winner, &[op(2)]);
+    assert_eq!(merged(Some(&winner), &delta), Some(after));
+    assert_eq!(merged(Some(&later), &delta), None);
+}
+
+fn increment(id: u128) -> StrongCommand {
+    StrongCommand {
+        op: op(id),
+        request_hash: 1,
+        update: Update::Increment(1),
+        condition: Condition::None,
+        expires_at_ms: None,
+        value_bytes_max: 100,
+        is_elsewhere: false,
+        anchor: Anchor::Now,
+        sent_ms: 0,
+        keeps_expiry: false,
+        content_type: None,
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_strong_state_is_rebuilt_exactly_and_only_from_its_base(
+        batches in prop::collection::vec(prop_oneof![1..4_usize, 60..100_usize], 2..8),
+    ) {
+        let (mut states, mut ids) = (vec![Container::new()], 0..);
+        for (n, count) in (1..).zip(batches) {
+            let commands: Vec<_> = ids.by_ref().take(count).map(increment).collect();
+            let ballot = Ballot { round: Round::first(1 << 32), n };
+            let before = states.last().expect("it begins with one");
+            let (next, _) = apply(before, ballot, VersionFloor::default(), &commands, NOW_MS);
+            let next = next.expect("an increment changes the key");
+            let Delta { base, outline } = next.since(before, &[]);
+            prop_assert!(outline.remembered() <= count);
+            for held in &states {
+                let mut state = outline.clone();
+                // A proposal that has pushed out all older operations is whole, and needs no base.
+                let fits = held == before || outline == next;
+                prop_assert_eq!(state.complete(&base, Some(held)), fits);
+                prop_assert!(!fits || state == next);
+            }
+            states.push(next);
+        }
+    }
+}
+
+#[test]
+fn a_replica_with_a_version_that_the_sender_has_not_seen_needs_the_whole_state() {
+    let (mut a, mut b) = (minter(1), minter(2));
+    let first = put(None, &mut a, 1, &[], Some("x"));
+    let replaced = put(Some(&first), &mut a, 2, &[&first], Some("y"));
+    // A retry of the first write, and a write whose context brings the clock of `replaced` without its ids.
+    let duplicate = put(None, &mut b, 1, &[], Some("x"));
+    let mut local = put(Some(&duplicate), &mut b, 3, &[&replaced], Some("z"));
+    let next = put(Some(&replaced), &mut a, 4, &[&replaced], Some("w"));
+    let delta = next.since(&replaced, &[op(2), op(4)]);
+    assert!(local.clock().dominates(&delta.base));
+    assert_eq!(merged(Some(&local), &delta), None);
+    local.sync(&next).expect("no dot is reused");
+    assert!(local.siblings().all(|(_, version)| version.op != op(1)));
+}

@@ -1,0 +1,342 @@
+//! One short example for each rule of the container.
+
+use super::sample::{NOW_MS, coordinated, minter, op, put, uuid, write};
+use crate::{
+    model::versions::{
+        Actor, Container, Context, Coordinated, Dot, Minter, RECENT_MAX, RECENT_MIN,
+        RECENT_WINDOW_MS, ReceiveError, Rule, coordinate, receive,
+    },
+    storage::{
+        RecordKey,
+        format::{self, Record},
+    },
+};
+
+fn values(container: &Container) -> Vec<&str> {
+    let live = container.live_values(NOW_MS);
+    live.map(|(_, sibling)| {
+        let value = sibling.value.as_ref().expect("live values are values");
+        std::str::from_utf8(value).expect("tests write text")
+    })
+    .collect()
+}
+
+fn synced(a: &Container, b: &Container) -> Container {
+    let mut merged = a.clone();
+    merged.sync(b).expect("tests mint each dot once");
+    merged
+}
+
+#[test]
+fn two_blind_writes_at_one_node_are_siblings() {
+    let mut a = minter(1);
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let two = put(Some(&one), &mut a, 2, &[], Some("two"));
+    assert_eq!(values(&two), ["one", "two"]);
+    assert_eq!(synced(&one, &two), two);
+}
+
+#[test]
+fn a_write_with_a_context_replaces_what_it_saw_and_nothing_else() {
+    let (mut a, mut b) = (minter(1), minter(2));
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let elsewhere = put(None, &mut b, 2, &[], Some("elsewhere"));
+    let replaced = put(Some(&one), &mut a, 3, &[&one], Some("three"));
+    assert_eq!(values(&replaced), ["three"]);
+    assert_eq!(
+        values(&synced(&replaced, &elsewhere)),
+        ["three", "elsewhere"]
+    );
+}
+
+#[test]
+fn two_writers_with_one_context_at_one_node_become_siblings() {
+    let mut a = minter(1);
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
+    let three = put(Some(&two), &mut a, 3, &[&one], Some("three"));
+    assert_eq!(values(&three), ["two", "three"]);
+}
+
+#[test]
+fn a_delete_hides_what_it_saw_and_leaves_a_context() {
+    let mut a = minter(1);
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let deleted = put(Some(&one), &mut a, 2, &[&one], None);
+    assert!(deleted.is_tombstone_only(NOW_MS));
+    let stale = synced(&deleted, &one);
+    assert_eq!(stale, deleted, "an old replica brings nothing back");
+    let again = put(Some(&deleted), &mut a, 3, &[&deleted], Some("again"));
+    assert_eq!(values(&again), ["again"]);
+    assert_eq!(again.siblings().len(), 1, "the tombstone is superseded");
+}
+
+#[test]
+fn a_blind_delete_removes_nothing_it_has_not_seen() {
+    let mut a = minter(1);
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let deleted = put(Some(&one), &mut a, 2, &[], None);
+    assert_eq!(values(&deleted), ["one"]);
+    assert_eq!(deleted.siblings().len(), 2);
+}
+
+#[test]
+fn an_expired_value_is_hidden_and_still_known() {
+    let mut dated = write(1, Some("short-lived"));
+    dated.expires_at_ms = Some(NOW_MS + 1);
+    let held = coordinated(None, &mut minter(1), dated);
+    assert_eq!(values(&held), ["short-lived"]);
+    assert!(held.live_values(NOW_MS + 1).next().is_none());
+    assert!(held.is_tombstone_only(NOW_MS + 1));
+}
+
+#[test]
+fn a_retry_at_the_same_coordinator_is_applied_once() {
+    let mut a = minter(1);
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let retry = coordinate(Some(&one), &mut a, write(1, Some("one")));
+    assert_eq!(retry, Coordinated::AlreadyApplied);
+    let two = put(Some(&one), &mut a, 2, &[&one], Some("two"));
+    let late = coordinate(Some(&two), &mut a, write(1, Some("one")));
+    assert_eq!(late, Coordinated::AlreadyApplied, "also when superseded");
+}
+
+#[test]
+fn an_id_used_for_another_request_is_refused() {
+    let mut a = minter(1);
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let other = coordinate(Some(&one), &mut a, write(1, Some("another")));
+    assert_eq!(other, Coordinated::OpIdReused);
+    let mut based = write(1, Some("one"));
+    based.context = one.context();
+    let elsewhere = coordinate(None, &mut minter(2), based);
+    assert_eq!(
+        elsewhere,
+        Coordinated::OpIdReused,
+        "it has read its own result"
+    );
+}
+
+#[test]
+fn a_retry_at_another_coordinator_collapses_into_one_version() {
+    let one = put(None, &mut minter(1), 1, &[], Some("one"));
+    let twin = put(None, &mut minter(2), 1, &[], Some("one"));
+    let merged = synced(&one, &twin);
+    assert_eq!(values(&merged), ["one"]);
+    assert_eq!(synced(&twin, &one), merged);
+    assert_eq!(synced(&merged, &twin), merged);
+}
+
+#[test]
+fn replacing_one_version_of_a_retried_write_replaces_the_other() {
+    let (mut a, mut b) = (minter(1), minter(2));
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let twin = put(None, &mut b, 1, &[], Some("one"));
+    let replaced = put(Some(&twin), &mut b, 2, &[&twin], Some("two"));
+    assert_eq!(values(&synced(&replaced, &one)), ["two"]);
+    assert_eq!(values(&synced(&one, &replaced)), ["two"]);
+    // The writer has read the version that a retry created, but the coordinator holds only the original.
+    let crossed = put(Some(&one), &mut a, 2, &[&twin], Some("two"));
+    assert_eq!(values(&crossed), ["two"]);
+}
+
+#[test]
+fn different_values_under_one_id_both_stay() {
+    let one = put(None, &mut minter(1), 1, &[], Some("one"));
+    let other = put(None, &mut minter(2), 1, &[], Some("other"));
+    assert_eq!(values(&synced(&one, &other)), ["one", "other"]);
+}
+
+#[test]
+fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
+    let (mut a, mut b) = (minter(1), minter(2));
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let other = put(None, &mut b, 1, &[], Some("other"));
+    let later = put(Some(&other), &mut b, 2, &[&other], Some("later"));
+    // After a second overwrite, the key's context no longer lists operation id 1.
+    let last = put(Some(&later), &mut b, 3, &[&later], Some("last"));
+    let mut write = write(4, Some("new"));
+    write.context = Context::new(last.clock().clone(), vec![op(3)]);
+    let both = synced(&one, &other);
+    let held = coordinated(Some(&both), &mut a, write);
+    assert_eq!(values(&held), ["one", "new"]);
+    let record = Record::of(held);
+    let stored = format::encode(&RecordKey::first(1), &record);
+    assert_eq!(format::decode(&RecordKey::first(1), &stored), Ok(record));
+}
+
+#[test]
+fn one_dot_with_two_values_is_refused() {
+    let one = put(None, &mut minter(1), 1, &[], Some("one"));
+    let two = put(None, &mut minter(1), 2, &[], Some("two"));
+    let before = one.clone();
+    let mut held = one.clone();
+    assert!(held.sync(&two).is_err());
+    assert_eq!(held, before);
+    let refused = receive(Some(&one), two.clone(), &mut minter(1));
+    assert!(matches!(refused, Err(ReceiveError::EqualDotsDiffer(_))));
+}
+
+#[test]
+fn each_rule_ends_the_epoch() {
+    let mut first = minter(1);
+    let one = put(None, &mut first, 1, &[], Some("one"));
+    let two = put(Some(&one), &mut first, 2, &[], Some("two"));
+    let rule = |local: Option<&Container>, minter: &mut Minter, seen: &Container| {
+        let mut next = write(9, Some("nine"));
+        next.context = seen.context();
+        let Coordinated::Minted { rule, dot, .. } = coordinate(local, minter, next) else {
+            panic!("the write was not given a dot");
+        };
+        (rule, dot.actor.epoch, dot.n)
+    };
+    let none = Container::new();
+    assert_eq!(rule(Some(&two), &mut first, &two), (None, 1, 3));
+    assert_eq!(rule(None, &mut first, &none), (Some(Rule::Absent), 2, 1));
+    assert_eq!(
+        rule(Some(&one), &mut first, &two),
+        (Some(Rule::Amnesia), 3, 1)
+    );
+    let mut second = Minter::new(uuid(1), 10_001, 20_001);
+    let restarted = rule(Some(&two), &mut second, &two);
+    assert_eq!(restarted, (Some(Rule::Restart), 10_001, 1));
+}
+
+#[test]
+fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
+    let mut a = minter(1);
+    let one = put(None, &mut a, 1, &[], Some("one"));
+    let received = receive(None, one.clone(), &mut a).expect("nothing conflicts");
+    assert!(received.rule3 && received.changed);
+    let actor = Actor {
+        uuid: uuid(1),
+        epoch: 2,
+    };
+    assert_eq!(received.container.clock().get(actor), 1);
+    assert_eq!(received.container.siblings().len(), 1);
+    let next = put(Some(&received.container), &mut a, 2, &[], Some("two"));
+    assert!(next.siblings().any(|(dot, _)| dot == Dot { actor, n: 2 }));
+    let again = receive(Some(&next), one.clone(), &mut a).expect("nothing conflicts");
+    assert!(!again.rule3 && !again.changed);
+}
+
+#[test]
+fn a_used_up_lease_refuses_and_changes_nothing() {
+    let mut empty = Minter::new(uuid(1), 5, 5);
+    let refused = coordinate(None, &mut empty, write(1, Some("one")));
+    assert_eq!(refused, Coordinated::LeaseExhausted);
+    let own = put(None, &mut minter(1), 1, &[], Some("one"));
+    let refused = receive(None, own.clone(), &mut empty);
+    assert!(matches!(refused, Err(ReceiveError::LeaseExhausted(_))));
+    empty.extended(6);
+    assert!(receive(None, own.clone(), &mut empty).is_ok());
+}
+
+/// A key written `times` times, with `pause_ms` milliseconds between the writes.
+fn overwritten(times: u128, pause_ms: u64) -> Container {
+    let mut a = minter(1);
+    let mut held = put(None, &mut a, 0, &[], Some("v"));
+    for (id, number) in (1..times).zip(1_u64..) {
+        let mut next = write(id, Some("v"));
+        next.context = held.context();
+        next.written_at_ms += number * pause_ms;
+        next.now_ms = next.written_at_ms;
+        held = coordinated(Some(&held), &mut a, next);
+    }
+    held
+}
+
+#[test]
+fn ids_are_kept_by_count_and_in_a_burst_for_a_while() {
+    let slow = overwritten(200, 1_000);
+    // Each of these ids is a writer of its own, so the writer table has those of 30 more seconds.
+    // Ids are forgotten at folds, so the tail since the last fold comes on top.
+    assert!((RECENT_MIN + 30..RECENT_MIN + 30 + 64).contains(&slow.recent().count()));
+    let burst = overwritten(200, 10);
+    assert_eq!(burst.recent().count(), 199, "all within ten seconds");
+    let flood = overwritten(5_700, 1);
+    let most = RECENT_MAX + crate::model::versions::WRITERS_MAX;
+    assert!((most..most + 512).contains(&flood.recent().count()));
+    assert!(flood.knows(op(5_698)).is_some());
+    assert!(burst.forgotten_ms() == 0 && flood.forgotten_ms() != 0);
+}
+
+#[test]
+fn after_a_quarter_of_an_hour_only_live_ids_are_known() {
+    let held = overwritten(3, 10);
+    let mut late = write(100, Some("v"));
+    late.now_ms += 1_000 + RECENT_WINDOW_MS;
+    let held = coordinated(Some(&held), &mut minter(1), late);
+    assert_eq!(held.recent().count(), 0);
+    assert!(held.knows(op(2)).is_some(), "it is live still");
+}
+
+#[test]
+fn the_ids_of_a_page_expire_too() {
+    let mut late = write(1_000, Some("v"));
+    late.now_ms += 2 * RECENT_WINDOW_MS;
+    let held = coordinated(Some(&overwritten(200, 10)), &mut minter(1), late);
+    assert_eq!(held.recent().count(), 0);
+}
+
+#[test]
+fn a_replica_that_has_missed_writes_ends_with_the_same_page() {
+    let mut behind = overwritten(100, 1_000);
+    let mut held = overwritten(150, 1_000);
+    behind.sync(&held).expect("no dot is reused");
+    assert!((86..149).all(|id| behind.knows(op(id)).is_some()));
+    let mut minter = minter(2);
+    for id in 150..200 {
+        let mut next = write(id, Some("v"));
+        next.context = held.context();
+        next.written_at_ms += 1_000 * u64::try_from(id).unwrap();
+        let named = next.context.seen.clone();
+        let before = std::mem::take(&mut held);
+        held = coordinated(Some(&before), &mut minter, next);
+        let mut delta = held.since(&before, &named);
+        assert!(delta.outline.complete(&delta.base, Some(&behind)));
+        delta.outline.sync(&behind).expect("no dot is reused");
+        behind = delta.outline;
+    }
+    assert_eq!(behind.recent_ops().parts(), held.recent_ops().parts());
+}
+
+#[test]
+fn a_request_that_may_have_been_forgotten_is_not_applied_again() {
+    let held = overwritten(200, 1_000);
+    let mut old = write(5, Some("v"));
+    old.sent_ms = Some(old.written_at_ms + 5_000);
+    let outcome = coordinate(Some(&held), &mut minter(2), old.clone());
+    assert_eq!(outcome, Coordinated::TooOld);
+    old.op = op(1_000);
+    old.sent_ms = Some(old.written_at_ms + 190_000);
+    let outcome = coordinate(Some(&held), &mut minter(2), old);
+    assert!(
+        matches!(outcome, Coordinated::Minted { .. }),
+        "it is known not to be"
+    );
+}
+
+#[test]
+fn what_one_replica_has_forgotten_no_other_takes_for_new() {
+    let mut other = put(None, &mut minter(2), 5_000, &[], Some("other"));
+    let held = overwritten(200, 1_000);
+    assert!(other.sync(&held).expect("no dot is reused"));
+    assert_eq!(other.forgotten_ms(), held.forgotten_ms());
+    assert!(!other.clone().sync(&held).expect("no dot is reused"));
+}
+
+#[test]
+fn a_retry_that_is_known_only_by_its_id_tells_what_it_has_replaced() {
+    let mut there = minter(1);
+    let first = put(None, &mut there, 1, &[], Some("first"));
+    let second = put(Some(&first), &mut there, 2, &[&first], Some("second"));
+    // On the other side of a network partition, a client replaces the second write.
+    let mut here = put(None, &mut minter(2), 3, &[&second], Some("third"));
+    assert_eq!(here.knows(op(1)), None);
+    let reused = here.context();
+    assert!(!here.learn_replaced(op(2), &reused, NOW_MS, NOW_MS));
+    assert!(here.learn_replaced(op(2), &first.context(), NOW_MS, NOW_MS));
+    let late = coordinate(Some(&here), &mut minter(2), write(1, Some("first")));
+    assert_eq!(late, Coordinated::AlreadyApplied);
+}

@@ -1,0 +1,153 @@
+//! What was removed stays removed, through retried adds and through renewals.
+
+use proptest::prelude::*;
+
+use super::sample::{self, NOW_MS, coordinated, minter, put};
+use crate::model::versions::{Container, Coordinated, Minter, coordinate};
+
+/// Merges two states. Checks that their order does not matter, and that a digest does not mislead.
+fn synced(a: &Container, b: &Container) -> Container {
+    let [merged, reversed] = [(a, b), (b, a)].map(|(ours, theirs)| {
+        let mut merged = ours.clone();
+        merged.sync(theirs).unwrap();
+        if let Some(by_digest) = ours.with_digest(&theirs.without_values()).unwrap() {
+            assert_eq!(by_digest, merged);
+        }
+        merged
+    });
+    assert_eq!(merged, reversed);
+    merged
+}
+
+/// Returns the expiries of the values that a reader is shown.
+fn ends(state: &Container) -> Vec<Option<u64>> {
+    state
+        .shown_values(NOW_MS)
+        .map(|(_, shown)| shown.expires_at_ms)
+        .collect()
+}
+
+/// Applies an add. A greater `id` is that of a later one.
+fn add(local: &Container, minter: &mut Minter, id: u128, end_ms: Option<u64>) -> Container {
+    let mut add = sample::write(id, Some(""));
+    add.expires_at_ms = end_ms;
+    let rest = local.without_old_adds(&add);
+    coordinated(rest.as_ref().or(Some(local)), minter, add)
+}
+
+fn session(minter: &mut Minter) -> Container {
+    let mut write = sample::write(1, Some("open"));
+    write.expires_at_ms = Some(NOW_MS + 1);
+    coordinated(None, minter, write)
+}
+
+fn renew(local: &Container, minter: &mut Minter, id: u128, end_ms: u64) -> Container {
+    let mut write = sample::write(id, None);
+    write.expires_at_ms = Some(end_ms);
+    let Coordinated::Minted {
+        dot, mut container, ..
+    } = coordinate(Some(local), minter, write)
+    else {
+        panic!("the renewal is new");
+    };
+    container.renew_with(dot, NOW_MS);
+    container
+}
+
+#[test]
+fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
+    for (earlier, retried, is_unseen) in
+        (0..20).flat_map(|n| [(n, 1, false), (n, 20, false), (n, 7, true)])
+    {
+        let [mut one, mut other] = [1, 2].map(minter);
+        let mut near =
+            (0..earlier).fold(Container::new(), |held, id| add(&held, &mut one, id, None));
+        let mut far = near.clone();
+        if is_unseen {
+            far = add(&far, &mut other, 50, None);
+        }
+        for id in 100..100 + retried {
+            far = add(&far, &mut other, id, None);
+            near = add(&near, &mut one, id, None);
+        }
+        assert!(far.siblings().len() <= 8);
+        assert_eq!(ends(&far), [None]);
+        let removed = put(Some(&near), &mut one, 200, &[&near], None);
+        assert_eq!(ends(&synced(&removed, &far)).len(), usize::from(is_unseen));
+    }
+}
+
+#[test]
+fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
+    let mut minter = minter(1);
+    let mut held = add(&Container::new(), &mut minter, 1, None);
+    for (id, end_ms, shown_ms) in [(3, 5, 5), (4, 9, 9), (2, 1, 9)] {
+        held = add(&held, &mut minter, id, Some(NOW_MS + end_ms));
+        assert_eq!(ends(&held), [Some(NOW_MS + shown_ms)]);
+    }
+}
+
+#[test]
+fn late_copies_of_removed_adds_do_not_replace_a_newer_add() {
+    let [mut one, mut other] = [1, 2].map(minter);
+    let mut near = Container::new();
+    let mut far = add(&near, &mut other, 1, None);
+    for writer in 0..20 {
+        let id = quorate_wire::Writers::default().begin(NOW_MS - 100 + writer, || writer);
+        near = add(&near, &mut one, id, None);
+        far = add(&far, &mut other, id, None);
+    }
+    let removed = put(Some(&near), &mut one, 2, &[&near], None);
+    assert_eq!(ends(&synced(&removed, &far)), [None]);
+}
+
+#[test]
+fn a_write_replaces_what_it_has_seen_although_that_was_renewed() {
+    let read = session(&mut minter(1));
+    let renewed = renew(&read, &mut minter(2), 2, NOW_MS + 9);
+    assert!(!read.includes(&renewed));
+    assert_ne!(
+        read.context_at(NOW_MS).shown,
+        renewed.context_at(NOW_MS).shown
+    );
+    for (value, left) in [(None, vec![]), (Some("other"), vec![None])] {
+        let replaced = put(Some(&read), &mut minter(3), 3, &[&read], value);
+        assert_eq!(ends(&synced(&replaced, &renewed)), left);
+    }
+}
+
+#[test]
+fn a_renewal_reaches_duplicates_and_copies_that_have_expired() {
+    let mut second = minter(2);
+    let read = session(&mut second);
+    let renewed = renew(&read, &mut second, 2, NOW_MS + 9);
+    let duplicate = session(&mut minter(1));
+    for mut behind in [synced(&duplicate, &read), duplicate, read.clone()] {
+        assert_eq!(ends(&synced(&behind, &renewed)), [Some(NOW_MS + 9)]);
+        assert!(behind.expire(NOW_MS + 1));
+        assert_eq!(ends(&synced(&behind, &renewed)), [Some(NOW_MS + 9)]);
+        let mut delta = renewed.since(&read, &[]);
+        assert!(!delta.outline.complete(&delta.base, Some(&behind)));
+    }
+    let shortened = renew(&renewed, &mut second, 3, NOW_MS + 4);
+    assert_eq!(ends(&synced(&renewed, &shortened)), [Some(NOW_MS + 4)]);
+}
+
+proptest! {
+    #[test]
+    fn renewed_copies_merge_in_any_order(
+        steps in prop::collection::vec((0..3_u8, 0..3_usize, 0..3_usize, 1..5_u64), 0..20),
+    ) {
+        let mut minters = [1, 2, 3].map(minter);
+        let mut held = minters.each_mut().map(session);
+        for (id, (step, at, from, ms)) in (2..).zip(steps) {
+            match step {
+                0 => held[at] = renew(&held[at], &mut minters[at], id, NOW_MS + ms),
+                1 => held[at] = synced(&held[at], &held[from]),
+                _ => _ = held[at].expire(NOW_MS + ms),
+            }
+            let [a, b, c] = &held;
+            prop_assert_eq!(synced(&synced(a, b), c), synced(a, &synced(b, c)));
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Decides which operations a key remembers beyond its list of recent ones, in every mode.
+//!
+//! Only the last write of a [writer](quorate_wire::op_id) can be repeated. So the *writer table* keeps that
+//! write alone, and its size follows the number of callers, not the rate of writes. An id that no writer has
+//! made is a writer of its own.
+//!
+//! A key must know what it may have forgotten. An entry of the table *stands for* the earlier writes of its
+//! writer. An entry that leaves the table raises the *horizon*: the date up to which any write may be
+//! forgotten.
+
+use super::dot::OpHash;
+
+/// A writer's last operation stays until it is this many milliseconds older than the key's whole list.
+pub const WRITER_KEPT_MS: u64 = 30_000;
+
+/// A writer table has at most this many entries. Beyond that, the oldest go early.
+pub const WRITERS_MAX: usize = 4_096;
+
+/// An operation with a date, in unix milliseconds. A remembered one is never dated before its first attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DatedOp {
+    pub(super) at_ms: u64,
+    pub(super) op: OpHash,
+}
+
+impl DatedOp {
+    /// True if a key that remembers this operation may have dropped `earlier` for it.
+    pub(super) const fn stands_for(self, earlier: Self) -> bool {
+        self.op.follows(earlier.op) && earlier.at_ms <= self.at_ms
+    }
+}
+
+/// What becomes of an operation that is no longer in its key's list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Retention {
+    /// It is in the writer table.
+    Kept,
+    /// It is dropped, and a later operation of its writer stands for it.
+    Replaced,
+    /// It is dropped, and its date must raise the horizon.
+    Forgotten,
+}
+
+/// Decides on each of the `unlisted` operations: those of the table, and those that leave the list.
+///
+/// `listed_since_ms` is the oldest date in the list. Ages count from there, so all replicas decide alike,
+/// and no single date can empty the table. At most `room` operations are kept.
+pub(super) fn retention(unlisted: &[DatedOp], listed_since_ms: u64, room: usize) -> Vec<Retention> {
+    let mut decisions = vec![Retention::Forgotten; unlisted.len()];
+    let mut order: Vec<usize> = (0..unlisted.len()).collect();
+    order.sort_by_key(|at| unlisted[*at].op);
+    let mut last: Option<DatedOp> = None;
+    let mut young = Vec::new();
+    for at in order.into_iter().rev() {
+        let known = unlisted[at];
+        if last.is_some_and(|last| last.stands_for(known)) {
+            decisions[at] = Retention::Replaced;
+            continue;
+        }
+        last = Some(known);
+        if listed_since_ms <= known.at_ms.saturating_add(WRITER_KEPT_MS) {
+            young.push(at);
+        }
+    }
+    let excess = young.len().saturating_sub(room);
+    if excess > 0 {
+        young.select_nth_unstable_by_key(excess - 1, |at| unlisted[*at]);
+    }
+    for at in &young[excess..] {
+        decisions[*at] = Retention::Kept;
+    }
+    decisions
+}
+
+/// Returns the writer table that remains of `unlisted`, in its order, and raises `horizon_ms`.
+pub(super) fn table_of<T>(
+    unlisted: Vec<T>,
+    dated: impl Fn(&T) -> DatedOp,
+    listed_since_ms: u64,
+    horizon_ms: &mut u64,
+) -> Vec<T> {
+    let ops: Vec<_> = unlisted.iter().map(&dated).collect();
+    let decisions = retention(&ops, listed_since_ms, WRITERS_MAX);
+    let mut table = Vec::new();
+    for (known, decision) in unlisted.into_iter().zip(decisions) {
+        match decision {
+            Retention::Kept => table.push(known),
+            Retention::Replaced => {}
+            Retention::Forgotten => *horizon_ms = dated(&known).at_ms.max(*horizon_ms),
+        }
+    }
+    table
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::model::versions::tests::sample::numbered;
+
+    fn dated(writer: u64, number: u16, at_ms: u64) -> DatedOp {
+        let op = numbered(writer, number).hash();
+        DatedOp { at_ms, op }
+    }
+
+    #[test]
+    fn the_last_write_of_each_writer_stays_for_thirty_seconds() {
+        use Retention::{Forgotten, Kept, Replaced};
+        let unlisted = [dated(1, 7, 10), dated(2, 9, 11), dated(1, 8, 12)];
+        let after = |ms, room| retention(&unlisted, WRITER_KEPT_MS + ms, room);
+        assert_eq!(after(11, 2), [Replaced, Kept, Kept]);
+        assert_eq!(after(12, 2), [Replaced, Forgotten, Kept]);
+        assert_eq!(after(11, 1), [Replaced, Forgotten, Kept]);
+    }
+
+    proptest! {
+        #[test]
+        fn no_operation_that_was_dropped_looks_new(
+            steps in prop::collection::vec((0..4_u64, 0..8_u16, 1..90_000_u64, 0..90_000_u64), 1..30),
+        ) {
+            let mut table = Vec::new();
+            let mut horizon_ms = 0;
+            for (writer, number, at_ms, listed_since_ms) in steps.iter().copied() {
+                table.push(dated(writer, number, at_ms));
+                table = table_of(table, |known| *known, listed_since_ms, &mut horizon_ms);
+            }
+            for (writer, number, at_ms, _) in steps {
+                let retry = dated(writer, number, at_ms);
+                let shows = |known: &DatedOp| known.op == retry.op || known.stands_for(retry);
+                prop_assert!(at_ms <= horizon_ms || table.iter().any(shows));
+            }
+        }
+    }
+}

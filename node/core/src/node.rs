@@ -1,0 +1,531 @@
+//! A node of the cluster: its inputs and outputs.
+//!
+//! The node does no IO, never awaits and reads no clock. The caller passes inputs together with the
+//! time, and takes outputs. `parts` says which part of the node handles an input.
+
+#[cfg(test)]
+pub(crate) mod fixture;
+mod parts;
+pub(crate) mod view;
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_gossip::Instant;
+use quorate_ring::{Member, NodeId};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
+
+use crate::{
+    cluster::{buckets::BadCatalogue, pending::Welcome},
+    effect::{
+        api::{KnownMembers, Moment, Output, RequestId, Surroundings},
+        event::Event,
+        notice::Notice,
+        outbox::Then,
+    },
+    maintain::{
+        gc::TombstoneGc,
+        hints::Hints,
+        indexes::Indexes,
+        lifecycle::{directory::Directory, generations::not_come_back},
+        rebalance::change::RingChange,
+        recover::{DamageTotals, recover},
+        sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags},
+    },
+    message::{ClientProtocol, Message, Principal, maintenance::ScrubProgress},
+    node::parts::Parts,
+    runtime::{context::Shared, operation::Operations},
+    serve::{
+        begin::{admit, pace, refusal},
+        feed::{log::Logs, serve::Feeds},
+        put::forward::ForwardDedup,
+        range::{local_scan::LocalScans, serve::RowScans},
+    },
+    storage::{Command, Completion, gap::Gap},
+};
+
+pub use crate::{
+    cluster::{options::Options, pending::META_MEMBERS_KEY},
+    node::view::View,
+    storage::ring::{META_CONFIG_KEY, StoredRing},
+};
+
+/// How often the node drops expired read repairs, and checks whether the stored upper bound on its
+/// last-write-wins timestamps must be raised.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A node of the cluster.
+#[derive(Debug)]
+pub struct Node {
+    /// The state that all parts use.
+    pub(crate) shared: Shared,
+    pub(crate) parts: Parts,
+}
+
+impl Node {
+    /// Creates a node and queues its first messages.
+    ///
+    /// # Errors
+    ///
+    /// If the stored catalogue cannot be read.
+    pub fn new(options: Options, now: Moment) -> Result<Self, BadCatalogue> {
+        let shared = Shared::new(&options, now)?;
+        let (identity, stored) = (options.identity, options.stored_ring);
+        let unfinished = stored.quarantine();
+        let config = &shared.cluster.config;
+        let parts = Parts {
+            operations: Operations::default(),
+            listings: LocalScans::default(),
+            rows: RowScans::default(),
+            indexes: Indexes::new(stored.indexes.as_ref(), now.mono),
+            feeds: Feeds::new(Logs::new(
+                &shared.cluster,
+                identity.starts,
+                stored.floors.as_ref(),
+            )),
+            forward_dedup: ForwardDedup::default(),
+            hints: Hints::new(now.mono),
+            sync: AntiEntropy::new(&shared.cluster),
+            lags: SiteLags::new(stored.agreed.as_ref(), now.mono),
+            inspections: Inspections::default(),
+            gc: TombstoneGc::new(now.mono),
+            directory: Directory::new(identity, now.mono),
+            rebalance: RingChange::new(stored, config, &identity, options.me, now.mono),
+            damage_totals: DamageTotals::default(),
+            compaction_wished: 0,
+            next_upkeep: now.mono + UPKEEP_INTERVAL,
+            failed: false,
+        };
+        let mut node = Self { shared, parts };
+        if let Some(why) = unfinished {
+            node.parts
+                .directory
+                .resume_quarantine(&mut node.shared.cx(), why);
+        }
+        node.shared
+            .cluster
+            .note_staged(&mut node.shared.out, node.parts.rebalance.staged());
+        node.shared.cluster.meet_members(&mut node.shared.out);
+        node.parts
+            .directory
+            .count_registrations(&mut node.shared.cx());
+        node.shared.cx().lease_stamps();
+        node.pump();
+        Ok(node)
+    }
+
+    /// Handles a client's request. Exactly one [`Output::Reply`] follows.
+    pub fn handle_request(
+        &mut self,
+        now: Moment,
+        id: RequestId,
+        principal: &Principal,
+        request: Request,
+    ) {
+        self.shared.cluster.now = now;
+        match admit(&self.shared.cx(), &request, self.parts.failed) {
+            Ok(bytes) => {
+                let pace = pace(&self.shared.cx(), &request);
+                let origin = self.shared.load.begin(id, bytes, pace);
+                if let Err(error) = self
+                    .parts
+                    .begin(&mut self.shared, origin, principal, request)
+                {
+                    self.shared.cx().reply(origin, Response::Error(error));
+                }
+            }
+            Err(limit) => {
+                self.shared.out.event(Event::Refused { limit });
+                let response = Response::Error(refusal(limit, &request));
+                self.shared.out.push(Output::Reply { id, response });
+            }
+        }
+        self.pump();
+    }
+
+    /// Cancels client requests. Each of them still gets exactly one reply, now or later.
+    pub fn handle_cancel(&mut self, now: Moment, ids: &BTreeSet<RequestId>) {
+        self.shared.cluster.now = now;
+        self.parts.operations.cancel(&mut self.shared.cx(), ids);
+        self.pump();
+    }
+
+    /// Handles a message from another node. Messages from unknown and barred nodes are ignored.
+    pub fn handle_message(&mut self, now: Moment, from: NodeId, message: Message) {
+        self.shared.cluster.now = now;
+        if !self.shared.cluster.knows(from)
+            || self.shared.cluster.is_barred(from)
+            || self.parts.failed
+        {
+            return;
+        }
+        self.shared.cluster.addresses.reached(from);
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.heartbeats.hear(out, now.mono, from, &message);
+        // Heartbeats do not prove health: a node that receives nothing still sends them, yet is down.
+        if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
+            cluster.gossip.note_alive(now.mono, from);
+        }
+        self.parts.receive(&mut self.shared, from, message);
+        self.pump();
+    }
+
+    /// Handles the completion of a store command.
+    pub fn handle_completion(&mut self, now: Moment, completion: Completion) {
+        self.shared.cluster.now = now;
+        if self.parts.failed {
+            return;
+        }
+        match completion {
+            Completion::Read { ticket, value } => {
+                if self.shared.clock.read(ticket, &value, now) {
+                    self.shared.cx().lease_stamps();
+                } else {
+                    self.shared
+                        .replica
+                        .handle_read(self.shared.out.tickets(), ticket, value);
+                }
+            }
+            Completion::Written { ticket, durable } => match self.shared.out.was_written(ticket) {
+                Some(then) => self.parts.written(&mut self.shared, ticket, then),
+                None => {
+                    self.parts.feeds.logs.ended(ticket);
+                    self.shared.replica.handle_written(ticket, durable);
+                }
+            },
+            Completion::Full { ticket } => {
+                self.shared.out.event(Event::Refused {
+                    limit: Limit::DiskFull,
+                });
+                let then = self.shared.out.was_written(ticket);
+                let cx = &mut self.shared.cx();
+                match then {
+                    Some(Then::Identity(identity)) => {
+                        self.parts.directory.identity_not_stored(cx, identity);
+                    }
+                    Some(Then::Quarantine) => self.parts.directory.quarantine_not_written(cx),
+                    Some(Then::CameBack(left)) => not_come_back(cx, left),
+                    Some(Then::Stamps) => {
+                        self.shared.clock.written(ticket, false);
+                    }
+                    Some(Then::Saved) => self.parts.sync.saved(false),
+                    Some(Then::Indexed) => self.parts.indexes.written(cx, ticket, false),
+                    Some(Then::Trimmed) => self.parts.feeds.logs.written(now.mono, ticket, false),
+                    Some(_) => {}
+                    None => {
+                        self.parts.feeds.logs.ended(ticket);
+                        self.shared.replica.handle_full(ticket);
+                    }
+                }
+            }
+            Completion::Scanned {
+                ticket,
+                items,
+                more,
+            } => self.parts.scanned(&mut self.shared, ticket, items, more),
+            Completion::Failed { reason, .. } => {
+                self.parts.failed = true;
+                self.shared.out.event(Event::StoreFailed { reason });
+            }
+        }
+        self.pump();
+    }
+
+    /// Runs everything that is due. Early calls are harmless.
+    pub fn handle_timeout(&mut self, now: Moment) {
+        self.shared.cluster.now = now;
+        let now = now.mono;
+        if self.shared.cluster.heartbeats.wakes() <= now {
+            self.shared.cluster.beat(&mut self.shared.out);
+        }
+        self.parts.operations.timeout(&mut self.shared.cx());
+        if self.gossip_wakes().is_some_and(|at| at <= now) {
+            self.shared.cluster.gossip.handle_timeout(now);
+        }
+        if !self.shared.replica.is_quarantining() {
+            if self.parts.sync.poll_timeout() <= now {
+                if self.parts.sync.ticks_at() <= now {
+                    let max = self.shared.cluster.limits.requests_max;
+                    let distance = self.shared.cluster.gossip.round_trip_max();
+                    self.shared.governor.note_distance(distance);
+                    self.shared
+                        .governor
+                        .tick(now, self.shared.load.requests, max);
+                }
+                let recovering = self.parts.operations.recoveries().len();
+                self.parts.sync.timeout(&mut self.shared.cx(), recovering);
+                self.parts
+                    .lags
+                    .timeout(&mut self.shared.cx(), &self.parts.sync);
+            }
+            if self.parts.hints.poll_timeout() <= now {
+                self.parts
+                    .hints
+                    .deliver_hints(&mut self.shared.cx(), &mut self.parts.operations);
+            }
+            self.parts.indexes.timeout(&mut self.shared.cx());
+            self.parts.feeds.logs.timeout(&mut self.shared.cx());
+            if self.parts.gc.wakes() <= now {
+                let unclean = self.parts.rebalance.unclean_pending(&self.shared.cx());
+                self.parts.gc.timeout(&mut self.shared.cx(), unclean);
+            }
+        }
+        if self.ring_wakes() <= now {
+            if self.parts.rebalance.reports_at() <= now {
+                self.shared.cluster.forget_the_lost(&mut self.shared.out);
+            }
+            let (operations, directory) = (&mut self.parts.operations, &mut self.parts.directory);
+            self.parts
+                .rebalance
+                .timeout(&mut self.shared.cx(), operations, directory);
+        }
+        if self.parts.next_upkeep <= now {
+            self.shared.repairs.expire(&mut self.shared.out, now);
+            self.shared.cx().lease_stamps();
+            self.parts.feeds.listeners.expire(now);
+            self.shared.wakeups.expire(now);
+            self.parts.next_upkeep = now + UPKEEP_INTERVAL;
+        }
+        self.pump();
+    }
+
+    /// A barred node probes nobody. It would take all members for down, and spread that once it is let in.
+    fn gossip_wakes(&self) -> Option<Instant> {
+        let cluster = &self.shared.cluster;
+        (!cluster.is_barred(cluster.me)).then(|| cluster.gossip.poll_timeout())
+    }
+
+    fn ring_wakes(&self) -> Instant {
+        let directory = self
+            .parts
+            .directory
+            .wakes(&self.shared.replica, self.shared.cluster.now.mono);
+        self.parts.rebalance.wakes().min(directory)
+    }
+
+    /// The next instant at which [`handle_timeout`](Self::handle_timeout) wants to be called.
+    #[must_use]
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        if self.parts.failed {
+            return None;
+        }
+        let own = [
+            self.parts.next_upkeep,
+            self.shared.cluster.heartbeats.wakes(),
+            self.ring_wakes(),
+        ];
+        let background = [
+            self.parts.sync.poll_timeout(),
+            self.parts.hints.poll_timeout(),
+            self.parts.gc.wakes(),
+        ];
+        let works = !self.shared.replica.is_quarantining();
+        let background = background
+            .into_iter()
+            .chain(self.parts.indexes.wakes())
+            .chain(self.parts.feeds.logs.wakes());
+        let background = background.filter(|_| works);
+        let all = own.into_iter().chain(self.gossip_wakes()).chain(background);
+        all.chain(self.parts.operations.wakes()).min()
+    }
+
+    /// Removes and returns the oldest queued output.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        loop {
+            let output = self.shared.out.poll_output()?;
+            // After a failure of the store, only events leave the node.
+            let is_muted = self.parts.failed && !matches!(output, Output::Event(_));
+            if !is_muted && !self.shared.cluster.withholds(&output) {
+                return Some(output);
+            }
+        }
+    }
+
+    /// Passes queued work between the parts of the node until every queue is empty.
+    ///
+    /// The queues are not merged, because they have priorities. After each item the loop starts
+    /// again with the first queue:
+    ///
+    /// 1. Changes of records update the Merkle tree first, because
+    /// 2. each store command of the replica carries the new hash of its leaf.
+    /// 3. Urgent news, such as the start of a quarantine, must take effect before any result is
+    ///    acknowledged.
+    /// 4. Results of replica jobs become answers to peers, or
+    /// 5. notices for operations.
+    /// 6. Messages of this node to itself wait for those two, as a peer's message would.
+    /// 7. Other news starts follow-up work, such as the next transfer.
+    /// 8. Damaged records start their recovery.
+    /// 9. Gossip's messages and events leave.
+    /// 10. Queued waiters get the permits that have become free.
+    ///
+    /// Correctness relies on the order of 1 to 4. The rest finishes current work before it starts
+    /// new work, and is fixed so that runs are repeatable.
+    fn pump(&mut self) {
+        loop {
+            while let Some(change) = self.shared.replica.poll_change() {
+                if change.location.is_hint() {
+                    self.parts.hints.changed(self.shared.cluster.now.mono);
+                } else {
+                    if change.mends() {
+                        self.parts.damage_totals.mended += 1;
+                    }
+                    self.parts
+                        .feeds
+                        .listeners
+                        .changed(&mut self.shared.cx(), &change);
+                    self.parts.sync.changed(&self.shared.cx(), change);
+                }
+            }
+            while let Some(mut command) = self.shared.replica.poll_command() {
+                if let Command::Write { ticket, writes } = &mut command {
+                    self.parts.sync.writing(&self.shared.cx(), *ticket, writes);
+                    self.parts
+                        .feeds
+                        .logs
+                        .writing(&self.shared.cx(), *ticket, writes);
+                }
+                self.shared.out.push(Output::Store(command));
+            }
+            if let Some(news) = self.shared.out.poll_first() {
+                self.parts.hear(&mut self.shared, news);
+            } else if let Some((caller, location, done)) = self.shared.replica.poll_done() {
+                self.parts
+                    .deliver(&mut self.shared, caller, &location, done);
+            } else if let Some((key, notice)) = self.shared.out.poll_notice() {
+                self.parts
+                    .operations
+                    .notice(&mut self.shared.cx(), key, notice);
+            } else if let Some(message) = self.shared.out.poll_loopback() {
+                let me = self.shared.cluster.me;
+                self.parts.receive(&mut self.shared, me, message);
+            } else if let Some(news) = self.shared.out.poll_news() {
+                self.parts.hear(&mut self.shared, news);
+            } else if let Some(damage) = self.shared.replica.poll_damaged() {
+                if !damage.location().is_hint() {
+                    self.parts.sync.doubted(damage.location().key.token);
+                }
+                let (operations, totals) =
+                    (&mut self.parts.operations, &mut self.parts.damage_totals);
+                recover(&mut self.shared.cx(), operations, totals, &damage);
+            } else if let Some(output) = self.shared.cluster.gossip.poll_output() {
+                self.parts.gossiped(&mut self.shared, output);
+            } else if let Some(key) = self.shared.wakeups.poll_granted(
+                self.shared.cluster.now.mono,
+                self.shared.cluster.limits.awake_max,
+            ) {
+                self.shared.out.notify(key, Notice::Due);
+            } else {
+                break;
+            }
+        }
+        // Moving records into quarantine must wait for the replica's jobs, so check only once all
+        // queues are empty.
+        self.parts
+            .directory
+            .continue_quarantine(&mut self.shared.cx());
+        if !self.shared.cluster.ready && self.parts.directory.has_waited_enough(&self.shared.cx()) {
+            self.shared.cluster.ready = true;
+            self.shared.out.event(Event::Ready);
+        }
+    }
+
+    /// Passes in facts that only the server can observe, such as free disk space.
+    pub fn handle_surroundings(&mut self, surroundings: Surroundings) {
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.note_surroundings(out, surroundings);
+    }
+
+    /// Reports the store's gaps: token ranges in which damaged blocks were dropped. Call it before
+    /// the completion of any scan that may have met a new gap. The node refills the gaps from other
+    /// replicas, and then deletes their markers.
+    pub fn handle_gaps(&mut self, gaps: Vec<Gap>) {
+        self.parts.note_gaps(&mut self.shared, gaps);
+    }
+
+    /// Returns the number of the latest compaction request, once the scrub that precedes the compaction
+    /// has ended and the store may begin to compact.
+    #[must_use]
+    pub fn compaction_due(&self) -> Option<u64> {
+        let wished = self.parts.compaction_wished;
+        self.parts.sync.has_scrubbed(wished).then_some(wished)
+    }
+
+    /// Tells the node, at startup, its own address and the known nodes outside the ring.
+    pub fn handle_known(&mut self, known: &KnownMembers) {
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.recall(out, known);
+        if let Some(incarnations) = &known.incarnations {
+            self.parts.directory.recall(incarnations);
+        }
+        self.pump();
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.reside(out, known.own.clone());
+        self.pump();
+    }
+
+    /// Handles the answer to a repeated request to join. `from` must have answered at an address that the
+    /// operator has configured. So a member catches up even if all members that it knew have been replaced.
+    pub fn handle_welcome(&mut self, now: Moment, from: NodeId, welcome: &Welcome) {
+        let Shared { cluster, out, .. } = &mut self.shared;
+        cluster.now = now;
+        if cluster.config.removed.contains(&from) {
+            return;
+        }
+        cluster.take_members(out, &welcome.members);
+        RingChange::learn_bytes(
+            &mut self.shared.cx(),
+            &mut self.parts.directory,
+            &welcome.config,
+        );
+        self.pump();
+    }
+
+    /// Notes a node's request to join, and returns what that node needs to start.
+    ///
+    /// # Errors
+    ///
+    /// `unavailable` while this node is not ready; `conflict` if a member of the ring is up at
+    /// another address; `overloaded` if too many nodes wait for a place.
+    pub fn welcome(&mut self, now: Moment, member: &Member) -> Result<Welcome, ErrorBody> {
+        self.shared.cluster.now = now;
+        if !self.view().is_ready() || self.view().is_barred(self.shared.cluster.me) {
+            let message = "this node is not ready itself; ask another one, or again";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        let welcome = self.shared.cluster.welcome(&mut self.shared.out, member)?;
+        self.pump();
+        Ok(welcome)
+    }
+
+    /// Starts the shutdown. Returns the instant at which the grace period ends, and all client requests are
+    /// refused as `draining`. If an operator has drained the node before, the period counts from then.
+    pub fn shut_down(&mut self, now: Moment) -> Instant {
+        self.shared.cluster.now = now;
+        let refuses = self.shared.cluster.stop();
+        self.parts.rebalance.tell_all(&mut self.shared.cx());
+        refuses
+    }
+
+    /// Begins or ends draining, and returns true if that is a change. After a grace period, a
+    /// draining node refuses clients' data requests as `draining`. It still serves other nodes.
+    pub fn set_drained(&mut self, on: bool) -> bool {
+        self.parts.set_drained(&mut self.shared, on)
+    }
+
+    /// Tells the peers where this node serves a protocol, as `HOST:PORT`, or that it does not now.
+    pub fn offer(&mut self, now: Moment, protocol: ClientProtocol, address: Option<String>) {
+        let heartbeats = &mut self.shared.cluster.heartbeats;
+        heartbeats.offer(now.mono, protocol, address);
+    }
+
+    /// Returns the progress of this node's scrub. `begin` first requests a new pass over all
+    /// records.
+    pub fn scrub(&mut self, begin: bool) -> ScrubProgress {
+        self.parts.sync.scrub(&self.shared.cx(), begin)
+    }
+
+    /// Returns a read-only view of the node's state, for the server and the simulator's oracles.
+    #[must_use]
+    pub fn view(&self) -> View<'_> {
+        self.parts.view(&self.shared)
+    }
+}

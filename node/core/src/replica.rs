@@ -1,0 +1,819 @@
+//! Holds this node's copies of keys, and is the only place that changes them.
+//!
+//! All jobs on a key run in order, through its [`ActiveKey`]. The first job reads the key from the
+//! store. Merges and mints then change the state in memory, and one write stores all their changes. So
+//! each dot is minted on top of everything merged before it, without a lock and without a wait for the
+//! disk. Reads return only durable state, because a power cut could undo anything newer.
+//!
+//! An unreadable record is neither present nor absent. The node mints no dots on it, and its answer
+//! does not count towards a quorum. A record merged over it is marked *suspect* until all other
+//! replicas have been asked.
+//!
+//! Not decided here: who may access a key, how large quorums are, where a key lives.
+
+mod admission;
+mod answer;
+mod cache;
+mod collect;
+mod coordinate;
+mod counter;
+mod damage;
+mod entries;
+mod expiry;
+mod fallback_shares;
+mod held;
+mod hint_queries;
+mod hints;
+mod job;
+mod location;
+pub(crate) mod naming;
+mod ownership;
+mod renew;
+mod strong;
+mod vote;
+mod withdraw;
+
+use std::{
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    ops::RangeInclusive,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use rustc_hash::FxBuildHasher;
+use smallvec::SmallVec;
+
+use quorate_wire::{BucketInfo, Limit};
+
+use self::{
+    cache::RecordCache,
+    damage::Damages,
+    expiry::expire,
+    fallback_shares::FallbackShares,
+    held::hold,
+    hints::HintIndex,
+    job::{ActiveKey, Callers, NextWrite, StoreWork, Waits, WriteInFlight, next_ticket},
+};
+use crate::{
+    model::{
+        limits::Limits,
+        versions::{Dot, Minter, counter::Answer},
+    },
+    storage::{
+        BucketId, Command, RecordKey, Ticket, Unreadable, Write,
+        format::Record,
+        generations::{Generations, slot_of},
+        identity::{Identity, state::Lifecycle},
+        pieces,
+        scan::Occupancy,
+        trie::leaf_of,
+    },
+};
+
+pub(crate) use self::{
+    damage::{Damage, DamageId},
+    held::{Held, Stored},
+    hints::HintSum,
+    job::{
+        Caller, Counting, Done, Effect, FoldVote, GcRequest, Intent, Job, Merge, Omissions, OpKey,
+        Precondition, RecordChange, Refusal,
+    },
+    location::Location,
+    vote::{Agreed, Proposal, Voted},
+};
+
+/// Values from other nodes queue in memory while their key's record is read from disk. Their total size
+/// is limited to `store_bytes_max` divided by this number.
+const QUEUED_SHARE: usize = 4;
+
+/// The keys that have jobs in progress, the cache of records, and the index of hints.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    identity: Identity,
+    minter: Minter,
+    /// For each token range, a counter that tombstone collection raises (the write generation).
+    /// Incoming records with a lower value are refused, because they could bring back deleted data.
+    pub(crate) generations: Generations,
+    lifecycle: Lifecycle,
+    /// How many records this process has quarantined: set aside, because they may hold deleted data.
+    quarantined: u64,
+    /// True if this node's data counts towards read quorums.
+    counts: bool,
+    /// Number of writes sent to the store so far.
+    written: u64,
+    /// True while the store persists a new reservation of actor epochs, the numbers that make this
+    /// node's version-vector ids unique.
+    extending: bool,
+    /// True if completed writes survive a power cut (`durability = sync`).
+    durable_writes: bool,
+    entries: BTreeMap<Location, Box<ActiveKey>>,
+    cache: RecordCache,
+    hints: HintIndex,
+    /// Where each bucket may have records.
+    pub(crate) occupancy: Occupancy,
+    /// The buckets that have indexes.
+    indexed: BTreeMap<BucketId, Arc<BucketInfo>>,
+    /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
+    /// so they must become notes when they leave the list of their share.
+    unanswered: BTreeMap<Dot, Answer>,
+    pub(crate) fallback_shares: FallbackShares,
+    /// For each Merkle leaf, how many writes of its records are in progress.
+    writing: BTreeMap<u32, usize>,
+    /// The store commands in progress, by command id: their purpose, record, and size in bytes.
+    #[expect(clippy::disallowed_types, reason = "it is never iterated")]
+    tickets: std::collections::HashMap<Ticket, (StoreWork, Location, usize), FxBuildHasher>,
+    store_bytes: usize,
+    /// Total bytes of the values from other nodes that are queued behind disk reads, over all keys.
+    /// Without a limit, a slow disk would fill the memory.
+    queued_bytes: usize,
+    commands: VecDeque<Command>,
+    done: VecDeque<(Caller, Location, Done)>,
+    damaged: VecDeque<Damage>,
+    damages: Damages,
+    changes: VecDeque<RecordChange>,
+}
+
+impl Replica {
+    pub(crate) fn new(
+        identity: Identity,
+        durable_writes: bool,
+        limits: &Limits,
+        generations: Generations,
+    ) -> Self {
+        Self {
+            minter: Minter::new(identity.uuid, identity.lease_start, identity.lease_end),
+            identity,
+            generations,
+            lifecycle: Lifecycle::Unregistered,
+            quarantined: 0,
+            counts: false,
+            written: 0,
+            extending: false,
+            durable_writes,
+            entries: BTreeMap::new(),
+            cache: RecordCache::new(limits.recent_bytes_max),
+            hints: HintIndex::new(limits),
+            occupancy: Occupancy::default(),
+            indexed: BTreeMap::new(),
+            unanswered: BTreeMap::new(),
+            fallback_shares: FallbackShares::new(limits.hints_max),
+            writing: BTreeMap::new(),
+            tickets: <_>::default(),
+            store_bytes: 0,
+            queued_bytes: 0,
+            commands: VecDeque::new(),
+            done: VecDeque::new(),
+            damaged: VecDeque::new(),
+            damages: Damages::new(limits.damages_max),
+            changes: VecDeque::new(),
+        }
+    }
+
+    pub(crate) fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// Returns the current write generation of the token's range: a counter that tombstone collection
+    /// raises. Records carry it, so that replicas can refuse copies that were read before a collection.
+    pub(crate) fn generation(&self, token: u64) -> u64 {
+        self.generations.of(slot_of(token))
+    }
+
+    pub(crate) const fn lifecycle(&self) -> Lifecycle {
+        self.lifecycle
+    }
+
+    /// True while the node sets all its records aside (quarantines them), because they may hold deleted
+    /// data. It reads and merges no records meanwhile.
+    pub(crate) const fn is_quarantining(&self) -> bool {
+        matches!(self.lifecycle, Lifecycle::Quarantining)
+    }
+
+    /// How many records this process has quarantined: set aside, because they may hold deleted data.
+    pub(crate) const fn quarantined(&self) -> u64 {
+        self.quarantined
+    }
+
+    /// True if this node's data counts towards read quorums.
+    pub(crate) const fn counts(&self) -> bool {
+        self.counts
+    }
+
+    pub(crate) fn poll_command(&mut self) -> Option<Command> {
+        self.commands.pop_front()
+    }
+
+    pub(crate) fn poll_done(&mut self) -> Option<(Caller, Location, Done)> {
+        self.done.pop_front()
+    }
+
+    /// Takes the next damaged record that has to be recovered from the other replicas.
+    pub(crate) fn poll_damaged(&mut self) -> Option<Damage> {
+        self.damaged.pop_front()
+    }
+
+    /// Returns the id of the known damage to this key's record, or `None` if no damage is known.
+    pub(crate) fn damage(&self, key: &RecordKey) -> Option<DamageId> {
+        self.damages.id(&key.into())
+    }
+
+    /// Number of damaged records being tracked.
+    pub(crate) fn damages(&self) -> usize {
+        self.damages.len()
+    }
+
+    /// Returns a number that changes whenever this node finds a damaged record.
+    pub(crate) const fn last_damage(&self) -> DamageId {
+        self.damages.last()
+    }
+
+    /// Takes the next notification that the store has completed a write of a record.
+    pub(crate) fn poll_change(&mut self) -> Option<RecordChange> {
+        self.changes.pop_front()
+    }
+
+    /// Returns the durable state of each key in the token range that has jobs or writes in progress.
+    /// Skips hints, and keys that are still being read.
+    pub(crate) fn durable(
+        &self,
+        tokens: RangeInclusive<u64>,
+    ) -> impl Iterator<Item = (&RecordKey, &Held)> {
+        let first = Location::own(RecordKey::first(*tokens.start()));
+        let entries = self.entries.range(first..);
+        entries
+            .take_while(move |(location, _)| location.key.token <= *tokens.end())
+            .filter(|(location, entry)| !entry.loading && !location.is_hint())
+            .map(|(location, entry)| (&location.key, &entry.durable))
+    }
+
+    /// Returns the Merkle leaf of the record that the store command `ticket` writes. Returns `None` for
+    /// hints, and for the node's own metadata.
+    pub(crate) fn leaf_of_write(&self, ticket: Ticket) -> Option<u32> {
+        let (pending, location, _) = self.tickets.get(&ticket)?;
+        let is_record = *pending == StoreWork::Key && !location.is_hint();
+        is_record.then(|| leaf_of(location.key.token))
+    }
+
+    /// True if the store may already show a state of this key that the node does not know to be durable.
+    pub(crate) fn is_storing(&self, key: &RecordKey) -> bool {
+        let entry = self.entries.get(&key.into());
+        entry.is_some_and(|entry| !entry.writes.is_empty())
+    }
+
+    /// True if a record of this Merkle leaf is being written.
+    pub(crate) fn is_writing(&self, leaf: u32) -> bool {
+        self.writing.contains_key(&leaf)
+    }
+
+    /// Returns the key, the durable state and the new state of the record that the store command `ticket`
+    /// writes. `None` if another record of its Merkle leaf is being written too.
+    pub(crate) fn lone_write(&self, ticket: Ticket) -> Option<(&RecordKey, &Held, &Held)> {
+        let (_, location, _) = self.tickets.get(&ticket)?;
+        let entry = self.entries.get(location)?;
+        let write = entry.writes.iter().find(|write| write.ticket == ticket)?;
+        let is_alone = self.writing.get(&leaf_of(location.key.token)) == Some(&entry.writes.len());
+        is_alone.then_some((&location.key, &entry.durable, &write.state))
+    }
+
+    /// Returns the key and the new state of the record that the store command `ticket` writes, and all states
+    /// that the disk may hold before it. `None` for hints, and for the node's own metadata.
+    pub(crate) fn states_of_write(
+        &self,
+        ticket: Ticket,
+    ) -> Option<(&RecordKey, &Held, impl Iterator<Item = &Held>)> {
+        let (_, location, _) = self.tickets.get(&ticket)?;
+        let entry = self.entries.get(location).filter(|_| !location.is_hint())?;
+        let at = entry
+            .writes
+            .iter()
+            .position(|write| write.ticket == ticket)?;
+        let earlier = entry.writes[..at].iter().map(|write| &write.state);
+        Some((
+            &location.key,
+            &entry.writes[at].state,
+            earlier.chain([&entry.durable]),
+        ))
+    }
+
+    /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
+    /// bytes.
+    pub(crate) fn decoded(&self, location: &Location, bytes: &Bytes) -> Held {
+        match self.cache.same(location, bytes) {
+            Some(stored) => Held::Present(Arc::clone(stored)),
+            None => Held::decode(&location.key, bytes),
+        }
+    }
+
+    /// True if completed writes survive a power cut.
+    pub(crate) const fn writes_are_durable(&self) -> bool {
+        self.durable_writes
+    }
+
+    /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
+    pub(crate) fn load(&self) -> (usize, usize) {
+        (self.entries.len(), self.store_bytes)
+    }
+
+    /// Queues a job; its [`Done`] comes out of [`poll_done`](Self::poll_done).
+    pub(crate) fn submit(
+        &mut self,
+        limits: &Limits,
+        tickets: &mut u64,
+        location: Location,
+        caller: Caller,
+        job: Job,
+    ) {
+        self.quarantined += u64::from(matches!(job, Job::Quarantine(..)));
+        let writes = !matches!(job, Job::Read | Job::ReadDurable | Job::ReadLatest);
+        if writes && self.store_bytes >= limits.store_bytes_max {
+            return self.refuse(caller, location, Limit::StoreQueueBytes);
+        }
+        let bytes = job.foreign_bytes();
+        let queued_max = limits.store_bytes_max / QUEUED_SHARE;
+        let may_wait = bytes == 0 || self.queued_bytes <= queued_max;
+        if let Some(entry) = self.entries.get_mut(&location) {
+            if entry.loading {
+                if entry.queue.len() >= limits.key_queue_max {
+                    return self.refuse(caller, location, Limit::KeyQueue);
+                }
+                // One key whose read hangs must leave room for the others.
+                if !may_wait || (bytes > 0 && entry.queued_bytes > queued_max / 2) {
+                    return self.refuse(caller, location, Limit::StoreQueueBytes);
+                }
+                entry.queue.push_back((caller, job));
+                entry.queued_bytes += bytes;
+                self.queued_bytes += bytes;
+            } else if let Some(entry) = self.entries.remove(&location) {
+                self.work(tickets, location, entry, Some((caller, job)));
+            }
+            return;
+        }
+        let remembered = self.cache.find(&location).map(Held::Present);
+        match remembered {
+            // Answer a read of a cached record at once, without creating an `ActiveKey`.
+            Some(held) if matches!(job, Job::Read) => {
+                self.extend_lease(tickets);
+                self.done.push_back((caller, location, Done::Read(held)));
+            }
+            _ if self.entries.len() >= limits.replica_keys_max => {
+                self.refuse(caller, location, Limit::ReplicaKeys);
+            }
+            Some(held) => self.work(
+                tickets,
+                location,
+                Box::new(ActiveKey::cached(held)),
+                Some((caller, job)),
+            ),
+            None if !may_wait => self.refuse(caller, location, Limit::StoreQueueBytes),
+            None => {
+                self.load_key(tickets, location.clone(), caller.is_background(&job));
+                self.queued_bytes += bytes;
+                self.entries
+                    .insert(location, Box::new(ActiveKey::loading(caller, job)));
+            }
+        }
+    }
+
+    fn load_key(&mut self, tickets: &mut u64, location: Location, background: bool) {
+        let ticket = next_ticket(tickets);
+        self.commands.push_back(Command::Read {
+            ticket,
+            table: location.table(),
+            key: location.store_key(),
+            background,
+        });
+        self.tickets.insert(ticket, (StoreWork::Key, location, 0));
+    }
+
+    /// Refuses a job because a limit is reached.
+    pub(crate) fn refuse(&mut self, caller: Caller, location: Location, limit: Limit) {
+        self.refuse_for(caller, location, Refusal::Limit(limit));
+    }
+
+    /// Refuses a job for the given reason.
+    pub(crate) fn refuse_for(&mut self, caller: Caller, location: Location, why: Refusal) {
+        self.done.push_back((caller, location, Done::Refused(why)));
+    }
+
+    /// Empties the cache of records, because the store may no longer have them.
+    pub(crate) fn forget_cached(&mut self) {
+        self.cache.clear();
+    }
+
+    /// Stores the pieces of the keys that are being written again, because the store may have lost them.
+    pub(crate) fn restore_pieces(&mut self, tickets: &mut u64) {
+        let mut entries = std::mem::take(&mut self.entries);
+        for (location, entry) in &mut entries {
+            if entry.doubt_pieces() {
+                self.store(tickets, entry, location, None, <_>::default());
+            }
+        }
+        self.entries = entries;
+    }
+
+    /// Handles a read that the store has completed. Returns false if the replica did not issue the store
+    /// command `ticket`.
+    pub(crate) fn handle_read(
+        &mut self,
+        tickets: &mut u64,
+        ticket: Ticket,
+        value: Result<Option<Bytes>, Unreadable>,
+    ) -> bool {
+        let Some((_, location, _)) = self.tickets.remove(&ticket) else {
+            return false;
+        };
+        let mut held = match &value {
+            Ok(None) => Held::Absent,
+            Ok(Some(bytes)) => self.decoded(&location, bytes),
+            Err(_) => Held::Unreadable,
+        };
+        if location.is_hint() && matches!(held, Held::Unreadable) {
+            // An unreadable hint holds nothing to recover, and nobody reads the key's state from a
+            // hint. So treat it as absent.
+            self.damaged.push_back(Damage::Unreadable(location.clone()));
+            held = Held::Absent;
+        }
+        if let Some(mut entry) = self.entries.remove(&location) {
+            if held.is_suspect() && !location.is_hint() {
+                let location = location.clone();
+                let damage = match held {
+                    Held::Unreadable => Damage::Unreadable(location),
+                    Held::Absent | Held::Present(_) => Damage::Suspect(location),
+                };
+                self.damages.found(&damage);
+                let id = self.damages.id(damage.location());
+                // Report the damage only if no merge that repairs it is queued already.
+                let recovery =
+                    |(_, job): &(_, Job)| matches!(job, Job::Merge(merge) if merge.recovers == id);
+                if !entry.queue.iter().any(recovery) {
+                    self.damaged.push_back(damage);
+                }
+            }
+            self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
+            entry.loading = false;
+            entry.remembered = false;
+            entry.damaged = value
+                .ok()
+                .flatten()
+                .filter(|_| matches!(held, Held::Unreadable));
+            entry.latest = held.clone();
+            entry.durable = held;
+            self.work(tickets, location, entry, None);
+        }
+        true
+    }
+
+    /// Handles a write that the store has completed. Returns false if the replica did not issue the
+    /// store command `ticket`.
+    pub(crate) fn handle_written(&mut self, ticket: Ticket, durable: bool) -> bool {
+        let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
+            return false;
+        };
+        self.store_bytes -= bytes;
+        self.ended(pending, &location, bytes);
+        match pending {
+            StoreWork::Lease { uuid, end } => self.lease_stored(uuid, end),
+            StoreWork::Key => {
+                let Some(mut entry) = self.entries.remove(&location) else {
+                    return true;
+                };
+                // Each write leaves the whole record on disk, so this write also completes all earlier
+                // writes of the key.
+                let at = entry.writes.iter().position(|w| w.ticket == ticket);
+                let count = at.map_or(entry.writes.len(), |at| at + 1);
+                for write in entry.writes.drain(..count) {
+                    let new = write.state;
+                    self.hints.written(&location, &new);
+                    let old = std::mem::replace(&mut entry.durable, new.clone());
+                    let changed = location.clone();
+                    self.changes.push_back(RecordChange {
+                        location: changed,
+                        old,
+                        new,
+                    });
+                    for (caller, voted) in write.callers {
+                        let done = voted.map_or(Done::Stored { durable }, Done::voted);
+                        self.done.push_back((caller, location.clone(), done));
+                    }
+                }
+                self.put_back(location, entry);
+            }
+        }
+        true
+    }
+
+    /// Handles a write that the store refused because the disk is full; nothing of it was applied.
+    /// Returns false if the replica did not issue the store command `ticket`.
+    ///
+    /// The state in memory is discarded, but a dot minted there may already have been sent to other
+    /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
+    pub(crate) fn handle_full(&mut self, ticket: Ticket) -> bool {
+        let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
+            return false;
+        };
+        self.store_bytes -= bytes;
+        self.ended(pending, &location, bytes);
+        self.renew_epochs();
+        if matches!(pending, StoreWork::Lease { .. }) {
+            self.extending = false;
+        }
+        let Some(mut entry) = self.entries.remove(&location) else {
+            return true;
+        };
+        if let Some(at) = entry.writes.iter().position(|w| w.ticket == ticket) {
+            let refused = entry.writes.remove(at);
+            if entry.writes.is_empty() {
+                entry.latest = entry.durable.clone();
+            }
+            for (caller, _) in refused.callers {
+                self.refuse(caller, location.clone(), Limit::DiskFull);
+            }
+        }
+        self.put_back(location, entry);
+        true
+    }
+
+    /// Stops counting a write that the store has completed or refused.
+    fn ended(&mut self, work: StoreWork, location: &Location, bytes: usize) {
+        self.hints.ended(location, bytes);
+        if work == StoreWork::Key
+            && !location.is_hint()
+            && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
+        {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+
+    /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
+    /// moves its record to the cache, unless the record may lack writes (is suspect).
+    fn put_back(&mut self, location: Location, entry: Box<ActiveKey>) {
+        if entry.loading || !entry.queue.is_empty() || !entry.writes.is_empty() {
+            self.entries.insert(location, entry);
+        } else if let Held::Present(stored) = &entry.durable
+            && !stored.record.suspect
+        {
+            self.cache.keep(&location, stored);
+        } else {
+            self.cache.forget(&location);
+        }
+    }
+
+    /// Performs the queued jobs of a loaded key, and then the `new` one. Writes the record once if any
+    /// job changed it.
+    fn work(
+        &mut self,
+        tickets: &mut u64,
+        location: Location,
+        mut entry: Box<ActiveKey>,
+        mut new: Option<(Caller, Job)>,
+    ) {
+        let mut callers = SmallVec::new();
+        let mut next = NextWrite::default();
+        while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
+            if location.is_hint()
+                && let Some(limit) = self.hints.refuses(&job)
+            {
+                self.refuse(caller, location.clone(), limit);
+                continue;
+            }
+            // A cached state does not prove that the record is still on disk. Read it again first.
+            if !next.changed && entry.has_to_look(&job) {
+                self.load_key(tickets, location.clone(), caller.is_background(&job));
+                entry.queued_bytes = job.foreign_bytes();
+                self.queued_bytes += entry.queued_bytes;
+                entry.queue.push_front((caller, job));
+                entry.queue.extend(new);
+                entry.loading = true;
+                break;
+            }
+            let waits = self.perform(tickets, &mut entry, &location, caller, job, &mut next);
+            let (writes, vote) = match waits {
+                Waits::No => continue,
+                Waits::ForNextWrite => (true, None),
+                Waits::ForWhatIsThere => (false, None),
+                Waits::ForVote(vote, writes) => (writes, Some(vote)),
+            };
+            next.changed |= writes;
+            // A job that changed nothing may have seen state that is not durable yet. Its caller then
+            // waits for the write that contains this state.
+            if next.changed {
+                callers.push((caller, vote));
+            } else if let Some(write) = entry.writes.last_mut() {
+                write.callers.push((caller, vote));
+            } else {
+                let durable = self.durable_writes || location.is_hint();
+                let done = vote.map_or(Done::Stored { durable }, Done::voted);
+                self.done.push_back((caller, location.clone(), done));
+            }
+        }
+        if next.changed
+            && let Held::Present(stored) = &entry.latest
+        {
+            if stored.record.suspect {
+                self.damages.written(&location);
+            } else {
+                self.damages.recovered(&location);
+            }
+            // A Paxos vote is always synced: losing it could undo what a majority has agreed on.
+            let sync = next.must_sync || !self.durable_writes && stored.record.vote.is_some();
+            self.store(
+                tickets,
+                &mut entry,
+                &location,
+                sync.then(hints::receipt),
+                callers,
+            );
+        }
+        self.extend_lease(tickets);
+        self.put_back(location, entry);
+    }
+
+    /// Performs one job on a loaded key, and returns what the job's answer has to wait for.
+    fn perform(
+        &mut self,
+        tickets: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+        caller: Caller,
+        job: Job,
+        next: &mut NextWrite,
+    ) -> Waits {
+        let is_idle = !next.changed && entry.writes.is_empty();
+        match job {
+            // These jobs compare with the durable record, so they would miss a pending change. Refuse them.
+            Job::Drop(_) | Job::Quarantine(..) | Job::Gc(_) if !is_idle => {
+                self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
+                Waits::No
+            }
+            Job::Read | Job::ReadDurable => {
+                next.changed |= matches!(job, Job::ReadDurable) && entry.doubt_pieces();
+                let done = Done::Read(entry.durable.clone());
+                self.done.push_back((caller, location.clone(), done));
+                Waits::No
+            }
+            Job::ReadLatest => {
+                let done = Done::Read(entry.latest.clone());
+                self.done.push_back((caller, location.clone(), done));
+                Waits::No
+            }
+            Job::Merge(merge) => self.apply(entry, location, caller, merge),
+            Job::MergeSynced(merge) => {
+                let waits = self.apply(entry, location, caller, merge);
+                let present = entry.latest.container().is_some();
+                self.insist(waits, present, &mut next.must_sync)
+            }
+            Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
+            Job::Expire { before_ms } => expire(entry, location, before_ms),
+            Job::Drop(record) => {
+                self.drop_record(tickets, entry, location, caller, &record);
+                Waits::No
+            }
+            Job::Quarantine(record, now_ms) => {
+                self.quarantine(tickets, entry, location, caller, &record, now_ms);
+                Waits::No
+            }
+            Job::Remove => {
+                if !next.changed {
+                    self.remove(tickets, entry, location);
+                }
+                Waits::No
+            }
+            Job::Gc(agreed) => {
+                self.collect(tickets, entry, location, caller, agreed);
+                Waits::No
+            }
+            Job::VoteOnFold(vote) => match self.vote_on_fold(entry, location, caller, &vote) {
+                Waits::No => Waits::No,
+                waits @ (Waits::ForNextWrite | Waits::ForWhatIsThere | Waits::ForVote(..)) => {
+                    self.insist(waits, true, &mut next.must_sync)
+                }
+            },
+            Job::Fold(base) => self.fold(entry, location, caller, *base),
+            Job::Unindex(stale) => {
+                if is_idle {
+                    self.unindex(tickets, entry, location, stale);
+                }
+                Waits::No
+            }
+            Job::Promise(round) => {
+                let voted = self.promise(entry, location, round);
+                self.vote(location, caller, voted)
+            }
+            Job::Accept(state, base, _) => {
+                let voted = self.accept(entry, location, state, &base);
+                self.vote(location, caller, voted)
+            }
+            Job::Propose(proposal) => match self.propose(entry, location, *proposal) {
+                Ok((done, waits)) => {
+                    self.done.push_back((caller, location.clone(), done));
+                    waits
+                }
+                Err(why) => {
+                    self.refuse_for(caller, location.clone(), why);
+                    Waits::No
+                }
+            },
+            Job::Recover(damage, round, state) => {
+                self.recover(entry, location, damage, round, state)
+            }
+        }
+    }
+
+    /// Sends the key's latest state to the store: writes its record, or deletes it if it is absent. The
+    /// batch also has the write `with`. `callers` are answered when it completes.
+    fn store(
+        &mut self,
+        tickets: &mut u64,
+        entry: &mut ActiveKey,
+        location: &Location,
+        with: Option<Write>,
+        callers: Callers,
+    ) {
+        let (table, key, new) = (location.table(), location.store_key(), entry.latest.bytes());
+        let mut writes = match new {
+            // A hint is stored whole. It lives briefly, and is read to be sent.
+            Some(value) if location.is_hint() => {
+                let value = value.clone();
+                vec![Write::Put { table, key, value }]
+            }
+            None if location.is_hint() => vec![Write::Delete { table, key }],
+            Some(_) | None => pieces::writes(key, new, entry.on_disk()),
+        };
+        entry.damaged = None;
+        if matches!(entry.latest, Held::Absent) {
+            self.damages.recovered(location);
+        }
+        if !location.is_hint() {
+            self.write_entries(entry, location, &mut writes);
+            self.occupancy.note(&location.key);
+            *self.writing.entry(leaf_of(location.key.token)).or_default() += 1;
+        }
+        writes.extend(with);
+        // The whole record stays in memory until the write completes, however little of it is written. So
+        // does the durable one that it replaces.
+        let is_first = entry.writes.is_empty() && !location.is_hint();
+        let replaced = entry.durable.bytes().filter(|_| is_first);
+        let written: usize = writes.iter().map(Write::bytes).sum();
+        let size = written.max(new.map_or(0, Bytes::len)) + replaced.map_or(0, Bytes::len);
+        let ticket = next_ticket(tickets);
+        self.written += 1;
+        self.store_bytes += size;
+        self.hints.begun(location, size);
+        self.commands.push_back(Command::Write { ticket, writes });
+        self.tickets
+            .insert(ticket, (StoreWork::Key, location.clone(), size));
+        entry.writes.push(WriteInFlight {
+            ticket,
+            state: entry.latest.clone(),
+            callers,
+        });
+    }
+
+    /// Merges a state from another node into the key's latest state.
+    fn apply(
+        &mut self,
+        entry: &mut ActiveKey,
+        location: &Location,
+        caller: Caller,
+        mut merge: Merge,
+    ) -> Waits {
+        let local = entry.latest.container();
+        if !merge.incoming.complete(&merge.base, local) {
+            self.refuse_for(caller, location.clone(), Refusal::BaseMissing);
+            return Waits::No;
+        }
+        if merge.incoming.strong().is_some() || local.is_some_and(|held| held.strong().is_some()) {
+            return self.copy(entry, location, merge);
+        }
+        let received = match self.receive(location, local, merge.incoming) {
+            Ok(received) => received,
+            Err(error) => {
+                self.refuse_for(caller, location.clone(), error.into());
+                return Waits::No;
+            }
+        };
+        // After a merge over a damaged record, the record stays suspect (it may lack writes), unless the
+        // merge brings the state of all other replicas.
+        let recovers = merge.recovers.is_some() && merge.recovers == self.damages.id(location);
+        let suspect = entry.latest.is_suspect() && !recovers;
+        if !received.changed && suspect == entry.latest.is_suspect() {
+            return Waits::ForWhatIsThere;
+        }
+        entry.latest = match merge.bytes {
+            Some(bytes) if !suspect && received.as_sent => {
+                let container = received.container;
+                let record = Record {
+                    container,
+                    suspect,
+                    vote: None,
+                };
+                Held::Present(Arc::new(Stored::new(record, bytes)))
+            }
+            Some(_) | None => hold(&location.key, received.container, suspect),
+        };
+        Waits::ForNextWrite
+    }
+}

@@ -1,0 +1,252 @@
+//! Sends read repairs to stale replicas, and tells the waiting reads the outcome.
+//!
+//! Reads that need the same repair of one replica share one message, so a thousand readers of one
+//! stale key cause one message.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+
+use crate::{
+    cluster::Cluster,
+    effect::{
+        event::Event,
+        notice::{Notice, Repaired},
+        outbox::Outbox,
+    },
+    message::{Class, RpcId, Verdict},
+    model::versions::Container,
+    replica::OpKey,
+    storage::{
+        RecordKey,
+        format::{self, Record},
+        generations::slot_of,
+    },
+};
+
+/// The result of a read, which a stale replica is to merge.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RepairRecord<'a> {
+    pub(crate) address: &'a RecordKey,
+    pub(crate) merged: &'a Container,
+    /// `merged`, encoded as a record.
+    pub(crate) bytes: &'a Bytes,
+    /// The write generation (a counter that tombstone collection raises) when `merged` was read.
+    pub(crate) generation: u64,
+}
+
+/// A repair of one replica in progress.
+#[derive(Debug)]
+struct PendingRepair {
+    container: Container,
+    /// The write generation (a counter that tombstone collection raises) when `container` was read.
+    generation: u64,
+    rpc: RpcId,
+    waiting: Vec<OpKey>,
+    /// After this instant the repair message may be lost, so the next read that needs this repair
+    /// resends it.
+    again: Instant,
+    until: Instant,
+}
+
+/// The repairs in progress.
+#[derive(Debug, Default)]
+pub(crate) struct Repairs {
+    running: BTreeMap<(RecordKey, NodeId), PendingRepair>,
+    rpcs: BTreeMap<(NodeId, RpcId), RecordKey>,
+}
+
+impl Repairs {
+    pub(crate) fn len(&self) -> usize {
+        self.running.len()
+    }
+
+    /// Brings one replica up to date. Operations that need the same repair share one message. The
+    /// waiting operation, if any, is notified of the outcome.
+    pub(crate) fn start(
+        &mut self,
+        cluster: &Cluster,
+        out: &mut Outbox,
+        replica: NodeId,
+        record: RepairRecord<'_>,
+        waiter: Option<OpKey>,
+        patience: Duration,
+    ) {
+        let RepairRecord {
+            address,
+            merged,
+            bytes,
+            mut generation,
+        } = record;
+        let slot = (address.clone(), replica);
+        if let Some(repair) = self.running.get_mut(&slot)
+            && repair.container.includes(merged)
+        {
+            repair.waiting.extend(waiter);
+            let rpc = repair.rpc;
+            if repair.again <= cluster.now.mono {
+                self.resend(cluster, out, replica, rpc, patience);
+            }
+            return;
+        }
+        // Repairs that nobody waits for must leave room for those that hold up a read.
+        let room = cluster
+            .limits
+            .repairs_max
+            .div_ceil(if waiter.is_some() { 1 } else { 2 });
+        if self.running.len() >= room && !self.running.contains_key(&slot) {
+            tell(
+                out,
+                replica,
+                waiter,
+                Some("limit repairs of the coordinator"),
+            );
+            return;
+        }
+        let rpc = RpcId(out.op_key().0);
+        let mut waiting = Vec::from_iter(waiter);
+        let mut container = merged.clone();
+        let mut bytes = bytes.clone();
+        if let Some(old) = self.running.remove(&slot) {
+            self.rpcs.remove(&(replica, old.rpc));
+            // This repair replaces an earlier one that reads still wait for. Merge the earlier repair's
+            // data into it, so that it serves those reads too.
+            if container.sync(&old.container).is_ok() {
+                generation = generation.min(old.generation);
+                waiting.extend(old.waiting);
+                let record = Record::of(container.clone());
+                bytes = format::encode(address, &record);
+            } else {
+                tell(
+                    out,
+                    replica,
+                    old.waiting,
+                    Some("versions of one dot differ"),
+                );
+            }
+        }
+        let repair = PendingRepair {
+            container,
+            generation,
+            rpc,
+            waiting,
+            again: cluster.now.mono + patience,
+            until: cluster.now.mono + patience * 8,
+        };
+        self.running.insert(slot, repair);
+        self.rpcs.insert((replica, rpc), address.clone());
+        out.event(Event::ReadRepair {
+            replica,
+            blocking: waiter.is_some(),
+        });
+        let message = cluster.replicate(address, rpc, &bytes, generation);
+        out.send(replica, Class::Data, message);
+    }
+
+    /// Handles a replica's verdict on a repair. False if `id` belongs to no repair in progress.
+    pub(crate) fn answered(
+        &mut self,
+        out: &mut Outbox,
+        from: NodeId,
+        rpc: RpcId,
+        verdict: &Verdict,
+    ) -> bool {
+        let Some(address) = self.rpcs.remove(&(from, rpc)) else {
+            return false;
+        };
+        let Some(repair) = self.running.remove(&(address, from)) else {
+            return true;
+        };
+        let refusal = match verdict {
+            Verdict::Durable | Verdict::Stored => None,
+            Verdict::Overloaded(limit) => Some(limit.as_str()),
+            Verdict::Failed(reason) => Some(reason.as_str()),
+        };
+        tell(out, from, repair.waiting, refusal);
+        true
+    }
+
+    /// Resends a repair that got no answer or was refused under an older ring. False if `id`
+    /// belongs to no repair in progress.
+    ///
+    /// If the node no longer owns the key, the repair fails: once the node has deleted the keys
+    /// that it lost, nothing would move the record from there to an owner.
+    pub(crate) fn resend(
+        &mut self,
+        cluster: &Cluster,
+        out: &mut Outbox,
+        to: NodeId,
+        rpc: RpcId,
+        patience: Duration,
+    ) -> bool {
+        let Some(address) = self.rpcs.get(&(to, rpc)).cloned() else {
+            return false;
+        };
+        if !cluster.belongs_to(to, &address) {
+            return self.answered(
+                out,
+                to,
+                rpc,
+                &Verdict::Failed("no replica any more".to_owned()),
+            );
+        }
+        let again = cluster.now.mono + patience;
+        if let Some(repair) = self.running.get_mut(&(address.clone(), to)) {
+            repair.again = again;
+            let record = Record::of(repair.container.clone());
+            let generation = repair.generation;
+            let bytes = format::encode(&address, &record);
+            let message = cluster.replicate(&address, rpc, &bytes, generation);
+            out.send(to, Class::Data, message);
+        }
+        true
+    }
+
+    /// Fails the repairs that got no answer in time.
+    pub(crate) fn expire(&mut self, out: &mut Outbox, now: Instant) {
+        let stale = self.running.extract_if(.., |_, repair| repair.until <= now);
+        let stale: Vec<_> = stale.map(|((_, node), repair)| (node, repair)).collect();
+        for (node, repair) in stale {
+            self.rpcs.remove(&(node, repair.rpc));
+            tell(out, node, repair.waiting, Some("no answer"));
+        }
+    }
+
+    /// Removes an operation from the waiters of all repairs.
+    pub(crate) fn stop_waiting(&mut self, op: OpKey) {
+        for repair in self.running.values_mut() {
+            repair.waiting.retain(|waiter| *waiter != op);
+        }
+    }
+
+    /// Drops the read repairs of keys in `slot`, a token range in which tombstones were just collected.
+    /// These repairs may carry deleted values.
+    pub(crate) fn forget(&mut self, slot: u8) {
+        let old = |(address, _): &(RecordKey, NodeId), _: &mut PendingRepair| {
+            slot_of(address.token) == slot
+        };
+        let old = self.running.extract_if(.., old);
+        let rpcs: Vec<_> = old.map(|((_, node), repair)| (node, repair.rpc)).collect();
+        for rpc in rpcs {
+            self.rpcs.remove(&rpc);
+        }
+    }
+}
+
+fn tell(
+    out: &mut Outbox,
+    replica: NodeId,
+    waiting: impl IntoIterator<Item = OpKey>,
+    refusal: Option<&str>,
+) {
+    for op in waiting {
+        let refusal = refusal.map(str::to_owned);
+        let repaired = Repaired { replica, refusal };
+        out.notify(op, Notice::Repaired(repaired));
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,224 @@
+//! Tests read repair: how stale replicas are brought up to date.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use std::sync::Arc;
+
+use quorate_wire::Limit;
+
+use super::RepairRecord;
+use crate::{
+    effect::notice::{Notice, Repaired},
+    message::{Message, RpcId, Verdict},
+    model::versions::{
+        Container,
+        tests::sample::{minter, put},
+    },
+    node::fixture::{address, node, sent, settled, shared},
+    replica::OpKey,
+    runtime::context::Shared,
+    storage::{
+        RecordKey,
+        format::{self, Record},
+        generations::slot_of,
+    },
+};
+
+/// Returns a key's state with one version, which the replica with the number `by` has coordinated.
+fn version(by: u8) -> Container {
+    put(None, &mut minter(by), u128::from(by), &[], Some("value"))
+}
+
+/// Starts a read repair that sends `container` to node `n2`, for the waiting read `waiter`.
+fn repair(shared: &mut Shared, container: &Container, waiter: u64) -> RecordKey {
+    let address = address(&shared.cluster, "cart");
+    let record = Record::of(container.clone());
+    let bytes = format::encode(&address, &record);
+    let record = RepairRecord {
+        address: &address,
+        merged: container,
+        bytes: &bytes,
+        generation: 0,
+    };
+    let waiter = Some(OpKey(waiter));
+    let patience = shared.cx().patience(node(2));
+    let (cluster, out) = (&shared.cluster, &mut shared.out);
+    shared
+        .repairs
+        .start(cluster, out, node(2), record, waiter, patience);
+    address
+}
+
+/// Takes the read repairs that were sent: each message's id, and how many versions it carries.
+fn repairs(shared: &mut Shared) -> Vec<(RpcId, usize)> {
+    let sent = sent(&mut shared.out).into_iter();
+    let repairs = sent.filter_map(|(to, message)| match message {
+        Message::Replicate {
+            id, key, record, ..
+        } => {
+            assert_eq!(to, node(2));
+            let record = format::decode(&key, &record).expect("it is intact");
+            Some((id, record.container.siblings().len()))
+        }
+        _ => None,
+    });
+    repairs.collect()
+}
+
+/// Returns the reads that were notified, each with whether its repair has succeeded.
+fn told(shared: &mut Shared) -> Vec<(u64, bool)> {
+    let notices = std::iter::from_fn(|| shared.out.poll_notice());
+    let told = notices.map(|(op, notice)| match notice {
+        Notice::Repaired(Repaired { refusal, .. }) => (op.0, refusal.is_none()),
+        other => panic!("no repair: {other:?}"),
+    });
+    told.collect()
+}
+
+/// Delivers `n2`'s verdict on a repair. False if `id` belongs to no repair in progress.
+fn answer(shared: &mut Shared, id: RpcId, verdict: &Verdict) -> bool {
+    let Shared { repairs, out, .. } = shared;
+    repairs.answered(out, node(2), id, verdict)
+}
+
+fn pass(shared: &mut Shared, patiences: u32) {
+    let patience = shared.cx().patience(node(2));
+    shared.cluster.now.mono = shared.cluster.now.mono + patience * patiences;
+}
+
+#[test]
+fn many_readers_of_a_stale_key_share_one_message() {
+    let mut shared = shared(3);
+    for reader in 1..=3 {
+        repair(&mut shared, &version(8), reader);
+    }
+    let sent = repairs(&mut shared);
+    assert_eq!(sent.len(), 1);
+    assert!(answer(&mut shared, sent[0].0, &Verdict::Durable));
+    assert_eq!(told(&mut shared), [(1, true), (2, true), (3, true)]);
+}
+
+#[test]
+fn a_repair_that_replaces_another_one_carries_what_that_one_owed() {
+    let mut shared = shared(3);
+    repair(&mut shared, &version(8), 1);
+    repair(&mut shared, &version(9), 2);
+    let sent = repairs(&mut shared);
+    assert_eq!((sent[0].1, sent[1].1), (1, 2));
+    assert!(!answer(&mut shared, sent[0].0, &Verdict::Durable));
+    assert_eq!(told(&mut shared), [], "the second version may be missing");
+    assert!(answer(&mut shared, sent[1].0, &Verdict::Durable));
+    assert_eq!(told(&mut shared), [(2, true), (1, true)]);
+}
+
+#[test]
+fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
+    let mut shared = shared(3);
+    repair(&mut shared, &version(8), 1);
+    repair(&mut shared, &version(8), 2);
+    let sent = repairs(&mut shared);
+    shared.repairs.stop_waiting(OpKey(1));
+    assert!(answer(&mut shared, sent[0].0, &Verdict::Durable));
+    assert_eq!(told(&mut shared), [(2, true)]);
+}
+
+#[test]
+fn a_lost_repair_is_repeated_for_the_next_reader() {
+    let mut shared = shared(3);
+    repair(&mut shared, &version(8), 1);
+    let first = repairs(&mut shared);
+    pass(&mut shared, 1);
+    repair(&mut shared, &version(8), 2);
+    assert_eq!(repairs(&mut shared), first, "it is the same message");
+}
+
+#[test]
+fn a_repair_without_an_answer_fails_in_the_end() {
+    let mut shared = shared(3);
+    repair(&mut shared, &version(8), 1);
+    for (patiences, expected) in [(7, &[][..]), (1, &[(1, false)])] {
+        pass(&mut shared, patiences);
+        let now = shared.cluster.now.mono;
+        let Shared { repairs, out, .. } = &mut shared;
+        repairs.expire(out, now);
+        assert_eq!(told(&mut shared), expected);
+    }
+}
+
+#[test]
+fn a_refused_repair_brings_nobody_up_to_date() {
+    let mut shared = shared(3);
+    repair(&mut shared, &version(8), 1);
+    let sent = repairs(&mut shared);
+    let refused = Verdict::Overloaded(Limit::DiskFull);
+    assert!(answer(&mut shared, sent[0].0, &refused));
+    assert_eq!(told(&mut shared), [(1, false)]);
+}
+
+#[test]
+fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
+    let mut shared = shared(3);
+    repair(&mut shared, &version(8), 1);
+    let sent = repairs(&mut shared);
+    let without = settled(&shared.cluster.config, &[1, 3]);
+    shared.cluster.adopt(&Arc::new(without));
+    pass(&mut shared, 1);
+    let patience = shared.cx().patience(node(2));
+    let known = shared.repairs.resend(
+        &shared.cluster,
+        &mut shared.out,
+        node(2),
+        sent[0].0,
+        patience,
+    );
+    assert!(known);
+    assert_eq!(
+        repairs(&mut shared),
+        [],
+        "nothing would move it to an owner"
+    );
+    assert_eq!(told(&mut shared), [(1, false)]);
+}
+
+#[test]
+fn a_record_from_before_a_collection_is_not_sent_again() {
+    let mut shared = shared(3);
+    let address = repair(&mut shared, &version(8), 1);
+    let old = repairs(&mut shared);
+    shared.repairs.forget(slot_of(address.token));
+    repair(&mut shared, &version(8), 2);
+    let new = repairs(&mut shared);
+    assert_ne!(new[0].0, old[0].0, "its reader has read it again");
+    assert!(!answer(&mut shared, old[0].0, &Verdict::Durable));
+}
+
+#[test]
+fn beyond_the_limit_the_next_read_has_to_repair() {
+    let mut shared = shared(3);
+    shared.cluster.limits.repairs_max = 0;
+    repair(&mut shared, &version(8), 1);
+    assert_eq!(repairs(&mut shared), []);
+    assert_eq!(told(&mut shared), [(1, false)]);
+}
+
+#[test]
+fn every_reader_hears_of_its_repair() {
+    let mut shared = shared(3);
+    let one = put(None, &mut minter(8), 8, &[], Some("one"));
+    let mut minter = minter(8);
+    let other = put(None, &mut minter, 8, &[], Some("other"));
+    let other = put(Some(&other), &mut minter, 9, &[], Some("more"));
+    for (reader, container) in [(1, &one), (2, &other)] {
+        repair(&mut shared, container, reader);
+    }
+    for (from, message) in sent(&mut shared.out) {
+        if let Message::Replicate { id, .. } = message {
+            let Shared { repairs, out, .. } = &mut shared;
+            repairs.answered(out, from, id, &Verdict::Durable);
+        }
+    }
+    assert_eq!(std::iter::from_fn(|| shared.out.poll_notice()).count(), 2);
+}

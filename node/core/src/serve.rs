@@ -1,0 +1,45 @@
+//! The operations behind client requests, and this node's answers to the operations of other nodes.
+
+pub(crate) mod admin;
+pub(crate) mod begin;
+pub(crate) mod feed;
+pub(crate) mod get;
+pub(crate) mod peers;
+pub(crate) mod put;
+pub(crate) mod range;
+pub(crate) mod strong;
+#[cfg(test)]
+mod tests;
+pub(crate) mod validate;
+
+use std::fmt::Write as _;
+
+use bytes::Bytes;
+use quorate_wire::Version;
+pub use quorate_wire::name::KEY_BYTES_MAX;
+
+use crate::model::versions::{Dot, Sibling};
+
+pub use range::listing::{listing_cursor, listing_position};
+
+/// Maximum number of keys in one page.
+pub const KEYS_PAGE_MAX: u32 = 1_000;
+
+/// Converts a sibling to the version that clients see.
+pub(crate) fn version(dot: Dot, sibling: &Sibling, with_value: bool) -> Version {
+    // A dot is printed as a UUID, two colons and two short numbers, so 48 bytes are usually enough.
+    let mut name = String::with_capacity(48);
+    write!(name, "{dot}").expect("a string takes everything");
+    Version {
+        dot: name,
+        value: sibling.value.clone().filter(|_| with_value),
+        content_type: sibling
+            .value
+            .as_ref()
+            .and_then(|_| sibling.content_type.clone()),
+        tombstone: sibling.value.is_none(),
+        written_at_ms: sibling.written_at_ms,
+        op_id: Bytes::copy_from_slice(&sibling.op.id.to_be_bytes()),
+        expires_at_ms: sibling.expires_at_ms,
+    }
+}

@@ -1,0 +1,50 @@
+//! Describes quarantined records for an operator.
+//!
+//! Nothing is merged here. To restore a value, a client writes it like any other, and then deletes
+//! the quarantined record.
+
+use bytes::Bytes;
+use quorate_wire::QuarantineRow;
+
+use crate::{
+    runtime::context::Cx,
+    serve::version,
+    storage::{
+        format,
+        quarantine::{self, Quarantined},
+    },
+};
+
+/// Describes a quarantined record. Returns `None` if its store key is invalid, or the cluster's time
+/// is unknown.
+pub(super) fn row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<QuarantineRow> {
+    let quarantined = Quarantined::parse(store_key)?;
+    let bucket = cx.cluster.catalogue.name(quarantined.key.bucket);
+    let (key, sort) = quarantined.key.parts();
+    let mut row = QuarantineRow {
+        id: store_key.clone(),
+        bucket: bucket.map(str::to_owned),
+        key,
+        sort,
+        since_ms: quarantined.since_ms,
+        bytes: value.len() as u64,
+        hint_for: quarantined.hint_for.map(|owner| cx.cluster.name(owner)),
+        damaged: true,
+        ..QuarantineRow::default()
+    };
+    if let Some((why, record)) = quarantine::unwrap(value) {
+        row.why = Some(why);
+        if let Ok(record) = format::decode(&quarantined.key, &record) {
+            let now = cx.cluster_time_ms()?;
+            for (dot, sibling) in record.container.at(now).siblings() {
+                // An expired value does not count as live.
+                let live = sibling.expires_at_ms.is_none_or(|at| now < at);
+                let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now));
+                row.versions.push(version(dot, sibling, live));
+                row.ttls_ms.push(ttl);
+            }
+            row.damaged = false;
+        }
+    }
+    Some(row)
+}

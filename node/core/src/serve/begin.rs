@@ -1,0 +1,392 @@
+//! Admits a client's request, and starts its operation.
+//!
+//! For a write, this file also decides whether this node coordinates it or forwards it. `validate`
+//! checks the arguments. Requests that change the ring or the buckets go to `rebalance` instead.
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{
+    ErrorBody, ErrorCode, KeysRequest, Limit, Request, Response, RingReply, WriteRequest,
+};
+
+use crate::{
+    cluster::buckets::check_quorum,
+    message::{BucketId, ForwardRequest, Principal, RpcId},
+    runtime::{
+        context::{Cx, Origin, RequestPace},
+        operation::Operations,
+    },
+    serve::{
+        KEYS_PAGE_MAX,
+        admin::{
+            explain::ExplainOp,
+            maintenance,
+            status::{self, AllStatus},
+        },
+        feed::{page::FeedOp, wait::WaitOp},
+        get,
+        put::{
+            CoordinatorRole, WriteOp,
+            forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
+        },
+        range::{
+            listing::{ScanArguments, ScanOp, parse_cursor},
+            query::QueryOp,
+        },
+        strong,
+        validate::{Arrival, EventualWrite, ValidWrite, invalid, locate, validate},
+    },
+};
+
+/// Returns the bytes that a request adds to the node's load. `Err` names the limit that refuses it.
+pub(crate) fn admit(cx: &Cx<'_>, request: &Request, failed: bool) -> Result<usize, Limit> {
+    let (bytes, _) = size(request);
+    let refuses = |drains: Option<Instant>| {
+        drains.is_some_and(|since| since + cx.limits.drain_grace <= cx.now.mono)
+    };
+    let drained = refuses(cx.cluster.drained) && is_data(request);
+    if failed || drained || refuses(cx.cluster.stopping) {
+        return Err(Limit::Draining);
+    }
+    let waits = pace(cx, request) == RequestPace::Waiting;
+    if waits && cx.load().waiters >= cx.limits.waiters_max {
+        return Err(Limit::Waiters);
+    }
+    if !waits && cx.load().requests >= cx.limits.requests_max {
+        return Err(Limit::RequestsInFlight);
+    }
+    if is_data(request) && cx.load().bytes + bytes > cx.limits.request_bytes_max {
+        return Err(Limit::RequestBytesInFlight);
+    }
+    Ok(bytes)
+}
+
+/// Returns what the duration of a request that arrives now says about the load.
+pub(crate) const fn pace(cx: &Cx<'_>, request: &Request) -> RequestPace {
+    if matches!(request, Request::Wait(_) | Request::Feed(_)) {
+        RequestPace::Waiting
+    } else if matches!(request, Request::Get(get) if get.background) {
+        RequestPace::Background
+    } else {
+        RequestPace::Urgent(cx.now.mono)
+    }
+}
+
+/// Returns the error for a request that a limit of this node has refused.
+pub(crate) fn refusal(limit: Limit, request: &Request) -> ErrorBody {
+    let (_, outcome) = size(request);
+    let message = format!("limit {limit} is reached on this node{outcome}");
+    ErrorBody::overloaded(limit, message)
+}
+
+/// Returns the bytes that a request adds to the node's load, and the suffix of its error message in
+/// case a limit refuses the request.
+fn size(request: &Request) -> (usize, &'static str) {
+    match request {
+        Request::Put(write) | Request::Delete(write) => (
+            write.key.len() + write.sort.len() + write.value.as_ref().map_or(0, Bytes::len),
+            "; nothing was applied",
+        ),
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
+            (0, "; nothing was changed")
+        }
+        Request::Get(_)
+        | Request::Keys(_)
+        | Request::Query(_)
+        | Request::Wait(_)
+        | Request::Feed(_)
+        | Request::Explain(_)
+        | Request::Ring
+        | Request::Status
+        | Request::Maintenance(_) => (0, "; nothing was applied"),
+    }
+}
+
+/// True for the reads and writes of applications, which a client can send to any other node instead.
+const fn is_data(request: &Request) -> bool {
+    matches!(
+        request,
+        Request::Get(_)
+            | Request::Put(_)
+            | Request::Delete(_)
+            | Request::Keys(_)
+            | Request::Query(_)
+            | Request::Wait(_)
+            | Request::Feed(_)
+    )
+}
+
+/// Starts the operation of a request.
+pub(crate) fn begin(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    principal: &Principal,
+    request: Request,
+) -> Result<(), ErrorBody> {
+    let mut client_write = |request: WriteRequest, arrival| {
+        let deadline = cx.cluster.deadline(request.timeout_ms);
+        let principal = principal.clone();
+        begin_write(
+            cx,
+            operations,
+            origin,
+            ClientWrite { principal, request },
+            arrival,
+            deadline,
+        )
+    };
+    match request {
+        Request::Get(get) => {
+            let (key, op) = get::begin(cx, origin, &get, cx.cluster.deadline(get.timeout_ms))?;
+            operations.begin(key, op);
+            Ok(())
+        }
+        Request::Put(write) => client_write(write, Arrival::Put),
+        Request::Delete(write) => client_write(write, Arrival::Delete),
+        Request::Keys(keys) => begin_keys(cx, operations, origin, keys),
+        Request::Query(request) => {
+            let (key, deadline) = (cx.out.op_key(), cx.cluster.deadline(request.timeout_ms));
+            operations.run(key, QueryOp::start(cx, key, origin, &request, deadline)?);
+            Ok(())
+        }
+        Request::Wait(request) => {
+            let key = cx.out.op_key();
+            operations.run(key, WaitOp::start(cx, key, origin, *request)?);
+            Ok(())
+        }
+        Request::Feed(request) => {
+            let key = cx.out.op_key();
+            operations.run(key, FeedOp::start(cx, key, origin, request)?);
+            Ok(())
+        }
+        Request::Maintenance(request) => maintenance::begin(cx, operations, origin, request),
+        Request::Explain(explain) => {
+            let (_, address) = locate(cx, &explain.bucket, &explain.key, &explain.sort)?;
+            let key = cx.out.op_key();
+            let deadline = cx.cluster.deadline(explain.timeout_ms);
+            let op = ExplainOp::start(cx, key, origin, address, deadline);
+            operations.run(key, op);
+            Ok(())
+        }
+        Request::Status => {
+            let members = status::admitted_members(cx.cluster);
+            let asked = members.iter().map(|member| member.id).collect();
+            let key = cx.out.op_key();
+            let wait = cx.now.mono + cx.limits.status_wait;
+            let op = AllStatus::survey(cx, key, origin, asked, wait);
+            operations.run(key, op);
+            Ok(())
+        }
+        Request::Ring => {
+            let reply = ring_reply(cx);
+            cx.reply(origin, Response::Ring(reply));
+            Ok(())
+        }
+        Request::Bucket(_) | Request::RingChange(_) | Request::Access(_) => {
+            Err(invalid("the ring and the buckets are changed elsewhere"))
+        }
+    }
+}
+
+/// Returns the ring by which clients route their requests.
+pub(crate) fn ring_reply(cx: &Cx<'_>) -> RingReply {
+    RingReply {
+        ring: cx.cluster.routing_ring().to_bytes().into(),
+        state: cx.cluster.config.phase,
+        time_ms: cx.cluster_time_ms().unwrap_or(0),
+    }
+}
+
+/// Starts a write that a peer has forwarded to this node, as an owner or as a fallback.
+pub(crate) fn begin_forwarded(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    dedup: &mut ForwardDedup,
+    from: NodeId,
+    request: ForwardRequest,
+) {
+    let ForwardRequest {
+        id: rpc,
+        principal,
+        budget,
+        bucket: meant,
+        write,
+        is_fallback,
+        generation,
+    } = request;
+    if !dedup.is_new(from, rpc, budget) {
+        return;
+    }
+    let deadline = cx.now.mono + budget.min(cx.limits.timeout_max);
+    let origin = Origin::Peer { node: from, rpc };
+    if let Ok(bucket) = cx.cluster.catalogue.find(&write.bucket) {
+        if bucket.id != meant {
+            return refuse_other_bucket(cx, from, rpc, meant);
+        }
+        let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
+        // The sender's write generation is outdated: it has missed a tombstone collection. Refuse the
+        // write, which might bring a deleted value back.
+        if generation < cx.replica.generation(token) {
+            cx.tell_behind(from, token);
+            return cx.refuse_stale(from, rpc);
+        }
+    }
+    let write = ClientWrite {
+        principal,
+        request: write,
+    };
+    let arrival = Arrival::Forwarded { is_fallback };
+    if let Err(error) = begin_write(cx, operations, origin, write, arrival, deadline) {
+        cx.reply(origin, Response::Error(error));
+    }
+}
+
+/// Refuses a forwarded write for the bucket `meant`, whose name stands for another bucket here. A late write
+/// must not enter the successor of its bucket, and a new one must not be lost with the predecessor.
+fn refuse_other_bucket(cx: &mut Cx<'_>, from: NodeId, rpc: RpcId, meant: BucketId) {
+    if !cx.cluster.catalogue.is_dropped(meant) {
+        return cx.refuse_stale(from, rpc);
+    }
+    let message = "the bucket was dropped and created again; nothing was applied. Try again";
+    let error = ErrorBody::new(ErrorCode::Unavailable, message);
+    cx.reply(Origin::Peer { node: from, rpc }, Response::Error(error));
+}
+
+/// Validates a write, and then coordinates it or forwards it.
+fn begin_write(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    mut original: ClientWrite,
+    arrival: Arrival,
+    deadline: Instant,
+) -> Result<(), ErrorBody> {
+    let write = match validate(cx, &original.principal, &mut original.request, arrival)? {
+        ValidWrite::Eventual(write) => write,
+        ValidWrite::Strong(write) => {
+            return strong::begin::write(cx, operations, origin, write, original, deadline);
+        }
+    };
+    let key = cx.out.op_key();
+    let role = match (coordinator_role(cx, &write, arrival), origin) {
+        (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
+            if passes_on(cx, &write, node) =>
+        {
+            let coordinators = Coordinators::before_this_fallback(cx, write.address).without(node);
+            let op = ForwardOp::new(key, origin, original, coordinators, deadline);
+            operations.run(key, op.start(cx)?);
+            return Ok(());
+        }
+        (Some(role), _) => role,
+        (None, Origin::Peer { node, rpc }) => {
+            // The two nodes have different rings. The refusal makes the node with the older ring
+            // learn the newer ring.
+            cx.refuse_stale(node, rpc);
+            return Ok(());
+        }
+        (None, Origin::Client { .. } | Origin::Query { .. }) => {
+            let coordinators = Coordinators::eventual(cx, write.address, write.sloppy);
+            let op = ForwardOp::new(key, origin, original, coordinators, deadline);
+            operations.run(key, op.start(cx)?);
+            return Ok(());
+        }
+    };
+    let mut op = WriteOp::new(cx, key, origin, write, role, deadline)?;
+    let first_read = op.start(cx, original);
+    operations.run(key, op);
+    operations.spawn(first_read);
+    Ok(())
+}
+
+/// True if this fallback asks the owners before it coordinates a write from `sender`. An owner keeps its
+/// actor for a key, whereas a fallback needs new ones, which stay in the key's clock.
+fn passes_on(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
+    let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
+    let owners = cx.cluster.near_owners(&write.address);
+    // This node sends a write to itself only after it has asked them. A write that is sent again may have
+    // waited for the same owners already, and a second wait would use up its time.
+    sender != cx.cluster.me && !write.is_resent && owners.iter().any(may_answer)
+}
+
+/// Returns the role in which this node coordinates a write, or None if another node should.
+fn coordinator_role(
+    cx: &Cx<'_>,
+    write: &EventualWrite,
+    arrival: Arrival,
+) -> Option<CoordinatorRole> {
+    let (cluster, me) = (cx.cluster, cx.cluster.me);
+    let owners = cluster.near_owners(&write.address);
+    let fallbacks = || {
+        let fallbacks = write
+            .sloppy
+            .then(|| cluster.fallbacks_for(&write.address, me));
+        fallbacks.unwrap_or_default()
+    };
+    match arrival {
+        Arrival::Put | Arrival::Delete => {
+            // Prefer another coordinator if this node's disk is nearly full, or if the write needs the
+            // cluster's time and this node does not know it yet.
+            let lacks_room = cluster.surroundings.disk_low && write.value.is_some();
+            let is_other = |node: &NodeId| *node != me && cluster.reaches(*node);
+            let hands_on = (lacks_room || write.timing.lacks_time)
+                && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
+            (owners.contains(&me) && !hands_on).then_some(CoordinatorRole::Owner)
+        }
+        Arrival::Forwarded { .. } if owners.contains(&me) => Some(CoordinatorRole::Owner),
+        Arrival::Forwarded { is_fallback }
+            if is_fallback
+                && fallbacks().contains(&me)
+                && !owners.iter().any(|node| cluster.is_abroad(*node)) =>
+        {
+            // Stand in for an owner that is out of reach. If there is none, stand in for the first
+            // owner, which has not answered the forwarding node.
+            let down = owners.iter().find(|node| !cluster.reaches(**node));
+            down.or_else(|| owners.first())
+                .copied()
+                .map(CoordinatorRole::FallbackFor)
+        }
+        Arrival::Forwarded { .. } => None,
+    }
+}
+
+fn begin_keys(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    keys: KeysRequest,
+) -> Result<(), ErrorBody> {
+    let bucket = cx.cluster.catalogue.find(&keys.bucket)?;
+    check_quorum("r", keys.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
+    if keys.limit == 0 || keys.limit > KEYS_PAGE_MAX {
+        return Err(invalid(format!(
+            "limit is 1 to {KEYS_PAGE_MAX}, not {}",
+            keys.limit
+        )));
+    }
+    let after = if keys.cursor.is_empty() {
+        None
+    } else {
+        Some(parse_cursor(
+            cx.cluster.ring.seed(),
+            bucket.id,
+            &keys.cursor,
+        )?)
+    };
+    let key = cx.out.op_key();
+    let deadline = cx.cluster.deadline(keys.timeout_ms);
+    let listing = ScanArguments {
+        bucket,
+        r: keys.r,
+        prefix: keys.prefix,
+        limit: keys.limit as usize,
+        after,
+    };
+    let op = ScanOp::start(cx, key, origin, listing, deadline);
+    operations.run(key, op);
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

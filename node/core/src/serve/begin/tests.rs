@@ -1,0 +1,270 @@
+//! Tests which requests a node admits, and which operation it starts for them.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_wire::{
+    BucketChange, GetRequest, Limit, MaintenanceRequest, Request, Response, RingRequest,
+    WriteRequest,
+};
+
+use crate::{
+    effect::api::Surroundings,
+    message::{
+        ForwardRequest, Message, Principal, Role, RpcId, gc::GcMessage,
+        maintenance::MaintenanceMessage, ring::RingMessage,
+    },
+    node::fixture::{Fixture, address, node},
+    storage::generations::slot_of,
+};
+
+/// Counts the `Fetch` messages that the node has sent to find out whether a write was applied.
+fn questions(fixture: &mut Fixture) -> usize {
+    let questions = fixture.take(|message| match message {
+        Message::Fetch { full_max, .. } if *full_max != Some(0) => Some(()),
+        _ => None,
+    });
+    questions.len()
+}
+
+fn forwards(fixture: &mut Fixture) -> usize {
+    let forwards = fixture.take(|message| matches!(message, Message::Forward(_)).then_some(()));
+    forwards.len()
+}
+
+/// Delivers a put as if another node had forwarded it. `generation` is that node's write generation, a
+/// counter that tombstone collection raises.
+fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
+    let write = WriteRequest {
+        bucket: "default".to_owned(),
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        value: Some(Bytes::from_static(b"value")),
+        op_id: Bytes::copy_from_slice(&[7; 16]),
+        ..WriteRequest::default()
+    };
+    let principal = Principal::internal("test", Role::Write);
+    let bucket = fixture
+        .node
+        .shared
+        .cluster
+        .catalogue
+        .find(&write.bucket)
+        .unwrap()
+        .id;
+    fixture.hear(
+        2,
+        Message::Forward(ForwardRequest {
+            bucket,
+            id: RpcId(9),
+            principal,
+            budget: Duration::from_secs(5),
+            write,
+            is_fallback: false,
+            generation,
+        }),
+    );
+}
+
+/// Counts the node's `Stale` refusals, which tell a sender that it has missed a ring change or a
+/// tombstone collection.
+fn stale(fixture: &mut Fixture) -> usize {
+    let stale = fixture.take(|message| match message {
+        Message::Ring {
+            message: RingMessage::Stale(_),
+            ..
+        } => Some(()),
+        _ => None,
+    });
+    stale.len()
+}
+
+#[test]
+fn a_request_needs_the_role_for_what_it_does() {
+    let mut fixture = Fixture::new(3);
+    let write = Request::Put(WriteRequest::default());
+    let commit = RingRequest::Commit {
+        digest: String::new(),
+        force: None,
+    }
+    .within(0);
+    let drop = BucketChange::Drop.of("b").within(0);
+    // Quarantined records may hold deleted data, so the right to read is not enough to list them.
+    let salvage = MaintenanceRequest::Quarantine {
+        node: "n1".to_owned(),
+        after: None,
+    }
+    .within(0);
+    for (role, request) in [
+        (Role::Read, write),
+        (Role::Write, commit),
+        (Role::Write, drop),
+        (Role::Write, salvage),
+    ] {
+        let request = fixture.ask_as(role, request);
+        assert_eq!(fixture.code(request), "denied");
+    }
+    let get = GetRequest::default();
+    let get = fixture.ask_as(Role::Read, Request::Get(get));
+    assert_eq!(fixture.code(get), "invalid_argument", "it may ask");
+}
+
+#[test]
+fn a_write_that_arrives_late_may_have_been_applied_elsewhere() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let now = fixture.now.wall_ms;
+    fixture.put(&key, |write| write.issued_ms = now - 100);
+    assert_eq!(questions(&mut fixture), 0);
+    assert_eq!(fixture.copies().len(), 2);
+    fixture.put(&key, |write| write.issued_ms = now - 1_000);
+    assert_eq!(questions(&mut fixture), 1, "this node is the other one");
+    assert!(fixture.copies().is_empty(), "no version is created yet");
+}
+
+#[test]
+fn a_retry_does_not_make_a_value_live_longer() {
+    let mut fixture = Fixture::new(1);
+    let sent_ms = fixture.now.wall_ms - 5_000;
+    let put = fixture.put("session", |write| {
+        write.w = Some(1);
+        write.retry = true;
+        write.issued_ms = sent_ms;
+        write.ttl_ms = Some(60_000);
+    });
+    fixture.written(put);
+    let record = fixture.stored("session").expect("it is stored");
+    let expires = record.container.expires_at_ms().expect("it expires");
+    assert!(expires <= sent_ms + 60_001);
+}
+
+#[test]
+fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
+    let mut fixture = Fixture::new(3);
+    for peer in [2, 3] {
+        fixture.stop(node(peer));
+    }
+    fixture.restart();
+    fixture.pass(2_000);
+    let mortal = fixture.put("a", |write| {
+        (write.w, write.ttl_ms) = (Some(1), Some(60_000));
+    });
+    assert_eq!(fixture.code(mortal), "overloaded");
+    assert!(fixture.stored("a").is_none());
+    let lasting = fixture.put("b", |write| write.w = Some(1));
+    assert_eq!(fixture.written(lasting).durable_on, ["n1"]);
+}
+
+#[test]
+fn without_disk_space_a_value_is_handed_on_and_a_delete_is_not() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    fixture.node.handle_surroundings(Surroundings {
+        disk_low: true,
+        ..Surroundings::default()
+    });
+    fixture.put(&key, |_| {});
+    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (1, 0));
+    fixture.delete(&key, None);
+    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (0, 2));
+}
+
+#[test]
+fn a_refusal_names_the_limit_that_was_met() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    fixture.hold_disk();
+    fixture.node.shared.cluster.limits.requests_max = 1;
+    fixture.put(&key, |_| {});
+    let second = fixture.put(&key, |_| {});
+    let Some(Response::Error(error)) = fixture.reply(second) else {
+        panic!("it is one too many");
+    };
+    assert_eq!(error.limit, Some(Limit::RequestsInFlight));
+    assert!(error.message.contains("nothing was applied"));
+}
+
+#[test]
+fn a_drained_node_serves_other_nodes_and_no_clients() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let (id, body) = (RpcId(1), MaintenanceMessage::Drain { on: true });
+    fixture.hear(2, Message::Maintenance { id, body });
+    let get = fixture.get(&key, 1);
+    assert_eq!(fixture.code(get), "overloaded");
+    hand_on(&mut fixture, &key, 0);
+    assert_eq!(fixture.copies().len(), 2, "it coordinates for another node");
+    let status = fixture.ask(Request::Ring);
+    assert!(matches!(fixture.reply(status), Some(Response::Ring(_))));
+}
+
+#[test]
+fn a_write_that_the_network_delivers_twice_is_executed_once() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    hand_on(&mut fixture, &key, 0);
+    hand_on(&mut fixture, &key, 0);
+    assert_eq!(fixture.copies().len(), 2);
+}
+
+#[test]
+fn only_a_replica_coordinates_a_write_that_was_handed_on() {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(false);
+    hand_on(&mut fixture, &key, 0);
+    assert_eq!(stale(&mut fixture), 1, "the two nodes have different rings");
+    assert_eq!((forwards(&mut fixture), fixture.copies().len()), (0, 0));
+}
+
+#[test]
+fn a_write_from_before_a_collection_is_sent_back() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let slot = slot_of(address(&fixture.node.shared.cluster, &key).token);
+    fixture.node.shared.replica.generations.raise(slot, 5);
+    hand_on(&mut fixture, &key, 4);
+    assert_eq!((stale(&mut fixture), fixture.copies().len()), (1, 0));
+    let told = fixture.take(|message| match message {
+        Message::Gc {
+            body: GcMessage::Behind { generation, .. },
+            ..
+        } => Some(*generation),
+        _ => None,
+    });
+    assert_eq!(told.len(), 1, "its sender learns the generation");
+    assert_eq!(told[0].1, 5);
+}
+
+/// Returns an operation id: a version 7 UUID with the timestamp `time_ms`.
+fn id_of(time_ms: u64) -> Bytes {
+    let id = u128::from(time_ms) << 80 | 7 << 76 | 0b10 << 62;
+    Bytes::copy_from_slice(&id.to_be_bytes())
+}
+
+#[test]
+fn a_write_of_a_library_asks_the_replicas_first_if_it_is_late() {
+    for (age_ms, copies) in [(0, 2), (200, 2), (300, 0), (60_000, 0)] {
+        let mut fixture = Fixture::new(3);
+        let id = quorate_wire::Writers::default().begin(fixture.now.wall_ms - age_ms, || 1);
+        fixture.put("k", |write| {
+            write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
+        });
+        assert_eq!(fixture.copies().len(), copies, "{age_ms} ms");
+    }
+}
+
+#[test]
+fn the_clock_of_a_client_does_not_shorten_the_life_of_its_value() {
+    let mut fixture = Fixture::new(1);
+    let op_id = id_of(fixture.now.wall_ms - 120_000);
+    let put = fixture.put("k", |write| {
+        (write.op_id, write.retry) = (op_id, true);
+        (write.ttl_ms, write.w) = (Some(60_000), Some(1));
+    });
+    let expires = fixture.written(put).siblings[0].expires_at_ms;
+    assert_eq!(expires, Some(fixture.now.wall_ms + 60_000));
+}

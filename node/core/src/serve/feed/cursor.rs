@@ -1,0 +1,306 @@
+//! Where a consumer is in the log of each member, and when it must begin again.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid, Partition, Phase, RingEpoch, Voter};
+use quorate_wire::{ErrorBody, ErrorCode, FeedPart, FeedRequest, decode_body};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::{
+    cluster::{Cluster, buckets::Bucket},
+    message::feed::Interest,
+    model::quorum::Threshold,
+    serve::validate::invalid,
+    storage::{KEY_BYTES_MAX, RecordKey, feed::LogPosition},
+};
+
+#[cfg(test)]
+mod tests;
+
+/// A cursor has the digests of this many last changes. So a consumer that sends no digests itself does not
+/// get a lone write once for each replica.
+const DIGESTS_KEPT: usize = 4;
+
+/// How far a consumer has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum FeedStage {
+    Snapshot,
+    Behind,
+    /// The last page was current.
+    Current,
+}
+
+/// A consumer's place in one log.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Followed {
+    pub(super) node: NodeId,
+    /// The [hash](directory_hash) of the data directory to which the position belongs, once that is known.
+    pub(super) directory: Option<u64>,
+    /// The last position that is passed. `None` if the snapshot needs a head of this log, and has none.
+    pub(super) after: Option<LogPosition>,
+    /// The store key at which the listing of the node's records goes on, unless that is complete.
+    pub(super) listing: Option<Bytes>,
+    /// True if the log was read to its head in the cursor's epoch, with a complete listing.
+    pub(super) is_drained: bool,
+}
+
+/// All that the cluster needs to know of a consumer. A position belongs to a data directory and not to a
+/// partition, so the cursor does not grow with the ring.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct FeedCursor {
+    pub(super) interest: Interest,
+    /// The incarnation of the cluster that has made the cursor.
+    incarnation: u64,
+    /// The last forced change up to the cursor's epoch.
+    forced_in: RingEpoch,
+    /// How often the bucket's feed had been turned on after its creation.
+    starts: u32,
+    /// True if joining nodes may have received records before the feed was on. Their logs lack those.
+    has_unlogged_copies: bool,
+    /// The site whose logs the cursor follows. `None` for a strong bucket: it follows each site that has it.
+    site: Option<String>,
+    epoch: RingEpoch,
+    /// The count of retired directories at which a write, or all entries of a tombstone, may be gone.
+    retired_max: u64,
+    pub(super) stage: FeedStage,
+    pub(super) logs: Vec<Followed>,
+    pub(super) digests: Vec<u64>,
+}
+
+/// Returns a short name for a data directory.
+pub(crate) fn directory_hash(uuid: NodeUuid) -> u64 {
+    xxh3_64(&uuid.get().to_le_bytes())
+}
+
+/// Returns the error that tells a consumer to begin again.
+pub(super) fn resync(why: &str) -> ErrorBody {
+    let message =
+        format!("changes may be missing, because {why}. Discard the cursor, and begin again");
+    ErrorBody::new(ErrorCode::Resync, message)
+}
+
+/// Binds a cursor to the name of its bucket. A whole cursor of another cluster must not look damaged.
+fn checksum(bucket: &str, body: &[u8]) -> [u8; 8] {
+    let seed = xxh3_64(bucket.as_bytes());
+    xxh3_64_with_seed(body, seed).to_le_bytes()
+}
+
+impl FeedCursor {
+    /// Returns the cursor of a request, or a new one.
+    pub(super) fn of(
+        cluster: &Cluster,
+        bucket: &Bucket,
+        request: &FeedRequest,
+    ) -> Result<Self, ErrorBody> {
+        let part = request.part.map(FeedPart::tokens);
+        let part = part
+            .map(|tokens| tokens.ok_or_else(|| invalid("parts count from 1 to their number")))
+            .transpose()?;
+        if request.cursor.is_empty() {
+            return Ok(Self::new(
+                cluster,
+                bucket,
+                part.unwrap_or((0, u64::MAX)),
+                request.from_now,
+            ));
+        }
+        let parts = request.cursor.split_last_chunk();
+        let body = parts.filter(|(body, sum)| checksum(&request.bucket, body) == **sum);
+        let cursor = body.and_then(|(body, _)| decode_body::<Self>(body).ok());
+        let mut cursor = cursor
+            .filter(Self::is_sound)
+            .ok_or_else(|| invalid("the cursor is damaged, or of another bucket"))?;
+        if let Some((first, last)) = part {
+            if !cursor.interest.covers(first) || !cursor.interest.covers(last) {
+                return Err(invalid(
+                    "the cursor is of another part; a part can only be divided further",
+                ));
+            }
+            (cursor.interest.first, cursor.interest.last) = (first, last);
+            let start = RecordKey::first(first).store_key();
+            for listing in cursor
+                .logs
+                .iter_mut()
+                .filter_map(|log| log.listing.as_mut())
+            {
+                *listing = start.clone().max(listing.clone());
+            }
+        }
+        Ok(cursor)
+    }
+
+    /// False if no node has made this cursor. Anyone can compute the checksum.
+    fn is_sound(&self) -> bool {
+        let mut nodes = BTreeSet::new();
+        let fits = |log: &Followed| {
+            log.listing
+                .as_ref()
+                .is_none_or(|key| key.len() <= KEY_BYTES_MAX)
+        };
+        self.interest.first <= self.interest.last
+            && self.digests.len() <= DIGESTS_KEPT
+            && self.logs.len() <= MEMBERS_MAX
+            && self
+                .logs
+                .iter()
+                .all(|log| fits(log) && nodes.insert(log.node))
+    }
+
+    /// Returns a cursor that takes the head of every log, and lists each node's records unless `from_now`.
+    fn new(cluster: &Cluster, bucket: &Bucket, (first, last): (u64, u64), from_now: bool) -> Self {
+        let mut cursor = Self {
+            interest: Interest {
+                bucket: bucket.id,
+                first,
+                last,
+            },
+            incarnation: cluster.catalogue.incarnation(),
+            forced_in: cluster.catalogue.forced_in(),
+            starts: bucket.info.feed_starts,
+            has_unlogged_copies: bucket.info.feed_starts > 0
+                && cluster.config.phase == Phase::Moving,
+            site: cluster.serving_site(&bucket.info).map(str::to_owned),
+            epoch: cluster.config.epoch,
+            retired_max: retired_max(cluster, bucket),
+            stage: if from_now {
+                FeedStage::Behind
+            } else {
+                FeedStage::Snapshot
+            },
+            logs: Vec::new(),
+            digests: Vec::new(),
+        };
+        cursor.follow_members(cluster);
+        for log in &mut cursor.logs {
+            (log.after, log.listing) = (
+                None,
+                (!from_now).then(|| RecordKey::first(first).store_key()),
+            );
+        }
+        cursor
+    }
+
+    /// Ends the first round. A log without a head is read from its beginning, if that covers all of the
+    /// node's records. Listing it later would miss a key that has moved there, and was deleted and collected.
+    pub(super) fn begun(&mut self) {
+        let is_covered = self.starts == 0 || self.stage != FeedStage::Snapshot;
+        for log in self.logs.iter_mut().filter(|log| log.after.is_none()) {
+            (log.after, log.listing) = (is_covered.then(LogPosition::default), None);
+        }
+    }
+
+    /// Brings the cursor to this node's epoch. Fails if it can no longer be followed.
+    pub(super) fn update(&mut self, cluster: &Cluster, bucket: &Bucket) -> Result<(), ErrorBody> {
+        let config = &cluster.config;
+        // These two come first: the epoch of such a cursor may never arrive here.
+        if self.incarnation != cluster.catalogue.incarnation() {
+            return Err(resync("the cursor is of another cluster"));
+        }
+        let forced_in = cluster.catalogue.forced_in();
+        if self.forced_in < forced_in && forced_in <= self.epoch {
+            return Err(resync(
+                "a forced change has given up the nodes that made the cursor",
+            ));
+        }
+        if config.epoch < self.epoch {
+            let message = "this node has not yet learnt the configuration of the cursor; try again";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        if bucket.id != self.interest.bucket {
+            return Err(resync("the bucket was dropped and created again"));
+        }
+        if bucket.info.feed_starts != self.starts {
+            return Err(resync("the feed was turned off and on again"));
+        }
+        let site = self.site.as_deref();
+        if let Some(site) = site.filter(|_| site != cluster.serving_site(&bucket.info)) {
+            return Err(resync(&format!(
+                "the cursor follows site {site}, which does not serve the bucket here"
+            )));
+        }
+        let mut followed = (config.history.iter())
+            .filter(|(name, _)| site.is_none_or(|site| site == name.as_str()));
+        if followed.any(|(_, history)| self.epoch < history.vacated) {
+            return Err(resync("a placement has left the site since"));
+        }
+        self.forced_in = forced_in;
+        // The bucket may have fewer replicas now.
+        self.retired_max = self.retired_max.min(retired_max(cluster, bucket));
+        if config.retired(site) >= self.retired_max {
+            return Err(resync(
+                "too many nodes have left or lost their disks since the cursor was current",
+            ));
+        }
+        // Also in the same epoch: a forged cursor that lacks a member's log would never become current.
+        self.follow_members(cluster);
+        Ok(())
+    }
+
+    /// Returns the members whose logs the cursor follows.
+    pub(super) fn voters(&self, cluster: &Cluster) -> impl Iterator<Item = Voter> {
+        let is_followed = |voter: &Voter| self.follows(cluster, cluster.site_of(voter.node));
+        cluster.config.voters.iter().copied().filter(is_followed)
+    }
+
+    /// Returns whether the cursor follows the logs of a site. A site without the bucket keeps no log of it.
+    fn follows(&self, cluster: &Cluster, site: &str) -> bool {
+        (self.site.as_ref()).map_or_else(
+            || cluster.is_in_site(self.interest.bucket, site),
+            |followed| followed == site,
+        )
+    }
+
+    /// Follows the directory of each member that reads ask. A new one is read from its beginning.
+    fn follow_members(&mut self, cluster: &Cluster) {
+        let before = std::mem::take(&mut self.logs);
+        let epoch = cluster.config.epoch;
+        let is_same_epoch = std::mem::replace(&mut self.epoch, epoch) == epoch;
+        let is_covered = !self.has_unlogged_copies || self.stage != FeedStage::Snapshot;
+        let voters: Vec<_> = self.voters(cluster).collect();
+        for voter in voters
+            .into_iter()
+            .filter(|voter| voter.uuid != NodeUuid::NONE)
+        {
+            let named = (voter.uuid != NodeUuid::ANY).then(|| directory_hash(voter.uuid));
+            let is_same = |log: &&Followed| {
+                log.node == voter.node && log.directory.zip(named).is_none_or(|(a, b)| a == b)
+            };
+            let known = before.iter().find(is_same);
+            self.logs.push(Followed {
+                node: voter.node,
+                directory: named.or_else(|| known?.directory),
+                after: known.map_or_else(|| is_covered.then(LogPosition::default), |log| log.after),
+                listing: known.and_then(|log| log.listing.clone()),
+                is_drained: is_same_epoch && known.is_some_and(|log| log.is_drained),
+            });
+        }
+    }
+
+    /// Forgives the retired directories, if all that they held is in the logs that are passed.
+    pub(super) fn forgive(&mut self, cluster: &Cluster, bucket: &Bucket) {
+        let config = &cluster.config;
+        let is_calm =
+            config.phase == Phase::Stable && self.logs.len() == self.voters(cluster).count();
+        if is_calm && self.logs.iter().all(|log| log.is_drained) {
+            self.retired_max = retired_max(cluster, bucket);
+        }
+    }
+
+    /// Returns the bytes for the consumer.
+    pub(super) fn seal(&mut self, bucket: &str, digests: &[u64]) -> Bytes {
+        self.digests.extend(digests);
+        self.digests
+            .drain(..self.digests.len().saturating_sub(DIGESTS_KEPT));
+        let mut bytes = rmp_serde::to_vec(self).expect("writing to memory cannot fail");
+        bytes.extend(checksum(bucket, &bytes));
+        bytes.into()
+    }
+}
+
+/// A majority read leaves its result on half of the owners. So that many directories must not go unseen.
+fn retired_max(cluster: &Cluster, bucket: &Bucket) -> u64 {
+    let half = cluster.partition_quorum(&bucket.info, Partition(0), Threshold::Half);
+    cluster.config.retired(cluster.serving_site(&bucket.info)) + half.needed() as u64
+}

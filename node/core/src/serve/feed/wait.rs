@@ -1,0 +1,460 @@
+//! Waits until a key, or a page of items, differs from what the caller has seen.
+//!
+//! Listen, then read: the owners are asked to ring at their next change. Once a majority has confirmed that,
+//! the read cannot miss an acknowledged write without a ring. The waiter begins again at each ring, at a new
+//! epoch, and when a value expires.
+//!
+//! A long wait renews its listeners every few seconds, which needs no read. An owner that has lost the
+//! listener, or whose ring was lost, answers the renewal with a ring.
+//!
+//! With a small R, reads also succeed on a node that is cut off. Its waiters end with `unavailable` and not
+//! with "unchanged", so that their callers ask another node.
+//!
+//! A page that has ended early, among deleted items, says nothing about the items behind them. The waiter
+//! reads on, and compares only a page that is full or reaches the end of its range.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{
+    ErrorBody, ErrorCode, QueryReply, Response, Source, Version, WaitRequest, Watched,
+};
+
+use super::{
+    listeners::RENEWAL_INTERVAL,
+    page::{end_of_waiting, queued_too_long, wake_up},
+};
+use crate::{
+    effect::notice::Notice,
+    message::{
+        Class, Message,
+        feed::{FeedMessage, Interest},
+    },
+    model::{
+        quorum::{Nodes, Threshold},
+        versions::{BadContext, Context, Stamp},
+    },
+    replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Flow, Operation, Spawned},
+    },
+    serve::{
+        get,
+        range::query::{QueryOp, is_short},
+        validate::{invalid, locate, open},
+    },
+    storage::RecordKey,
+};
+
+/// The longest pause between two reads. The items of a key share their listeners, so a busy collection rings
+/// all the time.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The longest wait of one request. The next request reads again, and so finds what no owner has announced.
+const LONG_WAIT_MS_MAX: u32 = 60_000;
+/// Renewals fall on multiples of this time, so that those of many waiters share packets.
+const RENEWAL_GRID: Duration = Duration::from_millis(500);
+
+#[derive(Clone, Copy, Debug)]
+enum WaitStep {
+    /// The waiter waits for a permit, until this instant.
+    Queued(Instant),
+    /// The waiter collects confirmations until this instant, and then reads anyway.
+    Listening(Instant),
+    Reading,
+    /// The waiter begins again at this instant.
+    Sleeping(Instant),
+}
+
+/// A client's request that waits on this node.
+#[derive(Debug)]
+pub(crate) struct WaitOp {
+    key: OpKey,
+    origin: Origin,
+    watched: Watched,
+    address: RecordKey,
+    /// What the caller has seen of a key. `None` if that was in an earlier bucket or cluster.
+    known: Option<Context>,
+    round: u8,
+    confirmed: Nodes,
+    has_rung: bool,
+    /// The next round does not begin before this instant.
+    earliest: Instant,
+    step: WaitStep,
+    /// False for a conditional read, which needs only its R.
+    waits: bool,
+    /// How many records this round's read of a page has examined.
+    examined: u32,
+    /// After this instant, that read does not go on behind a short page.
+    enough: Instant,
+    /// When the listeners are renewed, if the waiter sleeps then.
+    renewal: Instant,
+    until: Instant,
+    /// The part of the request's timeout that is not for waiting.
+    read_time: Duration,
+    /// The deadline of this round.
+    deadline: Instant,
+}
+
+impl WaitOp {
+    /// Starts to wait. Fails if the request is invalid.
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        origin: Origin,
+        request: WaitRequest,
+    ) -> Result<Self, ErrorBody> {
+        let (address, unless) = match &request.watched {
+            Watched::Key { get, unless } => (
+                locate(cx, &get.bucket, &get.key, &get.sort)?.1,
+                unless.as_ref(),
+            ),
+            Watched::Items { query, .. } => match &query.source {
+                Source::Items(key) => (locate(cx, &query.bucket, key, &[])?.1, None),
+                Source::Index(_) => {
+                    return Err(invalid(
+                        "an index cannot be waited for; follow the bucket's feed",
+                    ));
+                }
+            },
+        };
+        let cluster = cx.cluster;
+        let is_foreign = |sealed| {
+            cluster.context_key.open(cluster.id, &address, sealed) == Err(BadContext::NotOurs)
+        };
+        let known = match unless {
+            // An error would stop the caller for good. It gets the present state, and a good context.
+            Some(sealed) if is_foreign(sealed) => None,
+            Some(sealed) => Some(open(cx, &address, sealed)?),
+            None => Some(Context::default()),
+        };
+        let deadline = cx.cluster.deadline(request.timeout_ms);
+        let until = end_of_waiting(cx, request.wait_ms.min(LONG_WAIT_MS_MAX), deadline);
+        // A long wait must not make its reads wait long for silent replicas.
+        let waiting = Duration::from_millis(request.wait_ms.into());
+        let read_time = deadline
+            .since(cx.now.mono)
+            .saturating_sub(waiting)
+            .max(RENEWAL_INTERVAL);
+        let mut op = Self {
+            key,
+            origin,
+            renewal: until,
+            until,
+            read_time: read_time.min(deadline.since(until)),
+            watched: request.watched,
+            address,
+            known,
+            round: 0,
+            confirmed: Nodes::new(),
+            has_rung: false,
+            earliest: cx.now.mono,
+            step: WaitStep::Reading,
+            waits: request.wait_ms > 0,
+            examined: 0,
+            enough: deadline,
+            deadline,
+        };
+        op.listen(cx);
+        Ok(op)
+    }
+
+    fn listen(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        self.deadline = self.until.min(now + RENEWAL_INTERVAL) + self.read_time;
+        if self.waits
+            && let Err(until) = wake_up(cx, self.key, self.deadline)
+        {
+            self.step = WaitStep::Queued(until);
+            return;
+        }
+        (self.round, self.has_rung) = (self.round.wrapping_add(1), false);
+        // The first rings are those of one write, at each of its owners.
+        self.earliest =
+            now + PAUSE_MAX.min(Duration::from_millis(self.round.saturating_sub(4).into()) * 10);
+        let owners = cx.by_speed(&cx.cluster.near_owners(&self.address));
+        let patience = owners
+            .iter()
+            .map(|node| cx.patience(*node))
+            .max()
+            .unwrap_or_default();
+        self.step = WaitStep::Listening(now + patience.min(self.deadline.since(now) / 4));
+        self.ask(cx, owners, FeedMessage::Listen);
+    }
+
+    /// Goes on sleeping without a read, if the owners can be relied on to ring.
+    fn renew(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
+        let now = cx.now.mono;
+        if cx.cluster.drained.or(cx.cluster.stopping).is_some() || self.is_cut_off(cx) {
+            self.until = now;
+            return self.sleep(cx, now);
+        }
+        let majority = cx.cluster.quorum(&self.address, Threshold::Majority);
+        let is_heard = majority.is_met(|node| self.confirmed.contains(&node));
+        // Nobody rings for a change in another site, or for a step of the clock towards an expiry.
+        let is_remote = matches!(&self.watched, Watched::Key { get, .. } if get.sites.is_some());
+        if !is_heard || is_remote || wake < self.until {
+            return self.sleep(cx, now);
+        }
+        let owners = cx.by_speed(&cx.cluster.near_owners(&self.address));
+        self.ask(cx, owners, FeedMessage::Renew);
+        self.wait()
+    }
+
+    /// Asks the owners to listen, or to go on with it, and plans the next renewal.
+    fn ask(
+        &mut self,
+        cx: &mut Cx<'_>,
+        owners: impl IntoIterator<Item = NodeId>,
+        request: fn(Interest) -> FeedMessage,
+    ) {
+        self.confirmed.clear();
+        let latest = cx.now.mono + RENEWAL_INTERVAL;
+        self.renewal = if latest < self.until {
+            let steps = latest.since(Instant::START).as_millis() / RENEWAL_GRID.as_millis();
+            Instant::START + RENEWAL_GRID * u32::try_from(steps).unwrap_or(u32::MAX)
+        } else {
+            self.until
+        };
+        let interest = Interest {
+            bucket: self.address.bucket,
+            first: self.address.token,
+            last: self.address.token,
+        };
+        for node in owners {
+            let body = request(interest);
+            cx.out.send(
+                node,
+                Class::Data,
+                Message::Feed {
+                    id: self.key.rpc(self.round),
+                    body,
+                },
+            );
+        }
+    }
+
+    fn confirm(&mut self, cx: &mut Cx<'_>, from: NodeId, spawn: &mut Spawned) -> Flow {
+        self.confirmed.push(from);
+        if !matches!(self.step, WaitStep::Listening(_)) {
+            return self.wait();
+        }
+        let majority = cx.cluster.quorum(&self.address, Threshold::Majority);
+        let has_confirmed = |node| self.confirmed.contains(&node);
+        let is_enough = majority.is_met(has_confirmed)
+            || majority
+                .missing(has_confirmed)
+                .all(|node| !cx.cluster.reaches(node));
+        if is_enough {
+            self.read(cx, spawn)
+        } else {
+            self.wait()
+        }
+    }
+
+    fn read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+        if !matches!(self.step, WaitStep::Listening(_)) {
+            return self.wait();
+        }
+        self.step = WaitStep::Reading;
+        self.examined = 0;
+        self.enough = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
+        self.spawn_read(cx, None, spawn)
+    }
+
+    /// Starts the read, or the rest of it after a `short` page.
+    fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>, spawn: &mut Spawned) -> Flow {
+        let origin = Origin::Query {
+            query: self.key,
+            number: 0,
+            bytes: 0,
+        };
+        let read = match &self.watched {
+            Watched::Key { get, .. } => get::begin(cx, origin, get, self.deadline),
+            Watched::Items { query, .. } => {
+                let key = cx.out.op_key();
+                let op = match short {
+                    Some(page) => QueryOp::resume(cx, key, origin, query, page, self.deadline),
+                    None => QueryOp::start(cx, key, origin, query, self.deadline),
+                };
+                op.map(|op| (key, Box::new(op) as Box<dyn Operation>))
+            }
+        };
+        match read {
+            Ok(read) => spawn.push(read),
+            Err(error) => return self.end(cx, Response::Error(error)),
+        }
+        self.wait()
+    }
+
+    /// Returns the values in an answer, if it is what the caller has seen.
+    fn unchanged<'a>(&self, cx: &Cx<'_>, answer: &'a Response) -> Option<Vec<&'a Version>> {
+        if let (Response::Found(page), Watched::Items { unless, .. }) = (answer, &self.watched) {
+            return (page.digest == *unless)
+                .then(|| page.items.iter().flat_map(|item| &item.siblings).collect());
+        }
+        let Response::Got(got) = answer else {
+            return None;
+        };
+        let known = self.known.as_ref()?;
+        let is_same = match got.version {
+            // A key that is deleted or collected is what a caller without a context has seen.
+            Some(version) => known.stamp.map_or(got.siblings.is_empty(), |known| {
+                known == Stamp::new(version)
+            }),
+            None => {
+                let context = got
+                    .context
+                    .as_ref()
+                    .map(|sealed| open(cx, &self.address, sealed));
+                context.transpose().ok()?.unwrap_or_default().shown == known.shown
+            }
+        };
+        is_same.then(|| got.siblings.iter().collect())
+    }
+
+    fn take_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply, spawn: &mut Spawned) -> Flow {
+        self.examined = self.examined.saturating_add(page.examined);
+        page.examined = self.examined;
+        let is_part =
+            matches!(&self.watched, Watched::Items { query, .. } if is_short(query, &page));
+        if !is_part {
+            self.take_answer(cx, Response::Found(page))
+        } else if cx.now.mono < self.enough {
+            self.spawn_read(cx, Some(page), spawn)
+        } else {
+            // Nobody knows whether the rest has changed. The cursor tells the caller so.
+            self.end(cx, Response::Found(page))
+        }
+    }
+
+    fn take_answer(&mut self, cx: &mut Cx<'_>, answer: Response) -> Flow {
+        let Some(values) = self.unchanged(cx, &answer) else {
+            return self.end(cx, answer);
+        };
+        let expires_at_ms = values
+            .iter()
+            .filter_map(|version| version.expires_at_ms)
+            .min();
+        let left_ms =
+            expires_at_ms.map(|at_ms| at_ms.saturating_sub(cx.guessed_time_ms()).saturating_add(1));
+        let left =
+            Duration::from_millis(left_ms.unwrap_or(u64::MAX)).min(self.until.since(cx.now.mono));
+        let wake = if self.has_rung {
+            self.earliest
+        } else {
+            self.earliest.max(cx.now.mono + left)
+        };
+        self.sleep(cx, wake)
+    }
+
+    /// Begins again at `wake`, unless the waiting has ended by then.
+    fn sleep(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
+        if self.until <= cx.now.mono {
+            if self.waits && self.is_cut_off(cx) {
+                let message = format!(
+                    "{} reaches too few replicas of key {} to hear of its changes. {}",
+                    cx.cluster.name(cx.cluster.me),
+                    self.address,
+                    cx.cluster.advice()
+                );
+                let error = ErrorBody::new(ErrorCode::Unavailable, message);
+                return self.end(cx, Response::Error(error));
+            }
+            return self.end(cx, Response::Unchanged);
+        }
+        cx.wakeups.release(self.key);
+        self.step = WaitStep::Sleeping(wake.min(self.until));
+        if wake <= cx.now.mono {
+            self.listen(cx);
+        }
+        self.wait()
+    }
+
+    /// True if most owners are out of reach. With exactly half, the side with most members goes on.
+    fn is_cut_off(&self, cx: &Cx<'_>) -> bool {
+        let needed = if cx.cluster.reaches_majority() {
+            Threshold::Half
+        } else {
+            Threshold::Majority
+        };
+        let quorum = cx.cluster.quorum(&self.address, needed);
+        !quorum.is_met(|node| cx.cluster.reaches(node))
+    }
+
+    fn rang(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.has_rung = true;
+        match self.step {
+            WaitStep::Sleeping(_) => self.sleep(cx, self.earliest),
+            WaitStep::Queued(_) | WaitStep::Listening(_) | WaitStep::Reading => self.wait(),
+        }
+    }
+
+    fn end(&self, cx: &mut Cx<'_>, response: Response) -> Flow {
+        cx.wakeups.release(self.key);
+        cx.reply(self.origin, response);
+        Flow::Over
+    }
+}
+
+impl Operation for WaitOp {
+    fn wait(&self) -> Flow {
+        Flow::Until(match self.step {
+            WaitStep::Queued(at) | WaitStep::Listening(at) => at,
+            WaitStep::Sleeping(at) => at.min(self.renewal),
+            // The read answers by the deadline, and its error says more.
+            WaitStep::Reading => self.deadline + PAUSE_MAX,
+        })
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
+        if let Notice::Answered(_, answer) = notice {
+            if let Response::Found(page) = *answer {
+                return self.take_page(cx, page, spawn);
+            }
+            self.take_answer(cx, *answer)
+        } else if let Notice::Feed(from, round, answer) = notice {
+            match (round == self.round, answer == FeedMessage::Rang) {
+                (true, true) => self.rang(cx),
+                (true, false) => self.confirm(cx, from, spawn),
+                (false, _) => self.wait(),
+            }
+        } else if matches!(self.step, WaitStep::Queued(_)) {
+            self.listen(cx);
+            self.wait()
+        } else {
+            self.read(cx, spawn)
+        }
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        match self.step {
+            WaitStep::Queued(_) => {
+                let error = queued_too_long(cx);
+                return self.end(cx, Response::Error(error));
+            }
+            WaitStep::Listening(_) => cx.out.notify(self.key, Notice::Due),
+            WaitStep::Reading => return self.give_up(cx),
+            WaitStep::Sleeping(wake) if cx.now.mono < wake => return self.renew(cx, wake),
+            WaitStep::Sleeping(wake) => return self.sleep(cx, wake),
+        }
+        self.wait()
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        Some(self.origin)
+    }
+
+    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let message = "given up by whoever asked for it";
+        self.end(
+            cx,
+            Response::Error(ErrorBody::new(ErrorCode::Unavailable, message)),
+        )
+    }
+
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.rang(cx)
+    }
+}

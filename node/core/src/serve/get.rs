@@ -1,0 +1,133 @@
+//! Starts the read of one record in the way of its bucket's mode, for a client, a query or a feed.
+
+pub(crate) mod plain;
+
+use quorate_gossip::Instant;
+use quorate_wire::{ErrorBody, GetRequest};
+
+use crate::{
+    cluster::{
+        buckets::{Bucket, check_quorum},
+        owners::SiteScope,
+    },
+    model::{
+        quorum::{Nodes, Threshold},
+        versions::Clock,
+    },
+    replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::Operation,
+    },
+    serve::{
+        get::plain::{ReadFor, ReadOp, ReadRules},
+        strong,
+        validate::{locate, no_quorum_options, seen},
+    },
+    storage::RecordKey,
+};
+
+/// Returns the rules of a read with these options.
+pub(crate) fn rules(
+    cx: &Cx<'_>,
+    bucket: &Bucket,
+    r: Option<u8>,
+    pr: Option<u8>,
+) -> Result<ReadRules, ErrorBody> {
+    let info = &bucket.info;
+    let threshold = if bucket.is_strong() {
+        if r.is_some() || pr.is_some() {
+            return Err(no_quorum_options(bucket));
+        }
+        Threshold::Majority
+    } else {
+        check_quorum("r", r.unwrap_or(info.r), 1, info.n)?;
+        check_quorum("pr", pr.unwrap_or(info.pr), 0, info.n)?;
+        Threshold::read(info, r, pr)
+    };
+    Ok(ReadRules {
+        threshold,
+        scope: SiteScope::local(cx.cluster.me),
+        sloppy: info.sloppy,
+        trusts_absence: true,
+    })
+}
+
+/// Checks and starts a client's get.
+pub(crate) fn begin(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    get: &GetRequest,
+    deadline: Instant,
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+    let (bucket, address) = locate(cx, &get.bucket, &get.key, &get.sort)?;
+    let mut rules = rules(cx, &bucket, get.r, get.pr)?;
+    if bucket.is_strong() && get.sites.is_some() {
+        return Err(no_quorum_options(&bucket));
+    }
+    rules.scope.count = SiteScope::count(&bucket.info, get.sites)?;
+    // Who asks several sites wants what their owners hold, and not what is within reach.
+    rules.sloppy &= rules.scope.count == 1 || bucket.info.site_count() == 1;
+    let seen = if bucket.is_strong() {
+        Clock::new()
+    } else {
+        seen(cx, &address, get)?
+    };
+    start(cx, origin, address, (rules, seen), deadline)
+}
+
+/// Starts a read of a majority without fallbacks, whose result is at least as new as the `ringers`' states.
+pub(crate) fn for_feed(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    address: RecordKey,
+    ringers: Nodes,
+    deadline: Instant,
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+    let rules = ReadRules {
+        threshold: Threshold::Majority,
+        scope: SiteScope::local(cx.cluster.me),
+        sloppy: false,
+        trusts_absence: true,
+    };
+    start_with(
+        cx,
+        origin,
+        address,
+        (rules, Clock::new(), ringers),
+        deadline,
+    )
+}
+
+/// Starts a read whose answer goes to `origin`, and includes the versions in `seen`.
+pub(crate) fn start(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    address: RecordKey,
+    (rules, seen): (ReadRules, Clock),
+    deadline: Instant,
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+    start_with(cx, origin, address, (rules, seen, Nodes::new()), deadline)
+}
+
+fn start_with(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    address: RecordKey,
+    (rules, seen, ringers): (ReadRules, Clock, Nodes),
+    deadline: Instant,
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+    if let Some(bucket) = cx.cluster.catalogue.strong(address.bucket) {
+        return strong::begin::read(cx, origin, bucket, address, ringers, deadline);
+    }
+    let (key, reader) = (
+        cx.out.op_key(),
+        ReadFor::Client {
+            origin,
+            seen,
+            ringers,
+        },
+    );
+    let op = ReadOp::start(cx, key, reader, address, rules, deadline)?;
+    Ok((key, Box::new(op)))
+}

@@ -1,0 +1,773 @@
+//! The coordinator's side of a get: decides which replicas are asked, and when the answer is safe.
+//!
+//! The coordinator asks as many replicas as the quorum needs: itself first, slow ones last. It asks
+//! another replica when one is slow (`hedge`), has a damaged record, or may have forgotten the key.
+//! Then it merges the records. Only one replica sends large values in full (`digest`). In a sloppy
+//! bucket, other nodes stand in for replicas that do not answer (`fallback`).
+//!
+//! If the answers differ, the replicas that are behind are repaired. A majority read repairs enough
+//! of them *before* it answers, so that no later majority read returns older data. Other reads
+//! repair in the background. A repair is always a merge.
+
+mod answers;
+mod digest;
+mod fallback;
+mod hedge;
+mod repair;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, NodeUuid};
+use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
+
+use crate::{
+    cluster::{hybrid_clock::no_time, owners::SiteScope},
+    effect::{
+        event::Event,
+        notice::{Notice, ReadOutcome, Repaired},
+    },
+    message::{Class, Message, RpcId, hint::HintMessage},
+    model::{
+        quorum::{Nodes, Quorum, StandIns, Threshold},
+        versions::{Actor, Clock, Container},
+    },
+    replica::{DamageId, Done, Held, Job, OpKey, Stored},
+    runtime::{
+        context::{Cx, Origin},
+        operation::{FetchAnswer, Flow, Operation, Spawned},
+    },
+    serve::version,
+    storage::{
+        RecordKey, feed::state_digest, format::Record, generations::slot_of,
+        identity::state::Lifecycle,
+    },
+};
+
+/// The recipient of a read's result.
+#[derive(Debug)]
+pub(crate) enum ReadFor {
+    Client {
+        origin: Origin,
+
+        /// The versions that the client's session has seen. The answer must include them.
+        seen: Clock,
+        /// For a feed: the nodes whose logs have named the key, owners or not. The answer must include their
+        /// states. Empty for all other reads.
+        ringers: Nodes,
+    },
+    /// Another operation of this node waits for the result.
+    Inner(OpKey),
+    /// This node recovers its own record, which is unreadable or suspect (it may lack versions).
+    /// The read asks all other replicas for their records, and the fallbacks for their hints.
+    Recovery,
+}
+
+/// The rules that decide which answers a read needs.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReadRules {
+    pub(crate) threshold: Threshold,
+    pub(crate) scope: SiteScope,
+    /// True for a sloppy quorum: fallback nodes may stand in for replicas that do not answer.
+    pub(crate) sloppy: bool,
+    /// True if the caller relies on a "not found" result. At least one owner of the key must then
+    /// answer, because fallback nodes hold only hints of recent writes.
+    pub(crate) trusts_absence: bool,
+}
+
+/// The record of a node that answered.
+#[derive(Debug)]
+enum FetchedCopy {
+    Nothing,
+    Full(Arc<Stored>),
+    /// The record without its large values.
+    Digest(Box<Record>),
+}
+
+impl FetchedCopy {
+    /// Returns the versions and clock of the fetched record. Large values may have been left out.
+    fn outline(&self) -> Option<&Container> {
+        match self {
+            Self::Nothing => None,
+            Self::Full(stored) => Some(&stored.record.container),
+            Self::Digest(record) => Some(&record.container),
+        }
+    }
+}
+
+/// The state of the request to one replica or fallback.
+#[derive(Debug)]
+enum FetchState {
+    Waiting {
+        sent: Instant,
+        /// True if the request asked for the full record, not for a digest without large values.
+        full: bool,
+        /// When to ask another replica as well (a hedge), if this node is still silent. None to
+        /// never hedge.
+        hedge: Option<Instant>,
+    },
+    Answered {
+        known: FetchedCopy,
+        counts: bool,
+    },
+    Failed,
+}
+
+impl FetchState {
+    const fn known(&self) -> Option<&FetchedCopy> {
+        match self {
+            Self::Answered { known, .. } => Some(known),
+            Self::Waiting { .. } | Self::Failed => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+enum ReadPhase {
+    Gathering,
+    /// The read waits until enough replicas have stored its result.
+    Repairing {
+        merged: Container,
+        holders: BTreeSet<NodeId>,
+        /// Replicas that refused the repair, and why.
+        refusals: BTreeMap<NodeId, String>,
+    },
+}
+
+/// A read of a key that is not strong, coordinated by this node.
+#[derive(Debug)]
+pub(crate) struct ReadOp {
+    key: OpKey,
+    reader: ReadFor,
+    address: RecordKey,
+    rules: ReadRules,
+    quorum: Quorum,
+    /// The replicas that must hold the result of a majority read, so that every later one asks at least one
+    /// of them. During a ring change, a client's read needs them in both rings.
+    spread: Quorum,
+    /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
+    /// asked for hints, and replicas whose data is not trusted yet (see `take_as_fallback`).
+    fallbacks: Vec<NodeId>,
+    asked: BTreeMap<NodeId, FetchState>,
+    /// A record that replicas need not send, because this node has it.
+    known: Option<Arc<Stored>>,
+    phase: ReadPhase,
+    /// When the read asks one more node if it still lacks answers. Unlike a hedged request, this one is
+    /// not rate-limited.
+    late: Instant,
+    /// When the read next checks for nodes that have not answered. Arriving answers do not postpone the
+    /// check.
+    wake: Instant,
+    /// From this instant, fallbacks stand in for replicas that are within reach but silent.
+    overdue: Instant,
+    deadline: Instant,
+    own_suspect: bool,
+    /// Identifies the damage of the local record, if that damage was known before the read asked
+    /// the other replicas.
+    damage: Option<DamageId>,
+    /// This node's write generation (a counter that tombstone collection raises) when the read began.
+    generation: u64,
+    /// How many read repairs of the local record this read has submitted that are not stored yet. A
+    /// refused repair stays counted, because the refusal does not say which repair it concerns. Too
+    /// high a count only causes extra repairs.
+    own_repairs: u32,
+    /// How many of the pending repairs of the local record (`own_repairs`) began before the read was
+    /// restarted, and so carry an outdated result.
+    outdated_repairs: u32,
+}
+
+impl ReadOp {
+    /// Starts to recover the local damaged record from all other replicas. None if there are no
+    /// others, or not all of them are within reach.
+    pub(crate) fn recovery(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        address: RecordKey,
+        deadline: Instant,
+    ) -> Option<Self> {
+        if cx.cluster.owners(&address).len() < 2 {
+            return None;
+        }
+        let rules = ReadRules {
+            threshold: Threshold::All,
+            scope: SiteScope {
+                via: cx.cluster.me,
+                count: u8::MAX,
+            },
+            sloppy: false,
+            trusts_absence: true,
+        };
+        Self::start(cx, key, ReadFor::Recovery, address, rules, deadline).ok()
+    }
+
+    /// Starts a read. Fails if too few nodes are within reach.
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpKey,
+        reader: ReadFor,
+        address: RecordKey,
+        rules: ReadRules,
+        deadline: Instant,
+    ) -> Result<Self, ErrorBody> {
+        let generation = cx.replica.generation(address.token);
+        let mut op = Self {
+            key,
+            reader,
+            quorum: cx
+                .cluster
+                .quorum_for(&address, rules.threshold, rules.scope),
+            spread: Quorum::all_of([]),
+            address,
+            rules,
+            fallbacks: Vec::new(),
+            asked: BTreeMap::new(),
+            known: None,
+            phase: ReadPhase::Gathering,
+            late: deadline,
+            wake: deadline,
+            overdue: deadline,
+            deadline,
+            own_suspect: false,
+            damage: None,
+            generation,
+            own_repairs: 0,
+            outdated_repairs: 0,
+        };
+        op.damage = cx.replica.damage(&op.address);
+        op.own_suspect = op.is_recovery();
+        op.known = cx.replica.known(&op.address).filter(|_| !op.is_recovery());
+        cx.peers.hedging.read();
+        if !op.ask_first(cx) {
+            return Err(cx.cluster.unavailable(
+                op.address.bucket,
+                "r",
+                op.quorum.needed(),
+                op.quorum.owners(),
+            ));
+        }
+        op.probe_slow_replica(cx);
+        Ok(op)
+    }
+
+    /// Asks as many nodes as the quorum needs. False if too few are within reach.
+    fn ask_first(&mut self, cx: &mut Cx<'_>) -> bool {
+        let reaches = |node| cx.cluster.reaches(node);
+        let lacking = self.quorum.lacking(reaches);
+        self.fallbacks.clear();
+        if lacking > 0 {
+            let mut fallbacks = self.fallbacks_in_reach(cx);
+            fallbacks.truncate(lacking);
+            if !self.rules.sloppy
+                || !self
+                    .quorum
+                    .is_met_with(reaches, StandIns::Spare(&fallbacks))
+            {
+                return false;
+            }
+            self.fallbacks = fallbacks;
+        }
+        self.spread = self.spread_now(cx);
+        let mut order = cx.by_speed(self.quorum.owners());
+        order.sort_by_key(|node| !self.ringers().contains(node));
+        let mut order = self.quorum.first_enough(order);
+        let others: Nodes = self
+            .ringers()
+            .iter()
+            .filter(|node| !order.contains(node))
+            .copied()
+            .collect();
+        order.extend(others);
+        order.extend_from_slice(&self.fallbacks);
+        // Wait for the replicas for at most a quarter of the remaining time. The rest is for fallback
+        // nodes, which may be slow to answer too.
+        let share = self.deadline.since(cx.now.mono) / 4;
+        self.overdue = cx.now.mono + share.min(cx.limits.replica_limit_max);
+        self.wake = self.overdue;
+        let mut full = true;
+        for node in order {
+            if node != cx.cluster.me || !self.is_recovery() {
+                self.ask(cx, node, full);
+                full = self.is_recovery();
+            }
+        }
+        if self.is_recovery() {
+            self.ask_for_hints(cx);
+        }
+        true
+    }
+
+    /// Asks the fallbacks for their hints. If this node and a fallback were the only nodes to
+    /// acknowledge a write, no other replica has it, so recovery needs the hints as well.
+    fn ask_for_hints(&mut self, cx: &mut Cx<'_>) {
+        self.fallbacks = self.fallbacks_in_reach(cx);
+        self.fallbacks.retain(|node| *node != cx.cluster.me);
+        for node in self.fallbacks.clone() {
+            self.ask(cx, node, true);
+        }
+    }
+
+    fn ringers(&self) -> &[NodeId] {
+        match &self.reader {
+            ReadFor::Client { ringers, .. } => ringers,
+            ReadFor::Inner(_) | ReadFor::Recovery => &[],
+        }
+    }
+
+    /// Returns the replicas that must hold the result. A sloppy read does without a ring that is out of
+    /// reach.
+    fn spread_now(&self, cx: &Cx<'_>) -> Quorum {
+        let joint = cx
+            .cluster
+            .joint_quorum(&self.address, Threshold::Half, self.rules.scope);
+        let is_wanted = matches!(self.reader, ReadFor::Client { .. })
+            && (!self.rules.sloppy
+                || !joint.is_joint()
+                || joint.is_met(|node| cx.cluster.reaches(node)));
+        if is_wanted { joint } else { joint.first_ring() }
+    }
+
+    const fn is_recovery(&self) -> bool {
+        matches!(self.reader, ReadFor::Recovery)
+    }
+
+    /// Asks a node for its record. Large values are left out unless `full` is set.
+    fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
+        let sent = cx.now.mono;
+        let hedge = self.hedge_at(cx, node);
+        let waiting = FetchState::Waiting { sent, full, hedge };
+        self.asked.insert(node, waiting);
+        self.late = sent + cx.patience(node);
+        self.wake = hedge
+            .map_or(self.late, |at| at.min(self.late))
+            .min(self.wake);
+        if self.fallbacks.contains(&node) {
+            let body = HintMessage::Ask {
+                key: self.address.clone(),
+            };
+            let id = RpcId(self.key.0);
+            return cx.out.send(node, Class::Data, Message::Hint { id, body });
+        }
+        if node == cx.cluster.me {
+            cx.submit(self.key, &self.address, Job::Read);
+            return;
+        }
+        cx.peers.asks(node, sent);
+        let message = Message::Fetch {
+            id: RpcId(self.key.0),
+            epoch: cx.cluster.ring.epoch(),
+            key: self.address.clone(),
+            full_max: (!full).then_some(cx.limits.full_max),
+            known: self.known.as_deref().map(Stored::fingerprint),
+        };
+        cx.out.send(node, Class::Data, message);
+    }
+
+    /// Records the answer of a node. `counts` says whether it may count towards the quorum.
+    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: FetchedCopy, counts: bool) -> Flow {
+        if let (ReadFor::Client { origin, .. }, FetchedCopy::Full(stored)) =
+            (&mut self.reader, &known)
+            && let Err(error) = cx.hold_for(origin, stored)
+        {
+            return self.end(cx, Err(error));
+        }
+        let counts = counts || self.take_as_fallback(cx, node);
+        self.asked
+            .insert(node, FetchState::Answered { known, counts });
+        match self.phase {
+            ReadPhase::Gathering => self.check(cx),
+            ReadPhase::Repairing { .. } => self.may_hold(cx, node),
+        }
+    }
+
+    /// Records that a node has no usable copy of the key.
+    fn failed(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+        self.asked.insert(node, FetchState::Failed);
+        match self.phase {
+            ReadPhase::Gathering => self.check(cx),
+            ReadPhase::Repairing { .. } => {
+                self.ask_another_replica(cx);
+                self.wait()
+            }
+        }
+    }
+
+    /// True if `node` has sent an answer that counts towards the quorum.
+    fn counts(&self, node: NodeId) -> bool {
+        matches!(
+            self.asked.get(&node),
+            Some(FetchState::Answered { counts: true, .. })
+        )
+    }
+
+    /// True if the answer of `node` counts towards the quorum as an owner's, and not only as a fallback's.
+    fn counts_as_replica(&self, node: NodeId) -> bool {
+        self.counts(node) && !self.fallbacks.contains(&node)
+    }
+
+    /// Returns the number of answers that count towards the quorum.
+    fn counted(&self) -> usize {
+        self.asked.keys().filter(|node| self.counts(**node)).count()
+    }
+
+    /// Returns the number of answers from fallbacks that count towards the quorum.
+    fn fallbacks_answered(&self) -> usize {
+        self.fallbacks
+            .iter()
+            .filter(|node| self.counts(**node))
+            .count()
+    }
+
+    /// Returns the number of answers from replicas that count towards the quorum.
+    fn replicas_answered(&self) -> usize {
+        self.counted() - self.fallbacks_answered()
+    }
+
+    fn is_waiting(&self) -> bool {
+        let waiting = |asked: &FetchState| matches!(asked, FetchState::Waiting { .. });
+        self.asked.values().any(waiting)
+    }
+
+    /// Asks more nodes if answers are lacking. Otherwise merges the answers, and repairs or
+    /// replies.
+    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let lacking = self.lacking(cx);
+        if lacking > 0 {
+            let is_expected = |(node, asked): &(&NodeId, &FetchState)| {
+                matches!(asked, FetchState::Waiting { .. }) && !self.is_away(cx, **node)
+            };
+            let expected = self.asked.iter().filter(is_expected).count();
+            if expected < lacking && !self.ask_another(cx) && !self.is_waiting() {
+                return self.short(cx);
+            }
+            return self.wait();
+        }
+        if let Some(ringer) = self
+            .ringers()
+            .iter()
+            .find(|node| !self.has_answered(**node))
+        {
+            let has_failed = matches!(self.asked.get(ringer), Some(FetchState::Failed));
+            return if has_failed || !cx.cluster.reaches(*ringer) {
+                self.short(cx)
+            } else {
+                self.wait()
+            };
+        }
+        if let Some(flow) = self.look_further(cx) {
+            return flow;
+        }
+        if let Some(agreed) = self.agreed().filter(|_| !self.spread.is_joint()) {
+            return self.end(cx, Ok(&agreed.record.container));
+        }
+        match self.gather(cx) {
+            Ok(Some(merged)) => self.repair_stale(cx, merged),
+            Ok(None) => self.wait(),
+            Err(_) => {
+                cx.out.event(Event::EqualDotsDiffer {
+                    key: self.address.clone(),
+                    from: cx.cluster.me,
+                });
+                let message = "replicas hold different values under one dot";
+                let error = ErrorBody::new(ErrorCode::Internal, message);
+                self.end(cx, Err(error))
+            }
+        }
+    }
+
+    /// Returns the versions of the key that the client's session has already seen.
+    const fn seen(&self) -> Option<&Clock> {
+        match &self.reader {
+            ReadFor::Client { seen, .. } => Some(seen),
+            ReadFor::Inner(_) | ReadFor::Recovery => None,
+        }
+    }
+
+    /// Checks that the quorum's answers include every version that the session has seen. If they do
+    /// not, asks all other replicas, in all sites, and fails with `stale` if those lack it too.
+    /// Returns None if the read can go on.
+    ///
+    /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
+    /// its tombstone was collected; or the missing clock entries were compacted or folded away.
+    fn look_further(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
+        let seen = self.seen().filter(|seen| !seen.is_empty())?.clone();
+        let (mut found, mut is_folded) = (Clock::new(), false);
+        let known = self.asked.values().filter_map(FetchState::known);
+        for outline in known.filter_map(FetchedCopy::outline) {
+            found.join(outline.clock());
+            is_folded |= outline
+                .counter()
+                .is_some_and(|counter| counter.base.upto_ms > 0);
+        }
+        if found.dominates(&seen) {
+            return None;
+        }
+        while self.ask_another(cx) {}
+        let owners = cx.cluster.owners(&self.address);
+        for node in cx.by_speed(&owners) {
+            if !self.asked.contains_key(&node) {
+                self.ask(cx, node, !self.has_full());
+            }
+        }
+        if self.is_waiting() {
+            return Some(self.wait());
+        }
+        let later = |(actor, n): (Actor, u64)| {
+            let is_gone = is_folded && found.get(actor) == 0 || actor.uuid == NodeUuid::ANY;
+            n <= found.get(actor) || actor.epoch < found.highest(actor.uuid).0 || is_gone
+        };
+        let all = Quorum::all_of(owners).is_met(|node| self.counts_as_replica(node));
+        if all && (found.is_empty() || seen.iter().all(later)) {
+            return None;
+        }
+        Some(self.stale(cx))
+    }
+
+    fn stale(&self, cx: &mut Cx<'_>) -> Flow {
+        let owners = Quorum::all_of(cx.cluster.owners(&self.address));
+        let silent = owners.missing(|node| self.has_answered(node));
+        let message = format!(
+            "{} of {} replicas of key {} answered, and none has all that this session has seen \
+             (no answer from: {}). Try again when they are back",
+            self.counted(),
+            owners.owners().len(),
+            &self.address,
+            cx.cluster.names(silent).join(", "),
+        );
+        self.end(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
+    }
+
+    fn has_answered(&self, node: NodeId) -> bool {
+        matches!(self.asked.get(&node), Some(FetchState::Answered { .. }))
+    }
+
+    /// Discards all answers, and starts the read again.
+    fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.generation = cx.replica.generation(self.address.token);
+        // Repairs that are under way carry the old result, so they must not count for the restarted read.
+        cx.repairs.stop_waiting(self.key);
+        self.outdated_repairs = self.own_repairs;
+        self.asked.clear();
+        self.phase = ReadPhase::Gathering;
+        self.own_suspect = self.is_recovery();
+        self.damage = cx.replica.damage(&self.address);
+        if !self.ask_first(cx) {
+            return self.short(cx);
+        }
+        self.wait()
+    }
+
+    /// Fails the read because too few nodes have answered or were repaired.
+    fn short(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if let ReadPhase::Repairing { refusals, .. } = &self.phase {
+            let error = self.not_spread(cx, refusals);
+            return self.end(cx, Err(error));
+        }
+        if self.lacking(cx) == 0 {
+            // A quorum has answered, but lacks versions that the client has seen.
+            return self.stale(cx);
+        }
+        if self.fallbacks_answered() > 0 && self.knows_nothing() {
+            return self.end(cx, Err(self.cannot_know(cx)));
+        }
+        let failed = |node: &NodeId| self.asked.contains_key(node) || !cx.cluster.reaches(*node);
+        let others = self.quorum.missing(|node| self.counts(node)).filter(failed);
+        let message = format!(
+            "{} of {} replicas of key {} answered in time, r={} needed (no usable answer from {}). \
+             Try again, or ask for fewer with a lower r",
+            self.replicas_answered(),
+            self.quorum.owners().len(),
+            &self.address,
+            self.quorum.needed(),
+            cx.cluster.names(others).join(", "),
+        );
+        self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
+    }
+
+    fn end(&self, cx: &mut Cx<'_>, mut result: Result<&Container, ErrorBody>) -> Flow {
+        // Hints may have held values that are all deleted or expired after the merge. Fallbacks
+        // alone cannot prove that the key has no value.
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        let is_empty = |merged: &&Container| merged.live_values(now_ms).next().is_none();
+        if self.needs_a_value() && result.as_ref().is_ok_and(is_empty) {
+            result = Err(self.cannot_know(cx));
+        }
+        match &self.reader {
+            ReadFor::Recovery => {}
+            ReadFor::Inner(parent) => {
+                let outcome = match result {
+                    Ok(container) => ReadOutcome::Quorum(container.clone(), self.generation),
+                    Err(error) => ReadOutcome::Failed(error),
+                };
+                cx.out.notify(*parent, Notice::Read(outcome));
+            }
+            ReadFor::Client { origin, .. } => {
+                let reply = result.and_then(|merged| self.reply(cx, merged));
+                cx.reply(*origin, reply.map_or_else(Response::Error, Response::Got));
+            }
+        }
+        Flow::Over
+    }
+
+    fn reply(&self, cx: &Cx<'_>, merged: &Container) -> Result<GetReply, ErrorBody> {
+        // No clock hides a value from a feed. Its removal is a change of its own.
+        let now_ms = if self.ringers().is_empty() {
+            cx.time_for(merged).ok_or_else(no_time)?
+        } else {
+            0
+        };
+        Ok(GetReply {
+            digest: feed_digest(self.ringers(), &self.address, merged),
+            asked: u8::try_from(self.asked.len()).unwrap_or(u8::MAX),
+            answered: u8::try_from(self.counted()).unwrap_or(u8::MAX),
+            fallbacks: u8::try_from(self.fallbacks_answered()).unwrap_or(u8::MAX),
+            ..got_at(cx, &self.address, merged, now_ms)
+        })
+    }
+}
+
+/// Returns what a client sees of a state that is not strong.
+pub(crate) fn got(cx: &Cx<'_>, key: &RecordKey, state: &Container) -> Result<GetReply, ErrorBody> {
+    Ok(got_at(
+        cx,
+        key,
+        state,
+        cx.time_for(state).ok_or_else(no_time)?,
+    ))
+}
+
+/// Returns the digest of a state, if it has one and was read for a feed.
+pub(crate) fn feed_digest(ringers: &[NodeId], key: &RecordKey, state: &Container) -> Option<u64> {
+    ringers
+        .first()
+        .map(|_| state_digest(key, Some(state)))
+        .filter(|digest| *digest != 0)
+}
+
+fn got_at(cx: &Cx<'_>, key: &RecordKey, state: &Container, now_ms: u64) -> GetReply {
+    let state = state.at(now_ms);
+    let live = state.shown_values(now_ms);
+    let cluster = cx.cluster;
+    let seal = || {
+        cluster
+            .context_key
+            .seal(cluster.id, key, &state.context_at(now_ms))
+    };
+    GetReply {
+        siblings: live
+            .map(|(dot, sibling)| version(dot, sibling, true))
+            .collect(),
+        context: (!state.clock().is_empty()).then(seal),
+        ..GetReply::default()
+    }
+}
+
+impl Operation for ReadOp {
+    fn wait(&self) -> Flow {
+        self.sleep()
+    }
+
+    fn on_fetched(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: FetchAnswer) -> Flow {
+        self.replica_answered(cx, from, answer)
+    }
+
+    fn on_hint(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: HintMessage) -> Flow {
+        self.answer_of_fallback(cx, from, answer)
+    }
+
+    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, _: RpcId) -> Flow {
+        if let Some(&FetchState::Waiting { full, .. }) = self.asked.get(&from) {
+            self.ask(cx, from, full);
+        }
+        self.wait()
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.time_passed(cx)
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+        match notice {
+            // The cluster has not accepted this node's data directory yet, so ignore the local record.
+            // It may hold a deleted value whose tombstone the other replicas have collected.
+            Notice::Local(Done::Read(_)) if !cx.may_acknowledge() => self.failed(cx, cx.cluster.me),
+            Notice::Local(Done::Read(held)) => {
+                let me = cx.cluster.me;
+                let alone =
+                    cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.needed() == 1;
+                let counts = cx.replica.counts() || alone;
+                match held {
+                    Held::Absent => self.took(cx, me, FetchedCopy::Nothing, counts),
+                    Held::Present(stored) => {
+                        let suspect = stored.record.suspect;
+                        self.own_suspect |= suspect;
+                        self.took(cx, me, FetchedCopy::Full(stored), !suspect && counts)
+                    }
+                    Held::Unreadable => {
+                        self.own_suspect = true;
+                        self.failed(cx, me)
+                    }
+                }
+            }
+            Notice::Local(Done::Refused(refusal)) => match self.phase {
+                ReadPhase::Gathering => self.failed(cx, cx.cluster.me),
+                ReadPhase::Repairing { .. } => self.not_repaired(cx, cx.cluster.me, refusal.name()),
+            },
+            Notice::Local(Done::Stored { .. }) => self.repaired_here(cx),
+            Notice::Repaired(Repaired { replica, refusal }) => match refusal {
+                None => self.repaired(cx, replica),
+                Some(why) => self.not_repaired(cx, replica, why),
+            },
+            Notice::Local(Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_))
+            | Notice::Read(_)
+            | Notice::SlowRead
+            | Notice::Page(_)
+            | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
+            | Notice::Answered(..) => self.wait(),
+        }
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        match &self.reader {
+            ReadFor::Client { origin, .. } => Some(*origin),
+            ReadFor::Inner(_) | ReadFor::Recovery => None,
+        }
+    }
+
+    /// Handles the client's cancellation.
+    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+        cx.replica.withdraw(&self.address, self.key);
+        let message = "given up by whoever asked for it";
+        self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
+    }
+
+    /// Restarts the read after a ring change, if the owners differ or a repair is under way.
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let quorum = cx
+            .cluster
+            .quorum_for(&self.address, self.rules.threshold, self.rules.scope);
+        if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
+            self.spread = self.spread_now(cx);
+            return self.wait();
+        }
+        self.quorum = quorum;
+        self.restart(cx)
+    }
+
+    /// Restarts the read if its key lies in `slot`, a token range in which tombstones were just collected.
+    fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
+        if slot_of(self.address.token) == slot {
+            self.restart(cx)
+        } else {
+            self.wait()
+        }
+    }
+
+    fn counts_copies(&self) -> bool {
+        true
+    }
+}

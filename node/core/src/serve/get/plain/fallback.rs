@@ -1,0 +1,128 @@
+//! Sloppy reads: decides when the answer of a fallback counts in place of a replica's.
+//!
+//! A fallback stands in for a replica that is *away*: out of this node's reach, silent for long, or back
+//! but possibly lacking records. It never stands in for a damaged record, and never towards PR.
+//!
+//! A fallback has only the writes that replicas have missed. So fallbacks alone can show a value,
+//! but they cannot know that a key has none. Such a read is `unavailable`, never "not found".
+
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode};
+
+use super::{FetchState, FetchedCopy, ReadOp};
+use crate::{
+    model::{quorum::Quorum, versions::Container},
+    runtime::context::Cx,
+};
+
+impl ReadOp {
+    /// True if a node is out of reach, silent for too long, or has sent an answer that does not
+    /// count towards the quorum.
+    pub(super) fn is_away(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        match self.asked.get(&node) {
+            Some(FetchState::Answered { counts, .. }) => !counts,
+            Some(FetchState::Failed) => false,
+            Some(FetchState::Waiting { .. }) if self.overdue <= cx.now.mono => true,
+            Some(FetchState::Waiting { .. }) | None => !cx.cluster.reaches(node),
+        }
+    }
+
+    /// Returns how many answers of fallbacks may count: at most one for each replica that is away,
+    /// and only as many as the other replicas cannot supply.
+    fn stand_ins(&self, cx: &Cx<'_>) -> usize {
+        if !self.rules.sloppy {
+            return 0;
+        }
+        // A replica that is listed in `fallbacks` has answered, but its data is not trusted. Treat it
+        // as away; its answer counts as a fallback's.
+        let is_away = |node| self.fallbacks.contains(&node) || self.is_away(cx, node);
+        let has_failed = |node| matches!(self.asked.get(&node), Some(FetchState::Failed));
+        let away = self
+            .quorum
+            .voters()
+            .filter(|node| !has_failed(*node) && is_away(*node));
+        let room = self
+            .quorum
+            .room_for_stand_ins(|node| !has_failed(node) && !is_away(node));
+        room.min(away.count())
+    }
+
+    /// If this node reaches no majority, counts a replica's untrusted answer as if a fallback had
+    /// sent it. A replica that restarts on the minority side of a network partition cannot register
+    /// its data directory until the partition heals, and reads there would fail otherwise. True if
+    /// the answer now counts.
+    pub(super) fn take_as_fallback(&mut self, cx: &Cx<'_>, node: NodeId) -> bool {
+        let is_taken =
+            self.rules.sloppy && !self.fallbacks.contains(&node) && !cx.cluster.reaches_majority();
+        if is_taken {
+            self.fallbacks.push(node);
+        }
+        is_taken
+    }
+
+    /// Returns how many more answers the read needs.
+    pub(super) fn lacking(&self, cx: &Cx<'_>) -> usize {
+        if self.is_recovery() {
+            let everybody = self.quorum.voters().chain(self.fallbacks.iter().copied());
+            return Quorum::all_of(everybody)
+                .lacking(|node| node == cx.cluster.me || self.counts(node));
+        }
+        let lacking = self.quorum.lacking(|node| self.counts_as_replica(node));
+        if self.fallbacks.is_empty() {
+            return lacking;
+        }
+        let stand_ins = self.fallbacks_answered().min(self.stand_ins(cx));
+        lacking
+            .saturating_sub(stand_ins)
+            .max(usize::from(self.knows_nothing()))
+    }
+
+    /// True if only fallback nodes have answered, and the caller relies on a "not found" result. Fallbacks
+    /// cannot prove that a key is absent, so the read then succeeds only if one of them has a value.
+    pub(super) fn needs_a_value(&self) -> bool {
+        self.rules.trusts_absence && self.replicas_answered() == 0
+    }
+
+    /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
+    pub(super) fn knows_nothing(&self) -> bool {
+        let has_value = |outline: &Container| outline.live_values(0).next().is_some();
+        let known = self.asked.values().filter_map(FetchState::known);
+        self.needs_a_value() && !known.filter_map(FetchedCopy::outline).any(has_value)
+    }
+
+    /// Returns the fallbacks within reach, in the sites that this read asks.
+    pub(super) fn fallbacks_in_reach(&self, cx: &Cx<'_>) -> Vec<NodeId> {
+        cx.cluster
+            .fallbacks_in_reach(&self.address, self.quorum.owners())
+    }
+
+    /// Returns the next fallback to ask, if its answer can help.
+    pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
+        let wanted = match self.stand_ins(cx) {
+            0 => 0,
+            // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
+            _ if self.knows_nothing() => self.quorum.owners().len(),
+            stand_ins => stand_ins,
+        };
+        if self.fallbacks_answered() >= wanted {
+            return None;
+        }
+        let mut fallbacks = self.fallbacks_in_reach(cx).into_iter();
+        fallbacks.find(|node| !self.asked.contains_key(node))
+    }
+
+    /// Returns the error for a read that only fallbacks have answered, none of them with a value.
+    pub(super) fn cannot_know(&self, cx: &Cx<'_>) -> ErrorBody {
+        let message = format!(
+            "no replica of key {} answered {} (replicas: {}), so it is unknown whether the key \
+             exists. Try again later, or ask another node. A blind write, without a context, is \
+             still possible",
+            &self.address,
+            cx.cluster.name(cx.cluster.me),
+            cx.cluster
+                .names(self.quorum.owners().iter().copied())
+                .join(", "),
+        );
+        ErrorBody::new(ErrorCode::Unavailable, message)
+    }
+}

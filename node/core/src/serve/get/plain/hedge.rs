@@ -1,0 +1,188 @@
+//! Hedged reads: decides when a read asks more replicas because others are slow.
+//!
+//! Dynamo and Riak ask all replicas, which hides the slowest one but costs every replica a read.
+//! Quorate asks only as many as must answer. If one of them takes longer than it nearly always
+//! does, another replica is asked as well, within a budget.
+//!
+//! If a replica is silent for much longer, a message may be lost, or the replica may be dead. Then
+//! others are asked regardless of the budget.
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+
+use super::{FetchState, ReadOp, ReadPhase};
+use crate::{
+    message::{Class, Message, RpcId},
+    model::quorum::Nodes,
+    runtime::{
+        context::Cx,
+        operation::{Flow, Operation as _},
+    },
+};
+
+impl ReadOp {
+    pub(super) fn sleep(&self) -> Flow {
+        Flow::Until(self.wake.min(self.deadline))
+    }
+
+    /// Sends a read to a replica that gets no other reads, to measure its latency again. The answer
+    /// is not used for this read.
+    pub(super) fn probe_slow_replica(&self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let is_up = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
+        let up: Nodes = self.quorum.voters().filter(is_up).collect();
+        let Some(node) = cx.peers.due(&up, now) else {
+            return;
+        };
+        let rpc = RpcId(cx.out.op_key().0);
+        cx.peers.tries(node, rpc, now);
+        let message = Message::Fetch {
+            id: rpc,
+            epoch: cx.cluster.ring.epoch(),
+            key: self.address.clone(),
+            full_max: Some(0),
+            known: None,
+        };
+        cx.out.send(node, Class::Data, message);
+    }
+
+    /// Returns when the read must next check for silent nodes.
+    fn next_wake(&self, now: Instant) -> Instant {
+        let hedges = self.asked.values().filter_map(|asked| match asked {
+            FetchState::Waiting { hedge, .. } => *hedge,
+            FetchState::Answered { .. } | FetchState::Failed => None,
+        });
+        let overdue = Some(self.overdue).filter(|at| now < *at);
+        hedges.chain(overdue).fold(self.late, Instant::min)
+    }
+
+    pub(super) fn time_passed(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let now = cx.now.mono;
+        if self.deadline <= now {
+            cx.replica.withdraw(&self.address, self.key);
+            return self.short(cx);
+        }
+        match self.phase {
+            ReadPhase::Gathering => {
+                self.hedge(cx);
+                if self.late <= now {
+                    self.is_late(cx);
+                }
+                self.wake = self.next_wake(now);
+                // Check the quorum again: if a replica has now been silent for too long, a fallback
+                // node's answer counts in its place.
+                return self.check(cx);
+            }
+            ReadPhase::Repairing { .. } => {
+                if self.late <= now && !self.ask_another_replica(cx) {
+                    self.repair_again(cx);
+                }
+                self.wake = self.late;
+            }
+        }
+        self.wait()
+    }
+
+    /// Asks one more replica for each replica that takes longer than usual, if the hedging budget
+    /// allows it.
+    fn hedge(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let mut slow = Vec::new();
+        for (node, asked) in &mut self.asked {
+            if let FetchState::Waiting { hedge, .. } = asked
+                && hedge.take_if(|at| *at <= now).is_some()
+            {
+                slow.push(*node);
+            }
+        }
+        for node in slow {
+            if node != cx.cluster.me {
+                cx.peers.took_long(node, cx.limits);
+            }
+            if let Some(another) = self.next(cx)
+                && cx.peers.hedging.may()
+            {
+                self.ask(cx, another, !self.has_full());
+            }
+        }
+    }
+
+    fn is_late(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        for (node, asked) in &self.asked {
+            if let FetchState::Waiting { sent, .. } = asked {
+                cx.peers.silent(*node, now.since(*sent));
+            }
+        }
+        if !self.ask_another(cx) {
+            self.ask_again(cx);
+        }
+    }
+
+    /// Returns the fastest replica that has not been asked yet. None if the read recovers a damaged
+    /// record, because such a read asks all replicas at once.
+    pub(super) fn next(&self, cx: &Cx<'_>) -> Option<NodeId> {
+        cx.by_speed(self.quorum.owners())
+            .into_iter()
+            .find(|node| !self.asked.contains_key(node))
+            .filter(|_| !self.is_recovery())
+    }
+
+    /// Asks the best replica that has not been asked yet, or else a fallback. False if there is
+    /// none.
+    pub(super) fn ask_another(&mut self, cx: &mut Cx<'_>) -> bool {
+        let mut next = self.next(cx);
+        if next.is_none() {
+            next = self.next_fallback(cx);
+            self.fallbacks.extend(next);
+        }
+        if let Some(node) = next {
+            self.ask(cx, node, !self.has_full());
+        }
+        next.is_some()
+    }
+
+    /// Repeats the request to every silent node, since messages may have been lost.
+    pub(super) fn ask_again(&mut self, cx: &mut Cx<'_>) {
+        let waiting = |(node, asked): (&NodeId, &FetchState)| match asked {
+            FetchState::Waiting { full, .. } => Some((*node, *full)),
+            FetchState::Answered { .. } | FetchState::Failed => None,
+        };
+        let silent: Vec<_> = self.asked.iter().filter_map(waiting).collect();
+        let patience = silent.iter().map(|(node, _)| cx.patience(*node)).max();
+        for (node, full) in silent {
+            if node != cx.cluster.me {
+                self.ask(cx, node, full);
+            }
+        }
+        let pause = patience.unwrap_or(cx.limits.replica_limit_max) * 2;
+        self.late = cx.now.mono + pause + cx.jitter(pause);
+    }
+
+    /// Returns when to ask another replica as well (hedge) if `node` has not answered. The local
+    /// replica gets a fixed time limit: it mostly answers from memory, so a limit based on its latency
+    /// would cause useless timeouts.
+    pub(super) fn hedge_at(&self, cx: &Cx<'_>, node: NodeId) -> Option<Instant> {
+        if self.is_recovery() || !self.quorum.owners().contains(&node) {
+            return None;
+        }
+        let usual = if node == cx.cluster.me {
+            cx.limits.replica_limit_min.max(cx.limits.hedge_min)
+        } else {
+            cx.peers.usual(node, cx.limits)
+        };
+        Some(cx.now.mono + usual)
+    }
+
+    /// Records the latency of an answer. The answer counts as quick if it came before its hedge was
+    /// due.
+    pub(super) fn answered(&self, cx: &mut Cx<'_>, node: NodeId) {
+        if let Some(FetchState::Waiting { sent, hedge, .. }) = self.asked.get(&node) {
+            let elapsed = cx.now.mono.since(*sent);
+            cx.peers.answered(node, elapsed);
+            if hedge.is_some() {
+                cx.peers.was_quick(node, elapsed, cx.limits);
+            }
+        }
+    }
+}

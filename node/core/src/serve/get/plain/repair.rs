@@ -1,0 +1,296 @@
+//! Read repair: decides which replicas are repaired, and whether the read waits for that.
+//!
+//! A majority read waits if a later majority read might otherwise miss its result. It then answers
+//! when enough replicas hold the result, no matter which: if one refuses the repair (its disk is
+//! full) or is silent, another replica is asked, which may hold the result already. The local
+//! damaged record is recovered only if all other replicas have answered since the damage was found.
+//! A repair is always a merge.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode};
+
+use super::{FetchState, FetchedCopy, ReadOp, ReadPhase};
+use crate::{
+    effect::event::{Event, Mark},
+    model::{
+        quorum::Quorum,
+        versions::{Clock, Container},
+    },
+    replica::{Caller, Job, Merge},
+    runtime::{
+        context::Cx,
+        operation::{Flow, Operation as _},
+        read_repair::RepairRecord,
+    },
+    storage::format::{self, Record},
+};
+
+impl ReadOp {
+    /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
+    /// A feed shows such values, so a later page could bring it back.
+    fn misses_an_expiry(&self, outline: &Container, merged: &Container) -> bool {
+        let is_removed = |dot| {
+            merged
+                .siblings()
+                .any(|(of, sibling)| of == dot && sibling.value.is_none())
+        };
+        !self.ringers().is_empty()
+            && outline
+                .siblings()
+                .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
+    }
+
+    /// Repairs the replicas whose answers lack part of `merged`. The read waits for these repairs
+    /// if a later majority read might otherwise miss its result.
+    pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: Container) -> Flow {
+        let behind = |known: &FetchedCopy| match known.outline() {
+            Some(outline) => !same(outline, &merged) || self.misses_an_expiry(outline, &merged),
+            None => !merged.clock().is_empty(),
+        };
+        let mut holders = BTreeSet::new();
+        let mut stale = Vec::new();
+        for (node, asked) in &self.asked {
+            if let FetchState::Answered { known, .. } = asked
+                && !self.fallbacks.contains(node)
+                && self.spread.has_voter(*node)
+            {
+                if behind(known) {
+                    stale.push(*node);
+                } else {
+                    holders.insert(*node);
+                }
+            }
+        }
+        let recovery = self.own_suspect && self.damage.is_some() && self.others_answered(cx);
+        if recovery && !stale.contains(&cx.cluster.me) {
+            holders.remove(&cx.cluster.me);
+            stale.push(cx.cluster.me);
+        }
+        // Only a read that a majority of the owners has answered guarantees that later reads see its
+        // result. A read that needed fallback nodes does not, so it need not wait for its repairs.
+        let majority =
+            self.quorum.is_majority() && self.quorum.is_met(|node| self.counts_as_replica(node));
+        let blocking = majority
+            && !merged.clock().is_empty()
+            && !self.spread.is_met(|node| holders.contains(&node));
+        if blocking {
+            stale.extend(
+                self.of_the_other_ring(cx)
+                    .filter(|node| !holders.contains(node) && !self.has_answered(*node)),
+            );
+        }
+        if stale.is_empty() && !blocking {
+            return self.end(cx, Ok(&merged));
+        }
+        let record = Record::of(merged.clone());
+        let bytes = format::encode(&self.address, &record);
+        let patience = stale.iter().map(|node| cx.patience(*node)).max();
+        let patience = patience.unwrap_or(cx.limits.replica_limit_max);
+        let is_enough = self
+            .spread
+            .is_met(|node| holders.contains(&node) || stale.contains(&node));
+        for node in stale {
+            self.repair(cx, node, &merged, &bytes, blocking, recovery);
+        }
+        if blocking {
+            if !self.fallbacks.is_empty() {
+                cx.out.event(Event::Reached(Mark::ReadOutranFallback));
+            }
+            self.phase = ReadPhase::Repairing {
+                merged,
+                holders,
+                refusals: BTreeMap::new(),
+            };
+            self.late = cx.now.mono + patience;
+            self.wake = self.late;
+            // The other ring of a ring change may need a replica that the read has not asked.
+            if !is_enough {
+                self.ask_another_replica(cx);
+            }
+            return self.wait();
+        }
+        self.end(cx, Ok(&merged))
+    }
+
+    /// Sends the merged record to one replica. If `blocking`, this read is notified when the repair
+    /// succeeds or fails.
+    pub(super) fn repair(
+        &mut self,
+        cx: &mut Cx<'_>,
+        node: NodeId,
+        merged: &Container,
+        bytes: &Bytes,
+        blocking: bool,
+        recovery: bool,
+    ) {
+        if node != cx.cluster.me {
+            let record = RepairRecord {
+                address: &self.address,
+                merged,
+                bytes,
+                generation: self.generation,
+            };
+            let (waiter, patience) = (blocking.then_some(self.key), cx.patience(node));
+            cx.repairs
+                .start(cx.cluster, cx.out, node, record, waiter, patience);
+            return;
+        }
+        let job = Job::Merge(Merge {
+            incoming: merged.clone(),
+            base: Clock::new(),
+            bytes: Some(bytes.clone()),
+            recovers: self.damage.filter(|_| recovery),
+            generation: self.generation,
+            may_vote: false,
+        });
+        cx.out.event(Event::ReadRepair {
+            replica: node,
+            blocking,
+        });
+        let caller = if blocking {
+            self.own_repairs += 1;
+            Caller::Op(self.key)
+        } else {
+            Caller::Nobody
+        };
+        cx.submit_for(caller, &self.address, job);
+    }
+
+    /// Returns the replicas within reach that only the other ring of a ring change has. Reads never ask them.
+    fn of_the_other_ring(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
+        self.spread
+            .voters()
+            .filter(|node| !self.quorum.has_voter(*node) && cx.cluster.reaches(*node))
+    }
+
+    /// True if every other replica, in every site, has sent an answer that counts.
+    fn others_answered(&self, cx: &Cx<'_>) -> bool {
+        let all = Quorum::all_of(cx.cluster.owners(&self.address));
+        all.is_met(|node| node == cx.cluster.me || self.counts_as_replica(node))
+    }
+
+    /// Handles the completion of a repair of the local record.
+    pub(super) fn repaired_here(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.own_repairs = self.own_repairs.saturating_sub(1);
+        if self.outdated_repairs > 0 {
+            self.outdated_repairs -= 1;
+            return self.wait();
+        }
+        self.repaired(cx, cx.cluster.me)
+    }
+
+    /// Notes that a replica holds the result, and replies if enough replicas do.
+    pub(super) fn repaired(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+        let ReadPhase::Repairing {
+            merged, holders, ..
+        } = &mut self.phase
+        else {
+            return self.wait();
+        };
+        holders.insert(node);
+        if !self.spread.is_met(|node| holders.contains(&node)) {
+            return self.wait();
+        }
+        let merged = std::mem::take(merged);
+        self.end(cx, Ok(&merged))
+    }
+
+    /// Handles a refused repair by asking another replica, which may hold the result instead.
+    pub(super) fn not_repaired(&mut self, cx: &mut Cx<'_>, node: NodeId, why: String) -> Flow {
+        if let ReadPhase::Repairing { refusals, .. } = &mut self.phase {
+            refusals.insert(node, why);
+            self.ask_another_replica(cx);
+        }
+        self.wait()
+    }
+
+    /// Asks the best replica that has not been asked yet. False if there is none.
+    pub(super) fn ask_another_replica(&mut self, cx: &mut Cx<'_>) -> bool {
+        let next = self.next(cx);
+        if let Some(node) = next {
+            self.ask(cx, node, false);
+        }
+        next.is_some()
+    }
+
+    /// Handles a replica's answer that arrives while the read waits for read repairs. If that replica
+    /// lacks the read's result, it is repaired too.
+    pub(super) fn may_hold(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
+        let ReadPhase::Repairing { merged, .. } = &self.phase else {
+            return self.wait();
+        };
+        if self.fallbacks.contains(&node) || !self.spread.has_voter(node) {
+            return self.wait();
+        }
+        let known = self.asked.get(&node).and_then(FetchState::known);
+        let outline = known.and_then(FetchedCopy::outline);
+        let holds = |outline: &Container| {
+            outline.includes(merged) && !self.misses_an_expiry(outline, merged)
+        };
+        if outline.is_some_and(holds) {
+            return self.repaired(cx, node);
+        }
+        self.bring(cx, &[node]);
+        self.wait()
+    }
+
+    /// Resends the repairs when no replica is left to ask. Messages may have been lost, and a
+    /// replica that refused may have room by now.
+    pub(super) fn repair_again(&mut self, cx: &mut Cx<'_>) {
+        self.ask_again(cx);
+        let ReadPhase::Repairing { holders, .. } = &self.phase else {
+            return;
+        };
+        let lacks = |node: &&NodeId| self.has_answered(**node) && !holders.contains(node);
+        let mut lacking: Vec<NodeId> = self.quorum.owners().iter().filter(lacks).copied().collect();
+        lacking.extend(
+            self.of_the_other_ring(cx)
+                .filter(|node| !holders.contains(node)),
+        );
+        let pause = lacking.iter().map(|node| cx.patience(*node) * 2).max();
+        if let Some(pause) = pause {
+            self.late = cx.now.mono + pause + cx.jitter(pause);
+        }
+        self.bring(cx, &lacking);
+    }
+
+    /// Sends the read's merged result to these replicas as a repair.
+    fn bring(&mut self, cx: &mut Cx<'_>, nodes: &[NodeId]) {
+        let ReadPhase::Repairing { merged, .. } = &self.phase else {
+            return;
+        };
+        let record = Record::of(merged.clone());
+        let bytes = format::encode(&self.address, &record);
+        for node in nodes {
+            self.repair(cx, *node, &record.container, &bytes, true, false);
+        }
+    }
+
+    /// Returns the error for a result that too few replicas had stored by the deadline.
+    pub(super) fn not_spread(&self, cx: &Cx<'_>, refusals: &BTreeMap<NodeId, String>) -> ErrorBody {
+        let refused = refusals
+            .iter()
+            .map(|(node, why)| format!("{}: {why}", cx.cluster.name(*node)));
+        let mut troubles: Vec<String> = refused.collect();
+        let down = self.spread.missing(|node| cx.cluster.reaches(node));
+        troubles.extend(down.map(|node| format!("{}: out of reach", cx.cluster.name(node))));
+        let message = format!(
+            "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
+             ({}). Try again, or ask for fewer with a lower r",
+            &self.address,
+            self.spread.needed(),
+            self.quorum.owners().len(),
+            troubles.join(", "),
+        );
+        ErrorBody::new(ErrorCode::Unavailable, message)
+    }
+}
+
+/// True if two states have the same versions and the same clock.
+fn same(a: &Container, b: &Container) -> bool {
+    let dots = |(dot, _)| dot;
+    a.clock() == b.clock() && a.siblings().map(dots).eq(b.siblings().map(dots))
+}

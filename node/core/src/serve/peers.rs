@@ -1,0 +1,175 @@
+//! The replica's side of reads and writes: serves the requests of coordinators on other nodes, and
+//! passes their answers to this node's operations.
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+use quorate_wire::Limit;
+
+use crate::{
+    effect::event::Event,
+    message::{Class, Message, RpcId, Verdict},
+    replica::{Caller, Done, Held, Job, Merge, Omissions, Refusal},
+    runtime::{context::Cx, operation::Operations, read_repair::RepairRecord},
+    storage::{RecordKey, format},
+};
+
+/// Starts to read this node's record of a key for a coordinator on another node.
+pub(crate) fn fetch(
+    cx: &mut Cx<'_>,
+    from: NodeId,
+    id: RpcId,
+    key: &RecordKey,
+    omissions: Omissions,
+) {
+    let caller = Caller::Reader(from, id, omissions);
+    cx.submit_for(caller, key, Job::Read);
+}
+
+/// Merges a record or a delta that another node has sent.
+pub(crate) fn store(
+    cx: &mut Cx<'_>,
+    from: NodeId,
+    id: RpcId,
+    key: &RecordKey,
+    record: Bytes,
+    generation: u64,
+) {
+    match format::decode_with_base(key, &record) {
+        Ok((decoded, base)) => {
+            let job = Job::Merge(Merge::of(decoded, record, generation).upon(base));
+            cx.submit_for(Caller::Peer(from, id), key, job);
+        }
+        Err(_) => {
+            cx.out.event(Event::DamagedMessage { from });
+            let verdict = Verdict::Failed("the record arrived damaged".to_owned());
+            cx.out
+                .send(from, Class::Data, Message::Replicated { id, verdict });
+        }
+    }
+}
+
+/// Tells a peer whether the local replica has stored or refused the record that the peer sent.
+pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordKey, done: Done) {
+    let message = match done {
+        // The cluster has not accepted this node's data directory yet, so its copies must not count
+        // towards a quorum. A refusal makes the coordinator retry.
+        Done::Stored { .. } if !cx.may_acknowledge() => {
+            replicated(id, Verdict::Overloaded(Limit::Unregistered))
+        }
+        Done::Stored { durable: true } => replicated(id, Verdict::Durable),
+        Done::Stored { durable: false } => replicated(id, Verdict::Stored),
+        Done::Refused(Refusal::Limit(limit)) => {
+            cx.out.event(Event::Refused { limit });
+            replicated(id, Verdict::Overloaded(limit))
+        }
+        // The record was read before a tombstone collection. The sender must read it again.
+        Done::Refused(Refusal::OldGeneration) => {
+            cx.tell_behind(node, address.token);
+            replicated(id, Verdict::Overloaded(Limit::WriteGeneration))
+        }
+        Done::Refused(Refusal::BaseMissing) => Message::BaseMissing {
+            id,
+            key: address.clone(),
+        },
+        Done::Refused(refusal) => {
+            if refusal == Refusal::EqualDotsDiffer {
+                cx.out.event(Event::EqualDotsDiffer {
+                    key: address.clone(),
+                    from: node,
+                });
+            }
+            replicated(id, Verdict::Failed(refusal.name()))
+        }
+        Done::Read(_) | Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => return,
+    };
+    cx.out.send(node, Class::Data, message);
+}
+
+/// Starts to read this node's latest record for a replica that lacks the base of a delta. An older record
+/// would not do on a busy key: the deltas that follow build on the latest.
+pub(crate) fn base_missing(cx: &mut Cx<'_>, from: NodeId, id: RpcId, key: &RecordKey) {
+    cx.submit_for(Caller::Lagging(from, id), key, Job::ReadLatest);
+}
+
+/// Sends the whole record to a replica that lacks the base of a delta. `done` is the read of that record.
+pub(crate) fn catch_up(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    node: NodeId,
+    id: RpcId,
+    address: &RecordKey,
+    done: &Done,
+) {
+    // A record in a directory that is not accepted, or on a former owner, may hold a deleted value.
+    let is_current = cx.may_acknowledge() && cx.cluster.belongs_here(address);
+    let latest = if let Done::Read(Held::Present(stored)) = done
+        && is_current
+    {
+        Some(&**stored)
+    } else {
+        None
+    };
+    let mut is_awaited = false;
+    operations.answer(id, |op| {
+        is_awaited = true;
+        op.on_base_missing(cx, node, latest)
+    });
+    // The write has usually reached its quorum without this replica, which must not stay behind.
+    if let Some(latest) = latest
+        && !is_awaited
+        && cx.cluster.belongs_to(node, address)
+    {
+        let record = RepairRecord {
+            address,
+            merged: &latest.record.container,
+            bytes: &latest.bytes,
+            generation: cx.replica.generation(address.token),
+        };
+        let patience = cx.patience(node);
+        cx.repairs
+            .start(cx.cluster, cx.out, node, record, None, patience);
+    }
+}
+
+/// Sends this node's copy to the peer that reads it.
+pub(crate) fn read(
+    cx: &mut Cx<'_>,
+    node: NodeId,
+    id: RpcId,
+    omissions: Omissions,
+    address: &RecordKey,
+    done: Done,
+) {
+    let message = match done {
+        Done::Read(held) => {
+            let accepted = cx.has_accepted(address, &held);
+            cx.replica.fetched(id, address, &held, omissions, accepted)
+        }
+        Done::Refused(Refusal::Limit(limit)) => {
+            cx.out.event(Event::Refused { limit });
+            replicated(id, Verdict::Overloaded(limit))
+        }
+        Done::Refused(_)
+        | Done::Stored { .. }
+        | Done::Coordinated { .. }
+        | Done::GcRequest(_)
+        | Done::Strong(_) => return,
+    };
+    cx.out.send(node, Class::Data, message);
+}
+
+/// Repeats a repair or a request that a peer has refused because their rings differed.
+pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: NodeId, id: RpcId) {
+    let patience = cx.patience(from);
+    let resent = cx.repairs.resend(cx.cluster, cx.out, from, id, patience);
+    if !resent {
+        operations.answer(id, |op| op.on_stale(cx, from, id));
+    }
+}
+
+fn replicated(id: RpcId, verdict: Verdict) -> Message {
+    Message::Replicated { id, verdict }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,806 @@
+//! The coordinator's side of a put or delete: decides when a write is acknowledged.
+//!
+//! The coordinator creates the new version in its local record, and sends it to the other replicas
+//! while its own disk still syncs. The first message to an owner may be a delta; all others have the whole
+//! record. The coordinator answers when enough distinct replicas have the state on disk.
+//!
+//! If there is no quorum by the deadline, the outcome is *unknown* as soon as the
+//! version may exist anywhere; a write is *not applied* only if it failed before the version was
+//! created. `fallback` chooses the nodes that replace replicas which are down or silent.
+//!
+//! Retries, late writes and writes with a precondition first read from a quorum, to find out
+//! whether another coordinator has already applied the operation. Retries are as available as new
+//! writes: if no quorum answers, they go on without one. If the operation was then applied twice,
+//! merging reduces its copies to one.
+//!
+//! If the coordinator's own record is damaged, and no quorum can replace it, another replica
+//! coordinates the write. The same happens if the coordinator's disk is slow to read the record.
+
+mod errors;
+mod fallback;
+pub(crate) mod forward;
+mod spread;
+pub(crate) mod timing;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
+
+use super::{validate::EventualWrite, version};
+use crate::{
+    cluster::owners::SiteScope,
+    effect::{
+        event::Event,
+        notice::{Notice, ReadOutcome},
+    },
+    message::{RpcId, Verdict},
+    model::{
+        quorum::{Nodes, Quorum},
+        versions::{
+            Container, Dot, Stamp, VersionWrite,
+            counter::{Answer, Counter},
+        },
+    },
+    replica::{Done, Effect, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Flow, Operation, Spawned},
+        resend::Resend,
+    },
+    serve::{
+        get::plain::{ReadFor, ReadOp, ReadRules},
+        put::forward::{ClientWrite, Coordinators, ForwardOp},
+    },
+    storage::generations::slot_of,
+};
+
+/// The role in which a node coordinates a write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CoordinatorRole {
+    /// The node owns the key, and stores the new version in its record.
+    Owner,
+    /// The node stands in for this owner, and stores the new version as a hint for it.
+    FallbackFor(NodeId),
+}
+
+/// A retried write first reads a quorum, to find out whether it was already applied. It waits at least
+/// this long for that read before it goes on without it.
+const ASKING_MIN: Duration = Duration::from_millis(50);
+/// Maximum age of the quorum read that precedes a write. An older read proves nothing: this process
+/// may have been suspended since, and another coordinator may have applied the write meanwhile.
+const FRESH: Duration = Duration::from_secs(1);
+/// If the disk takes this long to read the record, another replica is asked to coordinate the write.
+const SLOW_READ: Duration = Duration::from_millis(100);
+/// The first pause before the coordinator resends a record that a replica has refused. The pause
+/// doubles with each refusal, up to `AFTER_REFUSAL_MAX`.
+const AFTER_REFUSAL: Duration = Duration::from_millis(25);
+const AFTER_REFUSAL_MAX: Duration = Duration::from_millis(1_600);
+
+#[derive(Debug)]
+enum WritePhase {
+    /// The coordinator reads the key from a quorum. The read began at this instant.
+    Asking(Instant),
+    /// The local replica reads the record, and creates the new version. The coordinator waits for that
+    /// until this instant.
+    Minting(Instant),
+    /// The coordinator waits until the other replicas have stored the record.
+    Replicating {
+        dot: Option<Dot>,
+        stored: Arc<Stored>,
+        /// The encoded record that is sent to the replicas, and the write generation (a counter that
+        /// tombstone collection raises) when it was read.
+        sent: (Bytes, u64),
+    },
+}
+
+/// A copy that was sent to a replica or fallback, and is not acknowledged yet.
+#[derive(Debug)]
+struct PendingCopy {
+    sent: Instant,
+    resend: Resend,
+    /// When the coordinator asks a fallback instead, if the copy's recipient is still silent.
+    given_up: Option<Instant>,
+    /// The pause before the copy is resent after a refusal; shorter than the pause after silence.
+    after_refusal: Resend,
+    /// The resource limit that the recipient gave as the reason for its last refusal. None if it has
+    /// not refused the copy.
+    limit: Option<Limit>,
+}
+
+/// A put or delete that this node coordinates.
+#[derive(Debug)]
+pub(crate) struct WriteOp {
+    key: OpKey,
+    origin: Origin,
+    write: EventualWrite,
+    role: CoordinatorRole,
+    scope: SiteScope,
+    quorum: Quorum,
+    deadline: Instant,
+    phase: WritePhase,
+    asked: bool,
+    waiting: BTreeMap<NodeId, PendingCopy>,
+    stored: BTreeSet<NodeId>,
+    durable: BTreeSet<NodeId>,
+    /// The fallbacks that were asked, each with the replica it replaces.
+    fallbacks: BTreeMap<NodeId, NodeId>,
+    /// The fallbacks that have the hint on disk.
+    hinted: BTreeSet<NodeId>,
+    /// A counter in the id of every message of this write. It rises when the ring changes or a
+    /// fallback is reused, so that older acknowledgements do not count.
+    round: u8,
+    /// The client's request, kept in case another replica has to coordinate it.
+    request: Option<Box<ClientWrite>>,
+}
+
+impl WriteOp {
+    /// Prepares a write on its coordinator. Fails if too few nodes are within reach.
+    pub(crate) fn new(
+        cx: &Cx<'_>,
+        key: OpKey,
+        origin: Origin,
+        write: EventualWrite,
+        role: CoordinatorRole,
+        deadline: Instant,
+    ) -> Result<Self, ErrorBody> {
+        let via = if let Origin::Peer { node, .. } = origin {
+            node
+        } else {
+            cx.cluster.me
+        };
+        let scope = SiteScope {
+            via,
+            count: write.sites,
+        };
+        let quorum = cx
+            .cluster
+            .joint_quorum(&write.address, write.threshold, scope);
+        fallback::check_reach(cx, &write, &quorum)?;
+        let fallbacks = match role {
+            CoordinatorRole::Owner => BTreeMap::new(),
+            CoordinatorRole::FallbackFor(owner) => BTreeMap::from([(cx.cluster.me, owner)]),
+        };
+        Ok(Self {
+            key,
+            origin,
+            write,
+            role,
+            scope,
+            quorum,
+            deadline,
+            phase: WritePhase::Minting(deadline),
+            asked: false,
+            waiting: BTreeMap::new(),
+            stored: BTreeSet::new(),
+            durable: BTreeSet::new(),
+            fallbacks,
+            hinted: BTreeSet::new(),
+            round: 0,
+            request: None,
+        })
+    }
+
+    /// Starts the write: creates the new version, or returns the quorum read that must come first.
+    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, request: ClientWrite) -> Spawned {
+        // Keep only a client's own request. For a forwarded write, the forwarding node chooses the
+        // next coordinator.
+        if let Origin::Client { .. } = self.origin {
+            self.request = Some(Box::new(request));
+        }
+        if self.write.timing.retry || !self.may_go_on() {
+            match self.ask(cx) {
+                Some(read) => return vec![read],
+                None => {
+                    let message = "too few replicas are within reach for the read that this write begins \
+                               with; nothing was applied";
+                    let error = ErrorBody::new(ErrorCode::Unavailable, message);
+                    cx.out
+                        .notify(self.key, Notice::Read(ReadOutcome::Failed(error)));
+                }
+            }
+        } else {
+            self.mint(cx, None, 0);
+        }
+        Vec::new()
+    }
+
+    /// Starts a read of the key whose quorum overlaps every quorum of this write. None if too few nodes
+    /// are within reach.
+    fn ask(&mut self, cx: &mut Cx<'_>) -> Option<(OpKey, Box<dyn Operation>)> {
+        let now = cx.now.mono;
+        self.phase = WritePhase::Asking(now);
+        self.asked = true;
+        let left = self.deadline.since(now);
+        let time = if self.may_go_on() {
+            (left / 4).max(ASKING_MIN).min(left)
+        } else {
+            left
+        };
+        let rules = ReadRules {
+            threshold: self.write.threshold.overlapping(),
+            scope: SiteScope::local(self.scope.via),
+            sloppy: self.write.sloppy,
+            trusts_absence: !self.may_go_on(),
+        };
+        let (read, address) = (cx.out.op_key(), self.write.address.clone());
+        let op = ReadOp::start(
+            cx,
+            read,
+            ReadFor::Inner(self.key),
+            address,
+            rules,
+            now + time,
+        );
+        Some((read, Box::new(op.ok()?)))
+    }
+
+    /// True if the write may create its version even when the preceding quorum read has failed.
+    fn may_go_on(&self) -> bool {
+        let write = &self.write;
+        // A last-write-wins write with a strict majority quorum must first read the highest timestamp
+        // of a majority. That makes the later write win even if the nodes' clocks differ.
+        let learns_stamp = write.bucket.is_lww() && !write.sloppy && self.quorum.overlaps_itself();
+        write.precondition == Precondition::None && !learns_stamp && write.effect != Effect::Renew
+    }
+
+    /// Asks the local replica to create the new version. `base` is the result of the preceding quorum
+    /// read, if any. `generation` is the write generation (a counter that tombstone collection raises)
+    /// when that read began.
+    fn mint(&mut self, cx: &mut Cx<'_>, base: Option<Container>, generation: u64) {
+        let patience = if self.request.is_some() {
+            SLOW_READ
+        } else {
+            FRESH
+        };
+        self.phase = WritePhase::Minting(cx.now.mono + patience);
+        let lww = self.write.bucket.is_lww();
+        // If the key's values can expire, `if-absent` cannot be decided without the cluster's time.
+        let is_undecided = self.write.precondition == Precondition::Absent
+            && base
+                .as_ref()
+                .is_some_and(|base| cx.time_for(base).is_none());
+        // Nor can a renewal tell a live value from an expired one.
+        let is_blind = self.write.effect == Effect::Renew && cx.cluster_time_ms().is_none();
+        let stamp = if self.write.timing.lacks_time || is_undecided || is_blind {
+            Err(Limit::ClocksCompared)
+        } else {
+            lww.then(|| cx.stamp()).transpose()
+        };
+        let stamp = match stamp {
+            // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
+            // write then picks the same timestamp, so a later write replaces all its duplicates.
+            Ok(stamp) => stamp.map(|stamp| stamp.min(Stamp::at_ms(self.write.timing.issued_ms))),
+            Err(limit) => {
+                let refused = Done::Refused(Refusal::Limit(limit));
+                return cx.out.notify(self.key, Notice::Local(refused));
+            }
+        };
+        let write = &self.write;
+        let sent_ms = write.timing.sent_ms.unwrap_or(1);
+        // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
+        // forgotten.
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        // An old date must not make a key forget other writes early. An increment replaces none, and a fold
+        // needs the same time on all its copies.
+        let is_increment = matches!(write.effect, Effect::Count(Some(_)));
+        let least_ms = if is_increment {
+            sent_ms
+        } else {
+            sent_ms.max(now_ms)
+        };
+        let version = VersionWrite {
+            op: write.op,
+            request_hash: write.request_hash,
+            context: write.context.clone(),
+            value: write.value.clone(),
+            content_type: write.content_type.clone(),
+            written_at_ms: write.timing.issued_ms.max(least_ms),
+            sent_ms: write.timing.retry.then_some(sent_ms),
+            expires_at_ms: write.timing.expires_at_ms,
+            stamp,
+            // Each retry costs a counter a note, so there only a known attempt makes one.
+            repeated: match write.effect {
+                Effect::Count(_) => write.is_resent,
+                Effect::Version | Effect::Member | Effect::Renew => write.timing.keeps_stamp,
+            },
+            now_ms,
+        };
+        let intent = Intent {
+            write: version,
+            effect: write.effect,
+            base,
+            generation,
+            siblings_max: write.bucket.info.siblings_max as usize,
+            siblings_bytes_max: cx.limits.siblings_bytes(write.bucket.info.siblings_max),
+
+            disk_low: cx.cluster.surroundings.disk_low,
+            precondition: write.precondition.clone(),
+        };
+        let job = Job::Coordinate(Box::new(intent));
+        cx.submit(self.key, self.minted_at(), job);
+    }
+
+    /// Returns where the local copy is stored: in the key's record, or in a hint if this node is a
+    /// fallback.
+    fn minted_at(&self) -> Location {
+        match self.role {
+            CoordinatorRole::Owner => Location::own(self.write.address.clone()),
+            CoordinatorRole::FallbackFor(owner) => {
+                Location::hint(self.write.address.clone(), owner)
+            }
+        }
+    }
+
+    /// Returns the timestamp of the new version, even if a newer version has replaced it already.
+    fn stamp_of(&self, dot: Dot, container: &Container) -> Option<Stamp> {
+        let own = container.siblings().find(|(held, _)| *held == dot);
+        let issued = container
+            .stamp()
+            .map(|_| Stamp::at_ms(self.write.timing.issued_ms));
+        own.map_or_else(
+            || issued.max(self.write.context.stamp.map(Stamp::next)),
+            |_| container.stamp(),
+        )
+    }
+
+    /// Starts the read that precedes the write, or fails the write if too few nodes are within
+    /// reach.
+    fn ask_first(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+        let Some(read) = self.ask(cx) else {
+            let error = cx.cluster.unavailable(
+                self.write.address.bucket,
+                "w",
+                self.quorum.needed(),
+                self.quorum.owners(),
+            );
+            return self.fail(cx, error);
+        };
+        spawn.push(read);
+        self.wait()
+    }
+
+    /// Resends the local record, which was just read again, to the replicas that have not answered.
+    /// Sends nothing if the record no longer includes this write, because garbage collection or
+    /// quarantine has removed it.
+    fn refreshed(&mut self, cx: &mut Cx<'_>, held: &Held) -> Flow {
+        if let Held::Present(latest) = held
+            && self.take_latest(cx, latest)
+        {
+            for node in self.waiting.keys() {
+                self.send(cx, *node);
+            }
+        }
+        self.wait()
+    }
+
+    /// Makes the local record, which was read just now, the one to send. False if it lacks the write.
+    fn take_latest(&mut self, cx: &Cx<'_>, latest: &Stored) -> bool {
+        let WritePhase::Replicating { dot, stored, sent } = &mut self.phase else {
+            return false;
+        };
+        let (container, before) = (&latest.record.container, &stored.record.container);
+        // If the write had been applied before, it has no new dot.
+        let is_in = dot.map_or_else(
+            || {
+                container.knows(self.write.op).is_some()
+                    || container.clock().dominates(before.clock())
+            },
+            |dot| container.clock().covers(dot),
+        );
+        if is_in {
+            let generation = cx.replica.generation(self.write.address.token);
+            *sent = (latest.bytes.clone(), generation);
+        }
+        is_in
+    }
+
+    /// Emits a warning event if the key has many siblings.
+    fn warn(&self, cx: &mut Cx<'_>, container: &Container) {
+        let count = container.shown_values(cx.guessed_time_ms()).count();
+        let level = self.write.bucket.info.siblings_warn as usize;
+        // Warn only at multiples of the threshold. A warning for each write would fill the log.
+        if count > 0 && count.is_multiple_of(level.max(1)) {
+            cx.out.event(Event::ManySiblings {
+                key: self.write.address.clone(),
+                count,
+            });
+        }
+    }
+
+    /// Records an acknowledgement. A duplicate changes nothing.
+    fn count(&mut self, node: NodeId, durable: bool) {
+        if self.fallbacks.contains_key(&node) {
+            if durable {
+                self.hinted.insert(node);
+                self.durable.insert(node);
+            }
+            return;
+        }
+        if !self.quorum.has_voter(node) {
+            // The sender was an owner when it got the copy, but the ring has changed since.
+            return;
+        }
+        self.stored.insert(node);
+        if durable {
+            self.durable.insert(node);
+        }
+    }
+
+    /// Answers the client if the quorum is met.
+    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let WritePhase::Replicating { dot, stored, .. } = &self.phase else {
+            return self.wait();
+        };
+        if !self.has_reached(&self.quorum) {
+            return self.wait();
+        }
+        let primaries = self.quorum.primaries(|node| self.stored.contains(&node));
+        // A new increment has just ended the old windows of its counter. A known retry has not.
+        let retried_ms = cx.cluster_time_ms().filter(|_| dot.is_none());
+        let container = stored.record.container.at(retried_ms.unwrap_or(0));
+        let context = cx.cluster.context_key.seal(
+            cx.cluster.id,
+            &self.write.address,
+            &container.context_at(cx.cluster_time_ms().unwrap_or(0)),
+        );
+        let own = *dot;
+        let now_ms = cx.cluster_time_ms().unwrap_or(0);
+        let siblings = container.shown_to_writer(self.write.op, own, now_ms);
+        // The retry of an increment gets a number even if the counter has expired since.
+        let is_increment = matches!(self.write.effect, Effect::Count(Some(_)));
+        let reply = WriteReply {
+            context,
+            siblings: siblings
+                .map(|(dot, s)| version(dot, s, Some(dot) != own))
+                .collect(),
+            durable_on: cx.cluster.names(self.durable.iter().copied()),
+            stored_on: cx.cluster.names(self.everywhere()),
+            primaries: u8::try_from(primaries).unwrap_or(u8::MAX),
+            hinted: u8::try_from(self.hinted.len()).unwrap_or(u8::MAX),
+            op_id: Bytes::copy_from_slice(&self.write.op.id.to_be_bytes()),
+            time_ms: now_ms,
+            version: None,
+            resent: self.write.is_resent,
+            number: container
+                .counter()
+                .and_then(Counter::value)
+                .or_else(|| is_increment.then_some(0)),
+        };
+        self.note_answer(cx, Answer::Acknowledged);
+        cx.reply(self.origin, Response::Written(reply));
+        Flow::Over
+    }
+
+    /// Tells the replica how an increment has ended.
+    fn note_answer(&self, cx: &mut Cx<'_>, answer: Answer) {
+        if let WritePhase::Replicating { dot: Some(dot), .. } = self.phase {
+            cx.replica.answered(dot, answer);
+        }
+    }
+
+    /// Tries to cancel the write. True if no version was created, and none will be.
+    fn withdraw(&self, cx: &mut Cx<'_>) -> bool {
+        match self.phase {
+            WritePhase::Asking(_) => true,
+            WritePhase::Minting(_) => cx.replica.withdraw(self.minted_at(), self.key),
+            WritePhase::Replicating { .. } => false,
+        }
+    }
+
+    fn coordinators(&self, cx: &Cx<'_>) -> Coordinators {
+        Coordinators::eventual(cx, self.write.address.clone(), self.write.sloppy)
+    }
+
+    /// Continues a write whose local record is too slow to load from disk. The write has created no
+    /// version yet.
+    fn after_slow_read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+        if let Some(request) = self.request.take() {
+            return self.hand_on(cx, *request, self.coordinators(cx).slow_here(), spawn);
+        }
+        // The forwarding node has asked another coordinator by now, which may have applied the write.
+        self.write.timing.note_delay();
+        self.ask_first(cx, spawn)
+    }
+
+    /// True if another coordinator may accept a write that the local replica has refused.
+    fn is_for_another(&self, cx: &Cx<'_>, refusal: &Refusal) -> bool {
+        let is_other = |node: &NodeId| *node != cx.cluster.me && cx.cluster.reaches(*node);
+        let has_other = self.quorum.owners().iter().any(is_other);
+        *refusal == Refusal::Unreadable || *refusal == Refusal::CounterFull && has_other
+    }
+
+    /// Forwards the client's write to another replica. This node has not applied it.
+    fn hand_on(
+        &self,
+        cx: &mut Cx<'_>,
+        write: ClientWrite,
+        others: Coordinators,
+        spawn: &mut Spawned,
+    ) -> Flow {
+        let key = cx.out.op_key();
+        match ForwardOp::new(key, self.origin, write, others, self.deadline).start(cx) {
+            Ok(op) => spawn.push((key, Box::new(op))),
+            Err(error) => return self.fail(cx, error),
+        }
+        Flow::Over
+    }
+
+    fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
+        self.note_answer(cx, Answer::Missing);
+        cx.reply(self.origin, Response::Error(error));
+        Flow::Over
+    }
+}
+
+impl Operation for WriteOp {
+    fn wait(&self) -> Flow {
+        let next = |copy: &PendingCopy| {
+            let due = copy.resend.due();
+            copy.given_up.map_or(due, |at| at.min(due))
+        };
+        let next = match self.phase {
+            WritePhase::Minting(until) => Some(until),
+            WritePhase::Asking(_) | WritePhase::Replicating { .. } => {
+                self.waiting.values().map(next).min()
+            }
+        };
+        Flow::Until(next.map_or(self.deadline, |next| next.min(self.deadline)))
+    }
+
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
+        match notice {
+            Notice::Read(ReadOutcome::Quorum(container, generation)) => {
+                if let WritePhase::Asking(since) = self.phase
+                    && cx.now.mono.since(since) > FRESH
+                {
+                    // The read is too old, so repeat it. Another coordinator may be applying the
+                    // write by now, so treat the write as a retry.
+                    self.write.timing.note_delay();
+                    return self.ask_first(cx, spawn);
+                }
+                self.mint(cx, Some(container), generation);
+                self.wait()
+            }
+            Notice::Read(ReadOutcome::Failed(error))
+                if self.may_go_on() && error.code == ErrorCode::Unavailable =>
+            {
+                let generation = cx.replica.generation(self.write.address.token);
+                self.mint(cx, None, generation);
+                self.wait()
+            }
+            Notice::Read(ReadOutcome::Failed(error)) => self.fail(cx, error),
+            Notice::Local(Done::Coordinated {
+                dot,
+                rule,
+                stored,
+                delta,
+            }) => {
+                if let Some(dot) = dot {
+                    let counter = stored.record.container.counter();
+                    let share = counter.and_then(|counter| counter.shares.get(&dot.actor));
+                    cx.out.event(Event::Minted {
+                        key: self.write.address.clone(),
+                        dot,
+                        op: self.write.op,
+                        stamp: self.stamp_of(dot, &stored.record.container),
+                        end: share.map(|share| share.end),
+                        rule,
+                    });
+                }
+                self.warn(cx, &stored.record.container);
+                let sent = (
+                    stored.bytes.clone(),
+                    cx.replica.generation(self.write.address.token),
+                );
+                // The local disk is still syncing: replicate in parallel, to save its latency.
+                self.phase = WritePhase::Replicating { dot, stored, sent };
+                self.replicate(cx, delta.as_ref());
+                self.wait()
+            }
+            Notice::Local(Done::Stored { durable }) => {
+                self.count(cx.cluster.me, durable);
+                self.check(cx)
+            }
+            Notice::Local(Done::Refused(Refusal::Unreadable | Refusal::BehindContext))
+                if !self.asked =>
+            {
+                self.ask_first(cx, spawn)
+            }
+            // Tombstones were collected during the read, so its result may hold deleted values.
+            Notice::Local(Done::Refused(Refusal::OldGeneration)) => self.ask_first(cx, spawn),
+            // The local replica refused because too many jobs wait for its disk. Let another replica
+            // coordinate.
+            Notice::Local(Done::Refused(Refusal::Limit(Limit::ReplicaKeys | Limit::KeyQueue)))
+                if self.request.is_some() && matches!(self.phase, WritePhase::Minting(_)) =>
+            {
+                self.after_slow_read(cx, spawn)
+            }
+            Notice::Local(Done::Refused(refusal)) => {
+                if let Refusal::Limit(limit) = refusal {
+                    cx.out.event(Event::Refused { limit });
+                }
+                if matches!(self.phase, WritePhase::Replicating { .. }) {
+                    // The local disk refused after the state had been sent: other replicas may
+                    // still store it.
+                    return self.wait();
+                }
+                if self.is_for_another(cx, &refusal)
+                    && let Some(request) = self.request.take()
+                {
+                    let others = self.coordinators(cx).without(cx.cluster.me);
+                    return self.hand_on(cx, *request, others, spawn);
+                }
+                let error = self.refused(&refusal);
+                self.fail(cx, error)
+            }
+            Notice::SlowRead => self.after_slow_read(cx, spawn),
+            Notice::Local(Done::Read(held)) => self.refreshed(cx, &held),
+            Notice::Local(Done::GcRequest(_) | Done::Strong(_))
+            | Notice::Repaired(_)
+            | Notice::Page(_)
+            | Notice::Rows(..)
+            | Notice::Feed(..)
+            | Notice::Due
+            | Notice::Answered(..) => self.wait(),
+        }
+    }
+
+    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, _: RpcId) -> Flow {
+        if self.waiting.contains_key(&from) {
+            self.send(cx, from);
+        }
+        self.wait()
+    }
+
+    fn on_base_missing(&mut self, cx: &mut Cx<'_>, from: NodeId, latest: Option<&Stored>) -> Flow {
+        if self.waiting.contains_key(&from) {
+            if let Some(latest) = latest {
+                self.take_latest(cx, latest);
+            }
+            self.send(cx, from);
+        }
+        self.wait()
+    }
+
+    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: Verdict) -> Flow {
+        match verdict {
+            Verdict::Durable | Verdict::Stored => {
+                if let Some(copy) = self.waiting.remove(&from) {
+                    cx.peers.answered(from, cx.now.mono.since(copy.sent));
+                    self.count(from, verdict == Verdict::Durable);
+                }
+            }
+            Verdict::Overloaded(_) | Verdict::Failed(_) if self.fallbacks.contains_key(&from) => {
+                self.fallback_refused(cx, from);
+            }
+            Verdict::Overloaded(limit) => {
+                if let Some(copy) = self.waiting.get_mut(&from) {
+                    // The replica is alive, so no fallback replaces it. It may be starting up.
+                    copy.given_up = None;
+                    copy.limit = Some(limit);
+                    copy.resend
+                        .set_due(cx.now.mono + copy.after_refusal.double());
+                }
+            }
+            Verdict::Failed(_) => {
+                self.waiting.remove(&from);
+            }
+        }
+        self.check(cx)
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let now = cx.now.mono;
+        if self.deadline <= now {
+            let error = if self.withdraw(cx) {
+                self.not_begun()
+            } else {
+                self.late(cx)
+            };
+            return self.fail(cx, error);
+        }
+        if matches!(self.phase, WritePhase::Minting(until) if until <= now) {
+            self.phase = WritePhase::Minting(self.deadline);
+            if self.withdraw(cx) {
+                cx.out.notify(self.key, Notice::SlowRead);
+            }
+        }
+        let due: Vec<NodeId> = self
+            .waiting
+            .iter()
+            .filter(|(_, copy)| copy.resend.is_due(now))
+            .map(|(node, _)| *node)
+            .collect();
+        for node in due {
+            self.send(cx, node);
+            let patience = cx.patience(node);
+            if let Some(copy) = self.waiting.get_mut(&node) {
+                if copy.limit.is_none() {
+                    cx.peers.silent(node, now.since(copy.sent));
+                } else if self.write.sloppy {
+                    // The node has refused the copy before. If it stays silent now, it may be down.
+                    copy.given_up = Some(now + patience);
+                }
+                copy.resend.back_off(now);
+            }
+        }
+        self.give_up_the_silent(cx);
+        self.wait()
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        Some(self.origin)
+    }
+
+    /// Handles the client's cancellation. A version that exists already is still replicated.
+    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.withdraw(cx) {
+            let message = "given up by whoever asked for it before it was begun";
+            return self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+        self.wait()
+    }
+
+    /// Sends the record to the new owners after a ring change. Copies on nodes that remain owners
+    /// still count.
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.quorum =
+            cx.cluster
+                .joint_quorum(&self.write.address, self.write.threshold, self.scope);
+        // A former owner may deliver and delete its copy at any time, so its copy does not count.
+        let holders: Nodes = self.quorum.voters().collect();
+        // A node that is being rebuilt may have lost records that it acknowledged.
+        let has = |node: &NodeId| {
+            holders.contains(node) && (*node == cx.cluster.me || !cx.cluster.config.suspends(*node))
+        };
+        self.stored.retain(has);
+        self.forget_fallbacks(cx, &holders);
+        self.round = self.round.wrapping_add(1);
+        if matches!(self.phase, WritePhase::Replicating { .. }) {
+            self.waiting.clear();
+            self.replicate(cx, None);
+        }
+        self.check(cx)
+    }
+
+    /// True if another node forwarded this write.
+    fn is_forwarded(&self) -> bool {
+        matches!(self.origin, Origin::Peer { .. })
+    }
+
+    fn expects(&self, round: u8) -> bool {
+        round == self.round
+    }
+
+    /// Reads the local record again if the key lies in `slot`, a token range in which tombstones were
+    /// just collected. The replicas would refuse a record that was read before the collection.
+    fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
+        let sends = matches!(self.phase, WritePhase::Replicating { .. });
+        if sends && slot_of(self.write.address.token) == slot {
+            cx.submit(self.key, self.minted_at(), Job::ReadLatest);
+        }
+        self.wait()
+    }
+
+    /// Stops counting `node`'s acknowledgement, because that node has set its copy aside (quarantined it).
+    fn forget_copy(&mut self, node: NodeId) {
+        self.stored.remove(&node);
+        self.durable.remove(&node);
+        self.hinted.remove(&node);
+    }
+
+    fn counts_copies(&self) -> bool {
+        true
+    }
+
+    fn strays(&self, me: NodeId) -> bool {
+        !self.quorum.has_voter(me)
+    }
+}

@@ -1,0 +1,211 @@
+//! Sloppy quorums: decides which nodes store hints in place of replicas that are down or silent.
+//!
+//! A replica that is out of this node's reach gets a fallback at once. A silent replica gets a
+//! fallback after its time limit, if the quorum still needs it. A replica that answers never gets a
+//! fallback, even if it answers that it is overloaded. Each fallback replaces only one replica at a
+//! time, and counts when it has the hint on disk. Towards W, each replica counts once, whether it
+//! has the write itself or a fallback holds a hint for it. Towards PW, only replicas count.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+use quorate_wire::ErrorBody;
+
+use super::WriteOp;
+use crate::{
+    cluster::takes_part,
+    effect::event::Event,
+    message::{Message, RpcId, hint::HintMessage},
+    model::quorum::{Nodes, Quorum, StandIns},
+    runtime::context::Cx,
+    serve::validate::EventualWrite,
+    storage::RecordKey,
+};
+
+/// Fails if the nodes within reach cannot make up the quorum of a write.
+pub(super) fn check_reach(
+    cx: &Cx<'_>,
+    write: &EventualWrite,
+    quorum: &Quorum,
+) -> Result<(), ErrorBody> {
+    let reaches = |node| cx.cluster.reaches(node);
+    // Finding the fallbacks walks along the ring, so do it only if the owners are too few.
+    let voters: Nodes = quorum.voters().collect();
+    let mut fallbacks: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+    if write.sloppy && !quorum.is_met(reaches) {
+        for node in cx.cluster.fallbacks_in_reach(&write.address, &voters) {
+            fallbacks
+                .entry(cx.cluster.site_of(node))
+                .or_default()
+                .push(node);
+        }
+    }
+    let stand_ins = |owners: &[NodeId]| {
+        let spare = owners
+            .first()
+            .and_then(|owner| fallbacks.get(cx.cluster.site_of(*owner)));
+        spare.map_or(StandIns::NONE, |spare| StandIns::Spare(spare))
+    };
+    let Some(short) = quorum.shortfall_by(reaches, stand_ins) else {
+        return Ok(());
+    };
+    let option = if short.of_primaries { "pw" } else { "w" };
+    Err(cx
+        .cluster
+        .unavailable(write.address.bucket, option, short.needed, short.owners))
+}
+
+/// Returns the message that asks a fallback to keep a record for `owner`.
+pub(super) fn store_hint(
+    cx: &Cx<'_>,
+    address: &RecordKey,
+    id: RpcId,
+    owner: NodeId,
+    record: &Bytes,
+    generation: u64,
+) -> Message {
+    let body = HintMessage::Store {
+        epoch: cx.cluster.ring.epoch(),
+        key: address.clone(),
+        owner,
+        record: record.clone(),
+        generation,
+    };
+    Message::Hint { id, body }
+}
+
+impl WriteOp {
+    /// Asks a fallback for an owner that is down or silent, unless that owner has a fallback already.
+    pub(super) fn is_away(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+        if !self.fallbacks.values().any(|known| *known == owner) {
+            self.use_fallback(cx, owner);
+        }
+    }
+
+    /// Asks the next free fallback to store a hint for this replica.
+    fn use_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
+        let fallbacks = cx.cluster.fallbacks_in_reach(&self.write.address, &[owner]);
+        let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
+        if let Some(holder) = fallbacks.into_iter().find(free) {
+            self.ask_fallback(cx, holder, owner);
+        }
+    }
+
+    fn ask_fallback(&mut self, cx: &mut Cx<'_>, holder: NodeId, owner: NodeId) {
+        cx.out.event(Event::FallbackUsed { owner, holder });
+        self.fallbacks.insert(holder, owner);
+        self.expect(cx, holder);
+        self.send(cx, holder);
+    }
+
+    /// Asks the next fallback after `holder` has refused the hint, if the hint is still needed.
+    pub(super) fn fallback_refused(&mut self, cx: &mut Cx<'_>, holder: NodeId) {
+        self.waiting.remove(&holder);
+        if let Some(owner) = self.fallbacks.get(&holder).copied()
+            && !self.is_kept(owner)
+        {
+            self.use_fallback(cx, owner);
+        }
+    }
+
+    /// Asks fallbacks in place of nodes that have been silent for too long.
+    pub(super) fn give_up_the_silent(&mut self, cx: &mut Cx<'_>) {
+        let now = cx.now.mono;
+        let mut silent = Vec::new();
+        for (node, copy) in &mut self.waiting {
+            if copy.given_up.take_if(|at| *at <= now).is_some() {
+                silent.push(*node);
+            }
+        }
+        // Once W is reached, only PW can be lacking, and no fallback helps with that.
+        if self.has_reached(&self.quorum.without_primaries()) {
+            return;
+        }
+        for node in silent {
+            match self.fallbacks.get(&node).copied() {
+                None => self.is_away(cx, node),
+                Some(owner) if self.stored.contains(&owner) || self.is_kept(owner) => {}
+                Some(owner) => self.use_fallback(cx, owner),
+            }
+        }
+        self.reuse_fallback(cx);
+    }
+
+    /// If no fallback node is left for a silent owner, reuses one whose own owner has stored the write
+    /// after all.
+    fn reuse_fallback(&mut self, cx: &mut Cx<'_>) {
+        let is_spare = |(holder, owner): &(&NodeId, &NodeId)| {
+            // A fallback that has left the ring still delivers its old hint, but accepts no new hint.
+            let takes_hints = **holder != cx.cluster.me && takes_part(&cx.cluster.config, **holder);
+            takes_hints && self.hinted.contains(holder) && self.stored.contains(owner)
+        };
+        let Some((&holder, _)) = self.fallbacks.iter().find(is_spare) else {
+            return;
+        };
+        // Collect the replicas for which an acknowledgement may still come, from them or from their
+        // fallback node.
+        let awaited: Vec<NodeId> = self
+            .waiting
+            .iter()
+            .filter(|(_, copy)| copy.given_up.is_some())
+            .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
+            .collect();
+        let lacking = self.waiting.iter().find(|(node, copy)| {
+            let is_silent = self.quorum.has_voter(**node) && copy.limit.is_none();
+            let is_near = cx.cluster.site_of(**node) == cx.cluster.site_of(holder);
+            is_silent && is_near && !awaited.contains(node) && !self.is_kept(**node)
+        });
+        let Some((&owner, _)) = lacking else {
+            return;
+        };
+        // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
+        // does not count for the second. The pending copies are resent with the new id.
+        self.round = self.round.wrapping_add(1);
+        for node in self.waiting.keys() {
+            self.send(cx, *node);
+        }
+        self.hinted.remove(&holder);
+        self.durable.remove(&holder);
+        self.ask_fallback(cx, holder, owner);
+    }
+
+    /// After a ring change, stops counting a fallback node if its hint is for a former owner, if it is
+    /// now an owner itself, or if it may have lost its hints. Also forgets fallbacks that have not
+    /// answered yet, so that they are asked again with the new message id.
+    pub(super) fn forget_fallbacks(&mut self, cx: &Cx<'_>, holders: &[NodeId]) {
+        let useful = |holder: &NodeId, owner: &mut NodeId| {
+            let has_hint = self.hinted.contains(holder) && !cx.cluster.config.suspends(*holder);
+            let keeps = *holder == cx.cluster.me || has_hint;
+            keeps && holders.contains(owner) && !holders.contains(holder)
+        };
+        self.fallbacks.retain(useful);
+        let fallbacks = &self.fallbacks;
+        self.hinted.retain(|node| fallbacks.contains_key(node));
+        let (stored, hinted) = (&self.stored, &self.hinted);
+        self.durable
+            .retain(|node| stored.contains(node) || hinted.contains(node));
+    }
+
+    /// Returns the owners for which a fallback has the hint on disk.
+    fn kept(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.hinted
+            .iter()
+            .filter_map(|holder| self.fallbacks.get(holder).copied())
+    }
+
+    fn is_kept(&self, owner: NodeId) -> bool {
+        self.kept().any(|kept| kept == owner)
+    }
+
+    /// True if the copies and hints that were acknowledged so far meet `quorum`.
+    pub(super) fn has_reached(&self, quorum: &Quorum) -> bool {
+        let kept: Nodes = self.kept().collect();
+        quorum.is_met_with(|node| self.stored.contains(&node), StandIns::For(&kept))
+    }
+
+    /// Returns all nodes that have stored the write, as a record or as a hint.
+    pub(super) fn everywhere(&self) -> impl Iterator<Item = NodeId> + '_ {
+        self.stored.union(&self.hinted).copied()
+    }
+}

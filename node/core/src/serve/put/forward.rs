@@ -1,0 +1,530 @@
+//! Forwards a write to a replica of its key, because only a replica can create its dot.
+//!
+//! A replica that refuses for a reason of its own, such as a full disk, has not applied the write.
+//! So the next replica is asked at once. If a replica is silent for long, the next one is asked
+//! too, with the same operation id and marked as a retry. From then on, a refusal proves nothing,
+//! since the first replica may have executed the write. If no replica is left and the quorum is
+//! sloppy, the next node along the ring coordinates as a fallback, unless all replicas have
+//! answered.
+//!
+//! A fallback may reach replicas that the forwarding node does not. It asks them in the same way, and
+//! itself last. It asks no other fallback, so a write is passed on only once.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
+
+use quorate_gossip::Instant;
+use quorate_ring::{NodeId, Phase};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest};
+
+use crate::{
+    message::{Class, ForwardRequest, Message, Principal, RpcId},
+    replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Flow, Operation},
+    },
+    serve::put::timing::LATE_MS,
+    storage::{RecordKey, generations::slot_of},
+};
+
+/// The pause before the next attempt, after a node has refused one because the rings differed.
+const AFTER_STALE: Duration = Duration::from_millis(5);
+/// How long a write waits for the next ring, after the last owner of the present one has given it up.
+const RING_WAIT: Duration = Duration::from_millis(500);
+/// A coordinator gets at most `1 / TURNS` of the remaining time before another one is asked.
+const TURNS: u32 = 5;
+/// How many forwarded writes a node remembers to detect duplicates. The duplicate of an older write
+/// counts as new.
+const FORWARDS_MAX: usize = 4_096;
+
+/// The sender, the id and the remaining time of a forwarded write.
+type ForwardId = (NodeId, RpcId, Duration);
+
+/// A write request as its client has sent it, with that client's identity.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientWrite {
+    pub(crate) principal: Principal,
+    pub(crate) request: WriteRequest,
+}
+
+/// The fallbacks that may coordinate a write when no owner does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fallbacks {
+    None,
+    InReach,
+    ThisNode,
+}
+
+/// The nodes that may coordinate a write.
+#[derive(Debug)]
+pub(crate) struct Coordinators {
+    address: RecordKey,
+    owners: Vec<NodeId>,
+    fallbacks: Fallbacks,
+    /// True if the key is strongly consistent. The owner that was its last Paxos proposer is then asked
+    /// first.
+    is_strong: bool,
+    /// True if this node's disk is slow to read the key. The other owners are then asked first.
+    is_slow_here: bool,
+}
+
+impl Coordinators {
+    /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
+    pub(crate) fn eventual(cx: &Cx<'_>, address: RecordKey, sloppy: bool) -> Self {
+        Self {
+            owners: cx.cluster.near_owners(&address),
+            address,
+            fallbacks: if sloppy {
+                Fallbacks::InReach
+            } else {
+                Fallbacks::None
+            },
+            is_strong: false,
+            is_slow_here: false,
+        }
+    }
+
+    /// Returns the owners of a key for which this node was asked as a fallback, and then this node.
+    pub(crate) fn before_this_fallback(cx: &Cx<'_>, address: RecordKey) -> Self {
+        Self {
+            fallbacks: Fallbacks::ThisNode,
+            ..Self::eventual(cx, address, false)
+        }
+    }
+
+    /// Returns the owners of a strong key.
+    pub(crate) fn strong(cx: &Cx<'_>, address: RecordKey) -> Self {
+        Self {
+            is_strong: true,
+            ..Self::eventual(cx, address, false)
+        }
+    }
+
+    /// Makes this node the last choice among the owners.
+    pub(crate) const fn slow_here(mut self) -> Self {
+        self.is_slow_here = true;
+        self
+    }
+
+    /// Removes an owner from the possible coordinators.
+    pub(crate) fn without(mut self, node: NodeId) -> Self {
+        self.owners.retain(|owner| *owner != node);
+        self
+    }
+}
+
+/// Asks one coordinator after the other, until one of them answers the write.
+#[derive(Debug)]
+pub(crate) struct ForwardOp {
+    key: OpKey,
+    origin: Origin,
+    principal: Principal,
+    write: WriteRequest,
+    coordinators: Coordinators,
+    /// The number of the next forwarding attempt. Attempts are numbered, because a node's refusal of
+    /// one attempt says nothing about other attempts at the same node.
+    round: u8,
+    /// The attempts that may have applied the write, each with its number and its node.
+    tried: Vec<(u8, NodeId)>,
+    /// The nodes that have refused to coordinate the write.
+    refused: Vec<NodeId>,
+    /// The answer, unless the next ring brings another coordinator before `again`.
+    held_back: Option<Response>,
+    again: Instant,
+    deadline: Instant,
+}
+
+impl ForwardOp {
+    /// Returns an operation that has asked no node yet.
+    pub(crate) fn new(
+        key: OpKey,
+        origin: Origin,
+        write: ClientWrite,
+        coordinators: Coordinators,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            key,
+            origin,
+            principal: write.principal,
+            write: write.request,
+            coordinators,
+            round: 0,
+            tried: Vec::new(),
+            refused: Vec::new(),
+            held_back: None,
+            again: deadline,
+            deadline,
+        }
+    }
+
+    /// Sends the write to the best owner or, if none is within reach, to the first fallback. Fails if no
+    /// node can be asked.
+    pub(crate) fn start(mut self, cx: &mut Cx<'_>) -> Result<Self, ErrorBody> {
+        if self.next(cx) {
+            return Ok(self);
+        }
+        let is_full = cx.cluster.surroundings.disk_low && self.write.value.is_some();
+        if is_full && self.coordinators.owners == [cx.cluster.me] {
+            let message = "the disk of the only replica is full; nothing was applied";
+            return Err(ErrorBody::overloaded(Limit::DiskFull, message));
+        }
+        let Coordinators {
+            address, owners, ..
+        } = &self.coordinators;
+        Err(cx.cluster.unavailable(address.bucket, "w", 1, owners))
+    }
+
+    /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
+    /// attempt's result must be sent. The caller then executes the write itself; no message is sent.
+    pub(crate) fn attempt_here(&mut self, cx: &Cx<'_>) -> Option<Origin> {
+        let node = self.choose(cx).filter(|node| *node == cx.cluster.me)?;
+        let rpc = self.note_attempt(cx, node);
+        Some(Origin::Peer { node, rpc })
+    }
+
+    /// Records an attempt at `node`, and returns the RPC id that the node's answer will carry.
+    fn note_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
+        self.write.retry |= !self.tried.is_empty();
+        self.write.resent |= !self.tried.is_empty();
+        let round = self.round;
+        self.round = round.wrapping_add(1);
+        self.tried.push((round, node));
+        self.again = cx.now.mono + self.time_for(cx, node);
+        self.key.rpc(round)
+    }
+
+    /// Sends the write to the next coordinator. False if there is none.
+    fn next(&mut self, cx: &mut Cx<'_>) -> bool {
+        let Some(node) = self.choose(cx) else {
+            return false;
+        };
+        let id = self.note_attempt(cx, node);
+        let message = Message::Forward(ForwardRequest {
+            id,
+            principal: self.principal.clone(),
+            budget: self.deadline.since(cx.now.mono),
+            bucket: self.coordinators.address.bucket,
+            write: self.write.clone(),
+            is_fallback: !self.coordinators.owners.contains(&node),
+            generation: cx
+                .replica
+                .generations
+                .of_requests(slot_of(self.coordinators.address.token)),
+        });
+        cx.out.send(node, Class::Data, message);
+        true
+    }
+
+    /// Returns the node to ask next: the fastest of those that were asked least often.
+    fn choose(&self, cx: &Cx<'_>) -> Option<NodeId> {
+        let has_room = !cx.cluster.surroundings.disk_low || self.write.value.is_none();
+        let may =
+            |node: &NodeId| !self.refused.contains(node) && (has_room || *node != cx.cluster.me);
+        let replicas = &self.coordinators.owners;
+        let mut order = cx.by_speed(replicas);
+        if self.coordinators.is_strong {
+            order.sort_by_key(|node| self.rank(cx, *node));
+            // Only a proposer in the home site has a local majority. That outranks the last proposer.
+            if let Some(home) = cx.cluster.home_site(replicas) {
+                order.sort_by_key(|node| cx.cluster.site_of(*node) != home);
+            }
+        }
+        if self.coordinators.is_slow_here {
+            order.sort_by_key(|node| *node == cx.cluster.me);
+        }
+        order.retain(|node| may(node));
+        // Fallbacks come after every owner was tried, and only if some owner has not answered at
+        // all.
+        let is_away = |node: &NodeId| !self.refused.contains(node);
+        if self.coordinators.fallbacks == Fallbacks::InReach
+            && order.iter().all(|node| self.times(*node) > 0)
+            && replicas.iter().any(is_away)
+        {
+            order.extend(
+                cx.cluster
+                    .fallbacks_in_reach(&self.coordinators.address, replicas),
+            );
+            order.retain(|node| may(node));
+        }
+        if self.coordinators.fallbacks == Fallbacks::ThisNode && may(&cx.cluster.me) {
+            order.push(cx.cluster.me);
+        }
+        order.into_iter().min_by_key(|node| self.times(*node))
+    }
+
+    /// Returns the sort key that orders the owners of a strong key. Concurrent proposers make each
+    /// other lose Paxos rounds. So the last known proposer comes first, then this node, and then
+    /// the preference list of its site.
+    fn rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
+        let last = cx.replica.last_proposer(&self.coordinators.address);
+        let named = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
+        let place = self
+            .coordinators
+            .owners
+            .iter()
+            .position(|owner| *owner == node);
+        (
+            !named,
+            node != cx.cluster.me,
+            cx.cluster.is_abroad(node),
+            place,
+        )
+    }
+
+    /// True if an owner of a strong key may have refused because it has switched to a ring in which it is no
+    /// owner. This node will then soon know the new owners.
+    fn may_have_switched(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        let next_owners = cx.cluster.others(&self.coordinators.address);
+        self.coordinators.is_strong
+            && self.refused.last() == Some(&node)
+            && cx.cluster.config.phase == Phase::Moving
+            && !next_owners.is_empty()
+            && !next_owners.contains(&node)
+    }
+
+    /// Returns how many attempts at a node may have applied the write.
+    fn times(&self, node: NodeId) -> usize {
+        self.tried
+            .iter()
+            .filter(|(_, tried)| *tried == node)
+            .count()
+    }
+
+    /// Returns how long to wait for a coordinator before another one is asked as well. Several
+    /// nodes may be silent at once, so each gets only a part of the remaining time. Once all have
+    /// been asked, the intervals grow.
+    fn time_for(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
+        let mut patience = cx.patience(node) * 4 + Duration::from_millis(50);
+        let share = self.deadline.since(cx.now.mono) / TURNS;
+        if self.coordinators.is_strong {
+            // A Paxos proposer may have to wait for competing proposers, so give it more time. The
+            // minimum exceeds `LATE_MS`: if the first request arrives after the second was sent, it is
+            // then old enough to be treated as a retry.
+            let least = Duration::from_millis(LATE_MS) * 2;
+            patience = (patience * 2).min(share).max(least);
+        }
+        if self.times(node) > 1 {
+            let turns = u32::try_from(self.tried.len()).unwrap_or(u32::MAX);
+            return patience.saturating_mul(turns);
+        }
+        if self.coordinators.is_strong {
+            return patience;
+        }
+        patience.min(share.max(cx.limits.replica_limit_min))
+    }
+
+    /// Turns one coordinator's refusal into `unknown_outcome`, because another may have applied the
+    /// write. Errors that every coordinator would return stay as they are.
+    fn doubt(&self, error: ErrorBody) -> ErrorBody {
+        let says_all = matches!(
+            error.code,
+            ErrorCode::InvalidArgument
+                | ErrorCode::BadContext
+                | ErrorCode::Denied
+                | ErrorCode::UnknownOutcome
+        );
+        // Nodes may differ on whether a date is in the future.
+        if says_all && error.limit != Some(Limit::FutureDate) {
+            return error;
+        }
+        let key = &self.coordinators.address;
+        let message = format!(
+            "{} coordinators were asked to write key {key}, and one said: {error}. Another may \
+             have applied it. Retry with the same operation id",
+            self.tried.len(),
+        );
+        self.unknown(message)
+    }
+
+    /// Returns the error for a write that may have been applied. If the operation only serves a
+    /// strong read, the error is `unavailable`.
+    fn unknown(&self, message: String) -> ErrorBody {
+        if matches!(self.write.update, Update::Read | Update::Expire) {
+            let key = &self.coordinators.address;
+            let message = format!("the replicas of key {key} have not agreed in time; try again");
+            return ErrorBody::new(ErrorCode::Unavailable, message);
+        }
+        ErrorBody::new(ErrorCode::UnknownOutcome, message)
+    }
+}
+
+/// True for the errors with which a strong key refuses an operation because of its state.
+const fn is_condition(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::Conflict | ErrorCode::NotFound)
+}
+
+impl Operation for ForwardOp {
+    fn wait(&self) -> Flow {
+        Flow::Until(self.again.min(self.deadline))
+    }
+
+    /// Accepts answers to all attempts, since every coordinator that was asked may still answer.
+    fn expects(&self, _: u8) -> bool {
+        true
+    }
+
+    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) -> Flow {
+        let question = (OpKey::of(id).1, from);
+        if self.tried.contains(&question) {
+            // The node did not execute the write, because by its own ring it is not a replica of the key.
+            self.tried.retain(|tried| *tried != question);
+            self.again = cx.now.mono + AFTER_STALE;
+        }
+        self.wait()
+    }
+
+    fn on_forwarded(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        mut response: Response,
+    ) -> Flow {
+        let question = (OpKey::of(id).1, from);
+        if !self.tried.contains(&question) {
+            return self.wait();
+        }
+        if self.coordinators.is_strong
+            && matches!(&response, Response::Error(error) if is_condition(error.code))
+        {
+            // For a strong key, only a retry stores its failed condition as the operation's outcome. So
+            // a conflict from the last attempt is final. Ignore a conflict from an earlier attempt,
+            // because a later attempt may still succeed.
+            if self.tried.last() != Some(&question) {
+                return self.wait();
+            }
+            cx.reply(self.origin, response);
+            return Flow::Over;
+        }
+        if let Response::Error(error) = &response
+            && matches!(
+                error.code,
+                ErrorCode::Overloaded | ErrorCode::Unavailable | ErrorCode::CounterFull
+            )
+        {
+            self.tried.retain(|tried| *tried != question);
+            self.refused.push(from);
+            if self.choose(cx).is_some_and(|next| self.times(next) == 0) {
+                self.next(cx);
+                return self.wait();
+            }
+            if !self.tried.is_empty() {
+                // Another node may have applied the write, and may still answer.
+                return self.wait();
+            }
+        }
+        if self.coordinators.is_strong
+            && let Response::Error(error) = &response
+            && (error.code, &error.limit) == (ErrorCode::UnknownOutcome, &None)
+            && cx.now.mono < self.deadline
+        {
+            // This owner has given up proposing the write, so ask the next one. If the write has taken
+            // effect, that owner recognises it by its operation id.
+            self.refused.push(from);
+            if self.next(cx) {
+                return self.wait();
+            }
+        }
+        if let Response::Written(reply) = &mut response {
+            reply.resent |= self.write.resent;
+        }
+        if let Response::Error(error) = response {
+            let doubtful = self.tried.len() > 1;
+            response = Response::Error(if doubtful { self.doubt(error) } else { error });
+        }
+        if matches!(response, Response::Error(_)) && self.may_have_switched(cx, from) {
+            (self.held_back, self.again) = (Some(response), cx.now.mono + RING_WAIT);
+            return self.wait();
+        }
+        cx.reply(self.origin, response);
+        Flow::Over
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let now = cx.now.mono;
+        if let Some(response) = self.held_back.take() {
+            if now < self.deadline && self.next(cx) {
+                return self.wait();
+            }
+            cx.reply(self.origin, response);
+            return Flow::Over;
+        }
+        if self.deadline <= now {
+            let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
+            let names = cx.cluster.names(tried).join(", ");
+            let key = &self.coordinators.address;
+            // The coordinator has the same deadline, so its own error cannot arrive in time. If this
+            // node's disk is full, name that in the message as a possible cause.
+            let full = if cx.cluster.surroundings.disk_low {
+                format!(" ({}: disk_full)", cx.cluster.name(cx.cluster.me))
+            } else {
+                String::new()
+            };
+            let message = format!(
+                "no answer in time from {names}, asked to coordinate the write of key {key}; \
+                 the cause may be other replicas{full}. The write may have been applied. Retry \
+                 with the same operation id"
+            );
+            let error = self.unknown(message);
+            cx.reply(self.origin, Response::Error(error));
+            return Flow::Over;
+        }
+        if self.again <= now && !self.next(cx) {
+            self.again = self.deadline;
+        }
+        self.wait()
+    }
+
+    fn is_forwarded(&self) -> bool {
+        self.coordinators.fallbacks == Fallbacks::ThisNode
+    }
+
+    /// Looks up the owners again after a ring change.
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
+            let address = cx
+                .cluster
+                .record_key(&bucket, &self.write.key, &self.write.sort);
+            self.coordinators.owners = cx.cluster.near_owners(&address);
+        }
+        if self.tried.is_empty() || self.held_back.is_some() {
+            self.again = cx.now.mono;
+        }
+        self.wait()
+    }
+}
+
+/// Recognises a forwarded write that the network has delivered twice.
+///
+/// Without this check, the duplicate could be refused after the original was executed, for example
+/// because a limit is reached in between. The sender would then report the write as not applied. A
+/// deliberate retry is a different message, since less of its time budget is left.
+#[derive(Debug, Default)]
+pub(crate) struct ForwardDedup {
+    known: BTreeSet<ForwardId>,
+    order: VecDeque<ForwardId>,
+}
+
+impl ForwardDedup {
+    /// True if this message has not arrived before.
+    pub(crate) fn is_new(&mut self, from: NodeId, id: RpcId, budget: Duration) -> bool {
+        let forward = (from, id, budget);
+        if !self.known.insert(forward) {
+            return false;
+        }
+        self.order.push_back(forward);
+        if self.order.len() > FORWARDS_MAX
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.known.remove(&oldest);
+        }
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests;

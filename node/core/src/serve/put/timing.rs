@@ -1,0 +1,151 @@
+//! Decides when a write was first sent, whether it may be a retry, and when its value expires.
+//!
+//! A write's *date* is the cluster's time at its first attempt. A library learns that time from nodes, and
+//! puts it into the [operation id](quorate_wire::op_id). Any other write is dated by its first node. Only a
+//! date gives a timestamp or begins a ttl. The time in a UUID of version 7 comes from any clock, so it only
+//! shows that its own write is new.
+//!
+//! A date in the future is refused. If it were lowered or ignored, the write's retry would look new.
+
+use quorate_wire::{ErrorBody, ErrorCode, IdParts, Limit, Mode, WriteRequest};
+
+use crate::{cluster::buckets::Bucket, model::versions::RECENT_WINDOW_MS, runtime::context::Cx};
+
+/// A write that starts this long after it was first sent counts as a retry: its sender may have given
+/// up on one node and asked another. In milliseconds.
+pub(crate) const LATE_MS: u64 = 250;
+
+/// How far a date may be ahead of the cluster's time on this node, in milliseconds.
+const AHEAD_MAX_MS: u64 = 2_000;
+
+/// An id whose date is off by more milliseconds than this is a hash, and has no date.
+const DATE_SPAN_MS: u64 = 7 * 24 * 3_600 * 1_000;
+
+/// A UUID of version 7 that is further ahead has no time, also for all its retries. In milliseconds.
+const CLOCK_AHEAD_MAX_MS: u64 = 3_600 * 1_000;
+
+/// Returns the date in an id that a library or a node has made around `time_ms`, in unix milliseconds.
+#[must_use]
+pub fn date_in_id(op_id: u128, time_ms: u64) -> Option<u64> {
+    let IdParts::Numbered { date_ms, .. } = IdParts::of(op_id) else {
+        return None;
+    };
+    (date_ms != 0 && date_ms.abs_diff(time_ms) <= DATE_SPAN_MS).then_some(date_ms)
+}
+
+/// The times of a write, in unix milliseconds, and whether it is a retry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    /// The write's date, or else the present.
+    pub(crate) issued_ms: u64,
+    /// No attempt of the write is remembered under an earlier time. `None` if nothing proves such a time.
+    pub(crate) sent_ms: Option<u64>,
+    /// True if the write may have been applied before.
+    pub(crate) retry: bool,
+    /// True if another attempt may have got the timestamp of the same date. This one must not get a higher.
+    pub(crate) keeps_stamp: bool,
+    pub(crate) expires_at_ms: Option<u64>,
+    /// True if the write needs the cluster's time, and this node does not know it.
+    pub(crate) lacks_time: bool,
+}
+
+impl Timing {
+    /// Returns the times of a write. Fails if its date is in the future, unless a forwarder has checked it.
+    pub(crate) fn of(
+        cx: &Cx<'_>,
+        bucket: &Bucket,
+        write: &WriteRequest,
+        op_id: u128,
+        is_forwarded: bool,
+    ) -> Result<Self, ErrorBody> {
+        let confirmed_ms = cx.cluster_time_ms();
+        let time_ms = confirmed_ms.unwrap_or_else(|| cx.guessed_time_ms());
+        let named_ms = Some(write.issued_ms).filter(|ms| *ms != 0);
+        let id_date_ms = date_in_id(op_id, time_ms);
+        let in_id_ms = id_date_ms.or_else(|| clock_in_id(cx, bucket, op_id));
+        let latest_ms = named_ms.max(in_id_ms).unwrap_or(0);
+        // A node that does not know the cluster's time cannot judge a date.
+        let ahead_max_ms = confirmed_ms.map_or(DATE_SPAN_MS, |_| AHEAD_MAX_MS);
+        let is_checked = is_forwarded && named_ms.is_some();
+        if time_ms + ahead_max_ms < latest_ms && !is_checked {
+            return Err(future_date(latest_ms, time_ms));
+        }
+        // Nor may it remember the time of a caller's clock that seems fast.
+        let is_doubtful =
+            id_date_ms.is_none() && Some(time_ms + AHEAD_MAX_MS) < in_id_ms && !is_checked;
+        let issued_ms = named_ms.or(id_date_ms).unwrap_or(time_ms);
+        let is_late = issued_ms.saturating_add(LATE_MS) < time_ms;
+        let retry = write.retry || write.resent || is_late;
+        // Without any time, a write counts as new, unless it may be a repetition and a second effect would
+        // be a wrong answer. A second sibling is none.
+        let may_be_old = match bucket.info.mode {
+            Mode::Strong => retry,
+            Mode::Counter => write.resent,
+            Mode::Siblings | Mode::Lww => false,
+        };
+        let sent_ms = in_id_ms.or(named_ms);
+
+        // Retrying must not extend a ttl. But that of a strong key is a lease, and begins at its proposer.
+        let is_extended = retry && !bucket.is_strong();
+        let first_ms = if is_extended { issued_ms } else { time_ms };
+        let begins_ms = confirmed_ms.map(|now_ms| now_ms.min(first_ms.saturating_add(1)));
+        let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
+        let has_ttl = write.value.is_some() && write.expires_at_ms.is_none() && ttl_ms != 0;
+        let expires_at_ms = if has_ttl {
+            begins_ms.map(|begins_ms| begins_ms.saturating_add(ttl_ms))
+        } else {
+            write.expires_at_ms.filter(|_| write.value.is_some())
+        };
+        Ok(Self {
+            issued_ms,
+            sent_ms: sent_ms.or_else(|| (!may_be_old).then_some(time_ms)),
+            retry,
+            keeps_stamp: write.resent || is_late || retry && id_date_ms.is_some(),
+            expires_at_ms,
+            lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww() || is_doubtful),
+        })
+    }
+
+    /// Notes the write's date in the request, so that each node to which it is forwarded sees the same.
+    /// A node that does not know the cluster's time leaves that to the next one.
+    pub(crate) fn date(&self, cx: &Cx<'_>, request: &mut WriteRequest) {
+        if cx.cluster_time_ms().is_some() && self.sent_ms.is_some() {
+            request.issued_ms = self.issued_ms;
+            request.retry = self.retry;
+        }
+    }
+
+    /// Notes that the write has waited so long that another coordinator may have applied it.
+    pub(crate) const fn note_delay(&mut self) {
+        self.retry = true;
+        self.keeps_stamp = true;
+    }
+}
+
+/// Returns the time in a UUID of version 7, if it can show that a write is new.
+fn clock_in_id(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
+    let IdParts::Timed { clock_ms } = IdParts::of(op_id) else {
+        return None;
+    };
+    let time_ms = cx.guessed_time_ms();
+    // Only where a second effect would be a wrong answer is a fast clock worth a refusal.
+    let ahead_max_ms = match bucket.info.mode {
+        Mode::Strong | Mode::Counter => CLOCK_AHEAD_MAX_MS,
+        Mode::Siblings | Mode::Lww => AHEAD_MAX_MS,
+    };
+    let credible = time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms + ahead_max_ms;
+    credible.contains(&clock_ms).then_some(clock_ms)
+}
+
+fn future_date(date_ms: u64, time_ms: u64) -> ErrorBody {
+    let message = format!(
+        "the operation is dated {} ms ahead of the cluster's time, which is {time_ms} in Unix \
+         milliseconds; nothing was applied. Make operation ids with that time, or correct the clock. \
+         If this one was sent before, read the key first: that attempt may have been applied",
+        date_ms - time_ms
+    );
+    ErrorBody {
+        limit: Some(Limit::FutureDate),
+        ..ErrorBody::new(ErrorCode::InvalidArgument, message)
+    }
+}

@@ -1,0 +1,143 @@
+//! Strong keys: each key is a linearizable register, with a Paxos of its own (Rystsov, 2018).
+//!
+//! A *proposer* on one of the key's owners gets promises from a majority (phase 1), applies the
+//! writes to the newest state among them, and has a majority accept the result (phase 2). It skips
+//! phase 1 while it still holds the round. A *ballot* names one proposed state. The ring's own Paxos
+//! (`rebalance::paxos`) shares no code with this one.
+//!
+//! All files of strong keys, in the order in which a write meets them:
+//!
+//! | file | what it does |
+//! |---|---|
+//! | `serve/validate.rs` | turns a request into a `Command` |
+//! | `serve/strong/begin.rs` | starts reads and writes, and hands a write to the local proposer |
+//! | `serve/put/forward.rs` | chooses the proposing owner, and asks another if that one fails |
+//! | `serve/strong/propose.rs` | the proposer: both phases, batching, and pauses after lost rounds |
+//! | `quorum.rs` | decides when a majority of each ring has voted |
+//! | `message/strong.rs` | `Prepare`, `Accept` and their answers |
+//! | `serve/strong/serve.rs` | the acceptor's messages: who may vote, and on which rounds |
+//! | `replica/strong.rs` | the rules of the acceptor, as jobs that promise, accept and propose |
+//! | `replica/vote.rs` | the arguments and results of those jobs |
+//! | `model/versions/strong.rs` | rounds, ballots, and the operations that a key remembers |
+//! | `model/versions/strong/apply.rs` | applies a `Command` to a state, at most once |
+//! | `model/versions/container/strong.rs` | the state inside a record, and how two states merge |
+//! | `model/versions/container/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
+//! | `storage/format/strong.rs` | the state and the vote on disk |
+//! | `serve/strong/read.rs` | reads, which repair or propose when the owners differ |
+//! | `serve/strong/recover.rs` | replaces a damaged record |
+
+pub(crate) mod begin;
+pub(crate) mod propose;
+pub(crate) mod read;
+pub(crate) mod recover;
+pub(crate) mod serve;
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode, GetReply, Update, WriteRequest};
+
+use crate::{
+    cluster::{buckets::Bucket, owners::SiteScope},
+    effect::event::{AgreementStep, Event},
+    message::{Principal, Role},
+    model::{
+        quorum::{Quorum, StandIns, Threshold},
+        versions::{Container, Context, Stamp},
+    },
+    runtime::context::Cx,
+    serve::{put::forward::ClientWrite, version},
+    storage::RecordKey,
+};
+
+/// Returns the Paxos quorum of a key: a majority of its owners, during a ring change in both rings.
+pub(crate) fn majorities(cx: &Cx<'_>, address: &RecordKey) -> Quorum {
+    cx.cluster.joint_quorum(
+        address,
+        Threshold::Majority,
+        SiteScope::local(cx.cluster.me),
+    )
+}
+
+/// Fails if this node cannot reach a Paxos quorum of the key's owners.
+fn check_reach(cx: &Cx<'_>, address: &RecordKey) -> Result<(), ErrorBody> {
+    let quorum = majorities(cx, address);
+    let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), StandIns::NONE) else {
+        return Ok(());
+    };
+    let (up, down): (Vec<NodeId>, Vec<NodeId>) = short
+        .owners
+        .iter()
+        .partition(|node| cx.cluster.reaches(**node));
+    let (count, key) = (short.owners.len(), &address);
+    let message = format!(
+        "{} reaches {} of {count} replicas of key {key}, and a majority has to agree (out of \
+         reach: {}); nothing was applied. {}",
+        cx.cluster.name(cx.cluster.me),
+        up.len(),
+        cx.cluster.names(down).join(", "),
+        cx.cluster.advice(),
+    );
+    Err(ErrorBody::new(ErrorCode::Unavailable, message))
+}
+
+/// Returns an internal write request, without a client, that makes an owner propose the state of a
+/// key again.
+fn internal_write(
+    bucket: &Bucket,
+    address: &RecordKey,
+    update: Update,
+    if_version: Option<u64>,
+) -> ClientWrite {
+    let principal = Principal::internal(String::new(), Role::Write);
+    let (key, sort) = address.parts();
+    let request = WriteRequest {
+        bucket: bucket.info.name.clone(),
+        key,
+        sort,
+        op_id: Bytes::from_static(&[0; 16]),
+        update,
+        if_version,
+        ..WriteRequest::default()
+    };
+    ClientWrite { principal, request }
+}
+
+fn note(cx: &mut Cx<'_>, step: AgreementStep) {
+    cx.out.event(Event::Agreement { step });
+}
+
+/// Returns the signed causal context for a client, which holds a strong key's version number.
+fn seal(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
+    let context = Context::default().with_stamp(Some(Stamp::new(version)));
+    let cluster = &cx.cluster;
+    cluster.context_key.seal(cluster.id, key, &context)
+}
+
+/// Returns the reply to a read, from a state that a quorum has accepted.
+pub(crate) fn got(
+    cx: &Cx<'_>,
+    key: &RecordKey,
+    state: &Container,
+    asked: usize,
+    answered: usize,
+) -> GetReply {
+    // Show a value even if it has expired during the read. It is gone only once the owners have
+    // agreed on its deletion. Hiding it earlier would let a later read show it again.
+    let live = state
+        .siblings()
+        .filter(|(_, sibling)| sibling.value.is_some());
+    let number = state.strong().map_or(0, |strong| strong.version);
+    let count = |count: usize| u8::try_from(count).unwrap_or(u8::MAX);
+    GetReply {
+        siblings: live
+            .map(|(dot, sibling)| version(dot, sibling, true))
+            .collect(),
+        context: Some(seal(cx, key, number)),
+        asked: count(asked),
+        answered: count(answered),
+        fallbacks: 0,
+        version: Some(number),
+        share: None,
+        digest: None,
+    }
+}

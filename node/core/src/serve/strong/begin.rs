@@ -1,0 +1,155 @@
+//! Starts reads and writes of strong keys, and decides whether this node proposes a write.
+//!
+//! Any owner of a key may propose. The owner that proposed last is preferred, because it can
+//! continue its Paxos round and needs only one round trip. A client's write always gets a
+//! [`ForwardOp`], which asks another owner if the first one refuses or is slow. If that first owner
+//! is this node, the validated write goes straight to the local proposer.
+//!
+//! If one site has a majority of the owners, they are preferred to all others.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update};
+
+use super::{
+    check_reach, internal_write,
+    propose::{PendingWrite, ProposeOp},
+    read::StrongReadOp,
+};
+use crate::{
+    cluster::{buckets::Bucket, hybrid_clock::no_time},
+    message::RpcId,
+    model::{quorum::Nodes, versions::strong::apply},
+    replica::OpKey,
+    runtime::{
+        context::{Cx, Origin},
+        operation::{Operation, Operations},
+    },
+    serve::{
+        put::forward::{ClientWrite, Coordinators, ForwardOp},
+        validate::StrongWrite,
+    },
+    storage::RecordKey,
+};
+
+/// The time limit of a Paxos proposal that this node starts without a client's request.
+const SETTLING: Duration = Duration::from_secs(5);
+
+/// Starts a client's read, and returns its operation. The result is not older than the `ringers`' states.
+pub(crate) fn read(
+    cx: &mut Cx<'_>,
+    origin: Origin,
+    bucket: Bucket,
+    address: RecordKey,
+    ringers: Nodes,
+    deadline: Instant,
+) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+    check_reach(cx, &address)?;
+    let key = cx.out.op_key();
+    let op = StrongReadOp::start(cx, key, origin, bucket, address, ringers, deadline);
+    Ok((key, Box::new(op)))
+}
+
+/// Starts a validated write to a strong key. `original` is the client's request, in case another
+/// owner must propose it.
+pub(crate) fn write(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    write: StrongWrite,
+    original: ClientWrite,
+    deadline: Instant,
+) -> Result<(), ErrorBody> {
+    if let Origin::Peer { node, rpc } = origin
+        && !cx.cluster.owners(&write.address).contains(&cx.cluster.me)
+    {
+        // The two nodes have different rings. The refusal makes the node with the older ring learn
+        // the newer ring.
+        cx.refuse_stale(node, rpc);
+        return Ok(());
+    }
+    // If this node reaches too few owners, the error makes a forwarding node ask another owner.
+    check_reach(cx, &write.address)?;
+    if let Origin::Peer { .. } = origin {
+        return propose(cx, operations, origin, write, deadline);
+    }
+    let key = cx.out.op_key();
+    let owners = Coordinators::strong(cx, write.address.clone());
+    let mut failover = ForwardOp::new(key, origin, original, owners, deadline);
+    let Some(attempt) = failover.attempt_here(cx) else {
+        operations.run(key, failover.start(cx)?);
+        return Ok(());
+    };
+    operations.run(key, failover);
+    if let Err(error) = propose(cx, operations, attempt, write, deadline) {
+        // Report the error as the result of the local attempt. `failover` then asks the next owner.
+        cx.reply(attempt, Response::Error(error));
+    }
+    Ok(())
+}
+
+/// Hands a write to this node's proposer for its key, and starts that proposer if none is running.
+fn propose(
+    cx: &mut Cx<'_>,
+    operations: &mut Operations,
+    origin: Origin,
+    write: StrongWrite,
+    deadline: Instant,
+) -> Result<(), ErrorBody> {
+    if write.lacks_time {
+        return Err(no_time());
+    }
+    if !cx.may_vote(&write.address) {
+        let message = format!(
+            "{} does not vote yet: after a start, a majority of all members must accept it, and after a \
+             lost disk it must be rebuilt. Nothing was applied; see `quorate cluster status`",
+            cx.cluster.name(cx.cluster.me)
+        );
+        return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+    }
+    let adds_data = matches!(
+        &write.command.update,
+        apply::Update::Set(Some(_)) | apply::Update::Append(_)
+    );
+    if adds_data && cx.cluster.surroundings.disk_low {
+        let message = "the disk of the coordinator is full; nothing was applied";
+        return Err(ErrorBody::overloaded(Limit::DiskFull, message));
+    }
+    let pending = PendingWrite::new(origin, write.command, deadline);
+    if let Some(key) = operations.proposer(&write.address)
+        && let Some(op) = operations.get::<ProposeOp>(key)
+    {
+        op.join(pending);
+        let flow = op.wait();
+        operations.settle(key, flow);
+        return Ok(());
+    }
+    let key = cx.out.op_key();
+    let op = ProposeOp::start(cx, key, write.address, pending);
+    operations.run(key, op);
+    Ok(())
+}
+
+/// Makes an owner run Paxos again on a key's current state, without a client's request. That deletes an
+/// expired value, and completes a Paxos round that its proposer has abandoned.
+pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, address: &RecordKey) {
+    let Some(bucket) = cx.cluster.catalogue.strong(address.bucket) else {
+        return;
+    };
+    let mut write = internal_write(&bucket, address, Update::Read, None);
+    write.request.issued_ms = cx.cluster_time_ms().unwrap_or(0);
+    // The reply goes to RPC id 0, which no operation has, so it is dropped.
+    let origin = Origin::Peer {
+        node: cx.cluster.me,
+        rpc: RpcId(0),
+    };
+    let (key, deadline) = (cx.out.op_key(), cx.now.mono + SETTLING);
+    let owners = Coordinators::strong(cx, address.clone());
+    if let Ok(op) = ForwardOp::new(key, origin, write, owners, deadline).start(cx) {
+        operations.run(key, op);
+    }
+}
+
+#[cfg(test)]
+mod tests;

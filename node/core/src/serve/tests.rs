@@ -1,0 +1,458 @@
+//! Tests the handling of client requests on a single node, whose peers the tests simulate.
+
+#![allow(
+    clippy::wildcard_enum_match_arm,
+    reason = "a test looks for one kind of message"
+)]
+
+mod operators;
+mod reads;
+mod strong;
+mod writes;
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+use quorate_wire::{BucketOptions, Condition, GetRequest, Limit, Request, Response, WriteRequest};
+
+use crate::cluster::buckets::tests::ring_for;
+use crate::{
+    message::{
+        ForwardRequest, Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage,
+    },
+    model::versions::tests::sample::{minter, put},
+    node::fixture::{Fixture, address, node, record, settled},
+    storage::generations::{Generations, slot_of},
+};
+
+/// Takes the `Fetch` requests that the node has sent, except those that only measure the latency of
+/// a replica.
+fn fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+    fixture.take(|message| match message {
+        Message::Fetch { id, full_max, .. } if *full_max != Some(0) => Some(*id),
+        _ => None,
+    })
+}
+
+/// Takes the writes that the node has forwarded.
+fn forwards(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, WriteRequest))> {
+    fixture.take(|message| match message {
+        Message::Forward(ForwardRequest { id, write, .. }) => Some((*id, write.clone())),
+        _ => None,
+    })
+}
+
+/// Takes the hints that the node has sent, each with the replica that it is for.
+fn hints(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, NodeId))> {
+    fixture.take(|message| match message {
+        Message::Hint {
+            id,
+            body: HintMessage::Store { owner, .. },
+        } => Some((*id, *owner)),
+        _ => None,
+    })
+}
+
+/// Returns a node in a ring of three, with a bucket of this mode that is also named `mode`.
+fn with_bucket(mode: &str) -> Fixture {
+    with_options(mode, BucketOptions::default())
+}
+
+/// As [`with_bucket`], with further options for the bucket.
+fn with_options(mode: &str, options: BucketOptions) -> Fixture {
+    let mut fixture = Fixture::new(3);
+    let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
+    let options = BucketOptions {
+        mode: Some(mode.parse().unwrap()),
+        ..options
+    };
+    catalogue
+        .create(node(2), mode, &options, &ring_for(3))
+        .unwrap();
+    let buckets = catalogue.to_bytes().into();
+    fixture.adopt(&fixture.config().defining(buckets, String::new()));
+    fixture
+}
+
+/// Tells the node that tombstones were collected in a token range (slot): the range that holds `key`,
+/// or the one `further` ranges after it.
+fn fence(fixture: &mut Fixture, key: &str, further: u8) {
+    let body = GcMessage::Behind {
+        slot: slot_of(fixture.place(key).token).wrapping_add(further),
+        generation: Generations::next(0, fixture.config().epoch),
+    };
+    fixture.hear(2, Message::Gc { id: RpcId(0), body });
+}
+
+fn stop_other_owners(fixture: &mut Fixture, key: &str) {
+    let cluster = &fixture.node.shared.cluster;
+    let owners = cluster.owners(&address(cluster, key));
+    for owner in owners.into_iter().filter(|owner| *owner != node(1)) {
+        fixture.stop(owner);
+    }
+}
+
+fn fetched(id: RpcId, state: ReplicaState) -> Message {
+    Message::Fetched {
+        id,
+        state,
+        suspect: false,
+        digest: false,
+        generation: 0,
+        accepted: false,
+    }
+}
+
+#[test]
+fn a_put_is_answered_when_w_nodes_have_it_on_disk() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    fixture.hold_disk();
+    let put = fixture.put(&key, |write| write.w = Some(2));
+    let copies = fixture.copies();
+    assert_eq!(copies.len(), 2, "both other replicas get a copy at once");
+    fixture.durable(copies[0].0, copies[0].1);
+    fixture.durable(copies[0].0, copies[0].1);
+    assert!(fixture.reply(put).is_none(), "one node counts once");
+    fixture.release_disk();
+    assert_eq!(fixture.written(put).durable_on.len(), 2);
+}
+
+#[test]
+fn a_copy_that_was_refused_does_not_count() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(2));
+    let copies = fixture.copies();
+    let (from, id) = copies[0];
+    let verdict = Verdict::Overloaded(Limit::StoreQueueBytes);
+    fixture.answer(from, Message::Replicated { id, verdict });
+    assert!(fixture.reply(put).is_none());
+    fixture.durable(copies[1].0, copies[1].1);
+    assert_eq!(fixture.written(put).durable_on.len(), 2);
+}
+
+#[test]
+fn a_write_without_a_quorum_says_why_each_replica_is_missing() {
+    let mut fixture = Fixture::new(3);
+    let put = fixture.put(&fixture.key(true), |write| write.timeout_ms = 1_000);
+    let (from, id) = fixture.copies()[0];
+    let verdict = Verdict::Overloaded(Limit::DiskFull);
+    fixture.answer(from, Message::Replicated { id, verdict });
+    fixture.pass(1_500);
+    let Some(Response::Error(error)) = fixture.reply(put) else {
+        panic!("one copy is too few");
+    };
+    let says = |why| error.message.matches(why).count() == 1;
+    assert!(says(": disk_full") && says(": silent"), "{}", error.message);
+}
+
+#[test]
+fn a_fallback_keeps_a_hint_for_a_silent_replica() {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| write.w = Some(3));
+    let copies = fixture.copies();
+    fixture.durable(copies[0].0, copies[0].1);
+    fixture.pass(2_000);
+    let (fallback, (id, owner)) = hints(&mut fixture)[0];
+    assert_eq!(owner, copies[1].0, "the hint is for the silent replica");
+    assert!(!copies.iter().any(|(replica, _)| *replica == fallback));
+    fixture.durable(fallback, id);
+    assert_eq!(fixture.written(put).hinted, 1);
+}
+
+#[test]
+fn a_fallback_is_used_again_if_its_replica_answers_after_all() {
+    let mut fixture = Fixture::new(4);
+    let put = fixture.put(&fixture.key(true), |write| {
+        write.w = Some(3);
+        write.timeout_ms = 20_000;
+    });
+    fixture.pass(1_500);
+    let (fallback, (first, slow)) = hints(&mut fixture)[0];
+    fixture.durable(fallback, first);
+    fixture.durable(slow, first);
+    fixture.pass(5_000);
+    let (to, (second, silent)) = hints(&mut fixture)[0];
+    assert!(to == fallback && silent != slow);
+    fixture.durable(fallback, first);
+    assert!(fixture.reply(put).is_none(), "that is the old receipt");
+    fixture.durable(fallback, second);
+    assert_eq!(fixture.written(put).durable_on.len(), 3);
+}
+
+#[test]
+fn a_fallback_that_has_left_the_ring_gets_no_second_hint() {
+    let mut fixture = Fixture::new(4);
+    fixture.put(&fixture.key(true), |write| {
+        write.w = Some(3);
+        write.timeout_ms = 20_000;
+    });
+    fixture.pass(1_500);
+    let (fallback, (first, slow)) = hints(&mut fixture)[0];
+    fixture.durable(fallback, first);
+    fixture.durable(slow, first);
+    let others: Vec<usize> = (1..=4).filter(|other| node(*other) != fallback).collect();
+    fixture.adopt(&settled(&fixture.config(), &others));
+    fixture.pass(5_000);
+    assert_eq!(hints(&mut fixture), []);
+}
+
+#[test]
+fn a_fallback_is_asked_again_under_a_new_configuration() {
+    let mut fixture = Fixture::new(4);
+    let put = fixture.put(&fixture.key(true), |write| write.w = Some(2));
+    fixture.pass(1_500);
+    assert!(!hints(&mut fixture).is_empty());
+    fixture.adopt(&fixture.config().naming(&[], String::new()));
+    fixture.pass(1_500);
+    let (fallback, (id, _)) = hints(&mut fixture)[0];
+    fixture.durable(fallback, id);
+    assert_eq!(fixture.written(put).hinted, 1);
+}
+
+#[test]
+fn a_strict_write_knows_no_fallbacks() {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(true);
+    let put = fixture.put(&key, |write| {
+        write.w = Some(3);
+        write.sloppy = Some(false);
+    });
+    fixture.copies();
+    fixture.pass(6_000);
+    let hints = fixture.take(|message| matches!(message, Message::Hint { .. }).then_some(()));
+    assert!(hints.is_empty());
+    assert_eq!(
+        fixture.code(put),
+        "unknown_outcome",
+        "copies are on their way"
+    );
+}
+
+#[test]
+fn a_write_goes_to_a_replica_and_after_a_while_to_the_next() {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(false);
+    let put = fixture.put(&key, |_| {});
+    let first = forwards(&mut fixture);
+    assert_eq!(first.len(), 1);
+    assert!(!first[0].1.1.retry);
+    fixture.pass(2_500);
+    let second = forwards(&mut fixture);
+    let (to, (id, write)) = &second[0];
+    assert_ne!(*to, first[0].0);
+    assert!(write.retry, "the first replica may have applied it");
+    assert_eq!(write.op_id, first[0].1.1.op_id);
+    let response = Response::Written(quorate_wire::WriteReply::default());
+    let answer = Message::Forwarded { id: *id, response };
+    fixture.answer(*to, answer);
+    fixture.written(put);
+}
+
+#[test]
+fn a_write_on_a_damaged_record_goes_to_another_replica() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    fixture.plant(&key, Bytes::from_static(b"rotten"));
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    assert!(forwards(&mut fixture).is_empty(), "a quorum may replace it");
+    fixture.pass(2_000);
+    let handed_on = forwards(&mut fixture);
+    let (to, (id, write)) = &handed_on[0];
+    assert!(!write.retry, "nobody has applied it");
+    let response = Response::Written(quorate_wire::WriteReply::default());
+    fixture.answer(*to, Message::Forwarded { id: *id, response });
+    fixture.written(put);
+    assert!(fixture.copies().is_empty());
+}
+
+#[test]
+fn a_read_asks_as_many_replicas_as_it_needs() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let alone = fixture.get(&key, 1);
+    assert!(
+        fixture.got(alone).siblings.is_empty(),
+        "this node is enough"
+    );
+    fetches(&mut fixture);
+    let two = fixture.get(&key, 2);
+    let asked = fetches(&mut fixture);
+    assert_eq!(asked.len(), 1, "this node is the other one");
+    assert!(fixture.reply(two).is_none());
+}
+
+#[test]
+fn a_majority_read_repairs_before_it_answers() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let get = fixture.get(&key, 2);
+    let (from, id) = fetches(&mut fixture)[0];
+    let state = ReplicaState::Present(fixture.record(&key, "newer"));
+    fixture.hold_disk();
+    fixture.answer(from, fetched(id, state));
+    assert!(
+        fixture.reply(get).is_none(),
+        "this node does not have it on disk yet"
+    );
+    fixture.release_disk();
+    assert_eq!(
+        fixture.got(get).siblings[0].value.as_deref(),
+        Some(&b"newer"[..])
+    );
+}
+
+#[test]
+fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let get = fixture.get(&key, 2);
+    let (from, id) = fetches(&mut fixture)[0];
+    fixture.hold_disk();
+    fixture.adopt(&settled(&fixture.config(), &[1, 2, 3]));
+    let first = put(None, &mut minter(9), 1, &[], Some("first"));
+    let second = put(Some(&first), &mut minter(8), 2, &[], Some("second"));
+    let place = fixture.place(&key);
+    let state = |container| ReplicaState::Present(record(&place, container));
+    fixture.answer(from, fetched(id, state(first)));
+    fixture.release_one(); // The new ring: the read begins again.
+    let (from, id) = fetches(&mut fixture)[0];
+    fixture.answer(from, fetched(id, state(second)));
+    fixture.release_one(); // The first repair.
+    assert!(fixture.reply(get).is_none());
+    fixture.release_disk();
+    assert_eq!(fixture.got(get).siblings.len(), 2);
+}
+
+#[test]
+fn an_unreadable_record_is_no_absent_key() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key(true);
+    let get = fixture.get(&key, 2);
+    let (from, id) = fetches(&mut fixture)[0];
+    let damaged = fetched(id, ReplicaState::Unreadable);
+    fixture.answer(from, damaged);
+    assert!(fixture.reply(get).is_none());
+    let next = fetches(&mut fixture);
+    assert_eq!(next.len(), 1, "another replica is asked instead");
+    assert_ne!(next[0].0, from);
+}
+
+#[test]
+fn a_write_replaces_what_its_context_covers_and_nothing_else() {
+    let mut fixture = Fixture::new(1);
+    let first = fixture.put("cart", |write| write.w = Some(1));
+    let seen = fixture.written(first).context.clone();
+    let blind = fixture.put("cart", |write| write.w = Some(1));
+    assert_eq!(fixture.written(blind).siblings.len(), 2);
+    let merged = fixture.put("cart", |write| {
+        write.w = Some(1);
+        write.context = Some(seen);
+    });
+    assert_eq!(
+        fixture.written(merged).siblings.len(),
+        2,
+        "the blind write stays"
+    );
+}
+
+#[test]
+fn a_precondition_is_checked_before_the_write() {
+    let mut fixture = Fixture::new(1);
+    let absent = |write: &mut WriteRequest| {
+        write.w = Some(1);
+        write.condition = Condition::IfAbsent;
+    };
+    let first = fixture.put("lock", absent);
+    fixture.written(first);
+    let second = fixture.put("lock", absent);
+    assert_eq!(fixture.code(second), "conflict");
+}
+
+#[test]
+fn a_retry_is_applied_once() {
+    let mut fixture = Fixture::new(1);
+    let op_id = Bytes::copy_from_slice(&[7; 16]);
+    let again = |write: &mut WriteRequest| {
+        write.w = Some(1);
+        write.op_id = op_id.clone();
+    };
+    let first = fixture.put("cart", again);
+    let dot = fixture.written(first).siblings[0].dot.clone();
+    let second = fixture.put("cart", |write| {
+        again(write);
+        write.retry = true;
+    });
+    let siblings = &fixture.written(second).siblings;
+    assert_eq!(siblings.len(), 1);
+    assert_eq!(siblings[0].dot, dot);
+}
+
+#[test]
+fn a_retry_asks_the_other_replicas_before_it_writes() {
+    let mut fixture = Fixture::new(3);
+    fixture.put("cart", |write| write.retry = true);
+    assert!(!fetches(&mut fixture).is_empty());
+    assert!(fixture.stored("cart").is_none(), "they may have applied it");
+}
+
+#[test]
+fn the_time_in_an_id_of_the_caller_does_not_date_its_version() {
+    let mut fixture = Fixture::new(1);
+    let now_ms = fixture.now.wall_ms;
+    fixture.pass(60_000);
+    // Build an operation id that is a version 7 UUID with the current time.
+    let id = u128::from(now_ms) << 80 | 7 << 76 | 0b10 << 62;
+    let again = fixture.put("cart", |write| {
+        write.w = Some(1);
+        write.op_id = Bytes::copy_from_slice(&id.to_be_bytes());
+        write.retry = true;
+    });
+    assert_eq!(
+        fixture.written(again).siblings[0].written_at_ms,
+        now_ms + 60_000
+    );
+}
+
+#[test]
+fn what_cannot_be_right_is_refused_at_once() {
+    let mut fixture = Fixture::new(3);
+    let long = "k".repeat(super::KEY_BYTES_MAX + 1);
+    for request in [
+        fixture.put("", |_| {}),
+        fixture.put(&long, |_| {}),
+        fixture.put("k", |write| write.w = Some(4)),
+        fixture.put("k", |write| write.value = None),
+        fixture.put("k", |write| write.op_id = Bytes::from_static(b"short")),
+        fixture.put("k", |write| write.condition = Condition::IfMatch),
+        fixture.get("k", 0),
+    ] {
+        assert_eq!(fixture.code(request), "invalid_argument");
+    }
+    let forged = fixture.put("k", |write| write.context = Some(Bytes::from_static(b"x")));
+    assert_eq!(fixture.code(forged), "bad_context");
+    let nowhere = fixture.put("k", |write| write.bucket = "nowhere".to_owned());
+    assert_eq!(fixture.code(nowhere), "unknown_bucket");
+    assert!(fixture.copies().is_empty());
+}
+
+#[test]
+fn background_reads_get_all_the_time_until_other_clients_come() {
+    let mut fixture = Fixture::new(3);
+    let mut share = |background| {
+        fixture.pass(300);
+        let get = fixture.ask(Request::Get(GetRequest {
+            bucket: "default".to_owned(),
+            key: "k".into(),
+            r: Some(1),
+            background,
+            timeout_ms: 1_000,
+            ..GetRequest::default()
+        }));
+        fixture.got(get).share
+    };
+    assert_eq!([true; 5].map(&mut share), [Some(1_000); 5]);
+    assert_eq!([false; 5].map(&mut share), [None; 5]);
+    assert!(share(true).unwrap() <= 500);
+}

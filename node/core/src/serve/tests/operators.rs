@@ -1,0 +1,231 @@
+//! Requests that look at many keys or nodes: listings, `explain`, `verify` and the state of repairs.
+
+use quorate_wire::{
+    BucketOptions, Defect, ExplainRequest, KeysRequest, MaintenanceReply, MaintenanceRequest,
+    Verified,
+};
+
+use quorate_ring::{NodeUuid, Ring};
+
+use super::*;
+use crate::cluster::buckets::tests::ring_for;
+use crate::{
+    message::{
+        ScanRequest, ScannedKey,
+        maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, Seen},
+    },
+    node::fixture::{member, moving},
+    serve::KEYS_PAGE_MAX,
+    storage::RecordKey,
+};
+
+fn list(fixture: &mut Fixture, limit: u32) -> u64 {
+    fixture.ask(Request::Keys(KeysRequest {
+        bucket: "default".to_owned(),
+        limit,
+        timeout_ms: 5_000,
+        ..KeysRequest::default()
+    }))
+}
+
+fn scans(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
+    fixture.take(|message| match message {
+        Message::Scan(ScanRequest { id, .. }) => Some(*id),
+        _ => None,
+    })
+}
+
+#[test]
+fn a_page_has_at_least_one_key_and_not_too_many() {
+    let mut fixture = Fixture::new(1);
+    for limit in [0, KEYS_PAGE_MAX + 1] {
+        let request = list(&mut fixture, limit);
+        assert_eq!(fixture.code(request), "invalid_argument");
+    }
+}
+
+#[test]
+fn a_listing_asks_only_some_nodes_of_a_large_cluster_at_a_time() {
+    let mut fixture = Fixture::new(12);
+    list(&mut fixture, 10);
+    assert!((2..=8).contains(&scans(&mut fixture).len()));
+}
+
+#[test]
+fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
+    let mut fixture = Fixture::new(9);
+    let (config, uuid) = (fixture.config(), |_| NodeUuid::ANY);
+    let members = (1..=9).map(member).collect();
+    let ring = Ring::founding(members, config.ring.partitions(), 7, 9).unwrap();
+    let config = config.moving(ring, Vec::new(), String::new(), uuid);
+    let config = config.switched(uuid).settled(uuid);
+    let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
+    let options = BucketOptions {
+        n: Some(9),
+        ..BucketOptions::default()
+    };
+    catalogue
+        .create(node(2), "wide", &options, &ring_for(9))
+        .unwrap();
+    fixture.adopt(&config.defining(catalogue.to_bytes().into(), String::new()));
+    fixture.ask(Request::Keys(KeysRequest {
+        bucket: "wide".to_owned(),
+        limit: 10,
+        timeout_ms: 5_000,
+        ..KeysRequest::default()
+    }));
+    assert_eq!(scans(&mut fixture).len(), 8);
+}
+
+#[test]
+fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
+    let mut fixture = Fixture::new(3);
+    let mut keys = ["a", "b", "c"];
+    keys.sort_by_key(|key| fixture.place(key).token);
+    // This node has missed the first two keys.
+    fixture.plant(keys[2], fixture.record(keys[2], "value"));
+    let request = list(&mut fixture, 2);
+    for key in &keys[..2] {
+        let (place, record) = (fixture.place(key), fixture.record(key, ""));
+
+        let (from, id) = scans(&mut fixture)[0];
+        let scanned = Message::Scanned {
+            id,
+            end: Some(place.clone()),
+            items: vec![ScannedKey { key: place, record }],
+            error: None,
+        };
+        fixture.answer(from, scanned);
+    }
+    let Some(Response::Keys(page)) = fixture.reply(request) else {
+        panic!("the page is full");
+    };
+    assert_eq!(page.items[1].key, keys[1]);
+}
+
+#[test]
+fn explain_waits_for_the_hints_of_other_members() {
+    let mut fixture = Fixture::new(3);
+    let request = fixture.ask(Request::Explain(ExplainRequest {
+        sort: Bytes::new(),
+        bucket: "default".to_owned(),
+        key: "cart".into(),
+        timeout_ms: 5_000,
+    }));
+    let sent = std::mem::take(&mut fixture.sent);
+    for (from, message) in &sent {
+        if let Message::Fetch { id, .. } = message {
+            fixture.answer(*from, fetched(*id, ReplicaState::Absent));
+        }
+    }
+    for (from, message) in sent {
+        if let Message::Hint { id, .. } = message {
+            let body = HintMessage::Held {
+                complete: true,
+                hints: vec![(node(1), fixture.record("cart", "milk"))],
+                generation: 0,
+            };
+            fixture.answer(from, Message::Hint { id, body });
+        }
+    }
+    let Some(Response::Explained(reply)) = fixture.reply(request) else {
+        panic!("all have answered");
+    };
+    assert_eq!(reply.hints.len(), 2);
+}
+
+fn discard(fixture: &mut Fixture, count: usize) -> u64 {
+    let (node, ids) = ("n1".to_owned(), vec![Bytes::from_static(b"id"); count]);
+    fixture.ask(MaintenanceRequest::Discard { node, ids }.within(8_000))
+}
+
+fn maintained(fixture: &Fixture, request: u64) -> MaintenanceReply {
+    match fixture.reply(request) {
+        Some(Response::Maintenance(reply)) => reply.clone(),
+        other => panic!("no answer: {other:?}"),
+    }
+}
+
+#[test]
+fn only_so_many_quarantined_records_are_dropped_at_one_time() {
+    let mut fixture = Fixture::new(1);
+    let most = discard(&mut fixture, QUARANTINE_ITEMS_MAX);
+    maintained(&fixture, most);
+    let more = discard(&mut fixture, QUARANTINE_ITEMS_MAX + 1);
+    assert_eq!(fixture.code(more), "invalid_argument");
+}
+
+#[test]
+fn a_node_that_has_read_its_store_and_has_no_peers_has_converged() {
+    let mut fixture = Fixture::new(1);
+    fixture.pass(5_000);
+    let request = fixture.ask(
+        MaintenanceRequest::Repair {
+            bucket: None,
+            start: false,
+        }
+        .within(8_000),
+    );
+    assert!(
+        matches!(maintained(&fixture, request), MaintenanceReply::Repair(report) if report.converged)
+    );
+}
+
+/// Runs `verify` on a page with a key that all other nodes hold, and this node lacks. `verify` checks a
+/// page several times; `end` gives the key at which the other nodes' answers end in each check.
+fn verify(fixture: &mut Fixture, key: &str, end: fn(u32) -> Bytes) -> Verified {
+    let request = fixture.ask(MaintenanceRequest::Verify { after: None }.within(8_000));
+    for _ in 0..3 {
+        let asked = fixture.take(|message| match message {
+            Message::Maintenance {
+                id,
+                body: MaintenanceMessage::Inspect { look, .. },
+            } => Some((*id, *look)),
+            _ => None,
+        });
+        for (from, (id, look)) in asked {
+            let (place, hash) = (fixture.place(key), Some(7));
+            let body = MaintenanceMessage::Inspected {
+                look,
+                records: vec![Seen {
+                    place,
+                    hash,
+                    suspect: false,
+                }],
+                bytes: 1,
+                next: end(look),
+                blind_until: Bytes::new(),
+            };
+            fixture.answer(from, Message::Maintenance { id, body });
+        }
+        fixture.pass(600);
+    }
+    let MaintenanceReply::Verify(page) = maintained(fixture, request) else {
+        panic!("the answer to another question")
+    };
+    *page
+}
+
+#[test]
+fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
+    let mut fixture = Fixture::new(4);
+    let key = fixture.key(true);
+    let found = |fixture: &mut Fixture| {
+        let differences = verify(fixture, &key, |_| Bytes::new()).differences;
+        differences
+            .into_iter()
+            .map(|it| it.what)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(found(&mut fixture), [Defect::Misplaced, Defect::Missing]);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    assert_eq!(found(&mut fixture), [Defect::Missing]);
+}
+
+#[test]
+fn a_page_of_verify_ends_where_its_shortest_answer_has_ended() {
+    let mut fixture = Fixture::new(3);
+    let key = fixture.key_with(|address, _| address.token < 1 << 60);
+    let end = |look: u32| RecordKey::first(u64::MAX >> look).store_key();
+    assert_eq!(verify(&mut fixture, &key, end).next, Some(end(3)));
+}

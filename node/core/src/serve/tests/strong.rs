@@ -1,0 +1,498 @@
+//! Strong keys with three owners: lost Paxos rounds, reads that meet different states, and garbage
+//! collection.
+
+use std::time::Duration;
+
+use quorate_ring::NodeUuid;
+use quorate_wire::{FeedRequest, WriteReply};
+
+use super::*;
+use crate::{
+    maintain::gc::GcCandidate,
+    message::{
+        feed::{FeedMessage, LogAnswer},
+        gc::{Candidate, GcReadiness, Goal},
+        query::{QueryMessage, RowSource, RowsRequest},
+        strong::StrongMessage,
+    },
+    model::{
+        key::successor,
+        versions::{Container, Stamp, digest, strong::Round},
+    },
+    node::fixture::moving,
+    serve::feed::cursor::directory_hash,
+    storage::{RecordKey, Table, Write, feed::LoggedName, format},
+};
+
+/// The address and the owners of a strong key.
+fn locate(fixture: &Fixture, key: &str) -> (RecordKey, Vec<NodeId>) {
+    let cluster = &fixture.node.shared.cluster;
+    let bucket = cluster.catalogue.find("strong").unwrap();
+    let address = cluster.record_key(&bucket, &Bytes::copy_from_slice(key.as_bytes()), &[]);
+    let owners = cluster.owners(&address);
+    (address, owners)
+}
+
+/// A node, and a strong key of which it is the first owner.
+fn first_owner() -> (Fixture, String) {
+    let fixture = with_bucket("strong");
+    let mut keys = (0..1_000).map(|number| number.to_string());
+    let key = keys.find(|key| locate(&fixture, key).1[0] == node(1));
+    (fixture, key.unwrap())
+}
+
+fn decode(fixture: &Fixture, key: &str, record: &Bytes) -> Container {
+    format::decode(&locate(fixture, key).0, record)
+        .unwrap()
+        .container
+}
+
+fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongMessage))> {
+    fixture.take(|message| match message {
+        Message::Strong { id, body } => Some((*id, body.clone())),
+        _ => None,
+    })
+}
+
+/// Plays the key's other owners: grants every Paxos `Prepare` and `Accept` until the node sends no
+/// more. Returns the proposed records.
+fn agree(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
+    let mut proposed = Vec::new();
+    while let Some((from, (id, question))) = questions(fixture).pop() {
+        let body = if let StrongMessage::Accept { record, .. } = question {
+            let ballot = decode(fixture, key, &record).ballot().unwrap();
+            proposed.push(record);
+            StrongMessage::accepted(ballot)
+        } else {
+            StrongMessage::Promised {
+                record: record(&locate(fixture, key).0, Container::new()),
+                generation: 0,
+            }
+        };
+        fixture.answer(from, Message::Strong { id, body });
+    }
+    proposed
+}
+
+/// Writes a key, and returns its record.
+fn write(fixture: &mut Fixture, key: &str, ttl_ms: Option<u64>) -> Bytes {
+    let put = fixture.put(key, |write| {
+        (write.bucket, write.ttl_ms) = ("strong".to_owned(), ttl_ms);
+    });
+    let record = agree(fixture, key).remove(0);
+    fixture.written(put);
+    record
+}
+
+fn get(fixture: &mut Fixture, key: &str) -> u64 {
+    fixture.ask(Request::Get(GetRequest {
+        bucket: "strong".to_owned(),
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        timeout_ms: 5_000,
+        ..GetRequest::default()
+    }))
+}
+
+/// Answers the node's only pending read with `state`. Returns the owner that was asked.
+fn show(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool) -> NodeId {
+    let [(from, id)] = fetches(fixture)[..] else {
+        panic!("one owner is asked at a time");
+    };
+    let (suspect, generation) = (false, 0);
+    fixture.answer(
+        from,
+        Message::Fetched {
+            id,
+            state,
+            suspect,
+            digest,
+            generation,
+            accepted,
+        },
+    );
+    from
+}
+
+#[test]
+fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
+    let (mut fixture, key) = first_owner();
+    fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
+    for (from, (id, question)) in questions(&mut fixture) {
+        let StrongMessage::Prepare { round, .. } = question else {
+            panic!("promises come first");
+        };
+        let stamp = Stamp::next(round.stamp);
+        let promised = Round { stamp, ..round };
+        let body = StrongMessage::Refused { promised };
+        fixture.answer(from, Message::Strong { id, body });
+    }
+    fixture.pass(20);
+    assert_eq!(questions(&mut fixture).len(), 2);
+}
+
+fn strong_put(fixture: &mut Fixture, key: &str) -> u64 {
+    fixture.put(key, |write| "strong".clone_into(&mut write.bucket))
+}
+
+#[test]
+fn a_slow_proposal_on_the_first_node_is_retried_by_another_owner() {
+    let (mut fixture, key) = first_owner();
+    let put = strong_put(&mut fixture, &key);
+    assert_eq!(questions(&mut fixture).len(), 2, "this node proposes");
+    assert!(forwards(&mut fixture).is_empty());
+    fixture.pass(1_100);
+    let (to, (id, write)) = forwards(&mut fixture).remove(0);
+    assert!(write.retry, "the first proposal may still win");
+    let response = Response::Written(WriteReply::default());
+    fixture.answer(to, Message::Forwarded { id, response });
+    assert!(
+        fixture.written(put).resent,
+        "so the client's writer retires"
+    );
+}
+
+#[test]
+fn an_owner_that_cannot_propose_asks_another_one_at_once() {
+    let (mut fixture, key) = first_owner();
+    let suspended = fixture.config().suspending(&[node(1)], String::new());
+    fixture.adopt(&suspended);
+    strong_put(&mut fixture, &key);
+    assert_eq!(questions(&mut fixture), []);
+    let (_, (_, write)) = forwards(&mut fixture).remove(0);
+    assert!(!write.retry, "nothing was proposed");
+}
+
+#[test]
+fn a_put_without_a_ttl_ends_the_ttl_of_the_key() {
+    let (mut fixture, key) = first_owner();
+    let expiries = [Some(60_000), None].map(|ttl_ms| {
+        let record = write(&mut fixture, &key, ttl_ms);
+        decode(&fixture, &key, &record).expires_at_ms().is_some()
+    });
+    assert_eq!(expiries, [true, false]);
+}
+
+#[test]
+fn a_read_asks_all_owners_before_it_has_the_newest_state_accepted() {
+    let (mut fixture, key) = first_owner();
+    write(&mut fixture, &key, None);
+    let get = get(&mut fixture, &key);
+    show(&mut fixture, ReplicaState::Absent, true, false);
+    assert_eq!(questions(&mut fixture), [], "the third owner may have it");
+    show(&mut fixture, ReplicaState::Absent, false, false);
+    let asked: Vec<NodeId> = fixture.sent.iter().map(|(to, _)| *to).collect();
+    assert!(asked.contains(&node(2)) && asked.contains(&node(3)));
+    agree(&mut fixture, &key);
+    assert_eq!(fixture.got(get).version, Some(1));
+}
+
+#[test]
+fn a_read_that_a_later_write_overtakes_does_not_wait_for_its_timer() {
+    let (mut fixture, key) = first_owner();
+    let record = write(&mut fixture, &key, None);
+    let get = get(&mut fixture, &key);
+    for _ in 0..2 {
+        show(&mut fixture, ReplicaState::Absent, false, false);
+    }
+    let (from, (id, _)) = questions(&mut fixture).remove(0);
+    let mut later = decode(&fixture, &key, &record).ballot().unwrap();
+    later.n += 1;
+    let body = StrongMessage::accepted(later);
+    fixture.answer(from, Message::Strong { id, body });
+    agree(&mut fixture, &key);
+    assert_eq!(fixture.got(get).version, Some(1));
+}
+
+#[test]
+fn a_read_fetches_the_value_from_an_owner_that_has_the_agreed_state() {
+    let (mut writer, key) = first_owner();
+    let whole = write(&mut writer, &key, None);
+    let (mut fixture, _) = first_owner();
+    let outline = decode(&fixture, &key, &whole).without_values();
+    let outline = record(&locate(&fixture, &key).0, outline);
+    let get = get(&mut fixture, &key);
+    for _ in 0..2 {
+        show(
+            &mut fixture,
+            ReplicaState::Present(outline.clone()),
+            true,
+            true,
+        );
+    }
+    show(&mut fixture, ReplicaState::Present(whole), true, false);
+    assert_eq!(
+        fixture.got(get).siblings[0].value.as_deref(),
+        Some(&b"value"[..])
+    );
+}
+
+#[test]
+fn during_a_ring_change_a_read_asks_the_owners_of_both_rings_at_once() {
+    let (mut fixture, key) = first_owner();
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 4]));
+    get(&mut fixture, &key);
+    assert_eq!(fetches(&mut fixture).len(), 3);
+}
+
+fn gc_messages(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, GcMessage))> {
+    fixture.take(|message| match message {
+        Message::Gc { id, body } => Some((*id, body.clone())),
+        _ => None,
+    })
+}
+
+#[test]
+fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
+    let (mut fixture, key) = first_owner();
+    fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
+    fixture.ask(Request::Delete(WriteRequest {
+        bucket: "strong".to_owned(),
+        key: key.clone().into(),
+        op_id: Bytes::from_static(&[9; 16]),
+        timeout_ms: 5_000,
+        ..WriteRequest::default()
+    }));
+    let tombstone = agree(&mut fixture, &key).remove(0);
+    let found = GcCandidate::of(
+        &locate(&fixture, &key).0,
+        &decode(&fixture, &key, &tombstone),
+    );
+    fixture
+        .node
+        .parts
+        .gc
+        .candidates
+        .found(vec![found.unwrap()], |found| {
+            Some((digest(&found.state), Goal::Collect))
+        });
+    fixture.pass(1_100);
+    for (from, (id, _)) in gc_messages(&mut fixture) {
+        let body = GcMessage::Voted {
+            readiness: GcReadiness::Good,
+            generation: 0,
+            agreed: vec![false],
+        };
+        fixture.answer(from, Message::Gc { id, body });
+    }
+    assert_eq!(agree(&mut fixture, &key).len(), 1);
+}
+
+/// A node must not agree to garbage-collect a state from a ring epoch that it has not reached. The
+/// collection would block the Paxos rounds of that epoch.
+#[test]
+fn a_state_from_a_later_epoch_is_not_collected() {
+    let (mut writer, key) = first_owner();
+    let later = writer.config().naming(&[], String::new());
+    writer.adopt(&later);
+    let value = write(&mut writer, &key, None);
+    let (mut fixture, _) = first_owner();
+    let (address, _) = locate(&fixture, &key);
+    let candidate = Candidate {
+        place: address.clone(),
+        digest: digest(&decode(&fixture, &key, &value)),
+        goal: Goal::Compact,
+    };
+    let (table, key) = (Table::Objects, address.store_key());
+    fixture.write(vec![Write::Put { table, key, value }]);
+    for expected in [false, true] {
+        let body = GcMessage::Vote {
+            again: false,
+            epoch: fixture.config().epoch,
+            slot: slot_of(address.token),
+            candidates: vec![candidate.clone()],
+        };
+        fixture.hear(2, Message::Gc { id: RpcId(1), body });
+        let (_, (_, answer)) = gc_messages(&mut fixture).remove(0);
+        assert!(matches!(answer, GcMessage::Voted { agreed, .. } if agreed == [expected]));
+        fixture.adopt(&later);
+    }
+}
+
+#[test]
+fn a_proposal_that_waits_for_a_hanging_read_ends_with_its_deadline() {
+    let (mut fixture, key) = first_owner();
+    fixture.holds_reads = true;
+    fixture.hold_disk();
+    fixture.put(&key, |write| {
+        (write.bucket, write.timeout_ms) = ("strong".to_owned(), 1_000);
+    });
+    assert_eq!(fixture.lose_held(), 1);
+    let address = locate(&fixture, &key).0;
+    assert!(fixture.node.parts.operations.proposer(&address).is_some());
+    fixture.pass(1_100);
+    assert!(fixture.node.parts.operations.proposer(&address).is_none());
+}
+
+#[test]
+fn a_read_shows_a_value_that_expires_while_the_owners_agree_on_it() {
+    let (mut fixture, key) = first_owner();
+    let record = write(&mut fixture, &key, Some(100));
+    let get = get(&mut fixture, &key);
+    for _ in 0..2 {
+        show(&mut fixture, ReplicaState::Absent, false, false);
+    }
+    // A refusal of the repair makes this node propose the state again.
+    let (from, (id, _)) = questions(&mut fixture).remove(0);
+    let promised = decode(&fixture, &key, &record).ballot().unwrap().round;
+    let body = StrongMessage::Refused { promised };
+    fixture.answer(from, Message::Strong { id, body });
+    fixture.pass(150);
+    agree(&mut fixture, &key);
+    assert_eq!(fixture.got(get).siblings.len(), 1);
+}
+
+/// Returns two nodes to which a repair has brought a state of a key, and its address. The first has promised
+/// the round of that state, and the second a higher one.
+fn repaired() -> ([Fixture; 2], RecordKey) {
+    let (mut writer, key) = first_owner();
+    let record = write(&mut writer, &key, None);
+    let round = decode(&writer, &key, &record).ballot().unwrap().round;
+    let higher = Round {
+        stamp: Stamp::next(round.stamp),
+        ..round
+    };
+    let (address, _) = locate(&writer, &key);
+    let fixtures = [round, higher].map(|round| {
+        let (mut fixture, _) = first_owner();
+        let (id, epoch) = (RpcId(1), fixture.config().epoch);
+        let body = StrongMessage::Prepare {
+            epoch,
+            key: address.clone(),
+            round,
+        };
+        fixture.hear(2, Message::Strong { id, body });
+        let copy = fixture
+            .node
+            .shared
+            .cluster
+            .replicate(&address, id, &record, 0);
+        fixture.hear(3, copy);
+        fixture
+    });
+    (fixtures, address)
+}
+
+#[test]
+fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
+    let (fixtures, address) = repaired();
+    let accepted = fixtures.map(|fixture| {
+        let stored = &fixture.table(Table::Objects)[0].1;
+        let stored = format::decode(&address, stored).unwrap();
+        assert!(stored.container.ballot().is_some());
+        stored.vote.unwrap().accepted
+    });
+    assert_eq!(accepted, [true, false]);
+}
+
+/// A query answers from rows with equal digests. The higher round may still replace a mere copy.
+#[test]
+fn a_row_of_a_query_has_a_digest_only_if_its_state_was_accepted() {
+    let (fixtures, address) = repaired();
+    let proves = fixtures.map(|mut fixture| {
+        let body = QueryMessage::Ask(RowsRequest {
+            step: 1,
+            epoch: fixture.config().epoch,
+            source: RowSource::Items(address.clone()),
+            start: address.store_key(),
+            end: successor(&address.store_key()),
+            reverse: false,
+            limit: 1,
+            values: true,
+        });
+        fixture.hear(2, Message::Query { id: RpcId(2), body });
+        let answers = fixture.take(|message| match message {
+            Message::Query {
+                body: QueryMessage::Rows(answer),
+                ..
+            } => Some(answer.rows[0].digest),
+            _ => None,
+        });
+        answers[0].1.is_some()
+    });
+    assert_eq!(proves, [true, false]);
+}
+
+/// Only n2 has accepted a write. A get may answer what n1 and n3 agree on, but a feed passes n2's name.
+#[test]
+fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
+    let (mut writer, key) = first_owner();
+    let record = write(&mut writer, &key, None);
+    let options = BucketOptions {
+        feed_ms: Some(3_600_000),
+        ..BucketOptions::default()
+    };
+    let mut fixture = with_options("strong", options);
+    let name = LoggedName(locate(&fixture, &key).0, 1);
+    let page = fixture.ask(Request::Feed(FeedRequest {
+        bucket: "strong".to_owned(),
+        limit: 10,
+        timeout_ms: 5_000,
+        ..FeedRequest::default()
+    }));
+    let asked = fixture.take(|message| match message {
+        Message::Feed { id, .. } => Some(*id),
+        _ => None,
+    });
+    let id = asked[0].1;
+    for (number, listed) in [(2, vec![name]), (3, Vec::new())] {
+        let body = FeedMessage::Log(LogAnswer {
+            directory: directory_hash(NodeUuid::new(number as u128)),
+            is_head: true,
+            listed,
+            ..LogAnswer::default()
+        });
+        fixture.hear(number, Message::Feed { id, body });
+    }
+    // The read asks a majority, and then the third owner.
+    for _ in 0..2 {
+        for (from, id) in fetches(&mut fixture) {
+            let state = if from == node(2) {
+                ReplicaState::Present(record.clone())
+            } else {
+                ReplicaState::Absent
+            };
+            let answer = Message::Fetched {
+                id,
+                state,
+                suspect: false,
+                digest: false,
+                generation: 0,
+                accepted: true,
+            };
+            fixture.answer(from, answer);
+        }
+    }
+    agree(&mut fixture, &key);
+    let Some(Response::Changes(page)) = fixture.reply(page) else {
+        panic!("{:?}", fixture.reply(page));
+    };
+    assert_eq!(page.changes[0].version, Some(1));
+}
+
+#[test]
+fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
+    let (mut fixture, key) = first_owner();
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 4]));
+    let put = strong_put(&mut fixture, &key);
+    // Only n3 promises and accepts. With n1, that is a majority of the old owners alone.
+    for _ in 0..2 {
+        let (_, (id, question)) = questions(&mut fixture)
+            .into_iter()
+            .find(|(to, _)| *to == node(3))
+            .unwrap();
+        let body = if let StrongMessage::Accept { record, .. } = question {
+            StrongMessage::accepted(decode(&fixture, &key, &record).ballot().unwrap())
+        } else {
+            let record = record(&locate(&fixture, &key).0, Container::new());
+            StrongMessage::Promised {
+                record,
+                generation: 0,
+            }
+        };
+        fixture.hear(3, Message::Strong { id, body });
+    }
+    assert!(fixture.reply(put).is_none());
+    fixture.pass(500);
+    agree(&mut fixture, &key);
+    fixture.written(put);
+}

@@ -1,0 +1,176 @@
+//! Writes: what counts after a ring change, failed reads before a write, full disks, and events.
+
+use super::*;
+use crate::effect::{api::Surroundings, event::Event};
+
+/// Starts a write with W = 3, which one other replica acknowledges. Returns the node and that replica.
+fn two_of_three() -> (Fixture, NodeId) {
+    let mut fixture = Fixture::new(3);
+    fixture.put("cart", |write| write.w = Some(3));
+    let (from, id) = fixture.copies()[0];
+    fixture.durable(from, id);
+    (fixture, from)
+}
+
+fn is_sent_to(fixture: &mut Fixture, replica: NodeId) -> bool {
+    fixture.copies().iter().any(|(to, _)| *to == replica)
+}
+
+#[test]
+fn a_copy_counts_under_a_new_configuration_unless_its_directory_is_lost() {
+    let (mut fixture, holder) = two_of_three();
+    fixture.adopt(&fixture.config().naming(&[], String::new()));
+    assert!(!is_sent_to(&mut fixture, holder));
+    let (mut fixture, holder) = two_of_three();
+    fixture.adopt(&fixture.config().suspending(&[holder], String::new()));
+    assert!(is_sent_to(&mut fixture, holder));
+}
+
+#[test]
+fn a_write_is_sent_again_only_if_its_own_slot_is_collected() {
+    let (mut fixture, _) = two_of_three();
+    fence(&mut fixture, "cart", 1);
+    assert_eq!(fixture.copies(), []);
+    fence(&mut fixture, "cart", 0);
+    assert_eq!(fixture.copies().len(), 1);
+}
+
+/// Starts a write with W = 3 in a ring of four. Both other replicas are silent, and the only
+/// fallback stores a hint. Returns the node, the fallback, and the owner that the hint is for.
+fn hinted() -> (Fixture, NodeId, NodeId) {
+    let mut fixture = Fixture::new(4);
+    fixture.put(&fixture.key(true), |write| {
+        write.w = Some(3);
+        write.timeout_ms = 20_000;
+    });
+    fixture.pass(1_500);
+    let (fallback, (id, owner)) = hints(&mut fixture)[0];
+    fixture.durable(fallback, id);
+    (fixture, fallback, owner)
+}
+
+#[test]
+fn a_fallback_whose_hint_counts_is_not_used_for_another_replica() {
+    let (mut fixture, ..) = hinted();
+    fixture.pass(5_000);
+    assert_eq!(hints(&mut fixture), []);
+}
+
+#[test]
+fn a_fallback_that_becomes_a_replica_needs_a_copy_of_its_own() {
+    let (mut fixture, fallback, owner) = hinted();
+    let stays = |number: &usize| [node(1), fallback, owner].contains(&node(*number));
+    let members: Vec<usize> = (1..=4).filter(stays).collect();
+    fixture.adopt(&settled(&fixture.config(), &members));
+    assert!(is_sent_to(&mut fixture, fallback));
+}
+
+#[test]
+fn a_fallback_that_coordinates_counts_its_hint_under_a_new_configuration() {
+    let mut fixture = Fixture::new(7);
+    let cluster = &fixture.node.shared.cluster;
+    let key = fixture.key_with(|address, owners| {
+        cluster.fallbacks_for(address, node(1))[0] == node(1) && !owners.contains(&node(2))
+    });
+    stop_other_owners(&mut fixture, &key);
+    fixture.hold_disk();
+    fixture.adopt(&fixture.config().naming(&[], String::new()));
+    let put = fixture.put(&key, |write| write.w = Some(1));
+    fixture.release_disk();
+    assert_eq!(fixture.written(put).durable_on, ["n1"]);
+}
+
+/// Starts a strict-quorum write that must read the key first, while both other replicas report a
+/// damaged record.
+fn after_failed_read(change: fn(&mut WriteRequest)) -> (Fixture, u64) {
+    let mut fixture = Fixture::new(3);
+    let put = fixture.put("cart", |write| {
+        (write.w, write.sloppy) = (Some(1), Some(false));
+        change(write);
+    });
+    for (from, id) in fetches(&mut fixture) {
+        fixture.answer(from, fetched(id, ReplicaState::Unreadable));
+    }
+    (fixture, put)
+}
+
+#[test]
+fn without_a_quorum_to_read_a_retry_goes_on_and_a_conditional_write_does_not() {
+    let (fixture, retry) = after_failed_read(|write| write.retry = true);
+    fixture.written(retry);
+    let (fixture, conditional) = after_failed_read(|write| write.condition = Condition::IfAbsent);
+    assert_eq!(fixture.code(conditional), "unavailable");
+    assert!(fixture.stored("cart").is_none());
+}
+
+#[test]
+fn a_strict_write_names_the_full_disk_if_no_other_replica_is_up() {
+    let mut fixture = Fixture::new(5);
+    let key = fixture.key(true);
+    stop_other_owners(&mut fixture, &key);
+    fixture.node.handle_surroundings(Surroundings {
+        disk_low: true,
+        ..Surroundings::default()
+    });
+    let put = fixture.put(&key, |write| {
+        (write.w, write.sloppy) = (Some(1), Some(false));
+    });
+    assert_eq!(fixture.code(put), "overloaded");
+}
+
+#[test]
+fn many_siblings_are_reported_at_each_multiple_of_the_warning_level() {
+    let mut fixture = Fixture::new(1);
+    fixture.delete("cart", None);
+    for _ in 0..60 {
+        fixture.put("cart", |write| write.w = Some(1));
+    }
+    let counts = fixture.events.iter().filter_map(|event| match event {
+        Event::ManySiblings { count, .. } => Some(*count),
+        _ => None,
+    });
+    assert_eq!(counts.collect::<Vec<_>>(), [25, 50]);
+}
+
+#[test]
+fn a_new_version_is_reported_with_its_own_stamp() {
+    let mut fixture = with_bucket("lww");
+    for _ in 0..2 {
+        fixture.put("cart", |write| {
+            (write.bucket, write.w) = ("lww".to_owned(), Some(1));
+        });
+    }
+    let stamps = fixture.events.iter().filter_map(|event| match event {
+        Event::Minted { stamp, .. } => *stamp,
+        _ => None,
+    });
+    let stamps: Vec<_> = stamps.collect();
+    assert!(
+        stamps[0] < stamps[1],
+        "both were written in one millisecond"
+    );
+}
+
+/// Another coordinator may have applied the write meanwhile, and a later write may have replaced it.
+#[test]
+fn a_write_that_has_waited_long_for_its_read_keeps_its_timestamp() {
+    let mut fixture = with_bucket("lww");
+    let slow = fixture.put("cart", |write| {
+        (write.bucket, write.sloppy) = ("lww".to_owned(), Some(false));
+    });
+    fixture.pass(1_100);
+    let later = Bytes::from_static(b"later");
+    fixture.put("cart", |write| {
+        (write.bucket, write.w) = ("lww".to_owned(), Some(1));
+        write.value = Some(later.clone());
+    });
+    for _ in 0..5 {
+        for (from, id) in fetches(&mut fixture) {
+            fixture.answer(from, fetched(id, ReplicaState::Absent));
+        }
+        for (from, id) in fixture.copies() {
+            fixture.durable(from, id);
+        }
+    }
+    assert_eq!(fixture.written(slow).siblings[0].value, Some(later));
+}

@@ -1,0 +1,29 @@
+//! The commands between a node and its store, and the formats of stored data.
+//!
+//! `quorate-store` has the engines that execute a [`Command`] and return a [`Completion`].
+
+use bytes::Bytes;
+
+mod command;
+pub(crate) mod fact;
+pub mod feed;
+pub mod format;
+pub mod gap;
+pub mod generations;
+pub mod identity;
+pub mod index;
+pub mod pieces;
+pub mod quarantine;
+pub(crate) mod ring;
+pub mod scan;
+pub(crate) mod trees;
+pub mod trie;
+
+pub use crate::model::key::{BucketId, RecordKey};
+pub use command::{
+    AMNESIA_KEY, Command, Completion, KEY_BYTES_MAX, SEAL_KEY, Table, Ticket, Unreadable, Write,
+};
+pub use scan::Bounds;
+
+/// The result of a scan.
+pub(crate) type ScanResult<'a> = &'a Result<Vec<(Bytes, Bytes)>, Unreadable>;

@@ -1,0 +1,361 @@
+//! Decides the identity of a data directory: its uuid, its boot counter, and the key epochs that a
+//! process may use.
+//!
+//! The identity is one record in the same transaction domain as the objects. A directory that loses
+//! its objects loses its identity too, and a new identity cannot reuse a dot. At every start the
+//! boot counter rises, and the lease of epochs moves past everything that an earlier process may
+//! have used. The caller commits that durably before it creates the node.
+//!
+//! A directory also remembers its last incarnations, each with a random mark. An incarnation begins
+//! at each start, and every few seconds while the directory is written to. If another member knows
+//! a later incarnation than the directory itself, the directory was restored, rolled back or
+//! copied.
+//!
+//! Not decided here: whether the store lost data (the caller passes `amnesia`), and what a member
+//! does about such a directory (`incarnations`, `registration`).
+
+mod incarnations;
+pub(crate) mod state;
+pub mod table;
+
+use bytes::{BufMut as _, Bytes};
+use quorate_ring::{NodeId, NodeUuid};
+use quorate_wire::QuarantineReason;
+
+use crate::{
+    model::versions::EPOCH_LEASE,
+    storage::{
+        AMNESIA_KEY, Table, Write,
+        fact::{BadFact, Format},
+        quarantine, trees,
+    },
+};
+
+pub use self::incarnations::{INCARNATIONS_MAX, Incarnations};
+
+/// The key in [`Table::Meta`] that stores the data directory's identity.
+pub const META_IDENTITY_KEY: &[u8] = b"identity";
+
+const VERSION: u16 = 1;
+const FORMAT: Format = Format {
+    magic: *b"QIDN",
+    version: VERSION,
+};
+
+/// The identity of a data directory. It also reserves a range of epochs for the running process:
+/// numbers that, together with the UUID, form new actor ids in version vectors.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// The cluster that this data directory belongs to.
+    pub cluster: u128,
+    /// The cluster member that this data directory belongs to.
+    pub node: NodeId,
+    /// UUID of the data directory. It names the node in dots and version vectors.
+    pub uuid: NodeUuid,
+    /// How many times a process has started on this data directory under its present UUID.
+    pub boot: u64,
+    /// How many times a process has started on these files, under any UUID. Positions in the logs of feeds
+    /// begin with it: their entries outlast a change of the UUID, and new ones must come after them.
+    pub starts: u64,
+    /// The first epoch that this process may use for a new version vector actor. Earlier processes
+    /// may have used lower ones.
+    pub lease_start: u64,
+    /// The exclusive end of the epochs that this process may use for new version vector actors.
+    pub lease_end: u64,
+    /// True if the data directory may lack writes that its node has acknowledged. Its copies then do not
+    /// count towards read quorums, until the cluster configuration lists the directory's UUID.
+    pub rebuilding: bool,
+    /// The latest checkpoints of the data directory's history, by which peers detect a rollback or a copy.
+    pub incarnations: Incarnations,
+}
+
+/// Why a node cannot start on a data directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IdentityError {
+    /// The data directory was created by a node of another cluster.
+    #[error("this data directory belongs to cluster {found:032x}, not to {expected:032x}")]
+    ForeignCluster {
+        /// The cluster id stored in the data directory.
+        found: u128,
+        /// The cluster id in the node's certificates.
+        expected: u128,
+    },
+    /// The stored identity is damaged.
+    #[error("the identity record of this data directory is damaged")]
+    Damaged,
+    /// A newer release wrote the stored identity, in this format version.
+    #[error("this data directory has identity format {0}; this release knows {VERSION}")]
+    NewerFormat(u16),
+}
+
+/// Returns the identity for a process that starts on a data directory, and the writes that store it.
+///
+/// `stored` is the value under [`META_IDENTITY_KEY`], if any; `node` is the member that starts. A
+/// new directory gets `fresh_uuid`. So does a directory after `amnesia`, and one that was copied
+/// from another member; these have to be rebuilt. `fresh_uuid` must be random at every start. The
+/// returned writes must be durable, as one batch, before a node is created with the identity.
+///
+/// # Errors
+///
+/// If the record is damaged, newer than this release, or of another cluster.
+pub fn start(
+    stored: Option<&[u8]>,
+    cluster: u128,
+    node: NodeId,
+    amnesia: bool,
+    fresh_uuid: NodeUuid,
+) -> Result<(Identity, Vec<Write>), IdentityError> {
+    let before = stored.map(decode).transpose()?;
+    if let Some(before) = before
+        && before.cluster != cluster
+    {
+        return Err(IdentityError::ForeignCluster {
+            found: before.cluster,
+            expected: cluster,
+        });
+    }
+    let copied = before.is_some_and(|before| before.node != node);
+    let mark = mark_of(fresh_uuid);
+    let starts = before.map_or(1, |before| before.starts + 1);
+    let identity = match before {
+        Some(before) if !amnesia && !copied => Identity {
+            node,
+            boot: before.boot + 1,
+            starts,
+            lease_start: before.lease_end,
+            lease_end: before.lease_end + EPOCH_LEASE,
+            incarnations: before.incarnations.and(mark),
+            ..before
+        },
+        _ => Identity {
+            rebuilding: amnesia || copied,
+            starts,
+            ..Identity::first(cluster, node, fresh_uuid)
+        },
+    };
+    let mut writes = vec![identity.to_write()];
+    if amnesia || copied {
+        // The stored records are outdated or another member's, so set them aside (quarantine) before serving.
+        writes.push(quarantine::begin(if copied {
+            QuarantineReason::Old
+        } else {
+            QuarantineReason::Lossy
+        }));
+        // Any write may be among the lost ones, so the stored Merkle trees may not match the records.
+        writes.push(trees::unseal());
+    }
+    if amnesia {
+        // The store has lost data, but under the new UUID no dot can be issued twice. So delete the
+        // store's data-loss marker; the identity's `rebuilding` flag now records the loss.
+        writes.push(Write::Delete {
+            table: Table::Meta,
+            key: Bytes::from_static(AMNESIA_KEY),
+        });
+    }
+    Ok((identity, writes))
+}
+
+fn mark_of(random: NodeUuid) -> u64 {
+    (random.get() >> 64) as u64
+}
+
+impl Identity {
+    fn first(cluster: u128, node: NodeId, uuid: NodeUuid) -> Self {
+        Self {
+            cluster,
+            node,
+            uuid,
+            boot: 1,
+            starts: 1,
+            lease_start: 1,
+            lease_end: 1 + EPOCH_LEASE,
+            rebuilding: false,
+            incarnations: Incarnations::default().and(mark_of(uuid)),
+        }
+    }
+
+    /// Decodes the stored identity of a data directory, as the last process left it.
+    ///
+    /// # Errors
+    ///
+    /// If the record is damaged or newer than this release.
+    pub fn stored(bytes: &[u8]) -> Result<Self, IdentityError> {
+        decode(bytes)
+    }
+
+    /// Returns this identity with a new UUID, for a data directory that must not continue under its old
+    /// one.
+    #[must_use]
+    pub fn renamed(&self, uuid: NodeUuid) -> Self {
+        Self {
+            rebuilding: true,
+            starts: self.starts,
+            ..Self::first(self.cluster, self.node, uuid)
+        }
+    }
+
+    /// The write that makes this identity durable.
+    #[must_use]
+    pub fn to_write(&self) -> Write {
+        Write::Put {
+            table: Table::Meta,
+            key: Bytes::from_static(META_IDENTITY_KEY),
+            value: encode(self),
+        }
+    }
+}
+
+fn encode(identity: &Identity) -> Bytes {
+    FORMAT.encode(|out| {
+        out.put_u128_le(identity.cluster);
+        out.put_u128_le(identity.uuid.get());
+        out.put_u64_le(identity.boot);
+        out.put_u64_le(identity.starts);
+        out.put_u64_le(identity.lease_end);
+        out.put_u8(u8::from(identity.rebuilding));
+        out.put_u64_le(identity.node.get());
+        identity.incarnations.put(out);
+    })
+}
+
+fn decode(bytes: &[u8]) -> Result<Identity, IdentityError> {
+    let mut rest = FORMAT.decode(bytes).map_err(|bad| match bad {
+        BadFact::Damaged => IdentityError::Damaged,
+        BadFact::Newer(version) => IdentityError::NewerFormat(version),
+    })?;
+    let cluster = u128::from_le_bytes(take(&mut rest)?);
+    let uuid = NodeUuid::new(u128::from_le_bytes(take(&mut rest)?));
+    let boot = u64::from_le_bytes(take(&mut rest)?);
+    let starts = u64::from_le_bytes(take(&mut rest)?);
+    let lease_end = u64::from_le_bytes(take(&mut rest)?);
+    let [rebuilding] = take::<1>(&mut rest)?;
+    let identity = Identity {
+        cluster,
+        node: NodeId::new(u64::from_le_bytes(take(&mut rest)?)),
+        uuid,
+        boot,
+        starts,
+        lease_start: lease_end,
+        lease_end,
+        rebuilding: rebuilding != 0,
+        incarnations: Incarnations::take(&mut rest).ok_or(IdentityError::Damaged)?,
+    };
+    if rest.is_empty() {
+        Ok(identity)
+    } else {
+        Err(IdentityError::Damaged)
+    }
+}
+
+fn take<const N: usize>(bytes: &mut &[u8]) -> Result<[u8; N], IdentityError> {
+    let (head, tail) = bytes.split_first_chunk().ok_or(IdentityError::Damaged)?;
+    *bytes = tail;
+    Ok(*head)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Write as _;
+
+    use super::*;
+
+    const ME: NodeId = NodeId::new(3);
+    const UUID: NodeUuid = NodeUuid::new(7);
+    const OTHER: NodeUuid = NodeUuid::new(8);
+
+    fn stored(writes: &[Write]) -> Bytes {
+        match &writes[0] {
+            Write::Put { value, .. } => value.clone(),
+            Write::Delete { .. } => unreachable!("an identity is never deleted"),
+        }
+    }
+
+    #[test]
+    fn every_start_moves_the_lease_past_the_last_one() {
+        let (first, write) = start(None, 1, ME, false, UUID).unwrap();
+        let (second, _) = start(Some(&stored(&write)), 1, ME, false, OTHER).unwrap();
+        assert_eq!(second.uuid, UUID);
+        assert_eq!(second.boot, first.boot + 1);
+        assert_eq!(second.lease_start, first.lease_end);
+        assert!(second.lease_start < second.lease_end);
+    }
+
+    #[test]
+    fn amnesia_takes_a_new_uuid_and_rebuilds() {
+        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
+        let (identity, write) = start(Some(&stored(&write)), 1, ME, true, OTHER).unwrap();
+        assert_eq!(identity.uuid, OTHER);
+        assert!(identity.rebuilding);
+        let (later, _) = start(Some(&stored(&write)), 1, ME, false, UUID).unwrap();
+        assert!(later.rebuilding, "rebuilding survives a restart");
+    }
+
+    #[test]
+    fn a_copy_of_another_members_directory_takes_a_new_uuid_and_rebuilds() {
+        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
+        let (copy, _) = start(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
+        assert_eq!((copy.uuid, copy.rebuilding), (OTHER, true));
+    }
+
+    #[test]
+    fn starts_are_counted_on_under_a_new_uuid() {
+        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
+        let (copy, _) = start(Some(&stored(&write)), 1, NodeId::new(4), false, OTHER).unwrap();
+        let renamed = stored(&[copy.renamed(UUID).to_write()]);
+        let (next, _) = start(Some(&renamed), 1, NodeId::new(4), false, OTHER).unwrap();
+        assert_eq!(
+            [(copy.boot, copy.starts), (next.boot, next.starts)],
+            [(1, 2), (2, 3)]
+        );
+    }
+
+    #[test]
+    fn an_identity_has_these_bytes() {
+        let (identity, write) = start(None, 1, ME, false, UUID).unwrap();
+        let later = Identity {
+            incarnations: identity.incarnations.and(0x0102),
+            ..identity
+        };
+        let hex = |bytes: &[u8]| {
+            bytes.iter().fold(String::new(), |mut out, byte| {
+                write!(out, "{byte:02x}").unwrap();
+                out
+            })
+        };
+        assert_eq!(hex(&stored(&write)), GOLDEN[0]);
+        assert_eq!(hex(&stored(&[later.to_write()])), GOLDEN[1]);
+    }
+
+    const GOLDEN: [&str; 2] = [
+        "5149444e0100010000000000000000000000000000000700000000000000000000000000000001000000\
+         000000000100000000000000112700000000000000030000000000000001000000000000000000000000\
+         00000047b0ac07",
+        "5149444e0100010000000000000000000000000000000700000000000000000000000000000001000000\
+         000000000100000000000000112700000000000000030000000000000002000000000000000201000000\
+         00000000000000000000004b2a2096",
+    ];
+
+    #[test]
+    fn a_directory_of_another_cluster_is_refused() {
+        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
+        assert!(matches!(
+            start(Some(&stored(&write)), 2, ME, false, OTHER),
+            Err(IdentityError::ForeignCluster {
+                found: 1,
+                expected: 2
+            })
+        ));
+    }
+
+    #[test]
+    fn any_damage_is_noticed() {
+        let (_, write) = start(None, 1, ME, false, UUID).unwrap();
+        let good = stored(&write);
+        for at in 0..good.len() {
+            let mut bad = good.to_vec();
+            bad[at] ^= 0x10;
+            assert!(start(Some(&bad), 1, ME, false, OTHER).is_err(), "byte {at}");
+            assert!(start(Some(&good[..at]), 1, ME, false, OTHER).is_err());
+        }
+    }
+}
