@@ -107,6 +107,13 @@ impl Browser {
 
     /// Calls a method of the `DevTools` protocol, and stores the events that arrive before the answer.
     pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {
+        let mut answer = self.exchange(method, params);
+        assert!(answer["error"].is_null(), "{method}: {answer}");
+        answer["result"].take()
+    }
+
+    /// Returns the whole answer to a call, which has a `result` or an `error`.
+    fn exchange(&mut self, method: &str, params: Value) -> Value {
         self.number += 1;
         let mut message = json!({ "id": self.number, "method": method, "params": params });
         if let Some(session) = &self.session {
@@ -116,10 +123,9 @@ impl Browser {
         let sent = self.input.write_all(bytes.as_bytes());
         sent.expect("chromium listens");
         loop {
-            let mut answer = self.receive();
+            let answer = self.receive();
             if answer["id"] == self.number {
-                assert!(answer["error"].is_null(), "{method}: {answer}");
-                return answer["result"].take();
+                return answer;
             }
             self.events.push(answer);
         }
@@ -145,14 +151,16 @@ impl Browser {
         answer["result"]["value"].clone()
     }
 
-    /// Waits until an expression is true. An expression that throws counts as false.
+    /// Waits until an expression is true. Any error counts as false: a page that is loading has no body, and
+    /// a navigation cancels the evaluation.
     pub(crate) fn until(&mut self, script: &str) {
-        let careful = format!("(() => {{ try {{ return Boolean({script}) }} catch {{ }} }})()");
+        let or_text = format!("Boolean({script}) || document.body.innerText");
         wait_until(script, || {
-            if self.eval(&careful) == true {
+            let answer = self.exchange("Runtime.evaluate", json!({ "expression": or_text }));
+            if answer["result"]["result"]["value"] == true {
                 Ok(())
             } else {
-                Err(self.eval("document.body.innerText"))
+                Err(answer)
             }
         });
     }
