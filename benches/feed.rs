@@ -25,7 +25,8 @@ const WAITING: Duration = Duration::from_secs(20);
 
 /// Writes one key after the other, and prints how long after its start and its answer each was `seen`.
 async fn time(name: &str, mut put: impl AsyncFnMut(String), mut seen: impl AsyncFnMut(String)) {
-    let (mut from_start, mut from_answer) = (Vec::new(), Vec::new());
+    let mut from_start = Vec::new();
+    let mut from_answer = Vec::new();
     for number in 0..PUTS {
         let key = format!("{}-{number}", std::process::id());
         let (began, answered, heard) = {
@@ -83,7 +84,8 @@ async fn print_cost(what: &str) {
 #[tokio::main(flavor = "current_thread")]
 async fn main() {
     let client = Client::connect(&Profile::find().unwrap()).await.unwrap();
-    let (bucket, mut feed) = (client.bucket(BUCKET), client.feed(BUCKET).from_now());
+    let bucket = client.bucket(BUCKET);
+    let mut feed = client.feed(BUCKET).from_now();
     feed.next().await.unwrap();
     let put = async |key: String| drop(bucket.put(key, "value").send().await.unwrap());
     let seen = async |key: String| loop {

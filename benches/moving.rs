@@ -60,7 +60,8 @@ impl Windows {
             assert_eq!(figures[wrong], 0, "{wrong}");
         }
         let p99 = |op: &str| figures["latency_us"][op]["p99"].as_u64().unwrap();
-        let (get, put) = (p99("get"), p99("put"));
+        let get = p99("get");
+        let put = p99("put");
         self.get.push(get);
         self.put.push(put);
         let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
@@ -88,8 +89,10 @@ fn print_comparison(quiet: &Windows, busy: &Windows) {
         ("get", &quiet.get, &busy.get),
         ("put", &quiet.put, &busy.put),
     ] {
-        let (q, b) = (median(quiet), median(busy));
-        let (windows, more) = (quiet.len(), busy.len());
+        let q = median(quiet);
+        let b = median(busy);
+        let windows = quiet.len();
+        let more = busy.len();
         let times = ratio(b, q);
         eprintln!(
             "{op} p99, medians: {q} us undisturbed ({windows} windows), {b} us meanwhile ({more}): \
@@ -129,7 +132,8 @@ fn measure_join() {
     );
     cluster.figures(&fill, &[]);
     cluster.ok(&words("dev add"));
-    let (mut quiet, mut busy) = (Windows::default(), Windows::default());
+    let mut quiet = Windows::default();
+    let mut busy = Windows::default();
     Windows::default().run_window(&cluster, WINDOW_SECONDS, "warm-up");
     for round in 0..number_from_env("QUORATE_MOVE_ROUNDS", 2) {
         if round > 0 {
@@ -161,7 +165,8 @@ fn measure_join() {
 fn measure_hint_delivery() {
     let cluster = Dev::of(5);
     let wanted = number_from_env("QUORATE_HINTS", 100_000);
-    let (mut quiet, mut busy) = (Windows::default(), Windows::default());
+    let mut quiet = Windows::default();
+    let mut busy = Windows::default();
     Windows::default().run_window(&cluster, HINT_WINDOW_SECONDS, "warm-up");
     let held = || cluster.ok(&words("hints")).json["total"].as_u64().unwrap();
     for round in 0..number_from_env("QUORATE_MOVE_ROUNDS", 2) {

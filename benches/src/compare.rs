@@ -143,7 +143,8 @@ pub(crate) fn run(options: &CompareOptions) -> Result<(), ErrorBody> {
         Ok(run)
     };
     let all = |paths: &[PathBuf]| paths.iter().map(read).collect::<Result<Vec<_>, _>>();
-    let (a, b) = (all(&options.a)?, all(&options.b)?);
+    let a = all(&options.a)?;
+    let b = all(&options.b)?;
     let comparison = compare(&a, &b);
     let text = match options.output {
         CompareFormat::Table => {
@@ -187,7 +188,8 @@ pub(crate) fn compare(a: &[Value], b: &[Value]) -> RunComparison {
                 runs.flatten().collect()
             }
         };
-        let (of_a, of_b) = (samples(a), samples(b));
+        let of_a = samples(a);
+        let of_b = samples(b);
         if !of_a.is_empty() && !of_b.is_empty() && mean(&of_a) > 0.0 {
             metrics.push(Metric {
                 quantity,
@@ -350,7 +352,8 @@ mod tests {
     #[test]
     fn equals_rarely_seem_to_differ() {
         let differ = (0..100).filter(|seed| {
-            let (a, b) = (noise(2 * seed, 100.0, 40), noise(2 * seed + 1, 100.0, 40));
+            let a = noise(2 * seed, 100.0, 40);
+            let b = noise(2 * seed + 1, 100.0, 40);
             let (low, high) = bootstrap(&a, &b, true).interval.unwrap();
             high < 1.0 || low > 1.0
         });

@@ -159,15 +159,14 @@ mod tests {
 
     #[test]
     fn the_latest_follow_as_records_are_added() {
-        let (mut grown, mut made) = (
-            KeyChooser::new(KeyDist::Latest, 10),
-            KeyChooser::new(KeyDist::Latest, 500),
-        );
+        let mut grown = KeyChooser::new(KeyDist::Latest, 10);
+        let mut made = KeyChooser::new(KeyDist::Latest, 500);
         let mut one = Pcg64Mcg::seed_from_u64(2);
         for count in 11..500 {
             assert!(grown.next(&mut one, count) < count);
         }
-        let (mut one, mut two) = (Pcg64Mcg::seed_from_u64(3), Pcg64Mcg::seed_from_u64(3));
+        let mut one = Pcg64Mcg::seed_from_u64(3);
+        let mut two = Pcg64Mcg::seed_from_u64(3);
         for _ in 0..1_000 {
             assert_eq!(grown.next(&mut one, 500), made.next(&mut two, 500));
         }

@@ -51,7 +51,8 @@ impl Live {
         self.rates.push(second.rate());
         let phase = if second.at > 0.0 { "" } else { " warm-up" };
         self.bar.inc(u64::from(second.at > 0.0));
-        let (sparks, figures) = (sparkline(&self.rates), figures(second, "\n"));
+        let sparks = sparkline(&self.rates);
+        let figures = figures(second, "\n");
         self.bar.set_message(format!("{sparks}{phase}\n{figures}"));
     }
 

@@ -211,10 +211,8 @@ async fn load_own_records<D: Driver>(
     number: usize,
     bar: ProgressBar,
 ) -> Result<LoadClient<D>, ErrorBody> {
-    let (first, clients) = (
-        worker.shared.names.first_number(),
-        worker.shared.run.clients,
-    );
+    let first = worker.shared.names.first_number();
+    let clients = worker.shared.run.clients;
     if worker.shared.run.workload == OpMix::Counter {
         return Ok(worker);
     }
@@ -327,11 +325,14 @@ fn spawn_faults(run: &RunOptions, dir: &Path, begin: Instant, events: &FaultLog)
         .fault
         .as_ref()
         .map_or(&[][..], |schedule| schedule.faults());
-    let (faults, dir, events) = (faults.to_vec(), dir.to_owned(), events.clone());
+    let faults = faults.to_vec();
+    let dir = dir.to_owned();
+    let events = events.clone();
     tokio::spawn(async move {
         for fault in faults {
             sleep_until((begin + fault.at).into()).await;
-            let (name, at) = (fault.name(), begin.elapsed().as_secs_f64());
+            let name = fault.name();
+            let at = begin.elapsed().as_secs_f64();
             let dir = dir.clone();
             let done = spawn_blocking(move || fault.carry_out(&dir)).await;
             let error = match done {
@@ -407,7 +408,8 @@ impl Sampler {
 
 /// Counts the records that have lost an acknowledged write.
 async fn verify<D: Driver>(shared: &Arc<RunState<D>>) -> Result<u64, ErrorBody> {
-    let (clients, count) = (shared.run.clients, shared.count());
+    let clients = shared.run.clients;
+    let count = shared.count();
     let mut reading = JoinSet::new();
     for number in 0..clients {
         let shared = shared.clone();

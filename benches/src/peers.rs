@@ -56,7 +56,8 @@ async fn compare(options: &PeersOptions) -> Result<bool, ErrorBody> {
     let settings = settings(options)?;
     let mut standings = Standings::default();
     let began = Instant::now();
-    let (mut done, turns) = (0, contenders.len() * options.rounds as usize);
+    let mut done = 0;
+    let turns = contenders.len() * options.rounds as usize;
     for round in 1..=options.rounds {
         for &contender in &contenders {
             let left = time_left(began, done, turns);

@@ -276,7 +276,8 @@ impl RunReport {
     }
 
     fn text(&self) -> String {
-        let (run, total) = (&self.run, &self.total);
+        let run = &self.run;
+        let total = &self.total;
         let latencies = total.latencies().map(|(name, histogram)| {
             let [p50, p99, p999, max] =
                 [0.5, 0.99, 0.999, 1.0].map(|at| units::latency(histogram.value_at_quantile(at)));

@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn runs_insert_keys_of_their_own() {
-        let (one, two) = (KeyNames::new(10, 5), KeyNames::new(10, 6));
+        let one = KeyNames::new(10, 5);
+        let two = KeyNames::new(10, 6);
         assert_eq!(one.key(9), two.key(9));
         assert_ne!(one.key(10), two.key(10));
         assert!(one.first_number() + 1_000_000 < two.first_number());

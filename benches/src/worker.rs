@@ -139,7 +139,8 @@ impl<D: Driver> LoadClient<D> {
     async fn scan(&mut self, due: Instant) {
         let shared = &*self.shared;
         let record = self.all.next(&mut self.rng, shared.count());
-        let (known, started) = (shared.ledger.acknowledged(record), Instant::now());
+        let known = shared.ledger.acknowledged(record);
+        let started = Instant::now();
         let count = self.rng.random_range(1..=100);
         let values = shared.driver.scan(&shared.names.key(record), count).await;
         shared.stats(|stats| match values {
@@ -153,7 +154,8 @@ impl<D: Driver> LoadClient<D> {
 
     async fn increment(&mut self, due: Instant) {
         let shared = &*self.shared;
-        let (record, started) = (self.all.next(&mut self.rng, shared.count()), Instant::now());
+        let record = self.all.next(&mut self.rng, shared.count());
+        let started = Instant::now();
         let outcome = shared.driver.increment(&shared.names.key(record)).await;
         shared.ledger.count(outcome.as_ref().err());
         shared.stats(|stats| match outcome {

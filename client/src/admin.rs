@@ -287,7 +287,8 @@ impl Admin {
     ///
     /// [`Conflict`](crate::ErrorCode::Conflict) if the plan has changed since.
     pub async fn commit(&self, digest: &str) -> Result<RingStatus> {
-        let (digest, force) = (digest.to_owned(), None);
+        let digest = digest.to_owned();
+        let force = None;
         self.change_ring(RingRequest::Commit { digest, force })
             .await
     }

@@ -51,7 +51,8 @@ impl<T> Pending<T> {
     /// Removes and returns a value; `None` if the id is no longer in use.
     pub(crate) fn take(&mut self, id: u64) -> Option<T> {
         #[expect(clippy::cast_possible_truncation, reason = "the two halves of an id")]
-        let (generation, index) = ((id >> 32) as u32, id as u32);
+        let generation = (id >> 32) as u32;
+        let index = id as u32;
         let slot = self.slots.get_mut(index as usize)?;
         if slot.generation != generation {
             return None;
@@ -81,7 +82,8 @@ mod tests {
     #[test]
     fn a_value_is_given_back_once() {
         let mut pending = Pending::new();
-        let (a, b) = (pending.insert("a"), pending.insert("b"));
+        let a = pending.insert("a");
+        let b = pending.insert("b");
         assert_eq!(pending.take(b), Some("b"));
         assert_eq!(pending.take(b), None);
         assert!(!pending.is_empty());

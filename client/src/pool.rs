@@ -190,7 +190,8 @@ impl Pool {
                 Some(member) if member.site == self.site() => {}
                 Some(_) => return Err(mixed(seed)),
                 None => {
-                    let (pool, seed) = (self.clone(), seed.clone());
+                    let pool = self.clone();
+                    let seed = seed.clone();
                     dials.spawn(async move { (pool.dial(&seed).await.err(), seed) });
                 }
             }
@@ -213,7 +214,8 @@ impl Pool {
         let mut next = seeds.next();
         loop {
             if let Some(seed) = next.take() {
-                let (pool, seed) = (self.clone(), seed.clone());
+                let pool = self.clone();
+                let seed = seed.clone();
                 dials.spawn(async move {
                     let dialled = pool.dial(&seed).await;
                     dialled.map_err(|error| (seed.label(), error))
@@ -297,8 +299,10 @@ impl Pool {
                         pool.told_ring(node, body);
                     }
                 };
-                let (connection, node) = (opened.connection, opened.reply.node);
-                let (streams, reader) = (opened.streams, opened.reader);
+                let connection = opened.connection;
+                let node = opened.reply.node;
+                let streams = opened.streams;
+                let reader = opened.reader;
                 let tracker = &self.tracker;
                 let lane = Lane::start(connection, node, streams, reader, tracker, told_ring);
                 link.opened(lane.clone());

@@ -159,7 +159,8 @@ pub(crate) fn pick(candidates: &[Candidate], preference: Preference, word: u64) 
                 return Some(equals[one]);
             }
             let other = (one + 1 + draw(word >> 32, equals.len() - 1)) % equals.len();
-            let (one, other) = (equals[one], equals[other]);
+            let one = equals[one];
+            let other = equals[other];
             Some(if cost(&other) < cost(&one) {
                 other
             } else {

@@ -144,7 +144,8 @@ async fn packets_grow_to_what_the_path_carries() {
 
 #[tokio::test]
 async fn a_certificate_of_another_authority_is_refused_by_both_sides() {
-    let (ours, theirs) = (Authority::new(), Authority::new());
+    let ours = Authority::new();
+    let theirs = Authority::new();
     let node = ours.credentials(CLUSTER, Role::Node, "n1");
     let foreign = theirs.credentials(CLUSTER, Role::Admin, "c");
     let meeting = meet_for(&node, &foreign, Alpn::Client).await;

@@ -264,7 +264,7 @@ impl Gossip {
     }
 
     /// Records that a peer has sent something, and so is alive.
-    pub fn note_alive(&mut self, now: Instant, node: NodeId) {
+    pub fn mark_alive(&mut self, now: Instant, node: NodeId) {
         let Some(row) = self.rows.get_mut(&node) else {
             return;
         };

@@ -159,7 +159,8 @@ fn hand_on(now: Instant, one: &mut Gossip, other: &mut Gossip) -> Option<usize> 
 
 #[test]
 fn pages_carry_what_no_news_did() {
-    let (mut a, mut b) = (detector(1, MEMBERS), detector(2, MEMBERS));
+    let mut a = detector(1, MEMBERS);
+    let mut b = detector(2, MEMBERS);
     for node in 3..=MEMBERS {
         let states = [State::Up, State::Suspect, State::Down];
         let told = row(node, node, states[usize::try_from(node % 3).unwrap()]);

@@ -106,7 +106,8 @@ impl Ring {
         let mut rules = BTreeMap::new();
         for _ in 0..u8::from_le_bytes(take(&mut rest)?) {
             let placement = Placement::from_id(u8::from_le_bytes(take(&mut rest)?));
-            let (name, counts) = (take_text(&mut rest)?.to_owned(), take_counts(&mut rest)?);
+            let name = take_text(&mut rest)?.to_owned();
+            let counts = take_counts(&mut rest)?;
             if !Placement::for_rules().any(|known| known == placement) {
                 return Err(BadRing::Damaged);
             }
@@ -161,8 +162,10 @@ pub(crate) fn put_member(out: &mut Vec<u8>, member: &Member) {
 }
 
 pub(crate) fn take_member(rest: &mut &[u8]) -> Result<Member, BadRing> {
-    let (name, address) = (take_text(rest)?, take_text(rest)?);
-    let (site, zone) = (take_text(rest)?, take_text(rest)?);
+    let name = take_text(rest)?;
+    let address = take_text(rest)?;
+    let site = take_text(rest)?;
+    let zone = take_text(rest)?;
     let weight = u32::from_le_bytes(take(rest)?);
     Ok(Member::new(name, address, zone, weight)?.in_site(site)?)
 }

@@ -516,7 +516,8 @@ impl ClusterConfig {
         let joining_or_leaving = take_voters(&mut rest, 2 * MEMBERS_MAX)?;
         let mut history = BTreeMap::new();
         for _ in 0..take_count(&mut rest, usize::MAX)? {
-            let (site, retired) = (take_text(&mut rest)?, u64::from_le_bytes(take(&mut rest)?));
+            let site = take_text(&mut rest)?;
+            let retired = u64::from_le_bytes(take(&mut rest)?);
             let vacated = RingEpoch::new(u64::from_le_bytes(take(&mut rest)?));
             history.insert(site.to_owned(), SiteHistory { retired, vacated });
         }

@@ -247,7 +247,8 @@ impl Outcome {
 
     /// Drops the sites that are gone, and the rules that neither a bucket nor a name needs.
     fn forget_unused(&mut self) {
-        let (used, before) = (self.buckets.used(), self.ring.clone());
+        let used = self.buckets.used();
+        let before = self.ring.clone();
         self.ring.rules.retain(|id, rule| {
             rule.counts
                 .0

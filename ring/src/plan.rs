@@ -228,7 +228,8 @@ impl<'a> SiteShare<'a> {
         let mut open = self.zones();
         let most = u64::from(self.ring.partitions().count());
         let capped = self.owner_count() <= open.len();
-        let (mut shares, mut left) = (BTreeMap::new(), self.places());
+        let mut shares = BTreeMap::new();
+        let mut left = self.places();
         loop {
             let weights: u64 = open.values().sum();
             let full = |(_, weight): &(&&str, &u64)| capped && most * weights < left * **weight;
@@ -245,10 +246,8 @@ impl<'a> SiteShare<'a> {
 
     fn warnings(self) -> Vec<String> {
         let mut warnings = Vec::new();
-        let (count, n) = (
-            self.ring.members_in(self.site).count(),
-            usize::from(self.replicas),
-        );
+        let count = self.ring.members_in(self.site).count();
+        let n = usize::from(self.replicas);
         let (place, there) = if self.ring.has_several_sites() {
             (
                 format!("site {}", self.site),
@@ -297,12 +296,14 @@ impl SiteChange<'_> {
     }
 
     fn moves(&self, used: &BTreeSet<Placement>) -> Vec<Move> {
-        let (mut moves, kept) = (Vec::new(), self.kept(used));
+        let mut moves = Vec::new();
+        let kept = self.kept(used);
         for (partition, token) in self.after.partitions() {
-            let (before, after) = (kept.owners(token), self.after.owners(token));
+            let before = kept.owners(token);
+            let after = self.after.owners(token);
             let mut gone = before.iter().filter(|node| !after.contains(node));
             // A new site is filled from another one.
-            let abroad = || {
+            let remote = || {
                 let mut owners = used
                     .iter()
                     .flat_map(|id| kept.ring.owners(token, *id).to_vec());
@@ -313,7 +314,7 @@ impl SiteChange<'_> {
                     .next()
                     .or_else(|| before.first())
                     .copied()
-                    .or_else(abroad);
+                    .or_else(remote);
                 moves.extend(from.map(|from| Move {
                     partition,
                     from,
@@ -345,7 +346,9 @@ impl SiteChange<'_> {
     /// A lower bound of the replicas that must move: the nodes whose fair share grows must receive the
     /// difference.
     fn minimum(&self, used: &BTreeSet<Placement>) -> u64 {
-        let (held, shares, ring) = (self.held(), self.after.zone_shares(), self.after.ring);
+        let held = self.held();
+        let shares = self.after.zone_shares();
+        let ring = self.after.ring;
         let most = u64::from(ring.partitions().count());
         let lacks = ring.members_in(self.after.site).map(|member| {
             let (share, weights) = shares.get(member.zone.as_str()).copied().unwrap_or((0, 1));

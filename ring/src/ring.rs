@@ -353,7 +353,8 @@ impl Ring {
 
     /// True if a token has the same preference lists and placements in both rings.
     pub(crate) fn is_same_for(&self, other: &Self, token: Token) -> bool {
-        let (ours, theirs) = (self.partitions.of(token), other.partitions.of(token));
+        let ours = self.partitions.of(token);
+        let theirs = other.partitions.of(token);
         let mut tables = self.tables.iter().zip(&other.tables);
         self.tables.len() == other.tables.len()
             && tables.all(|(a, b)| a.first(ours, u8::MAX) == b.first(theirs, u8::MAX))

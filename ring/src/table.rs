@@ -71,7 +71,8 @@ impl SiteTable {
     /// partitions that are merged get the owners of the first.
     pub(crate) fn resized(&self, partitions: Partitions) -> Option<Self> {
         let lists = self.lists.chunks(self.length);
-        let (before, after) = (lists.len(), partitions.count() as usize);
+        let before = lists.len();
+        let after = partitions.count() as usize;
         let lists: Vec<NodeId> = if after == 2 * before {
             lists.flat_map(|list| [list, list].concat()).collect()
         } else if before == 2 * after {

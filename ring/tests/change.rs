@@ -200,7 +200,8 @@ fn buckets_go_along_with_every_later_configuration() {
 #[test]
 fn a_directory_nobody_named_does_not_vote() {
     let stable = found(3, 8);
-    let (node, other) = (member(0).id, NodeUuid::new(99));
+    let node = member(0).id;
+    let other = NodeUuid::new(99);
     assert!(stable.may_vote(node, other));
     let moving = stable.moving(stable.ring.clone(), Vec::new(), String::new(), uuid);
     assert!(moving.may_vote(node, other), "nobody was named yet");
@@ -244,7 +245,8 @@ fn named(config: &ClusterConfig) -> ClusterConfig {
 #[test]
 fn a_member_that_lost_its_directory_is_named_again_by_a_later_epoch_only() {
     let stable = named(&found(3, 8));
-    let (node, other) = (member(0).id, NodeUuid::new(99));
+    let node = member(0).id;
+    let other = NodeUuid::new(99);
     let suspending = stable.suspending(&[node], "n0 is being rebuilt".to_owned());
     assert!(suspending.suspends(node) && !suspending.suspends(member(1).id));
     assert!(!suspending.may_vote(node, uuid(node)) && !suspending.may_vote(node, other));
@@ -292,14 +294,16 @@ proptest! {
             staged
         };
         // Stage the second set under other node ids, so that no two entries have the same Lamport timestamp.
-        let (one, two) = (make(&left), {
+        let one = make(&left);
+        let two = {
             let mut two = Staged::new(RingEpoch::new(1));
             for (at, by) in &right {
                 two.stage(NodeId::new(10 + by), Change::Leave(format!("n{at}")));
             }
             two
-        });
-        let (mut ab, mut ba) = (one.clone(), two.clone());
+        };
+        let mut ab = one.clone();
+        let mut ba = two.clone();
         ab.merge(&two);
         ba.merge(&one);
         prop_assert_eq!(&ab, &ba);

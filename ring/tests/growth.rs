@@ -62,7 +62,8 @@ impl Kind {
     /// changes after each cycle, so that all zones end up with the same weight.
     fn member(self, at: usize) -> Member {
         let weight = 1 + u32::try_from(at / self.zones).unwrap() % self.weights;
-        let (name, zone) = (format!("n{at}"), format!("z{}", at % self.zones));
+        let name = format!("n{at}");
+        let zone = format!("z{}", at % self.zones);
         Member::new(&name, "127.0.0.1:1", &zone, weight).unwrap()
     }
 

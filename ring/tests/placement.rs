@@ -13,7 +13,8 @@ use quorate_ring::{Member, NodeId, Partition, Partitions, Placement, Ring};
 
 fn members(count: usize, zones: usize, weight: impl Fn(usize) -> u32) -> Vec<Member> {
     let member = |at| {
-        let (name, zone) = (format!("n{at}"), format!("z{}", at % zones));
+        let name = format!("n{at}");
+        let zone = format!("z{}", at % zones);
         Member::new(
             &name,
             &format!("127.0.0.1:{}", 7400 + at),

@@ -71,7 +71,8 @@ proptest! {
 
 #[test]
 fn a_bucket_that_parts_from_others_has_its_new_id_in_both_rings() {
-    let (config, three) = (found(&[("eu", 5)]), Placement::new(3));
+    let config = found(&[("eu", 5)]);
+    let three = Placement::new(3);
     let wider = Change::Bucket("a".to_owned(), Target::Replicas(5));
     let first = plan(&config, &[("a", three), ("b", three)], &[wider]).unwrap();
     let own = first.buckets.0["a"];
@@ -108,7 +109,8 @@ fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
         Change::Bucket("b".to_owned(), Target::Placement("world".to_owned())),
     ];
     let spread = plan(&config, &[("a", three), ("b", three)], &spread).unwrap();
-    let (world, any) = (spread.buckets.0["b"], |_| NodeUuid::ANY);
+    let world = spread.buckets.0["b"];
+    let any = |_| NodeUuid::ANY;
     let config = spread
         .begin(&config, String::new(), any)
         .switched(any)
@@ -131,7 +133,8 @@ fn a_bucket_that_moves_to_a_site_with_other_buckets_moves_all_its_replicas() {
 
 #[test]
 fn a_site_is_added_and_removed_with_its_placement() {
-    let (config, three) = (found(&[("eu", 3)]), Placement::new(3));
+    let config = found(&[("eu", 3)]);
+    let three = Placement::new(3);
     let mut changes: Vec<_> = (0..3).map(|at| Change::Join(member("us", at))).collect();
     changes.push(placement("world", "eu=3,us=3"));
     changes.extend(

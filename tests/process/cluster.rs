@@ -105,7 +105,8 @@ impl CheckedWriter {
 async fn writers(dev: &Dev, count: usize) -> Vec<CheckedWriter> {
     let mut writers = Vec::new();
     for name in 0..count {
-        let (client, keys) = (dev.client().await, BTreeMap::new());
+        let client = dev.client().await;
+        let keys = BTreeMap::new();
         writers.push(CheckedWriter { name, client, keys });
     }
     writers
@@ -191,7 +192,8 @@ fn acknowledged_writes_survive_a_node_that_stands_still_and_comes_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_values_stand_side_by_side_until_somebody_merges_them() {
     let dev = Dev::start();
-    let (one, two) = (dev.pinned(1).await, dev.pinned(2).await);
+    let one = dev.pinned(1).await;
+    let two = dev.pinned(2).await;
     let before = one.put("default", "cart", "empty").send().await.unwrap();
     let milk = one
         .put("default", "cart", "milk")

@@ -37,7 +37,8 @@ fn values(answer: &HttpResponse) -> Vec<String> {
 #[test]
 fn data_goes_round_with_siblings_and_contexts() {
     let dev = Dev::start();
-    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
     let put = web.put("/kv/default/a%2Fb%20%ff", b"one\0\xff", &[]);
     assert_eq!(put.status, 200, "{put:?}");
     let json = put.json();
@@ -192,7 +193,8 @@ fn tokens_say_who_may_do_what() {
         let token = made.json["token"].as_str().unwrap().to_owned();
         HttpClient::of(&dev, 2).with_token(&token)
     };
-    let (read, write) = (with(&["--role", "read"]), with(&["--role", "write"]));
+    let read = with(&["--role", "read"]);
+    let write = with(&["--role", "write"]);
     assert_eq!(write.put("/kv/default/k", b"v", &[]).status, 200);
     assert_eq!(read.get("/kv/default/k", &[]).body, b"v");
     for refused in [
@@ -474,7 +476,8 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
 fn a_token_is_taken_back_and_certificates_are_read_again_at_sighup() {
     let dev = Dev::start();
     let made = dev.ok(&["tls", "token", "--ca", "quorate-dev/ca", "--role", "write"]);
-    let (token, id) = (&made.json["token"], made.json["id"].as_str().unwrap());
+    let token = &made.json["token"];
+    let id = made.json["id"].as_str().unwrap();
     let web = HttpClient::of(&dev, 1);
     let other = web.with_token(token.as_str().unwrap());
     assert_eq!(other.put("/kv/default/k", b"v", &[]).status, 200);

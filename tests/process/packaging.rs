@@ -104,7 +104,8 @@ fn data_users_and_ports_are_the_same_everywhere() {
             .starts_with(format!("/etc/{}", unit["ConfigurationDirectory"]))
     );
     let port = |address: &str| address.rsplit_once(':').unwrap().1.to_owned();
-    let (quic, http) = (port(&config.listen), port(&config.http));
+    let quic = port(&config.listen);
+    let http = port(&config.http);
     assert!(CONTAINER.contains(&format!("EXPOSE {quic}/udp {http}/tcp\n")));
     let defaults = help(&["dev", "--help"]);
     assert!(
@@ -203,7 +204,8 @@ fn the_package_takes_files_that_exist() {
         assert!(home.join(path).exists(), "{path}");
     }
     let unit = deb["systemd-units"].as_table().unwrap();
-    let (dir, name) = (unit["unit-scripts"].as_str(), unit["unit-name"].as_str());
+    let dir = unit["unit-scripts"].as_str();
+    let name = unit["unit-name"].as_str();
     let unit = format!("{}/{}.service", dir.unwrap(), name.unwrap());
     assert!(home.join(unit).exists());
     assert!(

@@ -55,7 +55,8 @@ fn one_side_of_a_partition_wrote_a_thousand_keys() {
     story.world.isolate(away);
     let mut missed = 0;
     for key in 0..1_000 {
-        let (a, b) = (story.owner(key, 0), story.owner(key, 1));
+        let a = story.owner(key, 0);
+        let b = story.owner(key, 1);
         let node = if a == away { b } else { a };
         story.put(node, key, None);
         let owners = (0..3).map(|place| story.owner(key, place));
@@ -122,7 +123,8 @@ fn silently_lost_records_come_back() {
 fn a_rotten_record_is_repaired_without_being_read() {
     for seed in 0..6 {
         let mut story = wide(30 + seed);
-        let (a, victim) = (story.owner(KEY, 0), story.owner(KEY, 1));
+        let a = story.owner(KEY, 0);
+        let victim = story.owner(KEY, 1);
         story.put(a, KEY, None);
         wait_until_equal(&mut story, 0..1);
         assert!(story.world.damage(victim, KEY));

@@ -99,7 +99,8 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
     }
     let few = story.start_bucket(3, create("b", 1));
     let many = story.start_bucket(0, create("b", 3));
-    let (few, many) = (story.hear_bucket(few), story.hear_bucket(many));
+    let few = story.hear_bucket(few);
+    let many = story.hear_bucket(many);
     assert!(
         matches!(
             code(&few),

@@ -19,7 +19,8 @@ fn story(seed: u64) -> Story {
 fn doomed_future_timestamp() {
     for (seed, wrong) in [(60, HOUR_MS), (61, -HOUR_MS), (62, 24 * HOUR_MS)] {
         let mut story = story(seed);
-        let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+        let a = story.owner(KEY, 0);
+        let b = story.owner(KEY, 1);
         story.world.processes[a].clock.set_offset(wrong);
         let (_, answer) = story.put(a, KEY, None);
         assert_eq!(answer.ops().len(), 1);
@@ -106,7 +107,8 @@ fn what_an_expired_value_replaced_does_not_come_back() {
         // Makes the expiry oracle check the disks at the end.
         options.workload.mortal = 1;
         let mut story = Story::with(options);
-        let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+        let a = story.owner(KEY, 0);
+        let b = story.owner(KEY, 1);
         story.put(a, KEY, None);
         let seen = story.get(a, KEY, 3).seen();
         story.world.crash(b, None);

@@ -72,7 +72,9 @@ fn twenty_items_from_either_end_cost_twenty_rows_of_each_owner() {
 #[test]
 fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
     let mut story = with_a_collection(Options::calm(2));
-    let (items, behind, other) = (in_order(&story), story.owner(0, 0), story.owner(0, 1));
+    let items = in_order(&story);
+    let behind = story.owner(0, 0);
+    let other = story.owner(0, 1);
     let old: Vec<_> = items[..30]
         .iter()
         .map(|item| story.world.stored(behind, *item))
@@ -99,7 +101,8 @@ fn deletes_that_one_owner_has_missed_neither_show_nor_end_a_page() {
 #[test]
 fn an_owner_that_lacks_items_does_not_carry_a_page_past_them() {
     let mut story = with_a_collection(Options::calm(5));
-    let (items, behind) = (in_order(&story), story.owner(0, 0));
+    let items = in_order(&story);
+    let behind = story.owner(0, 0);
     for item in &items[..3] {
         let seen = story.get(behind, *item, 2).seen();
         story.delete(behind, *item, seen);
@@ -187,7 +190,8 @@ fn lose_until_repaired(story: &mut Story, place: usize, item: u32, mut watch: im
 fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_rests() {
     let mut options = Options::calm(4);
     options.disk.read_mean = 50_000_000;
-    let (mut story, mut has_told) = (with_a_collection(options), false);
+    let mut story = with_a_collection(options);
+    let mut has_told = false;
     for _ in 0..4 {
         lose_until_repaired(&mut story, 0, 300, |story| {
             let nodes = story
@@ -199,7 +203,7 @@ fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_rests() {
             has_told |= pairs.any(|pair| pair.trouble.contains("a large collection differs"));
         });
     }
-    assert!(has_told && (0..5).any(|node| story.has_reached(node, Mark::LeafRests)));
+    assert!(has_told && (0..5).any(|node| story.has_reached(node, Mark::LeafBacksOff)));
     story.end();
 }
 

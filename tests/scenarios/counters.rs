@@ -1,4 +1,4 @@
-//! The ends of counters, and their shares in partial network partitions.
+//! The ends of counters, and their shards in partial network partitions.
 
 use quorate_core::{
     model::versions::counter::Counter,
@@ -22,7 +22,7 @@ struct Hits {
 impl Hits {
     fn new(ttl_ms: u64) -> Self {
         let mut options = Options::calm(1);
-        options.limits.counter_shares_max = 2;
+        options.limits.counter_shards_max = 2;
         let mut hits = Self {
             story: Story::with(options),
             owners: Vec::new(),
@@ -124,13 +124,13 @@ impl Hits {
             .unwrap_or_default();
         objects.iter().find_map(|(key, bytes)| {
             let record = format::decode(&RecordKey::parse(key)?, bytes).ok()?;
-            record.container.counter().cloned()
+            record.version_set.counter().cloned()
         })
     }
 
-    fn shares(&self) -> usize {
+    fn shards(&self) -> usize {
         self.stored(self.owners[0])
-            .map_or(0, |counter| counter.shares.len())
+            .map_or(0, |counter| counter.shards.len())
     }
 
     /// Cuts the links between two groups, and waits until they have noticed.
@@ -229,7 +229,7 @@ fn a_fallback_that_reaches_an_owner_passes_the_write_on() {
     sums.sort_unstable();
     assert_eq!(sums, [0, 20]);
     assert_eq!(hits.value(), Some(21));
-    assert!(hits.shares() <= 4);
+    assert!(hits.shards() <= 4);
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn a_fallback_keeps_its_share_while_links_flap() {
         hits.count_on_fallbacks();
     }
     assert_eq!(hits.value(), Some(5));
-    assert_eq!(hits.shares(), 2);
+    assert_eq!(hits.shards(), 2);
 }
 
 #[test]
@@ -254,8 +254,8 @@ fn hints_that_pass_a_fallback_with_a_share_add_no_shares() {
         // The fallbacks deliver their hints, so the next ones arrive where nothing is stored.
         hits.story.wait(3_000);
     }
-    // Two owners and one fallback have counted. After the cut, a fold would hide any empty shares.
-    assert_eq!(hits.shares(), 3);
+    // Two owners and one fallback have counted. After the cut, a fold would hide any empty shards.
+    assert_eq!(hits.shards(), 3);
     hits.heal();
     assert_eq!(hits.value(), Some(22));
 }
@@ -272,5 +272,5 @@ fn a_node_with_too_many_shares_lets_another_one_count() {
         }
     }
     assert_eq!(hits.value(), Some(26));
-    assert_eq!(hits.shares(), 4);
+    assert_eq!(hits.shards(), 4);
 }

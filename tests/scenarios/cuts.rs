@@ -74,7 +74,8 @@ fn three_seconds_after_a_cut_no_sloppy_request_fails_or_waits() {
                 }
                 assert!(story.world.now - began < 100 * MS);
             }
-            let (node, began) = (key as usize % NODES, story.world.now);
+            let node = key as usize % NODES;
+            let began = story.world.now;
             let (new, answer) = story.put(node, key, None);
             assert!(answer.ops().contains(&new));
             assert!(story.get(node, key, 2).ops().contains(&new));
@@ -207,7 +208,8 @@ fn strong_requests_do_not_wait_for_owners_that_are_out_of_reach() {
     cut(&mut story, &between(&[0, 1], &[3, 4, 5]));
     story.wait(3_000);
     for number in 0..120_u8 {
-        let (node, began) = (usize::from(number) % NODES, story.world.now);
+        let node = usize::from(number) % NODES;
+        let began = story.world.now;
         let answer = story.ask(node, lock(&format!("l{number}"), number.into()), 5_000);
         match answer {
             Some(Response::Written(_)) => {}

@@ -48,20 +48,16 @@ fn no_waiter_needs_its_five_seconds() {
         story
             .world
             .run_until(story.world.now + step as u64 * MS / 100);
-        let (began, request) = (
-            story.world.now,
-            waiting(&story, "default", Some(seen.context.clone())),
-        );
+        let began = story.world.now;
+        let request = waiting(&story, "default", Some(seen.context.clone()));
         let answer = story.ask(step % 5, request, 9_000);
         assert!(matches!(answer, Some(Response::Got(_))), "{answer:?}");
         assert!(story.world.now < began + 200 * MS, "step {step}");
         seen = story.hear(write).seen();
         story.wait(50);
     }
-    let (began, request) = (
-        story.world.now,
-        waiting(&story, "default", Some(seen.context)),
-    );
+    let began = story.world.now;
+    let request = waiting(&story, "default", Some(seen.context));
     assert_eq!(story.ask(0, request, 9_000), Some(Response::Unchanged));
     assert!(story.world.now >= began + 4_900 * MS);
     story.end();
@@ -84,10 +80,8 @@ fn a_waiter_wakes_when_the_value_expires_and_only_once() {
     let Some(Response::Written(written)) = story.ask(0, put, 5_000) else {
         panic!("the put succeeds");
     };
-    let (began, request) = (
-        story.world.now,
-        waiting(&story, "leases", Some(written.context)),
-    );
+    let began = story.world.now;
+    let request = waiting(&story, "leases", Some(written.context));
     let Some(Response::Got(got)) = story.ask(1, request, 9_000) else {
         panic!("the expiry is a change");
     };
@@ -415,10 +409,8 @@ fn a_ring_during_the_read_of_a_waiter_is_not_lost() {
         story.wait(100);
         part(&mut story, b, &[a, c]);
         story.world.network.set_cut(node, c, true);
-        let (began, request) = (
-            story.world.now,
-            waiting(&story, "default", Some(seen.context.clone())),
-        );
+        let began = story.world.now;
+        let request = waiting(&story, "default", Some(seen.context.clone()));
         let waiter = story.send_operator(node, request, 9_000);
         story.world.run_until(began + step * step * MS / 20);
         story.world.network.clog(b, node, began + 300 * MS);
@@ -439,10 +431,8 @@ fn a_name_is_read_from_the_owner_that_has_logged_it() {
         let op = story.prepare(KEY, false, None, Condition::None);
         story.start(a, op);
         story.wait(200);
-        let (began, serial) = (
-            story.world.now,
-            story.send_operator(node, Request::Feed(request), 9_000),
-        );
+        let began = story.world.now;
+        let serial = story.send_operator(node, Request::Feed(request), 9_000);
         story.world.run_until(began + step * step * MS / 50);
         story.world.network.clog(a, node, began + 1_500 * MS);
         story.hear(serial);
@@ -535,10 +525,8 @@ fn a_page_that_waits_follows_a_new_configuration() {
 #[test]
 fn a_record_and_its_entry_reach_the_disk_together() {
     let mut story = patient(15, HOUR_MS);
-    let (owner, op) = (
-        story.owner(KEY, 0),
-        story.prepare(KEY, false, None, Condition::None),
-    );
+    let owner = story.owner(KEY, 0);
+    let op = story.prepare(KEY, false, None, Condition::None);
     story.start(owner, op);
     while story.world.stored(owner, KEY).is_none() {
         story.world.step();
@@ -557,7 +545,8 @@ fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
     for values in 2..12 {
         let op = story.prepare(KEY, false, None, Condition::None);
         story.start(owners[0], op);
-        let (until, mut last) = (story.world.now + 2_000 * MS, None);
+        let until = story.world.now + 2_000 * MS;
+        let mut last = None;
         while story.world.now < until {
             last = follow(&mut story, node, &mut cursor, 1).or(last);
         }
@@ -598,7 +587,7 @@ fn an_expired_value_does_not_come_back_after_its_removal() {
     assert!(next.current && next.changes.is_empty(), "{next:?}");
 }
 
-/// The cut is too short for the node to notice. So only the renewal of its listeners can tell the waiter.
+/// The cut is too short for the node to notice. So only the renewal of its watchers can tell the waiter.
 #[test]
 fn a_long_wait_outlives_its_listeners_and_notices_a_lost_ring() {
     for (is_lost, within_ms) in [(false, 500), (true, 5_500)] {

@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::message::{Message, RpcId};
+use quorate_core::{
+    message::{Message, RpcId},
+    model::gc_epoch::GcEpoch,
+};
 use quorate_ring::{Phase, RingEpoch};
 use quorate_sim::{
     Options,
@@ -42,7 +45,8 @@ pub(super) fn held(story: &Story) -> usize {
 
 /// Puts a value and deletes it, on all owners.
 fn delete(story: &mut Story) {
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     let seen = story.get(b, KEY, 3).seen();
     story.delete(b, KEY, seen);
@@ -64,7 +68,8 @@ fn a_deleted_key_is_forgotten_when_all_owners_agree() {
 fn nothing_is_collected_while_anybody_is_down_and_nothing_comes_back() {
     let mut story = story(331);
     let c = story.owner(KEY, 2);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     let seen = story.get(b, KEY, 3).seen();
     story.world.crash(c, None);
@@ -98,7 +103,8 @@ fn a_member_that_owns_nothing_of_it_is_waited_for_too() {
 #[test]
 fn gc_then_recreate_then_late_message() {
     let mut story = story(333);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     let old = story.world.stored(a, KEY).unwrap();
     let seen = story.get(b, KEY, 3).seen();
@@ -111,7 +117,7 @@ fn gc_then_recreate_then_late_message() {
             epoch: RingEpoch::FIRST,
             key: story.world.layout.record_keys[0].clone(),
             record: old.clone(),
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
         };
         let payload = Payload::Plain(Box::new(message));
         let at = story.world.now;
@@ -138,7 +144,8 @@ fn gc_then_recreate_then_late_message() {
 #[test]
 fn a_commit_that_reaches_one_owner_only_is_made_good_later() {
     let mut story = story(334);
-    let (b, c) = (story.owner(KEY, 1), story.owner(KEY, 2));
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     delete(&mut story);
     while !story.world.collected.contains_key(&true) {
         story.world.step();
@@ -209,7 +216,7 @@ fn a_key_rewritten_across_a_thousand_restarts_keeps_a_small_clock() {
         }
     }
     let record = story.world.record(owners[0], KEY).unwrap();
-    let entries = record.container.clock().len();
+    let entries = record.version_set.clock().len();
     assert!(entries * 26 < 2_048, "{entries} entries");
     assert!(story.world.collected.contains_key(&false));
     let answer = story.get(owners[1], KEY, 3);
@@ -226,11 +233,9 @@ fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
     options.sloppy = true;
     let mut story = Story::with(options);
     story.wait(2_000);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     let cut = |story: &mut Story, node: usize, cut: bool| {
         story.world.network.set_cut(node, c, cut);
         story.world.network.set_cut(c, node, cut);
@@ -272,7 +277,9 @@ fn nothing_is_collected_while_one_who_left_keeps_a_hint() {
 #[test]
 fn versions_above_a_floor_are_collected_and_keep_rising() {
     const FLOOR: u64 = 1 << 50;
-    let (bucket, key, timeout_ms) = ("locks", Bytes::from_static(b"0"), 5_000);
+    let bucket = "locks";
+    let key = Bytes::from_static(b"0");
+    let timeout_ms = 5_000;
     let mut story = story(338);
     story.fill_bucket(0, bucket, 3, 1);
     let raise = BucketChange::Set(BucketOptions {
@@ -321,7 +328,8 @@ fn nobody_waits_for_a_node_that_was_given_up_while_another_was_away() {
     let mut options = eager(349);
     options.spare = 1;
     let mut story = Story::with(options);
-    let (dead, away) = (4, 5);
+    let dead = 4;
+    let away = 5;
     story.world.crash(dead, None);
     story.world.crash(away, None);
     story.wait(20_000);

@@ -245,7 +245,7 @@ fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
     assert!(story.world.flip(a, KEY), "the record was there");
     story.wait(10_000);
     let record = story.world.record(a, KEY).expect("it was repaired");
-    assert!(!record.suspect && record.container.siblings().len() == 1);
+    assert!(!record.suspect && record.version_set.siblings().len() == 1);
     assert_eq!(story.get(b, KEY, 3).ops(), [op]);
     story.world.network.mend();
     story.end();

@@ -29,11 +29,9 @@ fn is_named(world: &World, node: usize) -> bool {
 #[test]
 fn a_wiped_node_counts_for_no_read_until_rebuilt() {
     let mut story = Story::begin(39);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     let (op, _) = story.put(a, KEY, None);
     story.wait(1_000);
     let before = uuid(&story.world, b);
@@ -68,7 +66,8 @@ fn a_wiped_node_counts_for_no_read_until_rebuilt() {
 #[test]
 fn a_restored_backup_reissues_no_dot() {
     let mut story = Story::begin(48);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     story.wait(5_000);
     let backup = story.world.processes[a].disk.snapshot();
@@ -94,7 +93,8 @@ fn a_restored_backup_reissues_no_dot() {
 #[test]
 fn a_cloned_directory_is_fenced() {
     let mut story = Story::begin(7);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
     let copy = story.world.processes[a].disk.snapshot();
@@ -115,11 +115,9 @@ fn a_cloned_directory_is_fenced() {
 #[test]
 fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
     let mut story = Story::begin(390);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     story.put(a, KEY, None);
     story.wait(5_000);
     story.world.isolate(c);
@@ -146,7 +144,8 @@ fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
 #[test]
 fn a_node_put_back_while_nobody_hears_it_is_told_later() {
     let mut story = Story::begin(77);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     story.wait(5_000);
     let backup = story.world.processes[a].disk.snapshot();

@@ -76,7 +76,8 @@ const KEY: u32 = 0;
 #[test]
 fn concurrent_writers_become_siblings_and_a_reader_joins_them() {
     let mut story = Story::begin(1);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     let (second, _) = story.put(b, KEY, None);
     let both = story.get(a, KEY, 2);
@@ -90,7 +91,8 @@ fn concurrent_writers_become_siblings_and_a_reader_joins_them() {
 #[test]
 fn a_stale_context_replaces_only_what_it_had_seen() {
     let mut story = Story::begin(2);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     let stale = story.get(b, KEY, 2).seen();
     let (second, _) = story.put(a, KEY, Some(stale.clone()));
@@ -123,11 +125,9 @@ fn a_retry_storm_with_lost_answers_applies_a_write_once() {
 #[test]
 fn a_retry_after_the_write_was_replaced_does_not_bring_it_back() {
     let mut story = Story::begin(3);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     let (first, _) = story.put(a, KEY, None);
     let seen = story.get(a, KEY, 2).seen();
     let (second, _) = story.put(b, KEY, Some(seen));
@@ -140,11 +140,9 @@ fn a_retry_after_the_write_was_replaced_does_not_bring_it_back() {
 #[test]
 fn a_retry_at_a_node_that_missed_everything_is_recognised() {
     let mut story = Story::begin(13);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     story.world.isolate(c);
     let (first, _) = story.put(a, KEY, None);
     let seen = story.get(a, KEY, 2).seen();
@@ -191,7 +189,8 @@ fn a_power_cut_between_send_and_fsync_does_not_reuse_the_dot() {
 #[test]
 fn a_failed_write_surfaces_later_but_stays() {
     let mut story = Story::begin(6);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.world.isolate(a);
     let (op, answer) = story.put(a, KEY, None);
     assert_eq!(answer.code(), Some(ErrorCode::UnknownOutcome));
@@ -215,7 +214,8 @@ fn a_failed_write_surfaces_later_but_stays() {
 #[test]
 fn a_corrupt_record_is_not_an_absent_one() {
     let mut story = Story::begin(7);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     let (first, _) = story.put(b, KEY, None);
     story.wait(1_000);
     assert!(story.world.damage(a, KEY), "the record was there");
@@ -230,7 +230,8 @@ fn a_corrupt_record_is_not_an_absent_one() {
 #[test]
 fn a_deleted_key_stays_deleted_when_an_old_copy_returns() {
     let mut story = Story::begin(8);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 2));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 2);
     story.put(a, KEY, None);
     story.wait(1_000);
     story.world.crash(b, None);
@@ -247,7 +248,8 @@ fn a_deleted_key_stays_deleted_when_an_old_copy_returns() {
 #[test]
 fn a_clock_in_the_future_dooms_nobody() {
     let mut story = Story::begin(9);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.world.processes[a]
         .clock
         .set_offset(1_000 * 3_600 * 1_000);
@@ -277,7 +279,8 @@ fn everything_acknowledged_survives_a_power_cut_of_all_nodes() {
 #[test]
 fn a_failed_sync_stops_the_node_and_loses_nothing() {
     let mut story = Story::begin(11);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     story.world.processes[b].disk.fail_next_sync();
     let (second, answer) = story.put(a, KEY, None);
@@ -293,13 +296,15 @@ fn a_failed_sync_stops_the_node_and_loses_nothing() {
 #[test]
 fn two_racing_conditional_writes_never_leave_one_value_for_two_oks() {
     let mut story = Story::begin(12);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     story.wait(1_000);
     let seen = story.get(a, KEY, 3).seen();
     let first = story.prepare(KEY, false, Some(seen.clone()), Condition::IfMatch);
     let second = story.prepare(KEY, false, Some(seen), Condition::IfMatch);
-    let (one, two) = (story.start(a, first), story.start(b, second));
+    let one = story.start(a, first);
+    let two = story.start(b, second);
     let failed = [story.hear(one), story.hear(two)].map(|answer| answer.code());
     let live = story.get(a, KEY, 3).ops();
     match failed {

@@ -47,7 +47,8 @@ fn verify(story: &mut Story) -> Vec<Difference> {
 #[test]
 fn a_scrub_finds_damage_behind_what_is_remembered() {
     let mut story = sleepy(71);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
     assert!(story.world.damage(b, KEY), "the record was there");
@@ -121,7 +122,8 @@ fn verify_names_what_is_damaged_missing_old_and_nothing_else() {
 #[test]
 fn verify_names_who_is_away() {
     let mut story = sleepy(74);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     story.world.crash(b, None);
     story.wait(10_000);

@@ -46,7 +46,8 @@ fn move_to(story: &mut Story, node: usize, address: &str) {
 #[test]
 fn a_member_that_moves_is_found_where_it_is() {
     let mut story = Story::begin(61);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     for place in ["10.0.0.7:7400", "10.0.0.8:7400", "127.0.0.1:7400"] {
         move_to(&mut story, b, place);
@@ -77,7 +78,8 @@ fn a_member_that_moves_is_found_where_it_is() {
 #[test]
 fn two_members_that_move_at_once_find_each_other() {
     let mut story = Story::begin(62);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     move_to(&mut story, a, "10.0.0.1:7400");
     move_to(&mut story, b, "10.0.0.2:7400");
     story.wait(2_000);
@@ -99,7 +101,8 @@ fn who_has_no_place_is_forgotten_after_a_while() {
     options.spare = 1;
     options.limits.forget_after = Duration::from_secs(20);
     let mut story = Story::with(options);
-    let (spare, away) = (5, 3);
+    let spare = 5;
+    let away = 3;
     let knows = |story: &Story, by: usize| {
         let id = story.world.processes[spare].id;
         members(story, by).iter().any(|member| member.id == id)
@@ -131,11 +134,9 @@ fn who_has_no_place_is_forgotten_after_a_while() {
 #[test]
 fn a_slow_replica_is_asked_last_and_recovers_its_place() {
     let mut story = Story::begin(64);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     story.put(a, KEY, None);
     // Returns the highest latency among the last 20 of 80 reads, in milliseconds.
     let slowest = |story: &mut Story, r: u8| {

@@ -1,7 +1,7 @@
 //! What sets, counters, renewals and indexes keep on the disk.
 
 use quorate_core::{
-    model::versions::{Container, listed_digest},
+    model::versions::{VersionSet, listed_digest},
     storage::{RecordKey, Table, format},
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
@@ -64,7 +64,7 @@ fn a_blind_delete_is_refused_where_it_would_remove_nothing() {
 }
 
 /// Applies an update through the first node, and returns that node's only record.
-fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> Container {
+fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> VersionSet {
     let put = Request::Put(write(update, op, resent));
     let answer = story.ask(0, put, 5_000);
     assert!(matches!(answer, Some(Response::Written(_))), "{answer:?}");
@@ -76,7 +76,7 @@ fn apply(story: &mut Story, update: Update, op: u8, resent: bool) -> Container {
     let Some(record) = records.next() else {
         panic!("the record is stored")
     };
-    record.container
+    record.version_set
 }
 
 #[test]

@@ -11,11 +11,9 @@ fn doubled_acknowledgements_count_once() {
     let mut options = Options::calm(18);
     options.net.duplicate = 1_000_000;
     let mut story = Story::with(options);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     story.world.isolate(c);
     let three = story.prepare(KEY, false, None, Condition::None);
     story.world.history.ops[three.at()].w = 3;
@@ -33,11 +31,9 @@ fn doubled_acknowledgements_count_once() {
 #[test]
 fn an_answer_that_cannot_return_is_not_counted() {
     let mut story = Story::begin(45);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     story.world.network.set_cut(b, a, true);
     story.world.network.set_cut(c, a, true);
     let (op, answer) = story.put(a, KEY, None);
@@ -56,7 +52,8 @@ fn an_answer_that_cannot_return_is_not_counted() {
 #[test]
 fn a_node_that_stood_still_undoes_nothing() {
     let mut story = Story::begin(44);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     story.wait(1_000);
     let late = story.prepare(KEY, false, None, Condition::None);
@@ -78,11 +75,9 @@ fn a_node_that_stood_still_undoes_nothing() {
 #[test]
 fn a_value_read_once_is_read_again_after_a_power_cut() {
     let mut story = Story::begin(32);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     story.world.isolate(c);
     story.world.processes[b].disk.set_slow(true);
     let op = story.prepare(KEY, false, None, Condition::None);

@@ -15,7 +15,8 @@ fn quarantine(story: &Story, node: usize) -> u64 {
 /// Puts a value, copies the data directory of the owner at `place`, deletes the value, and waits
 /// until its tombstone is collected. Returns the copy.
 fn copy_then_gc(story: &mut Story, place: usize) -> Image {
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     story.put(a, KEY, None);
     story.wait(5_000);
     let node = story.owner(KEY, place);
@@ -53,7 +54,8 @@ fn a_restored_directory_with_collected_keys_brings_nothing_back() {
 fn a_restored_directory_shows_nothing_of_what_was_collected() {
     for pause in [0, 1, 3, 10, 30, 100, 300] {
         let mut story = story(481);
-        let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+        let a = story.owner(KEY, 0);
+        let b = story.owner(KEY, 1);
         let backup = copy_then_gc(&mut story, 0);
         story.world.replace_directory(a, None, backup);
         story.world.start(a);
@@ -103,11 +105,9 @@ fn a_crash_while_a_directory_is_quarantined_brings_nothing_back() {
 #[test]
 fn no_acknowledgement_counts_on_a_directory_that_is_refused_later() {
     let mut story = story(484);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     let backup = copy_then_gc(&mut story, 0);
     story.world.replace_directory(a, None, backup);
     story.world.start(a);

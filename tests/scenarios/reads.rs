@@ -30,7 +30,8 @@ fn bytes_of_a_read(full_max: u32, at_owner: bool, r: u8) -> u64 {
     let mut story = Story::with(options);
     let owners = [0, 1, 2].map(|place| story.owner(KEY, place));
     let other = (0..5).find(|node| !owners.contains(node));
-    let (a, other) = (owners[0], other.expect("there are five nodes"));
+    let a = owners[0];
+    let other = other.expect("there are five nodes");
     let (op, _) = story.put_large(a, KEY, None, LARGE);
     story.wait(1_500);
     let node = if at_owner { a } else { other };

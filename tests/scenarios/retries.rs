@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    model::versions::{Container, RECENT_MAX, WRITER_KEPT_MS},
+    model::versions::{RECENT_MAX, VersionSet, WRITER_KEPT_MS},
     storage::{RecordKey, format},
 };
 use quorate_sim::{story::Story, world::clock::unix_ms};
@@ -137,14 +137,14 @@ impl Key {
     }
 
     /// Returns the key's record on a node, and its size in bytes.
-    fn record(&self, node: usize) -> (Container, usize) {
+    fn record(&self, node: usize) -> (VersionSet, usize) {
         let objects = self.story.world.processes[node]
             .disk
             .objects()
             .unwrap_or_default();
         let record = objects.iter().find_map(|(key, bytes)| {
             let record = format::decode(&RecordKey::parse(key)?, bytes).ok()?;
-            Some((record.container, bytes.len()))
+            Some((record.version_set, bytes.len()))
         });
         record.expect("the node has the key")
     }

@@ -352,7 +352,8 @@ fn join_beside(clients: bool) -> u64 {
 /// pulls data report their clients' latency, so it slows its transfer.
 #[test]
 fn a_joiner_rests_while_clients_of_the_members_are_served_slowly() {
-    let (alone, beside) = (join_beside(false), join_beside(true));
+    let alone = join_beside(false);
+    let beside = join_beside(true);
     assert!(
         2 * alone < beside,
         "{beside} ms beside clients, {alone} ms alone"
@@ -459,7 +460,8 @@ fn join_takes(delay_ms: u64) -> u64 {
 /// round trips longer.
 #[test]
 fn distance_does_not_slow_a_join_down() {
-    let (near, far) = (join_takes(0), join_takes(20));
+    let near = join_takes(0);
+    let far = join_takes(20);
     eprintln!("{near} ms, and {far} ms with a delay");
     assert!(far < near + 4_000, "{near} ms, and {far} ms with a delay");
 }

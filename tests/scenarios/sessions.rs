@@ -10,11 +10,9 @@ use super::KEY;
 #[test]
 fn a_reader_is_shown_nothing_older_than_what_it_has_seen() {
     let mut story = Story::begin(61);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
     story.world.isolate(c);
@@ -38,7 +36,8 @@ fn a_reader_is_shown_nothing_older_than_what_it_has_seen() {
 #[test]
 fn a_reader_that_saw_a_delete_is_not_shown_what_was_deleted() {
     let mut story = Story::begin(62);
-    let (a, c) = (story.owner(KEY, 0), story.owner(KEY, 2));
+    let a = story.owner(KEY, 0);
+    let c = story.owner(KEY, 2);
     story.put(a, KEY, None);
     story.wait(1_000);
     story.world.isolate(c);

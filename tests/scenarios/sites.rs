@@ -113,7 +113,8 @@ fn a_write_waits_for_no_other_site_and_crosses_once() {
     // A write that the client sends twice crosses twice.
     options.workload.needless_retry = 0;
     let mut story = Story::with(options);
-    let (began, crossed) = (story.world.now, story.world.borders.crossings);
+    let began = story.world.now;
+    let crossed = story.world.borders.crossings;
     for key in 0..10 {
         let (op, _) = story.put(key as usize % 6, key, None);
         assert_eq!(story.get(key as usize % 6, key, 2).ops(), [op]);
@@ -344,7 +345,8 @@ fn a_site_is_given_up_again_if_another_node_dies_during_that_change() {
     story.world.crash(4, None);
     story.wait(15_000);
     assert_eq!(story.config().phase, Phase::Moving);
-    let (digest, force) = (give_up(&mut story, &[4]), Some("simulated".to_owned()));
+    let digest = give_up(&mut story, &[4]);
+    let force = Some("simulated".to_owned());
     story
         .ring(EU, RingRequest::Commit { digest, force })
         .expect("a forced commit");
@@ -420,7 +422,8 @@ fn a_read_of_all_sites_sees_a_write_that_has_not_crossed() {
 #[test]
 fn a_relay_that_gets_a_write_late_does_not_bring_a_collected_value_back() {
     let mut story = collecting();
-    let (first, writer) = (story.owner(0, 0), story.owner(0, 1));
+    let first = story.owner(0, 0);
+    let writer = story.owner(0, 1);
     let arrives = story.world.now + 40_000 * MS;
     story.world.network.clog(writer, story.owner(0, 3), arrives);
     let (_, answer) = story.put(writer, 0, None);

@@ -28,7 +28,8 @@ fn a_clean_restart_reads_everything_acknowledged() {
 fn damaged_bytes_are_neither_served_nor_spread() {
     for seed in 0..8 {
         let mut story = Story::begin(250 + seed);
-        let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+        let a = story.owner(KEY, 0);
+        let b = story.owner(KEY, 1);
         let (first, _) = story.put(a, KEY, None);
         story.wait(1_000);
         assert!(story.world.damage(b, KEY), "the record was there");
@@ -105,7 +106,8 @@ fn a_record_found_under_another_key_is_damage() {
 #[test]
 fn a_full_disk_reads_on_and_reuses_no_dot() {
     let mut story = Story::begin(28);
-    let (a, b) = (story.owner(KEY, 0), story.owner(KEY, 1));
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
     let (first, _) = story.put(a, KEY, None);
     story.wait(1_000);
     story.world.processes[a].disk.set_full(true);
@@ -188,11 +190,9 @@ fn nothing_is_acknowledged_when_all_disks_are_full() {
 #[test]
 fn mid_log_damage_is_not_end_of_log() {
     let mut story = Story::begin(23);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     let (op, _) = story.put(a, KEY, None);
     story.wait(1_000);
     story.world.processes[b].disk.damage_journal();
@@ -219,11 +219,9 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
     let mut options = Options::calm(26);
     options.limits.recent_bytes_max = 0; // Read from the disk each time.
     let mut story = Story::with(options);
-    let (a, b, c) = (
-        story.owner(KEY, 0),
-        story.owner(KEY, 1),
-        story.owner(KEY, 2),
-    );
+    let a = story.owner(KEY, 0);
+    let b = story.owner(KEY, 1);
+    let c = story.owner(KEY, 2);
     story.put(a, KEY, None);
     story.wait(1_000);
     story.world.isolate(c);

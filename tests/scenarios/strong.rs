@@ -318,7 +318,8 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
         world.replace_directory(3, None, Image::default());
         world.start(3);
         logs.story.wait(10_000);
-        let (after, id) = (logs.story.config(), logs.story.world.processes[3].id);
+        let after = logs.story.config();
+        let id = logs.story.world.processes[3].id;
         assert_eq!(after.epoch.get(), before.epoch.get() + 1);
         assert_ne!(after.strong_directory(id), before.strong_directory(id));
         logs.use_all(Phase::Moving);
@@ -338,7 +339,9 @@ fn a_joining_member_that_loses_its_directory_is_named_anew() {
 fn a_node_that_is_lost_during_a_change_is_given_up() {
     // None of these nodes proposes the step that switches reads to the new ring, so each can die before it
     // has heard of that step.
-    let (stays, leaves, joins) = (3, 4, 5);
+    let stays = 3;
+    let leaves = 4;
+    let joins = 5;
     for phase in [Phase::Moving, Phase::Switched, Phase::Stable] {
         for lost in [stays, leaves, joins] {
             let mut logs = Logs::change(9, 5, 3, &[(Stage::Leave, leaves), (Stage::Join, joins)]);

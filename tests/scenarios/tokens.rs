@@ -80,7 +80,7 @@ fn tokens_rise_when_a_home_site_is_cut_off_and_then_lost() {
 #[test]
 fn tokens_rise_when_a_majority_is_rebuilt() {
     let (mut story, nodes) = with_replicas(3);
-    // The survivor gets an old version. A key that it lacks would begin above the write generation anyway.
+    // The survivor gets an old version. A key that it lacks would begin above the GC epoch anyway.
     token(&mut story, nodes[2]);
     story.wait(100);
     story.world.crash(nodes[2], None);

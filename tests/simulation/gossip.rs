@@ -56,9 +56,11 @@ fn what_a_node_sends_does_not_grow_with_the_cluster() {
 fn detection(count: usize, loss: f64) -> (Duration, Option<Duration>) {
     let mut world = GossipWorld::new(count, loss, Config::lan(), 7);
     world.run(Duration::from_secs(20));
-    let (dead, died) = (count / 2, world.now);
+    let dead = count / 2;
+    let died = world.now;
     world.kill(dead);
-    let (mut half, mut all) = (None, None);
+    let mut half = None;
+    let mut all = None;
     while all.is_none() && world.now.since(died) < Duration::from_mins(2) {
         world.run(Duration::from_millis(100));
         let seen = world.seen_down(dead);
@@ -99,7 +101,8 @@ fn heavy_loss_leaves_no_live_node_down() {
         }
         let pairs = f64::from(u32::try_from(count * (count - 1) * 60).unwrap());
         let share = f64::from(u32::try_from(wrong).unwrap()) / pairs;
-        let (suspicions, downs) = (world.accused(State::Suspect), world.accused(State::Down));
+        let suspicions = world.accused(State::Suspect);
+        let downs = world.accused(State::Down);
         println!(
             "{count} live nodes, 30 % loss, one minute: {suspicions} suspicions, {downs} of them \
              became a false down; a node was wrongly down {:.3} % of the time",

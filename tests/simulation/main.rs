@@ -64,6 +64,7 @@ fn a_seed_is_a_run() {
         ..Plan::new(4)
     };
     let mut summary = Summary::default();
-    let (first, second) = (summary.run(plan, false), summary.run(plan, false));
+    let first = summary.run(plan, false);
+    let second = summary.run(plan, false);
     assert_eq!((first.hash, first.events), (second.hash, second.events));
 }

@@ -36,7 +36,7 @@ fn without_rule_1_a_hand_off_loses_a_write() {
 
 #[test]
 fn without_rule_2_a_lost_key_loses_a_write() {
-    assert_eq!(lost_without(Rule::Amnesia), 9);
+    assert_eq!(lost_without(Rule::LostWrites), 9);
 }
 
 #[test]

@@ -84,7 +84,8 @@ impl Broken {
 
 impl fmt::Display for Broken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seconds, nanos) = (self.at / 1_000_000_000, self.at % 1_000_000_000);
+        let seconds = self.at / 1_000_000_000;
+        let nanos = self.at % 1_000_000_000;
         let Self {
             promise, detail, ..
         } = self;

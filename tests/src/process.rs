@@ -9,7 +9,7 @@ use std::{
 };
 
 use quorate_core::{
-    effect::api::{KnownMembers, Surroundings},
+    effect::api::{HostStatus, KnownMembers},
     message::Message,
     model::{limits::Limits, versions::ContextKey},
     node::{META_CONFIG_KEY, META_MEMBERS_KEY, Node, Options as NodeOptions, StoredRing},
@@ -187,7 +187,7 @@ impl Process {
                 ..layout::Layout::member_in(&self.name, &run.sites)
             },
         });
-        node.handle_surroundings(surroundings(self.is_low));
+        node.handle_host_status(host_status(self.is_low));
         node.handle_gaps(self.disk.gaps());
         self.machine = Some(Box::new(node));
         self.links.clear();
@@ -209,7 +209,7 @@ impl Process {
     pub fn set_low(&mut self, is_low: bool) {
         self.is_low = is_low;
         if let Some(machine) = &mut self.machine {
-            machine.handle_surroundings(surroundings(is_low));
+            machine.handle_host_status(host_status(is_low));
         }
     }
 
@@ -253,9 +253,9 @@ fn limits(run: &Options) -> Limits {
     }
 }
 
-fn surroundings(disk_low: bool) -> Surroundings {
-    Surroundings {
+fn host_status(disk_low: bool) -> HostStatus {
+    HostStatus {
         disk_low,
-        ..Surroundings::default()
+        ..HostStatus::default()
     }
 }

@@ -233,8 +233,9 @@ impl World {
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
             for &node in owners {
                 if let Some(record) = self.record(node, key) {
-                    let (name, container) = (&self.processes[node].name, &record.container);
-                    expiry::record(&self.history, name, key, container, over_ms, self.now)?;
+                    let name = &self.processes[node].name;
+                    let version_set = &record.version_set;
+                    expiry::record(&self.history, name, key, version_set, over_ms, self.now)?;
                 }
             }
         }
@@ -320,7 +321,8 @@ impl World {
     fn list_everything(&mut self) -> Ruling {
         let mut rng = Rng::new(self.options.seed, 0x1157);
         let limit = self.now + LISTING_MAX;
-        let (mut listed, mut cursor) = (Vec::new(), Bytes::new());
+        let mut listed = Vec::new();
+        let mut cursor = Bytes::new();
         while self.broken.is_none() {
             if limit < self.now {
                 return listing::endless(self.now);
@@ -349,12 +351,13 @@ impl World {
         if self.broken.is_some() {
             return Ok(());
         }
-        let (mut must, mut may) = (BTreeSet::new(), BTreeSet::new());
+        let mut must = BTreeSet::new();
+        let mut may = BTreeSet::new();
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
             let Some(record) = self.record(owners[0], key) else {
                 continue;
             };
-            let siblings = record.container.siblings();
+            let siblings = record.version_set.siblings();
             let name = self.workload.name(key);
             for (_, sibling) in siblings.filter(|(_, sibling)| sibling.value.is_some()) {
                 may.insert(name.clone());
@@ -387,10 +390,10 @@ impl World {
         // Treat an empty record as no record. A node leaves one in place of a damaged record that no other
         // replica has.
         let record = self.record(node, key);
-        let record = record.filter(|record| !record.container.clock().is_empty());
+        let record = record.filter(|record| !record.version_set.clock().is_empty());
         record.map_or_else(String::new, |record| {
             let versions: Vec<_> = record
-                .container
+                .version_set
                 .siblings()
                 .map(|(dot, version)| {
                     // Ignore values with a ttl in the comparison, because each replica removes an expired
@@ -400,7 +403,7 @@ impl World {
                     (dot, version.op, value.map(Bytes::len))
                 })
                 .collect();
-            format!("{:?} {versions:?}", record.container.clock())
+            format!("{:?} {versions:?}", record.version_set.clock())
         })
     }
 
@@ -443,11 +446,11 @@ impl World {
                 continue;
             };
             let found = record
-                .container
+                .version_set
                 .siblings()
                 .filter_map(|(_, version)| self.history.find_number(version.op.id));
             live.insert(key, found.collect());
-            dropped.extend(self.dropped(key, record.container.clock()));
+            dropped.extend(self.dropped(key, record.version_set.clock()));
         }
         let live_ops = live.values().flatten().chain(&dropped);
         let all: Vec<OpIndex> = live_ops
@@ -459,7 +462,7 @@ impl World {
                 let owner = self.layout.owners[place(key)][0];
                 let latest = self.session.latest.as_ref();
                 self.record(owner, key)
-                    .and_then(|record| record.container.stamp())
+                    .and_then(|record| record.version_set.stamp())
                     .max(latest.and_then(|latest| latest.forgotten(key)))
             };
             latest::at_the_end(&self.history, held, self.now)?;

@@ -24,6 +24,7 @@ use bytes::Bytes;
 use quorate_core::{
     effect::{api::Output, event::Event as NodeEvent},
     message::{Message, Principal, Role, wire},
+    model::gc_epoch::GcEpoch,
     node::Node,
 };
 use quorate_ring::{Member, NodeId, Ring};
@@ -134,9 +135,9 @@ pub struct World {
     /// Per key: the versions that were live when its clock was last compacted, and so kept their clock
     /// entries.
     pub kept_dots: BTreeMap<u32, BTreeSet<quorate_core::model::versions::Dot>>,
-    /// The garbage collections for which the messages in flight have been checked already, as (key, write
-    /// generation, whether the record was deleted).
-    pub checked_collections: BTreeSet<(u32, u64, bool)>,
+    /// The garbage collections for which the messages in flight have been checked already, as (key, GC epoch,
+    /// whether the record was deleted).
+    pub checked_collections: BTreeSet<(u32, GcEpoch, bool)>,
     /// True while faults are injected; false in the recovery phase at the end of the run.
     pub faulty: bool,
     /// The number of node crashes so far.
@@ -388,7 +389,8 @@ impl World {
         let print = fingerprint(&message);
         self.trace.mix(self.now, to as u64, print);
         if self.trace.prints() {
-            let (from, to) = (&self.processes[from].name, &self.processes[to].name);
+            let from = &self.processes[from].name;
+            let to = &self.processes[to].name;
             self.trace
                 .line(self.now, format_args!("{to} <- {from}: {message:?}"));
         }

@@ -146,7 +146,9 @@ fn leaves(prefix: &[String], tree: &str) -> Vec<Module> {
     let Some(inner) = inner else {
         return vec![path];
     };
-    let (mut depth, mut start, mut found) = (0, 0, Vec::new());
+    let mut depth = 0;
+    let mut start = 0;
+    let mut found = Vec::new();
     for (at, byte) in inner.bytes().enumerate() {
         match byte {
             b'{' => depth += 1,

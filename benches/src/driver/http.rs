@@ -58,7 +58,9 @@ impl Http {
             Some(connection) => connection,
             None => self.pool.open().await?,
         };
-        let (bucket, token, host) = (&self.bucket, &self.token, &connection.address);
+        let bucket = &self.bucket;
+        let token = &self.token;
+        let host = &connection.address;
         let mut request = Vec::with_capacity(512 + body.len());
         // Writing to a vector cannot fail. The load generator's keys need no percent-encoding.
         let _ = write!(

@@ -300,7 +300,8 @@ impl LocalCluster {
             }
             sleep(READY_PAUSE).await;
         }
-        let (label, within) = (self.contender.label(), READY_WITHIN.as_secs());
+        let label = self.contender.label();
+        let within = READY_WITHIN.as_secs();
         let message = format!("{label} is not ready after {within} s: {cause}");
         Err(ErrorBody::new(ErrorCode::Unavailable, message))
     }

@@ -108,7 +108,8 @@ impl Standings {
                 .iter()
                 .zip(&theirs)
                 .map(|(own, theirs)| figure(own) / figure(theirs));
-            let (low, high) = (ratios.clone().reduce(f64::min)?, ratios.reduce(f64::max)?);
+            let low = ratios.clone().reduce(f64::min)?;
+            let high = ratios.reduce(f64::max)?;
             let ratio = median(&own, figure) / median(&theirs, figure);
             Some(format!(
                 "{ratio:.2} × {} ({low:.2} to {high:.2})",

@@ -159,7 +159,8 @@ impl Get {
     }
 
     pub(crate) async fn reply(self) -> Result<GetReply> {
-        let (target, mut request) = (&self.target, self.request);
+        let target = &self.target;
+        let mut request = self.request;
         let Some(session) = &target.session else {
             return ask(target, request).await;
         };
@@ -233,7 +234,8 @@ impl WaitingGet {
 }
 
 async fn ask(target: &Target, request: GetRequest) -> Result<GetReply> {
-    let (client, request) = (&target.client, Request::Get(request));
+    let client = &target.client;
+    let request = Request::Get(request);
     let response = client.call(request, Effect::Read, target.timeout).await;
     let response = response.map_err(Error::of_read)?;
     let Response::Got(reply) = response else {

@@ -53,7 +53,8 @@ pub(crate) struct Seen {
 impl Seen {
     pub(crate) fn new(keys_max: NonZeroUsize) -> Self {
         // `LruCache::new` would allocate for all keys at once, and most sessions see few.
-        let (mut floors, mut attempts) = (LruCache::unbounded(), LruCache::unbounded());
+        let mut floors = LruCache::unbounded();
+        let mut attempts = LruCache::unbounded();
         floors.resize(keys_max);
         attempts.resize(keys_max);
         Self { floors, attempts }

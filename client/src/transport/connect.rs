@@ -79,7 +79,8 @@ pub async fn connect_any(
     let mut failure = None;
     loop {
         if let Some(address) = addresses.next() {
-            let (endpoint, config) = (endpoint.clone(), config.clone());
+            let endpoint = endpoint.clone();
+            let config = config.clone();
             tries.spawn(async move {
                 let connecting = endpoint.connect_with(config, address, SERVER_NAME)?;
                 // Biased: if the handshake has completed, ignore a simultaneous "connection refused".

@@ -129,7 +129,9 @@ mod tests {
 
     #[test]
     fn the_same_keys_sign_alike_and_others_do_not() {
-        let (one, same, other) = (ResetKey([1; 32]), ResetKey([1; 32]), ResetKey([2; 32]));
+        let one = ResetKey([1; 32]);
+        let same = ResetKey([1; 32]);
+        let other = ResetKey([2; 32]);
         let mut signature = [0; 32];
         one.sign(b"connection", &mut signature);
         assert!(same.verify(b"connection", &signature).is_ok());

@@ -20,7 +20,8 @@ use super::{
 #[tokio::test]
 async fn each_of_many_has_an_outcome_of_its_own() {
     let seen = Arc::new(Mutex::new(Vec::new()));
-    let (ids, busy) = (seen.clone(), Arc::new(AtomicUsize::new(0)));
+    let ids = seen.clone();
+    let busy = Arc::new(AtomicUsize::new(0));
     let cluster = Cluster::start(
         3,
         handler(move |_, request| match request {
@@ -43,7 +44,8 @@ async fn each_of_many_has_an_outcome_of_its_own() {
         }),
     );
     let client = cluster.client(LONG).await;
-    let (bucket, named) = (client.bucket("b"), client.op_id());
+    let bucket = client.bucket("b");
+    let named = client.op_id();
     let puts = ["a", "conflict", "silence", "b"].map(|key| bucket.put(key, "v"));
     let [a, conflict, silence, b] = puts;
     let silence = silence.timeout(Duration::from_millis(200));
@@ -108,7 +110,8 @@ async fn a_thousand_keys_are_written_and_read_in_order() {
 #[tokio::test]
 async fn a_session_brings_along_what_it_has_seen() {
     let brought = Arc::new(Mutex::new(Vec::new()));
-    let (seen, count) = (brought.clone(), AtomicUsize::new(0));
+    let seen = brought.clone();
+    let count = AtomicUsize::new(0);
     let cluster = Cluster::start(
         3,
         handler(move |_, request| {

@@ -68,7 +68,8 @@ async fn an_answered_request_is_not_taken_back() {
 #[tokio::test]
 async fn a_ring_that_a_node_tells_is_followed_at_once() {
     let asked = Arc::new(Mutex::new(Vec::new()));
-    let (seen, store) = (asked.clone(), Store::default());
+    let seen = asked.clone();
+    let store = Store::default();
     let cluster = Cluster::start(
         3,
         handler(move |node, request| {
@@ -103,7 +104,9 @@ async fn a_ring_that_a_node_tells_is_followed_at_once() {
 async fn a_slow_node_is_gray_and_the_others_answer() {
     let slow = Arc::new(Mutex::new(None));
     let counts = Arc::new([const { AtomicUsize::new(0) }; 3]);
-    let (chosen, counted, store) = (slow.clone(), counts.clone(), Store::default());
+    let chosen = slow.clone();
+    let counted = counts.clone();
+    let store = Store::default();
     let cluster = Cluster::start(
         3,
         handler(move |node, request| {
@@ -136,7 +139,8 @@ async fn a_slow_node_is_gray_and_the_others_answer() {
 #[tokio::test]
 async fn stalled_reads_are_asked_of_another_node_and_then_cancelled() {
     let count = Arc::new(AtomicUsize::new(0));
-    let (counter, store) = (count.clone(), Store::default());
+    let counter = count.clone();
+    let store = Store::default();
     let cluster = Cluster::start(
         3,
         handler(move |_, request| {
@@ -179,7 +183,8 @@ async fn a_feed_leaves_the_nodes_whose_pages_are_stalled() {
 #[tokio::test]
 async fn a_slow_listing_goes_to_one_node_only() {
     let listings = Arc::new(AtomicUsize::new(0));
-    let (count, store) = (listings.clone(), Store::default());
+    let count = listings.clone();
+    let store = Store::default();
     let cluster = Cluster::start(
         3,
         handler(move |_, request| {
@@ -240,7 +245,8 @@ async fn one_node_that_takes_nothing_in_does_not_hold_up_the_others() {
     let value = Bytes::from(vec![7; 3 << 20]);
     let mut tasks = tokio::task::JoinSet::new();
     for n in 0..30_u8 {
-        let (client, value) = (client.clone(), value.clone());
+        let client = client.clone();
+        let value = value.clone();
         tasks.spawn(async move {
             let put = client.put("b", [n], value);
             put.timeout(Duration::from_millis(400)).send().await

@@ -131,7 +131,8 @@ async fn an_update_of_a_value_of_another_type_writes_nothing() {
 #[tokio::test]
 async fn only_a_write_that_can_be_repeated_names_its_id() {
     let node = TwoSiblings::start().await;
-    let (bucket, short) = (&node.bucket, Duration::from_secs(2));
+    let bucket = &node.bucket;
+    let short = Duration::from_secs(2);
     let (put, delete, update) = tokio::join!(
         bucket.put("silent", "v").timeout(short).send(),
         bucket.delete("silent").timeout(short).send(),
@@ -152,7 +153,8 @@ async fn a_listing_ends_after_its_error() {
 #[tokio::test]
 async fn operations_move_into_tasks_and_take_any_timeout() {
     let node = TwoSiblings::start().await;
-    let (bucket, endless) = (&node.bucket, Duration::MAX);
+    let bucket = &node.bucket;
+    let endless = Duration::MAX;
     let get = tokio::spawn(bucket.get("k").timeout(endless).send());
     let update = tokio::spawn(bucket.update("k", |_| "v").timeout(endless).send());
     let delete = tokio::spawn(bucket.delete("k").timeout(endless).send());

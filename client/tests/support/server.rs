@@ -149,7 +149,8 @@ impl Cluster {
 
     /// Starts a node again with the same address and keys.
     pub fn restart(&mut self, number: usize) {
-        let (handler, ring) = (self.handler.clone(), self.ring.clone());
+        let handler = self.handler.clone();
+        let ring = self.ring.clone();
         self.nodes[number].run(number, &self.authority, handler, ring);
     }
 }
@@ -210,8 +211,10 @@ impl Node {
             .unwrap()
         };
         self.address = endpoint.local_addr().unwrap();
-        let (connections, ended) = (self.connections.clone(), self.ended.clone());
-        let (cancelled, lanes) = (self.cancelled.clone(), self.lanes.clone());
+        let connections = self.connections.clone();
+        let ended = self.ended.clone();
+        let cancelled = self.cancelled.clone();
+        let lanes = self.lanes.clone();
         let time_ms = self.time_ms.clone();
         runtime.spawn(async move {
             while let Some(incoming) = endpoint.accept().await {

@@ -25,7 +25,8 @@ impl FeedPart {
     #[must_use]
     pub fn tokens(self) -> Option<(u64, u64)> {
         let edge = |number: u32| (u128::from(number) << 64).checked_div(self.of.into());
-        let (first, end) = (edge(self.number.checked_sub(1)?)?, edge(self.number)?);
+        let first = edge(self.number.checked_sub(1)?)?;
+        let end = edge(self.number)?;
         Some((first.try_into().ok()?, (end - 1).try_into().ok()?))
     }
 }

@@ -25,7 +25,8 @@ impl From<&str> for Name {
 impl Name {
     /// Returns the name with these parts.
     pub fn new(key: impl Into<Bytes>, sort: impl Into<Bytes>) -> Self {
-        let (key, sort) = (key.into(), sort.into());
+        let key = key.into();
+        let sort = sort.into();
         Self { key, sort }
     }
 

@@ -72,11 +72,11 @@ impl Gossip {
         // If the target stays silent, the asking member must hear that (a nack) before its own probe
         // ends, one probe interval after it began.
         let config = &self.config;
-        let patience = config.probe_interval.saturating_sub(config.probe_timeout);
+        let probe_timeout = config.probe_interval.saturating_sub(config.probe_timeout);
         let relay = Relay {
             for_node: from,
             for_number: number,
-            nack_at: Some(now + patience / 2),
+            nack_at: Some(now + probe_timeout / 2),
             until: now + self.config.probe_interval,
         };
         self.relays.insert(self.number, relay);
@@ -106,7 +106,8 @@ impl Gossip {
         let Some(probe) = self.probe.as_ref().filter(due) else {
             return;
         };
-        let (number, target) = (probe.number, probe.target);
+        let number = probe.number;
+        let target = probe.target;
         let helpers = self.helpers(target);
         let near = helpers
             .iter()

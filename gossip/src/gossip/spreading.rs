@@ -216,7 +216,7 @@ mod tests {
         let me = NodeId::new(1);
         let mut gossip = Gossip::new(Config::lan(), me, process, peers, 1, start);
         report(&mut gossip, start, State::Up);
-        gossip.note_alive(start, peers[1]);
+        gossip.mark_alive(start, peers[1]);
         report(&mut gossip, start, State::Down);
         assert_eq!(gossip.state(peers[1]), Some(State::Suspect));
         let later = start + Duration::from_mins(1);

@@ -24,12 +24,12 @@ use crate::{
         pending::PendingMember,
     },
     effect::{
-        api::{Moment, Surroundings},
+        api::{HostStatus, Moment},
         event::Event,
         outbox::Outbox,
     },
     message::{Message, RpcId},
-    model::{limits::Limits, versions::ContextKey},
+    model::{gc_epoch::GcEpoch, limits::Limits, versions::ContextKey},
     storage::{
         BucketId, RecordKey,
         gap::Gap,
@@ -98,7 +98,7 @@ pub(crate) struct Cluster {
     pub(crate) drained: Option<Instant>,
     /// When this process began to shut down.
     pub(crate) stopping: Option<Instant>,
-    pub(crate) surroundings: Surroundings,
+    pub(crate) host_status: HostStatus,
     /// The key ranges in which the store may lack records, because it has dropped damaged blocks.
     pub(crate) gaps: Vec<Gap>,
 }
@@ -142,17 +142,17 @@ impl Cluster {
             ready: false,
             drained: None,
             stopping: None,
-            surroundings: Surroundings::default(),
+            host_status: HostStatus::default(),
             gaps: Vec::new(),
         };
-        cluster.note_sites();
+        cluster.update_sites();
         Ok(cluster)
     }
 
     /// Tells gossip which members are in other sites.
-    fn note_sites(&mut self) {
+    fn update_sites(&mut self) {
         let mut distant = self.config.concerned();
-        distant.retain(|node| self.is_abroad(*node));
+        distant.retain(|node| self.is_in_remote_site(*node));
         self.gossip.set_distant(distant);
     }
 
@@ -183,7 +183,7 @@ impl Cluster {
     }
 
     /// True if `node` is in another site than this node.
-    pub(crate) fn is_abroad(&self, node: NodeId) -> bool {
+    pub(crate) fn is_in_remote_site(&self, node: NodeId) -> bool {
         self.has_several_sites() && self.site_of(node) != self.site()
     }
 
@@ -211,7 +211,7 @@ impl Cluster {
             self.access = Arc::new(agreed);
         }
         let before = std::mem::replace(&mut self.config, Arc::clone(config));
-        self.note_sites();
+        self.update_sites();
         before
     }
 
@@ -221,13 +221,13 @@ impl Cluster {
     }
 
     /// Records what only the server can observe, such as free disk space.
-    pub(crate) fn note_surroundings(&mut self, out: &mut Outbox, surroundings: Surroundings) {
-        if surroundings.disk_low && !self.surroundings.disk_low {
+    pub(crate) fn set_host_status(&mut self, out: &mut Outbox, host_status: HostStatus) {
+        if host_status.disk_low && !self.host_status.disk_low {
             out.event(Event::Refused {
                 limit: Limit::DiskFull,
             });
         }
-        self.surroundings = surroundings;
+        self.host_status = host_status;
     }
 
     /// Begins to shut down. Returns the instant from which all requests are refused.
@@ -280,8 +280,8 @@ impl Cluster {
         }
     }
 
-    /// Notes whether another node is draining.
-    pub(crate) fn note_draining(&mut self, node: NodeId, draining: bool) {
+    /// Records whether another node is draining.
+    pub(crate) fn set_draining(&mut self, node: NodeId, draining: bool) {
         if draining {
             self.draining.insert(node);
         } else {
@@ -389,28 +389,30 @@ impl Cluster {
         RecordKey::new(token.get(), bucket.id, item.unwrap_or_else(|| key.clone()))
     }
 
-    /// Returns the message that sends a record to a replica. `generation` is this node's write generation
-    /// (the fencing token of tombstone GC) at the time when it read or created the record.
+    /// Returns the message that sends a record to a replica. `gc_epoch` is this node's GC epoch at the time
+    /// when it read or created the record.
     pub(crate) fn replicate(
         &self,
-        address: &RecordKey,
+        record_key: &RecordKey,
         id: RpcId,
         record: &Bytes,
-        generation: u64,
+        gc_epoch: GcEpoch,
     ) -> Message {
         Message::Replicate {
             id,
             epoch: self.ring.epoch(),
-            key: address.clone(),
+            key: record_key.clone(),
             record: record.clone(),
-            generation,
+            gc_epoch,
         }
     }
 
     /// Returns another site among those of `replicas`, in which this node reaches none of them.
     fn silent_site(&self, replicas: &[NodeId]) -> Option<&str> {
-        let abroad = replicas.iter().filter(|node| self.is_abroad(**node));
-        abroad.map(|node| self.site_of(*node)).find(|site| {
+        let remote = replicas
+            .iter()
+            .filter(|node| self.is_in_remote_site(**node));
+        remote.map(|node| self.site_of(*node)).find(|site| {
             replicas
                 .iter()
                 .all(|node| self.site_of(*node) != *site || !self.reaches(*node))

@@ -36,9 +36,12 @@ use self::{
     query::QueryMessage, ring::RingMessage, strong::StrongMessage, sync::TreeMessage,
 };
 pub use crate::storage::BucketId;
-use crate::storage::{
-    RecordKey,
-    identity::table::{Announcement, KnownIncarnation, Opinion},
+use crate::{
+    model::gc_epoch::GcEpoch,
+    storage::{
+        RecordKey,
+        identity::table::{Announcement, DirectoryVerdict, KnownIncarnation},
+    },
 };
 
 /// A protocol that a node serves to clients on a port of its own.
@@ -68,8 +71,9 @@ pub struct Relay {
     pub key: RecordKey,
     /// The record, or the delta of the write.
     pub record: Bytes,
-    /// The coordinator's write generation.
-    pub generation: u64,
+    /// The coordinator's GC epoch.
+    #[serde(rename = "generation")]
+    pub gc_epoch: GcEpoch,
 }
 
 impl Relay {
@@ -81,7 +85,7 @@ impl Relay {
             epoch,
             key,
             record,
-            generation,
+            gc_epoch,
             ..
         } = self;
         Message::Replicate {
@@ -89,7 +93,7 @@ impl Relay {
             epoch,
             key,
             record,
-            generation,
+            gc_epoch,
         }
     }
 }
@@ -116,9 +120,9 @@ pub enum Message {
         key: RecordKey,
         /// The record to merge or the delta of a write, in the format of `storage::format`.
         record: Bytes,
-        /// The sender's write generation (the fencing token of tombstone GC) when it read or
-        /// created the record.
-        generation: u64,
+        /// The sender's GC epoch when it read or created the record.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
     },
     /// A `Replicate` for the owners of another site.
     Relay(Box<Relay>),
@@ -163,8 +167,9 @@ pub enum Message {
         /// True if the record is a digest: each value is present but empty. Sent only if the
         /// request allowed it with `full_max`.
         digest: bool,
-        /// The replica's write generation (the fencing token of tombstone GC) when it read the record.
-        generation: u64,
+        /// The replica's GC epoch when it read the record.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
         /// For a strongly consistent key: true if this replica has accepted the record in a Paxos
         /// round that no ring change has invalidated, or if it certainly has no record of the key.
         accepted: bool,
@@ -337,9 +342,10 @@ pub struct ForwardRequest {
     /// True if the receiver should coordinate as a fallback for a replica that is down or
     /// silent.
     pub is_fallback: bool,
-    /// The sender's write generation (the fencing token of tombstone GC). If the receiver's is higher, this
-    /// write may already have been applied, and its key deleted and garbage-collected since.
-    pub generation: u64,
+    /// The sender's GC epoch. If the receiver's is higher, this write may already have been applied, and its
+    /// key deleted and garbage-collected since.
+    #[serde(rename = "generation")]
+    pub gc_epoch: GcEpoch,
 }
 
 /// A request for one page of a bucket's keys.
@@ -373,7 +379,7 @@ pub struct AnnounceAnswer {
     /// The random id of the announced checkpoint of the data directory. It tells diverged copies apart.
     pub mark: u64,
     /// Whether the process may continue under the data directory's UUID.
-    pub opinion: Opinion,
+    pub opinion: DirectoryVerdict,
     /// The epoch (version number) of the answering node's cluster configuration.
     pub epoch: RingEpoch,
     /// True if the data of the node that answers counts towards read quorums.

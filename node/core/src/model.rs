@@ -1,5 +1,6 @@
 //! The data model: keys, versions, quorums and limits. Plain values and their laws, without a node.
 
+pub mod gc_epoch;
 pub mod key;
 pub mod limits;
 pub mod quorum;

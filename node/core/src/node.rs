@@ -17,16 +17,16 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response};
 use crate::{
     cluster::{buckets::BadCatalogue, pending::Welcome},
     effect::{
-        api::{KnownMembers, Moment, Output, RequestId, Surroundings},
+        api::{HostStatus, KnownMembers, Moment, Output, RequestId},
         event::Event,
         notice::Notice,
-        outbox::Then,
+        outbox::Continuation,
     },
     maintain::{
         gc::TombstoneGc,
         hints::Hints,
         indexes::Indexes,
-        lifecycle::{directory::Directory, generations::not_come_back},
+        lifecycle::{directory::Directory, gc_epochs::restore_away},
         rebalance::change::RingChange,
         recover::{DamageTotals, recover},
         sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags},
@@ -69,7 +69,8 @@ impl Node {
     /// If the stored catalogue cannot be read.
     pub fn new(options: Options, now: Moment) -> Result<Self, BadCatalogue> {
         let shared = Shared::new(&options, now)?;
-        let (identity, stored) = (options.identity, options.stored_ring);
+        let identity = options.identity;
+        let stored = options.stored_ring;
         let unfinished = stored.quarantine();
         let config = &shared.cluster.config;
         let parts = Parts {
@@ -103,8 +104,8 @@ impl Node {
         }
         node.shared
             .cluster
-            .note_staged(&mut node.shared.out, node.parts.rebalance.staged());
-        node.shared.cluster.meet_members(&mut node.shared.out);
+            .record_staged(&mut node.shared.out, node.parts.rebalance.staged());
+        node.shared.cluster.connect_to_members(&mut node.shared.out);
         node.parts
             .directory
             .count_registrations(&mut node.shared.cx());
@@ -163,7 +164,7 @@ impl Node {
         cluster.heartbeats.hear(out, now.mono, from, &message);
         // Heartbeats do not prove health: a node that receives nothing still sends them, yet is down.
         if !matches!(message, Message::Gossip(_) | Message::Heartbeat { .. }) {
-            cluster.gossip.note_alive(now.mono, from);
+            cluster.gossip.mark_alive(now.mono, from);
         }
         self.parts.receive(&mut self.shared, from, message);
         self.pump();
@@ -199,17 +200,21 @@ impl Node {
                 let then = self.shared.out.was_written(ticket);
                 let cx = &mut self.shared.cx();
                 match then {
-                    Some(Then::Identity(identity)) => {
+                    Some(Continuation::Identity(identity)) => {
                         self.parts.directory.identity_not_stored(cx, identity);
                     }
-                    Some(Then::Quarantine) => self.parts.directory.quarantine_not_written(cx),
-                    Some(Then::CameBack(left)) => not_come_back(cx, left),
-                    Some(Then::Stamps) => {
+                    Some(Continuation::Quarantine) => {
+                        self.parts.directory.quarantine_not_written(cx)
+                    }
+                    Some(Continuation::CameBack(left)) => restore_away(cx, left),
+                    Some(Continuation::Stamps) => {
                         self.shared.clock.written(ticket, false);
                     }
-                    Some(Then::Saved) => self.parts.sync.saved(false),
-                    Some(Then::Indexed) => self.parts.indexes.written(cx, ticket, false),
-                    Some(Then::Trimmed) => self.parts.feeds.logs.written(now.mono, ticket, false),
+                    Some(Continuation::Saved) => self.parts.sync.saved(false),
+                    Some(Continuation::Indexed) => self.parts.indexes.written(cx, ticket, false),
+                    Some(Continuation::Trimmed) => {
+                        self.parts.feeds.logs.written(now.mono, ticket, false)
+                    }
                     Some(_) => {}
                     None => {
                         self.parts.feeds.logs.ended(ticket);
@@ -234,11 +239,11 @@ impl Node {
     pub fn handle_timeout(&mut self, now: Moment) {
         self.shared.cluster.now = now;
         let now = now.mono;
-        if self.shared.cluster.heartbeats.wakes() <= now {
+        if self.shared.cluster.heartbeats.next_timeout() <= now {
             self.shared.cluster.beat(&mut self.shared.out);
         }
         self.parts.operations.timeout(&mut self.shared.cx());
-        if self.gossip_wakes().is_some_and(|at| at <= now) {
+        if self.next_gossip_timeout().is_some_and(|at| at <= now) {
             self.shared.cluster.gossip.handle_timeout(now);
         }
         if !self.shared.replica.is_quarantining() {
@@ -246,7 +251,7 @@ impl Node {
                 if self.parts.sync.ticks_at() <= now {
                     let max = self.shared.cluster.limits.requests_max;
                     let distance = self.shared.cluster.gossip.round_trip_max();
-                    self.shared.governor.note_distance(distance);
+                    self.shared.governor.set_distance(distance);
                     self.shared
                         .governor
                         .tick(now, self.shared.load.requests, max);
@@ -264,16 +269,17 @@ impl Node {
             }
             self.parts.indexes.timeout(&mut self.shared.cx());
             self.parts.feeds.logs.timeout(&mut self.shared.cx());
-            if self.parts.gc.wakes() <= now {
+            if self.parts.gc.next_timeout() <= now {
                 let unclean = self.parts.rebalance.unclean_pending(&self.shared.cx());
                 self.parts.gc.timeout(&mut self.shared.cx(), unclean);
             }
         }
-        if self.ring_wakes() <= now {
+        if self.next_ring_timeout() <= now {
             if self.parts.rebalance.reports_at() <= now {
                 self.shared.cluster.forget_the_lost(&mut self.shared.out);
             }
-            let (operations, directory) = (&mut self.parts.operations, &mut self.parts.directory);
+            let operations = &mut self.parts.operations;
+            let directory = &mut self.parts.directory;
             self.parts
                 .rebalance
                 .timeout(&mut self.shared.cx(), operations, directory);
@@ -281,7 +287,7 @@ impl Node {
         if self.parts.next_upkeep <= now {
             self.shared.repairs.expire(&mut self.shared.out, now);
             self.shared.cx().lease_stamps();
-            self.parts.feeds.listeners.expire(now);
+            self.parts.feeds.watchers.expire(now);
             self.shared.wakeups.expire(now);
             self.parts.next_upkeep = now + UPKEEP_INTERVAL;
         }
@@ -289,17 +295,17 @@ impl Node {
     }
 
     /// A barred node probes nobody. It would take all members for down, and spread that once it is let in.
-    fn gossip_wakes(&self) -> Option<Instant> {
+    fn next_gossip_timeout(&self) -> Option<Instant> {
         let cluster = &self.shared.cluster;
         (!cluster.is_barred(cluster.me)).then(|| cluster.gossip.poll_timeout())
     }
 
-    fn ring_wakes(&self) -> Instant {
+    fn next_ring_timeout(&self) -> Instant {
         let directory = self
             .parts
             .directory
-            .wakes(&self.shared.replica, self.shared.cluster.now.mono);
-        self.parts.rebalance.wakes().min(directory)
+            .next_timeout(&self.shared.replica, self.shared.cluster.now.mono);
+        self.parts.rebalance.next_timeout().min(directory)
     }
 
     /// The next instant at which [`handle_timeout`](Self::handle_timeout) wants to be called.
@@ -310,22 +316,25 @@ impl Node {
         }
         let own = [
             self.parts.next_upkeep,
-            self.shared.cluster.heartbeats.wakes(),
-            self.ring_wakes(),
+            self.shared.cluster.heartbeats.next_timeout(),
+            self.next_ring_timeout(),
         ];
         let background = [
             self.parts.sync.poll_timeout(),
             self.parts.hints.poll_timeout(),
-            self.parts.gc.wakes(),
+            self.parts.gc.next_timeout(),
         ];
         let works = !self.shared.replica.is_quarantining();
         let background = background
             .into_iter()
-            .chain(self.parts.indexes.wakes())
-            .chain(self.parts.feeds.logs.wakes());
+            .chain(self.parts.indexes.next_timeout())
+            .chain(self.parts.feeds.logs.next_timeout());
         let background = background.filter(|_| works);
-        let all = own.into_iter().chain(self.gossip_wakes()).chain(background);
-        all.chain(self.parts.operations.wakes()).min()
+        let all = own
+            .into_iter()
+            .chain(self.next_gossip_timeout())
+            .chain(background);
+        all.chain(self.parts.operations.next_timeout()).min()
     }
 
     /// Removes and returns the oldest queued output.
@@ -347,12 +356,12 @@ impl Node {
     ///
     /// 1. Changes of records update the Merkle tree first, because
     /// 2. each store command of the replica carries the new hash of its leaf.
-    /// 3. Urgent news, such as the start of a quarantine, must take effect before any result is
+    /// 3. Urgent events, such as the start of a quarantine, must take effect before any result is
     ///    acknowledged.
     /// 4. Results of replica jobs become answers to peers, or
     /// 5. notices for operations.
     /// 6. Messages of this node to itself wait for those two, as a peer's message would.
-    /// 7. Other news starts follow-up work, such as the next transfer.
+    /// 7. Other events start follow-up work, such as the next transfer.
     /// 8. Damaged records start their recovery.
     /// 9. Gossip's messages and events leave.
     /// 10. Queued waiters get the permits that have become free.
@@ -365,12 +374,12 @@ impl Node {
                 if change.location.is_hint() {
                     self.parts.hints.changed(self.shared.cluster.now.mono);
                 } else {
-                    if change.mends() {
+                    if change.repairs_damage() {
                         self.parts.damage_totals.mended += 1;
                     }
                     self.parts
                         .feeds
-                        .listeners
+                        .watchers
                         .changed(&mut self.shared.cx(), &change);
                     self.parts.sync.changed(&self.shared.cx(), change);
                 }
@@ -385,8 +394,8 @@ impl Node {
                 }
                 self.shared.out.push(Output::Store(command));
             }
-            if let Some(news) = self.shared.out.poll_first() {
-                self.parts.hear(&mut self.shared, news);
+            if let Some(event) = self.shared.out.poll_first() {
+                self.parts.dispatch(&mut self.shared, event);
             } else if let Some((caller, location, done)) = self.shared.replica.poll_done() {
                 self.parts
                     .deliver(&mut self.shared, caller, &location, done);
@@ -397,14 +406,16 @@ impl Node {
             } else if let Some(message) = self.shared.out.poll_loopback() {
                 let me = self.shared.cluster.me;
                 self.parts.receive(&mut self.shared, me, message);
-            } else if let Some(news) = self.shared.out.poll_news() {
-                self.parts.hear(&mut self.shared, news);
+            } else if let Some(event) = self.shared.out.poll_internal_event() {
+                self.parts.dispatch(&mut self.shared, event);
             } else if let Some(damage) = self.shared.replica.poll_damaged() {
                 if !damage.location().is_hint() {
-                    self.parts.sync.doubted(damage.location().key.token);
+                    self.parts
+                        .sync
+                        .invalidate_leaf_of(damage.location().key.token);
                 }
-                let (operations, totals) =
-                    (&mut self.parts.operations, &mut self.parts.damage_totals);
+                let operations = &mut self.parts.operations;
+                let totals = &mut self.parts.damage_totals;
                 recover(&mut self.shared.cx(), operations, totals, &damage);
             } else if let Some(output) = self.shared.cluster.gossip.poll_output() {
                 self.parts.gossiped(&mut self.shared, output);
@@ -429,16 +440,16 @@ impl Node {
     }
 
     /// Passes in facts that only the server can observe, such as free disk space.
-    pub fn handle_surroundings(&mut self, surroundings: Surroundings) {
+    pub fn handle_host_status(&mut self, host_status: HostStatus) {
         let Shared { cluster, out, .. } = &mut self.shared;
-        cluster.note_surroundings(out, surroundings);
+        cluster.set_host_status(out, host_status);
     }
 
     /// Reports the store's gaps: token ranges in which damaged blocks were dropped. Call it before
     /// the completion of any scan that may have met a new gap. The node refills the gaps from other
     /// replicas, and then deletes their markers.
     pub fn handle_gaps(&mut self, gaps: Vec<Gap>) {
-        self.parts.note_gaps(&mut self.shared, gaps);
+        self.parts.record_gaps(&mut self.shared, gaps);
     }
 
     /// Returns the number of the latest compaction request, once the scrub that precedes the compaction
@@ -458,7 +469,7 @@ impl Node {
         }
         self.pump();
         let Shared { cluster, out, .. } = &mut self.shared;
-        cluster.reside(out, known.own.clone());
+        cluster.set_own_address(out, known.own.clone());
         self.pump();
     }
 
@@ -479,7 +490,7 @@ impl Node {
         self.pump();
     }
 
-    /// Notes a node's request to join, and returns what that node needs to start.
+    /// Records a node's request to join, and returns what that node needs to start.
     ///
     /// # Errors
     ///
@@ -501,7 +512,9 @@ impl Node {
     pub fn shut_down(&mut self, now: Moment) -> Instant {
         self.shared.cluster.now = now;
         let refuses = self.shared.cluster.stop();
-        self.parts.rebalance.tell_all(&mut self.shared.cx());
+        self.parts
+            .rebalance
+            .broadcast_progress(&mut self.shared.cx());
         refuses
     }
 

@@ -20,7 +20,7 @@ mod counter;
 mod damage;
 mod entries;
 mod expiry;
-mod fallback_shares;
+mod fallback_shards;
 mod held;
 mod hint_queries;
 mod hints;
@@ -49,20 +49,21 @@ use self::{
     cache::RecordCache,
     damage::Damages,
     expiry::expire,
-    fallback_shares::FallbackShares,
+    fallback_shards::FallbackShards,
     held::hold,
     hints::HintIndex,
     job::{ActiveKey, Callers, NextWrite, StoreWork, Waits, WriteInFlight, next_ticket},
 };
 use crate::{
     model::{
+        gc_epoch::GcEpoch,
         limits::Limits,
         versions::{Dot, Minter, counter::Answer},
     },
     storage::{
         BucketId, Command, RecordKey, Ticket, Unreadable, Write,
         format::Record,
-        generations::{Generations, slot_of},
+        gc_epochs::{GcEpochs, slot_of},
         identity::{Identity, state::Lifecycle},
         pieces,
         scan::Occupancy,
@@ -75,8 +76,8 @@ pub(crate) use self::{
     held::{Held, Stored},
     hints::HintSum,
     job::{
-        Caller, Counting, Done, Effect, FoldVote, GcRequest, Intent, Job, Merge, Omissions, OpKey,
-        Precondition, RecordChange, Refusal,
+        Caller, Counting, Done, Effect, FoldVote, GcRequest, Intent, Job, Merge, Omissions,
+        OpHandle, Precondition, RecordChange, Refusal,
     },
     location::Location,
     vote::{Agreed, Proposal, Voted},
@@ -91,9 +92,9 @@ const QUEUED_SHARE: usize = 4;
 pub(crate) struct Replica {
     identity: Identity,
     minter: Minter,
-    /// For each token range, a counter that tombstone collection raises (the write generation).
-    /// Incoming records with a lower value are refused, because they could bring back deleted data.
-    pub(crate) generations: Generations,
+    /// The GC epoch of each slot. Incoming records with a lower value are refused, because they could bring
+    /// back deleted data.
+    pub(crate) gc_epochs: GcEpochs,
     lifecycle: Lifecycle,
     /// How many records this process has quarantined: set aside, because they may hold deleted data.
     quarantined: u64,
@@ -114,9 +115,9 @@ pub(crate) struct Replica {
     /// The buckets that have indexes.
     indexed: BTreeMap<BucketId, Arc<BucketInfo>>,
     /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
-    /// so they must become notes when they leave the list of their share.
+    /// so they must become duplicates when they leave the list of their share.
     unanswered: BTreeMap<Dot, Answer>,
-    pub(crate) fallback_shares: FallbackShares,
+    pub(crate) fallback_shards: FallbackShards,
     /// For each Merkle leaf, how many writes of its records are in progress.
     writing: BTreeMap<u32, usize>,
     /// The store commands in progress, by command id: their purpose, record, and size in bytes.
@@ -138,12 +139,12 @@ impl Replica {
         identity: Identity,
         durable_writes: bool,
         limits: &Limits,
-        generations: Generations,
+        gc_epochs: GcEpochs,
     ) -> Self {
         Self {
             minter: Minter::new(identity.uuid, identity.lease_start, identity.lease_end),
             identity,
-            generations,
+            gc_epochs,
             lifecycle: Lifecycle::Unregistered,
             quarantined: 0,
             counts: false,
@@ -156,7 +157,7 @@ impl Replica {
             occupancy: Occupancy::default(),
             indexed: BTreeMap::new(),
             unanswered: BTreeMap::new(),
-            fallback_shares: FallbackShares::new(limits.hints_max),
+            fallback_shards: FallbackShards::new(limits.hints_max),
             writing: BTreeMap::new(),
             tickets: <_>::default(),
             store_bytes: 0,
@@ -173,10 +174,10 @@ impl Replica {
         &self.identity
     }
 
-    /// Returns the current write generation of the token's range: a counter that tombstone collection
-    /// raises. Records carry it, so that replicas can refuse copies that were read before a collection.
-    pub(crate) fn generation(&self, token: u64) -> u64 {
-        self.generations.of(slot_of(token))
+    /// Returns the current GC epoch of the token's slot. Records carry it, so that replicas can refuse copies
+    /// that were read before a collection.
+    pub(crate) fn gc_epoch(&self, token: u64) -> GcEpoch {
+        self.gc_epochs.of(slot_of(token))
     }
 
     pub(crate) const fn lifecycle(&self) -> Lifecycle {
@@ -404,7 +405,7 @@ impl Replica {
     pub(crate) fn restore_pieces(&mut self, tickets: &mut u64) {
         let mut entries = std::mem::take(&mut self.entries);
         for (location, entry) in &mut entries {
-            if entry.doubt_pieces() {
+            if entry.invalidate_pieces() {
                 self.store(tickets, entry, location, None, <_>::default());
             }
         }
@@ -649,7 +650,7 @@ impl Replica {
                 Waits::No
             }
             Job::Read | Job::ReadDurable => {
-                next.changed |= matches!(job, Job::ReadDurable) && entry.doubt_pieces();
+                next.changed |= matches!(job, Job::ReadDurable) && entry.invalidate_pieces();
                 let done = Done::Read(entry.durable.clone());
                 self.done.push_back((caller, location.clone(), done));
                 Waits::No
@@ -662,8 +663,8 @@ impl Replica {
             Job::Merge(merge) => self.apply(entry, location, caller, merge),
             Job::MergeSynced(merge) => {
                 let waits = self.apply(entry, location, caller, merge);
-                let present = entry.latest.container().is_some();
-                self.insist(waits, present, &mut next.must_sync)
+                let present = entry.latest.version_set().is_some();
+                self.require_fsync(waits, present, &mut next.must_sync)
             }
             Job::Coordinate(intent) => self.coordinate(entry, location, caller, *intent),
             Job::Expire { before_ms } => expire(entry, location, before_ms),
@@ -688,7 +689,7 @@ impl Replica {
             Job::VoteOnFold(vote) => match self.vote_on_fold(entry, location, caller, &vote) {
                 Waits::No => Waits::No,
                 waits @ (Waits::ForNextWrite | Waits::ForWhatIsThere | Waits::ForVote(..)) => {
-                    self.insist(waits, true, &mut next.must_sync)
+                    self.require_fsync(waits, true, &mut next.must_sync)
                 }
             },
             Job::Fold(base) => self.fold(entry, location, caller, *base),
@@ -732,7 +733,9 @@ impl Replica {
         with: Option<Write>,
         callers: Callers,
     ) {
-        let (table, key, new) = (location.table(), location.store_key(), entry.latest.bytes());
+        let table = location.table();
+        let key = location.store_key();
+        let new = entry.latest.bytes();
         let mut writes = match new {
             // A hint is stored whole. It lives briefly, and is read to be sent.
             Some(value) if location.is_hint() => {
@@ -748,7 +751,7 @@ impl Replica {
         }
         if !location.is_hint() {
             self.write_entries(entry, location, &mut writes);
-            self.occupancy.note(&location.key);
+            self.occupancy.insert(&location.key);
             *self.writing.entry(leaf_of(location.key.token)).or_default() += 1;
         }
         writes.extend(with);
@@ -780,7 +783,7 @@ impl Replica {
         caller: Caller,
         mut merge: Merge,
     ) -> Waits {
-        let local = entry.latest.container();
+        let local = entry.latest.version_set();
         if !merge.incoming.complete(&merge.base, local) {
             self.refuse_for(caller, location.clone(), Refusal::BaseMissing);
             return Waits::No;
@@ -804,15 +807,15 @@ impl Replica {
         }
         entry.latest = match merge.bytes {
             Some(bytes) if !suspect && received.as_sent => {
-                let container = received.container;
+                let version_set = received.version_set;
                 let record = Record {
-                    container,
+                    version_set,
                     suspect,
                     vote: None,
                 };
                 Held::Present(Arc::new(Stored::new(record, bytes)))
             }
-            Some(_) | None => hold(&location.key, received.container, suspect),
+            Some(_) | None => hold(&location.key, received.version_set, suspect),
         };
         Waits::ForNextWrite
     }

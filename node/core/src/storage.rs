@@ -9,7 +9,7 @@ pub(crate) mod fact;
 pub mod feed;
 pub mod format;
 pub mod gap;
-pub mod generations;
+pub mod gc_epochs;
 pub mod identity;
 pub mod index;
 pub mod pieces;

@@ -185,7 +185,8 @@ impl<W> KeyQueue<W> {
     /// thread that serves requests.
     #[must_use]
     pub fn is_light(&self, answer: Option<&Response>) -> bool {
-        let (mut bytes, mut begun) = (self.value_bytes, &[][..]);
+        let mut bytes = self.value_bytes;
+        let mut begun = &[][..];
         match (&self.phase, answer) {
             (QueuePhase::Reading(jobs), Some(Response::Got(reply))) => {
                 let values = reply.siblings.iter().filter_map(|only| only.value.as_ref());
@@ -544,7 +545,8 @@ pub fn attempt(
     hold: impl FnOnce(usize) -> bool,
 ) -> Result<Replies, Lack> {
     let before = steps.iter().any(|step| step.writes).then(|| entry.clone());
-    let (mut replies, mut bytes) = (Vec::with_capacity(steps.len()), 0);
+    let mut replies = Vec::with_capacity(steps.len());
+    let mut bytes = 0;
     let is_unbounded = steps.len() > 1 || steps.iter().any(|step| step.repeats);
     let is_too_large = |bytes| is_unbounded && bytes > REPLIES_BYTES_MAX;
     for step in steps {

@@ -201,7 +201,8 @@ impl Call {
             }
             Err(error) => {
                 let place = line.map(|line| format!(", on @user_script:{line}"));
-                let (sha, place) = (self.script.sha(), place.unwrap_or_default());
+                let sha = self.script.sha();
+                let place = place.unwrap_or_default();
                 // Redis would have kept the writes, so the client must hear that they are gone.
                 let undone = if state.changed {
                     " Its writes were undone."

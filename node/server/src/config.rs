@@ -468,7 +468,8 @@ impl NodeConfig {
                 self.cluster.partitions
             ));
         }
-        let (age, least) = (self.tombstone_age, Duration::from_millis(RECENT_WINDOW_MS));
+        let age = self.tombstone_age;
+        let least = Duration::from_millis(RECENT_WINDOW_MS);
         if age.0 < least {
             problems.push(format!(
                 "tombstone_age = \"{age}\" is less than {}, the time for which retries are recognised",
@@ -528,7 +529,8 @@ impl NodeConfig {
     /// set, else `listen` if it has the same IP address as the entry, else the entry's address.
     fn address_of(&self, listed: &MemberConfig) -> String {
         let parse = |address: &str| address.parse::<SocketAddr>().ok();
-        let (own, list) = (parse(&self.listen), parse(&listed.address));
+        let own = parse(&self.listen);
+        let list = parse(&listed.address);
         let moved = own
             .zip(list)
             .is_some_and(|(own, list)| own.ip() == list.ip());

@@ -36,7 +36,7 @@ use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
     cluster::access::AccessTable,
     effect::{
-        api::{Compaction, Moment, Output, RequestId, Surroundings},
+        api::{Compaction, HostStatus, Moment, Output, RequestId},
         event::Event,
     },
     message::{Class, Message, Principal},
@@ -244,7 +244,8 @@ impl Dialler {
     }
 
     fn link(&self, member: &Member, buffers: &Buffers) -> Result<Link, TlsError> {
-        let (name, address) = (member.name.clone(), member.address.clone());
+        let name = member.name.clone();
+        let address = member.address.clone();
         let credentials = self.credentials();
         let dial = credentials.client_config(Alpn::Peer, Some(&name))?;
         let cluster = credentials.identity().cluster;
@@ -363,7 +364,8 @@ impl Host {
     }
 
     fn deliver(&self, request: OpenRequest, mut response: Response, now: Instant) {
-        let (op, took) = (request.op, now.since(request.since));
+        let op = request.op;
+        let took = now.since(request.since);
         if let Some(scope) = &request.scope {
             scope.confine(&self.access(), &mut response);
         }
@@ -689,7 +691,8 @@ impl Host {
     /// Starts a compaction if one is due, and returns the state of the disk. Blocks while the disk hangs.
     pub(super) fn check_disk(&self) -> DiskState {
         let inner = self.inner();
-        let (store, wish) = (inner.store.reader().clone(), inner.node.compaction_due());
+        let store = inner.store.reader().clone();
+        let wish = inner.node.compaction_due();
         drop(inner);
         if let Some(wish) = wish {
             store.compact(wish);
@@ -703,12 +706,13 @@ impl Host {
 
     /// Informs the node of what it cannot observe itself: bytes on disk, free space, failed
     /// connections, and the expiry of certificates.
-    pub(super) fn note_surroundings(&self, disk: DiskState) {
+    pub(super) fn set_host_status(&self, disk: DiskState) {
         let in_use = self.credentials_in_use();
         let free = disk.free;
         let low = free.is_some_and(|free| free < self.disk.free_min);
         if self.disk.is_low.swap(low, Ordering::Relaxed) != low {
-            let (free_mib, min_mib) = (free.unwrap_or(0) >> 20, self.disk.free_min >> 20);
+            let free_mib = free.unwrap_or(0) >> 20;
+            let min_mib = self.disk.free_min >> 20;
             if low {
                 tracing::warn!(
                     free_mib,
@@ -725,7 +729,7 @@ impl Host {
         self.input(|inner, _| {
             let failures = inner.links.values().filter_map(|link| link.failure());
             inner.node.handle_gaps(inner.store.reader().gaps());
-            inner.node.handle_surroundings(Surroundings {
+            inner.node.handle_host_status(HostStatus {
                 compaction: disk.compaction.clone(),
                 credentials: in_use,
                 disk_bytes: disk.used,

@@ -490,10 +490,8 @@ impl PutArgs {
     }
 
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let (bucket, key) = (
-            self.target.bucket.as_str(),
-            &self.target.name(&self.source.encoding)?,
-        );
+        let bucket = self.target.bucket.as_str();
+        let key = &self.target.name(&self.source.encoding)?;
         let put = client.put(bucket, &key.key, self.source.value(self.value.as_deref())?);
         let put = self
             .expiry
@@ -507,10 +505,8 @@ impl PutArgs {
 
 impl RenewArgs {
     async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let (bucket, key) = (
-            self.target.bucket.as_str(),
-            &self.target.name(&self.encoding)?,
-        );
+        let bucket = self.target.bucket.as_str();
+        let key = &self.target.name(&self.encoding)?;
         let renew = self.expiry.apply(client.bucket(bucket).renew(&key.key));
         let (renew, _) = (self.options).apply(renew, |text| context(text, client, bucket, key))?;
         let written = send(renew.sort(&key.sort), self.options.op_id, "").await?;
@@ -561,7 +557,8 @@ impl MemberArgs {
     }
 
     async fn add(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let (bucket, key) = (self.bucket.as_str(), &self.name()?);
+        let bucket = self.bucket.as_str();
+        let key = &self.name()?;
         let add = client.add(bucket, &key.key, &key.sort);
         let add = self
             .options
@@ -578,7 +575,8 @@ impl MemberArgs {
 
 impl IncrementArgs {
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let (bucket, key) = (&self.target.bucket, &self.target.name(&self.encoding)?);
+        let bucket = &self.target.bucket;
+        let key = &self.target.name(&self.encoding)?;
         let mut write = client
             .bucket(bucket)
             .increment(&key.key, self.by)
@@ -606,10 +604,8 @@ impl AppendArgs {
     }
 
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<(), Failure> {
-        let (bucket, key) = (
-            &self.target.bucket,
-            &self.target.name(&self.source.encoding)?,
-        );
+        let bucket = &self.target.bucket;
+        let key = &self.target.name(&self.source.encoding)?;
         let value = self.source.value(self.value.as_deref())?;
         let write = client
             .bucket(bucket)
@@ -665,7 +661,8 @@ impl GetArgs {
 
     /// Runs `get`. A missing key is not an error, but the exit code is 3.
     pub(crate) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
-        let (bucket, key) = (&self.target.bucket, self.target.name(&self.encoding)?);
+        let bucket = &self.target.bucket;
+        let key = self.target.name(&self.encoding)?;
         let got = self.read(client, &key).await?;
         if self.value {
             let key = show_name(&key);

@@ -317,10 +317,10 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
         content_type: None,
     };
     let mut minter = Minter::new(quorate_ring::NodeUuid::new(1), 1, 9);
-    let Coordinated::Minted { container, .. } = coordinate(None, &mut minter, write) else {
+    let Coordinated::Minted { version_set, .. } = coordinate(None, &mut minter, write) else {
         panic!("a first write is applied");
     };
-    let record = format::encode(&RecordKey::first(0), &Record::of(container));
+    let record = format::encode(&RecordKey::first(0), &Record::of(version_set));
     let engine = subject.engine();
     for key in ["a", "b"] {
         let writes = pieces::writes(bytes(key), Some(&record), [&[][..]].into_iter());
@@ -335,7 +335,8 @@ fn a_record_is_read_and_scanned_with_its_pieces(subject: &mut dyn Subject) {
         (vec![(bytes("a"), record.clone())], true)
     );
 
-    let (table, key) = (Table::Pieces, pieces::keys(b"a", &record).next().unwrap());
+    let table = Table::Pieces;
+    let key = pieces::keys(b"a", &record).next().unwrap();
     engine
         .commit(&[Write::Delete { table, key }], Persist::Now)
         .unwrap();
@@ -438,7 +439,8 @@ proptest! {
 
     #[test]
     fn both_engines_answer_alike(steps in proptest::collection::vec(any_step(), 1..60)) {
-        let (mut memory, mut fjall) = (Memory::default(), Fjall::default());
+        let mut memory = Memory::default();
+        let mut fjall = Fjall::default();
         for step in steps.iter().chain([&Step::Reopen]) {
             prop_assert_eq!(perform(&mut memory, step), perform(&mut fjall, step), "{:?}", step);
         }

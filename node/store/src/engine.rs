@@ -63,7 +63,8 @@ pub(crate) fn scan<V, E, I: DoubleEndedIterator<Item = Result<(Bytes, V, usize),
     range: impl Fn(&Bytes, &Bytes) -> I,
     load: impl Fn(&Bytes, V) -> Result<Option<Bytes>, E>,
 ) -> Result<Page, E> {
-    let (mut page, mut bytes) = (Page::default(), 0);
+    let mut page = Page::default();
+    let mut bytes = 0;
     let jump = |from: &Bytes| match &bounds.only {
         Some(only) => only.next(from),
         None => Some(from.clone()),
@@ -72,7 +73,8 @@ pub(crate) fn scan<V, E, I: DoubleEndedIterator<Item = Result<(Bytes, V, usize),
         let start = jump(from).filter(|start| bounds.end.is_empty() || *start < bounds.end)?;
         Some(range(&start, &bounds.end))
     };
-    let (mut entries, mut passed) = (open(&bounds.start).filter(|_| bounds.items_max > 0), 0);
+    let mut entries = open(&bounds.start).filter(|_| bounds.items_max > 0);
+    let mut passed = 0;
     while let Some(open_entries) = &mut entries
         && let Some(entry) = if bounds.reverse {
             open_entries.next_back()
@@ -131,7 +133,7 @@ pub struct Opened {
     /// Set if acknowledged writes are lost. The node then needs a new identity, and the data of its
     /// peers. Reported at every start until the node deletes
     /// [`AMNESIA_KEY`](quorate_core::storage::AMNESIA_KEY).
-    pub amnesia: Option<Amnesia>,
+    pub amnesia: Option<LostWrites>,
     /// Set if the engine's files did not open. They were moved aside, and an empty engine was created.
     pub refused: Option<Refused>,
     /// Set if the journal ended in a partly written batch, which was cut off before the engine opened.
@@ -141,7 +143,7 @@ pub struct Opened {
 /// The engine has lost acknowledged writes.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the store has lost acknowledged writes: {reason}")]
-pub struct Amnesia {
+pub struct LostWrites {
     /// The evidence for the loss.
     pub reason: String,
 }

@@ -15,24 +15,24 @@
 //! after it, so its panic hook should abort. Install that hook after [`FjallEngine::open`], which
 //! catches a panic during opening and quarantines the engine.
 //!
-//! Damage in a table is found by the checksum of a block when it is read, and reported as
-//! unreadable. The *keeper*, a thread of the engine, then replaces the table by what can be read of it
-//! (`mend`). If a compaction finds the damage, commits wait for that. The keeper also gives back the
-//! space of dead values (`space`).
+//! Damage in a table is found by the checksum of a block when it is read, and reported as unreadable. The
+//! engine's maintenance thread then replaces the table by what can be read of it (`repair`). If a compaction
+//! finds the damage, commits wait for that. The maintenance thread also gives back the space of dead values
+//! (`space`).
 
 #[cfg(test)]
 mod damage;
 mod database;
 mod draft;
-mod keeper;
+mod maintenance;
+mod maintenance_queue;
 mod markers;
-mod mend;
-mod orders;
 mod reader;
+mod repair;
 mod space;
 
 #[cfg(test)]
-mod upkeep;
+mod maintenance_tests;
 mod writer;
 
 use std::{fmt, io, path::Path};
@@ -44,23 +44,23 @@ use quorate_core::storage::{AMNESIA_KEY, Table, Unreadable, Write};
 pub use self::{database::FjallOptions, reader::FjallReader};
 use self::{
     database::{SEQUENCE_KEY, WORKERS, is_damage},
-    keeper::KeeperThread,
+    maintenance::MaintenanceThread,
     writer::{Halt, SharedWriter, Writer},
 };
 use crate::{
     directory::{Directory, OpenError},
-    engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused, Trimmed},
+    engine::{Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused, Trimmed},
     journal::Audit,
     mark::{Mark, MarkContent},
 };
 
 /// At most this many damaged SSTables are repaired at startup, in order to read the `Meta` table.
-const MENDINGS_MAX: usize = 16;
+const REPAIRS_MAX: usize = 16;
 
 /// An open engine, and its only writer.
 pub struct FjallEngine {
     // Must be the first field, so that the maintenance thread has ended before the database is dropped.
-    _keeper: KeeperThread,
+    _maintenance: MaintenanceThread,
     reader: FjallReader,
     writer: SharedWriter,
 }
@@ -164,19 +164,24 @@ impl FjallEngine {
     }
 
     /// A read-only handle for other threads. If the operating system fails one of its reads, it repeats the
-    /// read until that succeeds, or the keeper has replaced the file.
+    /// read until that succeeds, or the maintenance thread has replaced the file.
     pub fn reader(&self) -> FjallReader {
         self.reader.clone().patient()
     }
 
-    /// Starts the maintenance thread (keeper), and loads the `Meta` table. Stores `loss`, the reason for
+    /// Starts the maintenance thread, and loads the `Meta` table. Stores `loss`, the reason for
     /// a loss of data, so that every start reports it until the node has dealt with it.
-    fn begin(writer: Writer, loss: Option<String>) -> Result<(Self, Option<Amnesia>), OpenError> {
-        let (path, reader) = (writer.directory.engine(), writer.reader.clone());
+    fn begin(
+        writer: Writer,
+        loss: Option<String>,
+    ) -> Result<(Self, Option<LostWrites>), OpenError> {
+        let path = writer.directory.engine();
+        let reader = writer.reader.clone();
         let writer = SharedWriter::new(writer);
-        let keeper = KeeperThread::start(writer.clone(), reader.orders.clone());
+        let maintenance =
+            MaintenanceThread::start(writer.clone(), reader.maintenance_queue.clone());
         let mut engine = Self {
-            _keeper: keeper.map_err(|error| OpenError::io(&path, &error))?,
+            _maintenance: maintenance.map_err(|error| OpenError::io(&path, &error))?,
             reader,
             writer,
         };
@@ -195,18 +200,18 @@ impl FjallEngine {
             .load_meta()
             .and_then(|()| engine.get(Table::Meta, AMNESIA_KEY));
         let reason = reason.map_err(|error| OpenError::io(&path, &error))?;
-        let amnesia = reason.map(|reason| Amnesia {
+        let amnesia = reason.map(|reason| LostWrites {
             reason: String::from_utf8_lossy(&reason).into_owned(),
         });
         Ok((engine, amnesia))
     }
 
     fn load_meta(&self) -> Result<(), Unreadable> {
-        for _ in 0..MENDINGS_MAX {
+        for _ in 0..REPAIRS_MAX {
             if self.writer.lock().load_meta().is_ok() {
                 return Ok(());
             }
-            self.reader.orders.await_mending();
+            self.reader.maintenance_queue.await_repair();
         }
         self.writer.lock().load_meta()
     }
@@ -220,7 +225,7 @@ impl FjallEngine {
             match outcome {
                 Ok(()) => return Ok(()),
                 Err(Halt::Error(error)) => return Err(error),
-                Err(Halt::Poisoned) => self.reader.orders.await_mending(),
+                Err(Halt::Poisoned) => self.reader.maintenance_queue.await_repair(),
             }
         }
     }

@@ -28,7 +28,7 @@ pub mod worker;
 pub use self::{
     commit_loop::run,
     directory::{FORMAT, OpenError},
-    engine::{Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused, Trimmed},
+    engine::{Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused, Trimmed},
     fjall::{FjallEngine, FjallOptions, FjallReader},
     memory::MemoryEngine,
     probe::fdatasync_probe,

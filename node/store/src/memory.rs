@@ -21,7 +21,9 @@ use quorate_core::storage::{
 };
 use rand::Rng;
 
-use crate::engine::{self, Amnesia, Bounds, CommitError, Engine, Opened, Page, Persist, Refused};
+use crate::engine::{
+    self, Bounds, CommitError, Engine, LostWrites, Opened, Page, Persist, Refused,
+};
 
 /// The engine can undo at least this many synced commits, to simulate a crash that damages the journal.
 const HISTORY_MAX: usize = 64;
@@ -77,12 +79,12 @@ struct Armed {
     sync_fails: bool,
     full: bool,
     refuse_open: bool,
-    put: Option<Astray>,
+    put: Option<Misdirection>,
 }
 
 /// What a faulty disk does with a put that it acknowledges.
 #[derive(Clone, Copy, Debug)]
-enum Astray {
+enum Misdirection {
     Lost,
     Misdirected,
 }
@@ -158,7 +160,8 @@ impl MemoryEngine {
             });
         }
         if self.image.sequence < self.image.mark {
-            let (sequence, mark) = (self.image.sequence, self.image.mark);
+            let sequence = self.image.sequence;
+            let mark = self.image.mark;
             let reason = format!("the engine is at commit {sequence}, its mark at {mark}");
             self.image.put(
                 Table::Meta,
@@ -170,7 +173,7 @@ impl MemoryEngine {
         self.image.mark = self.image.sequence;
         self.forget();
         opened.sequence = self.image.sequence;
-        opened.amnesia = self.image.meta.get(AMNESIA_KEY).map(|reason| Amnesia {
+        opened.amnesia = self.image.meta.get(AMNESIA_KEY).map(|reason| LostWrites {
             reason: String::from_utf8_lossy(reason).into_owned(),
         });
         opened
@@ -202,12 +205,12 @@ impl MemoryEngine {
 
     /// Makes the disk acknowledge the next put of an object without writing it.
     pub fn lose_next_put(&mut self) {
-        self.armed.put = Some(Astray::Lost);
+        self.armed.put = Some(Misdirection::Lost);
     }
 
     /// Makes the disk write the next put of an object to a neighbouring key.
     pub fn misdirect_next_put(&mut self) {
-        self.armed.put = Some(Astray::Misdirected);
+        self.armed.put = Some(Misdirection::Misdirected);
     }
 
     /// Makes the next [`reopen`](Self::reopen) quarantine the engine and start an empty one.
@@ -258,7 +261,7 @@ impl MemoryEngine {
         true
     }
 
-    /// Deletes the records in a range of tokens, and notes the range as lost in the `Meta` table, as the
+    /// Deletes the records in a range of tokens, and records the range as lost in the `Meta` table, as the
     /// real engine does with a damaged block.
     pub fn lose_block(&mut self, gap: Gap) {
         let is_lost = |key: &&Bytes| gap.overlaps(token_of(key), token_of(key));
@@ -339,8 +342,8 @@ impl MemoryEngine {
                     | Table::Feed => None,
                 };
                 let other = match fault {
-                    Some(Astray::Lost) => return None,
-                    Some(Astray::Misdirected) => self.image.neighbour(*table, key),
+                    Some(Misdirection::Lost) => return None,
+                    Some(Misdirection::Misdirected) => self.image.neighbour(*table, key),
                     None => None,
                 };
                 let key = other.unwrap_or_else(|| copy(key));

@@ -91,7 +91,8 @@ fn what_a_node_has_in_quarantine_is_shown_with_the_command_that_lists_it() {
     let dev = Dev::start();
     dev.ok(&["put", "default", "k", "first"]);
     dev.wait_until_settled();
-    let (data, saved) = (dev.path("node3/data"), dev.path("saved"));
+    let data = dev.path("node3/data");
+    let saved = dev.path("saved");
     copy_dir(&data, &saved);
     let seen = dev.ok(&["get", "default", "k"]);
     let context = seen.json["context"].as_str().expect("a key has a context");

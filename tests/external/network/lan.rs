@@ -118,7 +118,8 @@ impl Lan {
                 .iter()
                 .flat_map(|from| receivers.iter().map(move |to| (from, to)))
             {
-                let (home, host) = (self.namespace(*from), format!("10.77.0.{to}"));
+                let home = self.namespace(*from);
+                let host = format!("10.77.0.{to}");
                 let entry = [
                     "neighbour",
                     "replace",
@@ -234,7 +235,8 @@ impl Lan {
             ip(&["-n", &switch, "link", "set", bridge, "up"])?;
         }
         for number in 1..=nodes {
-            let (home, port) = (self.namespace(number), format!("port{number}"));
+            let home = self.namespace(number);
+            let port = format!("port{number}");
             ip(&["netns", "add", &home])?;
             let cable = ["link", "add", &port, "type", "veth", "peer", "eth0"];
             ip(&[&["-n", &switch][..], &cable, &["netns", &home]].concat())?;
@@ -255,7 +257,8 @@ impl Lan {
         make(&["tls", "ca", "--out", "ca"]);
         let client = "tls client --ca ca --role admin --out me";
         make(&words(client));
-        let (mut members, mut addresses) = (String::new(), Vec::new());
+        let mut members = String::new();
+        let mut addresses = Vec::new();
         if founders < sites.len() {
             // A transfer rests after each partition, and on a busy machine it rests long.
             members.push_str("[cluster]\npartitions = 16\n");
@@ -276,7 +279,8 @@ impl Lan {
                 (&*join, "")
             };
             let host = format!("10.77.0.{number}");
-            let (name, out) = (format!("n{number}"), format!("node{number}/tls"));
+            let name = format!("n{number}");
+            let out = format!("node{number}/tls");
             let node = ["tls", "node", "--ca", "ca", "--host", &host];
             make(&[&node[..], &["--name", &name, "--out", &out]].concat());
             let text = format!(

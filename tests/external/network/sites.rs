@@ -80,7 +80,8 @@ fn each_site_works_alone_in_a_cut_and_the_sites_become_equal_afterwards() {
         lan.wait_until_up(*site.start(), &site.clone().collect::<Vec<_>>());
         site.clone()
             .for_each(|node| drop(insist(&lan, node, "cluster status")));
-        let (node, name) = (*site.start(), SITES[site.start() - 1]);
+        let node = *site.start();
+        let name = SITES[site.start() - 1];
         has_all(&lan, node, written);
         written.extend(work(&lan, site, "restarted"));
         let mut shell = lan.shell(node);
@@ -112,7 +113,8 @@ impl Drop for Stop<'_> {
 
 /// Stages changes and commits them, while a client of each site writes new keys. Returns these keys.
 fn change_under_load(lan: &Lan, name: &str, changes: &[&str]) -> Vec<String> {
-    let (stop, written) = (AtomicBool::new(false), Mutex::new(Vec::new()));
+    let stop = AtomicBool::new(false);
+    let written = Mutex::new(Vec::new());
     let count = || written.lock().expect("no writer has failed").len();
     let progress = || {
         let goal = count() + 20;

@@ -32,7 +32,7 @@ pub(crate) static FOUNDING: LazyLock<ClusterConfig> = LazyLock::new(|| {
     let ring = Ring::founding(members.into(), Partitions::new(8).unwrap(), 1, 3).unwrap();
     let author = NodeId::of_name(NAMES[0]);
     let mut catalogue = Catalogue::founding(3);
-    catalogue.incarnate(0);
+    catalogue.ensure_incarnation(0);
     for (name, mode) in BUCKETS {
         let options = BucketOptions {
             mode: Some(mode),

@@ -42,14 +42,14 @@ pub(crate) fn run(input: &[u8]) -> Option<()> {
     let (mut record, base) = format::decode_with_base(&KEY, &bytes).ok()?;
     if base.is_empty() {
         assert_eq!(format::encode(&KEY, &record), bytes);
-        let same = record.container.clone();
+        let same = record.version_set.clone();
         let _ = (
             same.context_at(NOW_MS),
             same.without_values(),
             same.compacted(),
         );
-        record.container.sync(&same).unwrap();
-        record.container.expire(u64::MAX);
+        record.version_set.sync(&same).unwrap();
+        record.version_set.expire(u64::MAX);
         format::decode(&KEY, &format::encode(&KEY, &record)).unwrap();
     }
     Some(())

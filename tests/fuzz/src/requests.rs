@@ -52,7 +52,8 @@ pub(crate) fn samples() -> Vec<Request> {
         ("d", Update::Increment),
     ] {
         let write = write(bucket, update);
-        let (bucket, sort) = (write.bucket.clone(), write.sort.clone());
+        let bucket = write.bucket.clone();
+        let sort = write.sort.clone();
         let get = GetRequest {
             bucket,
             key: KEY,

@@ -176,7 +176,8 @@ fn a_backup_restores_collections_indexes_and_counters() {
         "invalid_argument",
         &words("index create likes by-nothing /n"),
     );
-    let (other, saved) = (Dev::start(), dev.dir.path().join("saved"));
+    let other = Dev::start();
+    let saved = dev.dir.path().join("saved");
     for _ in 0..2 {
         other.ok(&["restore", "--merge", saved.to_str().unwrap()]);
     }

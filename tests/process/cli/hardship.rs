@@ -115,7 +115,8 @@ fn a_fresh_cluster_has_the_ports_of_the_old_one() {
 #[test]
 fn a_node_without_its_data_remembers_whom_to_ask() {
     let dev = Dev::start();
-    let (config, record) = (dev.path("node2/node.toml"), dev.path("node2/node.joined"));
+    let config = dev.path("node2/node.toml");
+    let record = dev.path("node2/node.joined");
     wait_until("the addresses are recorded", || {
         let text = fs::read_to_string(&record).unwrap_or_default();
         text.contains(&*dev.address(3))
@@ -134,7 +135,8 @@ fn a_node_that_moved_and_lost_its_disk_may_return_to_its_listed_address() {
     let dev = Dev::start();
     let config = dev.path("node2/node.toml");
     let listed = fs::read_to_string(&config).unwrap();
-    let (old, new) = (dev.address(2), dev.address(4));
+    let old = dev.address(2);
+    let new = dev.address(4);
     let moved = listed.replacen(&old, &new, 1);
     for (text, address) in [(&moved, &new), (&listed, &old)] {
         dev.node("stop", 2);

@@ -27,7 +27,8 @@ struct Founded {
 
 impl Founded {
     fn start() -> Self {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::reserve());
+        let dir = tempfile::tempdir().unwrap();
+        let ports = Ports::reserve();
         let node = |number| format!("{},http={}", ports.quic(number), ports.http(number).port());
         let init = format!("init --partitions 16 {}", [1, 2, 3].map(node).join(" "));
         let mut cluster = Self {
@@ -53,7 +54,8 @@ impl Founded {
         }
         for number in 1..=3 {
             // Retries repeat one write, and each process gets another.
-            let (node, id) = (self.ports.quic(number), self.pid(number));
+            let node = self.ports.quic(number);
+            let id = self.pid(number);
             let put = format!("--node {node} --pin put default probe v --w 3 --op-id {id:032}");
             wait_until("a write reaches all nodes", || {
                 self.ask("cluster", &put).result()
@@ -159,12 +161,14 @@ impl Drop for Done<'_> {
 /// Takes one step of `tls rotate` under load. The load comes from `client`, which is one step behind. Each of
 /// its writes makes new connections, and must succeed. Returns the keys that it wrote.
 fn rotate(cluster: &Founded, step: &str, client: &str) -> Vec<String> {
-    let (done, written) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let done = AtomicBool::new(false);
+    let written = AtomicUsize::new(0);
     thread::scope(|scope| {
         let load = scope.spawn(|| {
             let mut keys = Vec::new();
             while !done.load(SeqCst) {
-                let (key, node) = (format!("{client}-{}", keys.len()), keys.len() % 3 + 1);
+                let key = format!("{client}-{}", keys.len());
+                let node = keys.len() % 3 + 1;
                 let node = cluster.ports.quic(node.try_into().unwrap());
                 let put = cluster.ask(client, &format!("--node {node} --pin put default {key} v"));
                 assert_eq!(put.exit, 0, "{key}: {}", put.json);

@@ -125,7 +125,8 @@ impl ManualCluster {
     }
 
     fn furnish(at: &Path, ports: &Ports, number: u16, ca: &str) {
-        let (name, out) = (format!("m{number}"), format!("m{number}/tls"));
+        let name = format!("m{number}");
+        let out = format!("m{number}/tls");
         let made = run_in(
             at,
             &[
@@ -142,7 +143,8 @@ impl ManualCluster {
             ],
         );
         assert_eq!(made.exit, 0, "{}", made.json);
-        let (quic, http) = (ports.quic(number), ports.http(number));
+        let quic = ports.quic(number);
+        let http = ports.http(number);
         let text = format!(
             "name = \"{name}\"\nlisten = \"{quic}\"\nhttp = \"{http}\"\n\
              [tls]\nca = \"tls/ca.pem\"\ncert = \"tls/node.pem\"\nkey = \"tls/node.key\"\n\

@@ -168,7 +168,8 @@ fn a_cluster_is_set_up_as_the_chapter_says() {
     let place = |command: &str| {
         let http = format!("127.0.0.1:{}", ports.http(1).port() / 10);
         (1..=3).fold(command.replace("127.0.0.1:850", &http), |command, digit| {
-            let (quic, http) = (ports.quic(digit + 1), ports.http(digit + 1).port());
+            let quic = ports.quic(digit + 1);
+            let http = ports.http(digit + 1).port();
             command.replace(
                 &format!("127.0.0.1:750{digit}"),
                 &format!("{quic},http={http}"),

@@ -63,7 +63,8 @@ fn bad_input_is_refused_and_harms_nothing() {
 
 #[test]
 fn roles_decide_who_may_do_what() {
-    let (dev, other) = (Dev::start(), Dev::start());
+    let dev = Dev::start();
+    let other = Dev::start();
     let profile = |role: &str, ca: &str| {
         let out = dev.path(role);
         let name = format!("quorate-dev/{role}");
@@ -130,7 +131,8 @@ fn roles_decide_who_may_do_what() {
 
 #[test]
 fn a_node_refuses_what_is_not_its_own() {
-    let (dev, other) = (Dev::start(), Dev::start());
+    let dev = Dev::start();
+    let other = Dev::start();
     dev.ok(&["put", "default", "k", "v", "--w", "3"]);
     let config = dev.path("node1/node.toml");
     let serve = |args: &[&str]| {

@@ -41,8 +41,10 @@ async fn count(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
         if number >= INCREMENTS {
             return;
         }
-        let (id, key) = (id_of(number), (number % COUNTERS).to_string());
-        let (mut may_count, mut ending) = (false, &tally.unknown);
+        let id = id_of(number);
+        let key = (number % COUNTERS).to_string();
+        let mut may_count = false;
+        let mut ending = &tally.unknown;
         for (node, _) in nodes
             .iter()
             .cycle()

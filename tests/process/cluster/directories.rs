@@ -121,7 +121,8 @@ fn a_node_on_a_copy_of_another_ones_directory_is_nobody_until_it_is_rebuilt() {
     let dev = Dev::start();
     put(&dev, "k", "one");
     dev.wait_until_settled();
-    let (one, two) = (id(&dev, "n1"), id(&dev, "n2"));
+    let one = id(&dev, "n1");
+    let two = id(&dev, "n2");
     dev.node("kill", 2);
     copy_dir(&data(&dev, 1), &data(&dev, 2));
     dev.node("start", 2);

@@ -61,8 +61,10 @@ impl Sink for TableSink<'_> {
 async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
     let dev = Dev::start();
     dev.ok(&words("bucket create rows --feed 1h"));
-    let (client, table) = (dev.client().await, Mutex::new(MirrorTable::default()));
-    let (bucket, mut wanted) = (client.bucket("rows"), BTreeMap::new());
+    let client = dev.client().await;
+    let table = Mutex::new(MirrorTable::default());
+    let bucket = client.bucket("rows");
+    let mut wanted = BTreeMap::new();
     let faults = [
         "dev node kill 1",
         "dev node start 1",
@@ -76,10 +78,8 @@ async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
             std::fs::remove_dir_all(dev.path("node2/data")).unwrap();
         }
         for number in (0..100).filter(|number| number % (round + 1) == 0) {
-            let (key, value) = (
-                Bytes::from(number.to_string()),
-                Bytes::from(round.to_string()),
-            );
+            let key = Bytes::from(number.to_string());
+            let value = Bytes::from(round.to_string());
             let got = bucket
                 .get(&key)
                 .timeout(Duration::from_mins(1))
@@ -106,13 +106,11 @@ async fn a_mirror_follows_through_kills_a_lost_disk_and_a_resync() {
         }
         dev.insist(&words("bucket set rows --feed 1h"));
         // The mirror is dropped at any point of its work, and goes on from the cursor that it has saved.
-        let (feed, mut sink) = (
-            bucket
-                .feed()
-                .limit(30)
-                .cursor(table.lock().unwrap().cursor.as_ref()),
-            TableSink(&table),
-        );
+        let feed = bucket
+            .feed()
+            .limit(30)
+            .cursor(table.lock().unwrap().cursor.as_ref());
+        let mut sink = TableSink(&table);
         let is_equal = async || table.lock().unwrap().rows == wanted;
         tokio::select! {
             ended = feed.mirror(&mut sink) => panic!("{ended:?}"),

@@ -32,7 +32,9 @@ fn a_session_never_reads_backwards_while_nodes_die_and_come_back() {
     let done = stop.clone();
     let task = runtime.spawn(async move {
         let session = client.session().bucket("default");
-        let (mut written, mut stale, mut read) = (0, 0, 0);
+        let mut written = 0;
+        let mut stale = 0;
+        let mut read = 0;
         let mut next = 0;
         while !done.load(Ordering::Relaxed) {
             next += 1;
@@ -88,7 +90,8 @@ fn a_program_without_async_writes_reads_lists_and_deletes() {
 fn no_write_replaces_a_value_that_the_program_has_not_read() {
     let dev = Dev::start();
     let client = blocking::Client::connect(&dev.profile()).expect("connects");
-    let (plain, session) = (client.bucket("default"), client.session().bucket("default"));
+    let plain = client.bucket("default");
+    let session = client.session().bucket("default");
     client.wait(plain.put("k", "other").w(3).send()).unwrap();
     let written = client.wait(session.put("k", "first").send()).unwrap();
     let shown = written.context().unwrap_err().siblings;

@@ -75,7 +75,8 @@ fn what_redis_clients_are_told_has_happened_once() {
     let stop = Arc::new(AtomicBool::new(false));
     let threads: Vec<_> = (0..CLIENTS)
         .map(|client| {
-            let (addresses, token) = (addresses.clone(), token.clone());
+            let addresses = addresses.clone();
+            let token = token.clone();
             let stop = Arc::clone(&stop);
             thread::spawn(move || work(&addresses, &token, client, &stop))
         })
@@ -104,7 +105,8 @@ fn what_redis_clients_are_told_has_happened_once() {
         .parse()
         .expect("a number");
     let mut sums: Vec<u64> = told.iter().flat_map(|told| told.sums.clone()).collect();
-    let (answered, unknown) = (sums.len(), told.iter().map(|t| t.unknown_sums).sum::<u64>());
+    let answered = sums.len();
+    let unknown = told.iter().map(|t| t.unknown_sums).sum::<u64>();
     sums.sort_unstable();
     sums.dedup();
     assert_eq!(
@@ -174,7 +176,8 @@ fn answers_that_nobody_reads_cannot_fill_the_memory_of_a_node() {
 fn a_command_that_computes_for_minutes_stops_nobody_else() {
     let dev = Dev::of(1);
     let open = || Redis::open(&dev, 1);
-    let (mut slow, long) = (open(), "a".repeat(4_000_000));
+    let mut slow = open();
+    let long = "a".repeat(4_000_000);
     assert_eq!(slow.ask(&format!("SADD s {long}")), 1);
     let idle = dev.cpu_time(1);
     slow.send(&format!("SSCAN s 0 MATCH *{}b", &long[..60_000]));

@@ -107,7 +107,8 @@ impl Redis {
 
     /// Returns a field of `INFO`.
     pub(crate) fn field(&mut self, name: &str) -> String {
-        let (info, prefix) = (self.ask("INFO"), format!("{name}:"));
+        let info = self.ask("INFO");
+        let prefix = format!("{name}:");
         let mut lines = info.as_str().unwrap().lines();
         let value = lines.find_map(|line| line.strip_prefix(&prefix));
         value.expect(name).to_owned()

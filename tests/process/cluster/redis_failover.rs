@@ -26,7 +26,8 @@ fn wait_for_slots(dev: &Dev, asked: u16, serving: &[u16]) -> Value {
     let expected: BTreeSet<_> = serving.iter().map(port).collect();
     wait_until("the slots are on the serving nodes", || {
         let slots = insist(dev, asked, "CLUSTER SLOTS");
-        let (mut next, mut ports) = (0, BTreeSet::new());
+        let mut next = 0;
+        let mut ports = BTreeSet::new();
         for range in slots.as_array().unwrap() {
             assert_eq!(range[0], next, "{slots}");
             next = range[1].as_u64().unwrap() + 1;
@@ -128,10 +129,8 @@ fn info_counts_clients_and_commands() {
     let dev = Dev::of(1);
     let mut redis = Redis::open(&dev, 1);
     let mut number = |name| redis.field(name).parse::<u64>().unwrap();
-    let (commands, connections) = (
-        number("total_commands_processed"),
-        number("total_connections_received"),
-    );
+    let commands = number("total_commands_processed");
+    let connections = number("total_connections_received");
     let other = Redis::open(&dev, 1);
     assert_eq!(number("total_commands_processed"), commands + 3);
     assert_eq!(number("total_connections_received"), connections + 1);

@@ -43,7 +43,8 @@ fn a_watch_and_a_scan_end_with_their_bucket() {
 fn the_writes_of_a_pipeline_take_effect_in_order() {
     const ROUNDS: usize = 200;
     let dev = Dev::start();
-    let (mut writer, mut reader) = (Redis::ready(&dev, 1), Redis::ready(&dev, 2));
+    let mut writer = Redis::ready(&dev, 1);
+    let mut reader = Redis::ready(&dev, 2);
     // Without the order, the short pointer would overtake its long document.
     let document = "x".repeat(20_000);
     thread::scope(|scope| {
@@ -67,7 +68,8 @@ fn a_client_may_write_its_whole_pipeline_before_it_reads() {
     // 40 MB in each direction are more than the buffers of the sockets hold.
     const COMMANDS: usize = 400;
     let dev = Dev::of(1);
-    let (mut redis, text) = (Redis::ready(&dev, 1), "x".repeat(100_000));
+    let mut redis = Redis::ready(&dev, 1);
+    let text = "x".repeat(100_000);
     (0..COMMANDS).for_each(|number| redis.send(&format!("ECHO {number}{text}")));
     (0..COMMANDS).for_each(|number| assert!(redis.read() == format!("{number}{text}")));
 }
@@ -84,7 +86,9 @@ fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
         for key in &keys {
             assert_eq!(redis.ask(&format!("SADD {key} a b c")), 3);
         }
-        let (mut found, mut cursor, mut calls) = (Vec::new(), 0_u64, 0);
+        let mut found = Vec::new();
+        let mut cursor = 0_u64;
+        let mut calls = 0;
         while calls == 0 || cursor != 0 {
             let reply = redis.ask(&format!("SCAN {cursor}"));
             let (next, page): (String, Vec<String>) = serde_json::from_value(reply).unwrap();
@@ -101,7 +105,8 @@ fn a_scan_returns_each_key_once_and_its_cursors_fit_a_float() {
 #[test]
 fn a_transaction_on_several_keys_is_refused_by_default() {
     let dev = Dev::of(1);
-    let (mut redis, mut other) = (Redis::ready(&dev, 1), Redis::ready(&dev, 1));
+    let mut redis = Redis::ready(&dev, 1);
+    let mut other = Redis::ready(&dev, 1);
     let refusal = last_of(&mut redis, "MULTI, SET a 1, SET b 1").to_string();
     assert!(refusal.contains("redis_multi"), "{refusal}");
     assert!(begins(&redis.ask("EXEC"), "-EXECABORT"));
@@ -167,7 +172,8 @@ fn a_script_is_one_atomic_step_through_any_node() {
 #[test]
 fn blocked_clients_get_elements_from_other_nodes_in_order_and_one_that_has_left_gets_none() {
     let dev = Dev::start();
-    let (mut pusher, mut watcher) = (Redis::ready(&dev, 1), Redis::ready(&dev, 2));
+    let mut pusher = Redis::ready(&dev, 1);
+    let mut watcher = Redis::ready(&dev, 2);
     assert_eq!(watcher.ask("BLPOP jobs 0.05"), Value::Null);
     let [gone, mut first, mut second] = [1, 2, 3].map(|count| {
         let mut redis = Redis::open(&dev, 2);
@@ -213,7 +219,8 @@ fn a_node_that_is_not_ready_still_selects_a_database() {
 #[test]
 fn a_blocking_pop_takes_nothing_for_a_client_that_left_before_its_first_attempt() {
     let dev = Dev::of(1);
-    let (mut gone, mut other) = (Redis::ready(&dev, 1), Redis::ready(&dev, 1));
+    let mut gone = Redis::ready(&dev, 1);
+    let mut other = Redis::ready(&dev, 1);
     assert_eq!(other.ask("RPUSH jobs job"), 1);
     // The first pop holds up the second until the node has seen that the client is gone.
     let commands = ["BLPOP empty 0", "BLPOP jobs 0", "SET done 1"];
@@ -227,7 +234,8 @@ fn a_blocking_pop_takes_nothing_for_a_client_that_left_before_its_first_attempt(
 #[test]
 fn a_client_may_send_a_pipeline_and_close_without_reading() {
     let dev = Dev::of(1);
-    let (mut gone, mut other) = (Redis::ready(&dev, 1), Redis::ready(&dev, 1));
+    let mut gone = Redis::ready(&dev, 1);
+    let mut other = Redis::ready(&dev, 1);
     let commands = (0..100).map(|number| encode(["SET", &number.to_string(), "v"]));
     gone.write(&commands.collect::<String>()).unwrap();
     drop(gone);

@@ -287,7 +287,8 @@ fn bad_input_is_refused_and_nothing_moves() {
         "the sites are eu, us",
     );
     is_bad(&dev, "dev cut --site mars", "the sites are eu, us");
-    let (eu, us) = (dev.address(1), dev.address(3));
+    let eu = dev.address(1);
+    let us = dev.address(3);
     is_bad(
         &dev,
         &format!("--node {eu} --node {us} ring show"),

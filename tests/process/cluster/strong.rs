@@ -96,14 +96,17 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
     for number in 0..CLIENTS {
-        let (client, stop) = (dev.client().await, Arc::clone(&stop));
+        let client = dev.client().await;
+        let stop = Arc::clone(&stop);
         tasks.push(tokio::spawn(async move {
-            let (mut sums, mut words, mut own) =
-                (StrongHistory::default(), StrongHistory::default(), vec![]);
+            let mut sums = StrongHistory::default();
+            let mut words = StrongHistory::default();
+            let mut own = vec![];
             while !stop.load(Ordering::Relaxed) {
                 let begun = Instant::now();
                 sums.add(begun, increment(&client, &stop).await);
-                let (begun, word) = (Instant::now(), format!("{number}.{}", own.len()));
+                let begun = Instant::now();
+                let word = format!("{number}.{}", own.len());
                 let version = extend(&client, &word).await;
                 words.add(begun, version);
                 own.push((word, version));
@@ -122,8 +125,9 @@ async fn all_that_clients_of_strong_keys_are_told_fits_one_order() {
         dev.node(end, node);
     }
     stop.store(true, Ordering::Relaxed);
-    let (mut sums, mut words, mut own) =
-        (StrongHistory::default(), StrongHistory::default(), vec![]);
+    let mut sums = StrongHistory::default();
+    let mut words = StrongHistory::default();
+    let mut own = vec![];
     for task in tasks {
         let ended = task.await.expect("the client does not panic");
         sums.answered.extend(ended.0.answered);

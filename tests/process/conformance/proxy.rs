@@ -67,7 +67,8 @@ impl Proxy {
             http: listener.local_addr().unwrap(),
             script: Arc::default(),
         };
-        let (quic, http) = (dev.ports.quic(1), dev.ports.http(1));
+        let quic = dev.ports.quic(1);
+        let http = dev.ports.http(1);
         let shared = proxy.clone();
         tokio::spawn(async move {
             loop {
@@ -141,7 +142,8 @@ impl Proxy {
         let node = endpoint.connect(node, SERVER_NAME).ok()?.await.ok()?;
         let (mut to_client, mut from_client) = client.accept_bi().await.ok()?;
         let (mut to_node, mut from_node) = node.open_bi().await.ok()?;
-        let (mut requests, mut answers) = (FrameReader::new(), FrameReader::new());
+        let mut requests = FrameReader::new();
+        let mut answers = FrameReader::new();
         let mut lost = BTreeSet::new();
         loop {
             let frame = tokio::select! {
@@ -307,7 +309,8 @@ impl Message {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let (head, bytes) = (self.head.join("\r\n"), self.body.len());
+        let head = self.head.join("\r\n");
+        let bytes = self.body.len();
         let head = format!("{head}\r\nconnection: close\r\ncontent-length: {bytes}\r\n\r\n");
         [head.as_bytes(), &self.body[..]].concat()
     }

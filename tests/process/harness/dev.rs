@@ -56,7 +56,8 @@ impl Dev {
 
     /// Returns the command `quorate dev` with this cluster's ports and these further arguments.
     pub fn launch(&self, args: &[&str]) -> Command {
-        let (quic, http) = (self.ports.quic(1).port(), self.ports.http(1).port());
+        let quic = self.ports.quic(1).port();
+        let http = self.ports.http(1).port();
         let mut command = self.plain(&words(&format!(
             "dev --base-port {quic} --base-http {http}"
         )));

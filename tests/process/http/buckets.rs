@@ -7,7 +7,8 @@ use super::ask::HttpClient;
 #[test]
 fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
     let dev = Dev::start();
-    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
     let put =
         |path: &str, body: &str| web.put(&format!("/v1/buckets/{path}"), body.as_bytes(), &[]);
     let settings = r#"{"mode": "lww", "feed_ms": 3600000}"#;
@@ -31,7 +32,8 @@ fn a_bucket_and_its_index_are_declared_changed_and_dropped() {
         assert_eq!(put("people", wrong).code(), "invalid_argument", "{wrong}");
     }
 
-    let (index, email) = ("people/indexes/by-email", r#"{"pointer": "/email"}"#);
+    let index = "people/indexes/by-email";
+    let email = r#"{"pointer": "/email"}"#;
     let statuses = [email, email, r#"{"pointer": "/name"}"#].map(|body| put(index, body).status);
     assert_eq!(statuses, [201, 200, 409]);
     assert_eq!(
@@ -66,10 +68,8 @@ fn a_node_without_a_majority_accepts_the_declaration_of_what_exists() {
         web.put(&format!("/v1/buckets/{path}"), body.as_bytes(), &[])
             .status
     };
-    let (settings, email) = (
-        r#"{"mode": "lww", "sorted": false}"#,
-        r#"{"pointer": "/email"}"#,
-    );
+    let settings = r#"{"mode": "lww", "sorted": false}"#;
+    let email = r#"{"pointer": "/email"}"#;
     assert_eq!(
         [
             put("people", settings),

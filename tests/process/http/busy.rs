@@ -34,7 +34,8 @@ fn unfinished_uploads_hold_up_nobody() {
             .map(|number| unfinished(&web, number, length))
             .collect()
     };
-    let (streamed, announced) = (many(40, ""), many(40, "4194304"));
+    let streamed = many(40, "");
+    let announced = many(40, "4194304");
     let put = web.put("/kv/default/k", b"v", &[]);
     assert_eq!(put.status, 200, "{put:?}");
 
@@ -55,7 +56,8 @@ fn unfinished_uploads_hold_up_nobody() {
 #[test]
 fn a_write_whose_client_left_before_it_was_read_is_not_executed() {
     let dev = Dev::start();
-    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
     let kept = other.put("/kv/default/kept", b"v", &[]);
     let seen = kept.header("x-quorate-context").unwrap();
     dev.node("pause", 1);

@@ -14,7 +14,8 @@ use super::ask::HttpClient;
 fn a_read_waits_until_its_entity_tag_differs() {
     let dev = Dev::start();
     dev.ok(&words("bucket create chat --sorted"));
-    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
     for (read, write) in [
         ("/kv/default/k", "/kv/default/k"),
         ("/items/chat/room", "/kv/chat/room?sort=a"),
@@ -61,7 +62,8 @@ fn streamed(web: &HttpClient, headers: &[(&str, &str)]) -> String {
 #[test]
 fn a_feed_comes_as_pages_or_as_a_stream_that_resumes() {
     let dev = Dev::start();
-    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
     assert_eq!(web.get("/feed/default", &[]).status, 400);
     dev.ok(&words("bucket set default --feed 1h"));
     web.put("/kv/default/old?w=3", b"v", &[]);

@@ -15,7 +15,8 @@ const WAITING: &str = "quorate_storage_reads_inflight";
 fn restart_on_a_bad_disk(dev: &Dev) {
     // The restart empties the cache of records.
     dev.node("stop", 1);
-    let (source, library) = (dev.path("disk.c"), dev.path("disk.so"));
+    let source = dev.path("disk.c");
+    let library = dev.path("disk.so");
     fs::write(&source, include_str!("hanging_reads.c")).unwrap();
     let mut cc = Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o"])

@@ -10,7 +10,8 @@ fn items_are_written_paged_and_found() {
     let dev = Dev::start();
     dev.ok(&words("bucket create chat --sorted"));
     dev.ok(&words("index create chat by-author /by"));
-    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
     assert_eq!(
         web.put("/kv/chat/room?sort=a", br#"{"by":"bo"}"#, &[])
             .status,

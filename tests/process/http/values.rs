@@ -12,7 +12,8 @@ fn a_value_keeps_its_content_type() {
     let dev = Dev::start();
     dev.ok(&words("bucket create last --mode lww"));
     dev.ok(&words("bucket create exact --mode strong"));
-    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
     let type_of = |path: &str| {
         other
             .get(path, &[])
@@ -94,7 +95,8 @@ fn a_value_keeps_its_content_type() {
 fn a_ttl_is_renewed_without_the_value() {
     let dev = Dev::start();
     dev.ok(&words("bucket create exact --mode strong"));
-    let (web, other) = (HttpClient::of(&dev, 1), HttpClient::of(&dev, 2));
+    let web = HttpClient::of(&dev, 1);
+    let other = HttpClient::of(&dev, 2);
     for path in ["/kv/default/session", "/kv/exact/session"] {
         let renew = |ttl: &str, headers: &[(&str, &str)]| {
             other.ask("POST", &format!("{path}?op=renew&ttl={ttl}"), headers, b"")

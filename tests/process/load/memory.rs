@@ -28,7 +28,8 @@ async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
     let dev = Dev::start();
     let log = fs::read_to_string(dev.path("node1/node.log")).unwrap();
     assert!(log.contains("512.0 MiB"), "{log}");
-    let (client, value) = (dev.pinned(1).await, Bytes::from(vec![7; 1_000_000]));
+    let client = dev.pinned(1).await;
+    let value = Bytes::from(vec![7; 1_000_000]);
     for key in 0..KEYS {
         let put = async || {
             client
@@ -48,7 +49,8 @@ async fn many_clients_with_large_values_do_not_take_a_node_over_its_budget() {
     ] {
         let mut requests = JoinSet::new();
         for number in 0..count {
-            let (client, value) = (client.clone(), value.clone());
+            let client = client.clone();
+            let value = value.clone();
             requests.spawn(async move {
                 if writes {
                     drop(
@@ -141,7 +143,8 @@ async fn a_connection_that_sends_slowly_leaves_memory_for_others() {
     let mut frame = BytesMut::new();
     put("slow", 4_000_000).append_to(&mut frame, 9).unwrap();
     let slow = frame_client(&dev).await;
-    let (mut streams, mut refusals) = (Vec::new(), JoinSet::new());
+    let mut streams = Vec::new();
+    let mut refusals = JoinSet::new();
     for _ in 0..8 {
         let (mut send, mut receive) = slow.connection.open_bi().await.unwrap();
         send.write_all(&frame[..100]).await.unwrap();

@@ -118,7 +118,8 @@ impl World {
     pub(crate) fn compare_buckets(&self) -> Ruling {
         for process in &self.processes {
             if let Some(node) = &process.machine {
-                let (name, listed) = (&process.name, node.view().buckets());
+                let name = &process.name;
+                let listed = node.view().buckets();
                 let history = &self.bucket_changes.history;
                 history.at_the_end(name, &listed, self.now)?;
             }

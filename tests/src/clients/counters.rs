@@ -160,7 +160,7 @@ impl CounterClients {
         Some((&mut self.counters[counter][k], began))
     }
 
-    /// Notes that a node has applied an operation.
+    /// Records that a node has applied an operation.
     pub(crate) fn minted(&mut self, op_id: u128, now: u64) {
         let age = self.age;
         if let Some((increment, began)) = self.increment(op_id) {
@@ -170,7 +170,7 @@ impl CounterClients {
         }
     }
 
-    /// Notes the answer of a coordinator, which may never reach the client.
+    /// Records the answer of a coordinator, which may never reach the client.
     pub(crate) fn note_answer(&mut self, response: &Response) {
         if let Response::Written(reply) = response
             && let Ok(op_id) = reply.op_id[..].try_into()
@@ -193,10 +193,8 @@ impl World {
             clients.in_use[place] = clients.counters.len();
             clients.counters.push(Vec::new());
         }
-        let (counter, any) = (
-            clients.in_use[place],
-            clients.rng.index(clients.counters.len()),
-        );
+        let counter = clients.in_use[place];
+        let any = clients.rng.index(clients.counters.len());
         let (deed, request) = match clients.rng.below(40) {
             0..6 => (Deed::Read(counter), self.count_read(true, counter)),
             6..10 => (Deed::Read(any), self.count_read(true, any)),
@@ -226,10 +224,8 @@ impl World {
                 let counter = if is_late { any } else { counter };
                 let k = clients.counters[counter].len();
                 clients.counters[counter].push(Increment::default());
-                let (value, update) = (
-                    Some(counter::amount(k).to_string().into()),
-                    Update::Increment,
-                );
+                let value = Some(counter::amount(k).to_string().into());
+                let update = Update::Increment;
                 (
                     Deed::Increment(counter, k),
                     Request::Put(WriteRequest {
@@ -255,8 +251,8 @@ impl World {
     }
 
     fn count_read(&self, is_counter: bool, number: usize) -> Request {
-        let ((bucket, key, sort), timeout_ms) =
-            (target(is_counter, number), self.client_timeout_ms());
+        let (bucket, key, sort) = target(is_counter, number);
+        let timeout_ms = self.client_timeout_ms();
         let r = (!self.faulty).then_some(self.options.replicas);
         Request::Get(GetRequest {
             bucket,
@@ -281,7 +277,8 @@ impl World {
     }
 
     fn count_begin(&mut self, deed: Deed, request: Request) -> usize {
-        let (op, began) = (self.counters.operations.len(), self.now);
+        let op = self.counters.operations.len();
+        let began = self.now;
         self.counters.operations.push(Operation {
             deed,
             request,
@@ -295,7 +292,8 @@ impl World {
     }
 
     fn count_attempt(&mut self, op: usize) {
-        let (clients, budget) = (&mut self.counters, nanos(self.options.workload.timeout));
+        let clients = &mut self.counters;
+        let budget = nanos(self.options.workload.timeout);
         let operation = &mut clients.operations[op];
         if let Request::Put(write) | Request::Delete(write) = &mut operation.request {
             let begin = || {
@@ -328,7 +326,8 @@ impl World {
     /// Lets a client repeat a write that has failed, and sometimes one that has not.
     pub(crate) fn count_heard(&mut self, op: usize, heard: &Heard) {
         self.counters.callers.heard(op % CLIENTS, heard.response());
-        let (operation, work) = (&self.counters.operations[op], &self.options.workload);
+        let operation = &self.counters.operations[op];
+        let work = &self.options.workload;
         let is_written = |response: &Response| matches!(response, Response::Written(_));
         let is_done = matches!(heard, Heard::Answer(response, _) if is_written(response));
         let may =
@@ -354,7 +353,8 @@ impl World {
         self.counters.note_answer(response);
         let has_majority =
             matches!(response, Response::Written(reply) if self.primaries_of_three(reply) >= 2);
-        let (clients, now) = (&mut self.counters, self.now);
+        let clients = &mut self.counters;
+        let now = self.now;
         let deed = clients.operations[op].deed.clone();
         if let Response::Got(got) = response {
             return self.check_counted_read(op, got);
@@ -365,8 +365,8 @@ impl World {
                     u32::from(error.code != ErrorCode::UnknownOutcome);
                 if error.code == ErrorCode::CounterFull {
                     return counter::full(
-                        self.most_shares(counter),
-                        self.options.limits.counter_shares_max,
+                        self.most_shards(counter),
+                        self.options.limits.counter_shards_max,
                         now,
                     );
                 }
@@ -412,7 +412,8 @@ impl World {
 
     fn check_counted_read(&mut self, op: usize, got: &GetReply) -> Ruling {
         let during_ms = self.true_ms(self.counters.operations[op].began)..=self.true_ms(self.now);
-        let (clients, at) = (&mut self.counters, self.now);
+        let clients = &mut self.counters;
+        let at = self.now;
         let operation = &mut clients.operations[op];
         operation.is_answered = true;
         // A node that has lost its directory answers again only when it is rebuilt, but a restored one may
@@ -502,8 +503,8 @@ impl World {
         }
     }
 
-    /// Returns the most shares that one node has in a counter, among all records and hints.
-    fn most_shares(&self, counter: usize) -> usize {
+    /// Returns the most shards that one node has in a counter, among all records and hints.
+    fn most_shards(&self, counter: usize) -> usize {
         let Some((key, _)) = self.counter_place(counter) else {
             return 0;
         };
@@ -517,7 +518,7 @@ impl World {
                 .chain(record)
                 .filter_map(|bytes| format::decode(&key, &bytes).ok())
             {
-                for (actor, _) in held.container.clock().iter() {
+                for (actor, _) in held.version_set.clock().iter() {
                     epochs.entry(actor.uuid).or_default().insert(actor.epoch);
                 }
             }
@@ -525,7 +526,7 @@ impl World {
         epochs.values().map(BTreeSet::len).max().unwrap_or(0)
     }
 
-    /// Returns a counter that has a note, or more shares than owners, on the disk of one of them.
+    /// Returns a counter that has a note, or more shards than owners, on the disk of one of them.
     fn unfolded_counter(&self) -> Option<String> {
         (0..self.counters.counters.len()).find_map(|number| {
             let (key, owners) = self.counter_place(number)?;
@@ -534,8 +535,9 @@ impl World {
                     .disk
                     .synced(Table::Objects, &key.store_key())?;
                 let record = format::decode(&key, &bytes).ok()?;
-                let counter = record.container.counter()?;
-                let is_large = counter.shares.len() > owners.len() || !counter.notes.is_empty();
+                let counter = record.version_set.counter()?;
+                let is_large =
+                    counter.shards.len() > owners.len() || !counter.duplicates.is_empty();
                 is_large.then(|| {
                     format!(
                         "{} is not folded on n{}: {counter:?}",

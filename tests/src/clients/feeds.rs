@@ -100,7 +100,8 @@ pub(crate) struct Consumers {
 
 impl Consumers {
     pub(crate) fn new(options: &Options) -> Self {
-        let (is_on, counts) = (options.data.feed_ms > 0, options.data.counters);
+        let is_on = options.data.feed_ms > 0;
+        let counts = options.data.counters;
         let buckets = [
             (options.bucket(), true),
             (STRONG_BUCKET, options.strong.clients > 0),
@@ -207,7 +208,8 @@ impl World {
             sort,
             ..GetRequest::default()
         };
-        let (watched, timeout_ms) = (Watched::Key { get, unless: None }, self.client_timeout_ms());
+        let watched = Watched::Key { get, unless: None };
+        let timeout_ms = self.client_timeout_ms();
         let node = self.consumers.rng.index(self.processes.len());
         self.send_for_consumer(
             node,
@@ -222,7 +224,8 @@ impl World {
 
     fn poll(&mut self, number: usize) {
         let starts = self.feed_of(&self.consumers.all[number].request.bucket).1;
-        let (timeout_ms, r) = (self.client_timeout_ms(), self.options.replicas / 2 + 1);
+        let timeout_ms = self.client_timeout_ms();
+        let r = self.options.replicas / 2 + 1;
         let Consumers { rng, all, .. } = &mut self.consumers;
         let consumer = &mut all[number];
         if consumer.request.cursor.is_empty() {
@@ -275,7 +278,8 @@ impl World {
         // A feed is current in its own site.
         let site = self.options.sites.clients_in.first();
         self.session.here = site.map_or(u8::MAX, |site| 1 << site);
-        let (Consumers { rng, all, counts }, number) = (&mut self.consumers, polled.consumer);
+        let Consumers { rng, all, counts } = &mut self.consumers;
+        let number = polled.consumer;
         let consumer = &mut all[number];
         consumer.is_asking = false;
         let node = consumer.node.take();

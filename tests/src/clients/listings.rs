@@ -48,10 +48,8 @@ impl World {
     /// value.
     pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> Ruling {
         for read in reads {
-            let (name, record) = (
-                self.workload.name(read.key),
-                &self.layout.record_keys[place(read.key)],
-            );
+            let name = self.workload.name(read.key);
+            let record = &self.layout.record_keys[place(read.key)];
             let cursor = Bytes::from([&record.token.to_be_bytes(), &record.key[..]].concat());
             let is_within = page
                 .cursor

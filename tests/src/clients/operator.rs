@@ -262,7 +262,8 @@ impl Operator {
             if is_too_small || (members == 1 && !self.is_small) {
                 return Some(RingRequest::Unstage.within(TIMEOUT_MS));
             }
-            let (digest, force) = (plan.digest.clone(), None);
+            let digest = plan.digest.clone();
+            let force = None;
             return Some(RingRequest::Commit { digest, force }.within(TIMEOUT_MS));
         }
         let Response::RingChange(answer) = response else {

@@ -107,11 +107,9 @@ impl World {
 
     fn some_query(&mut self, of_index: bool) -> QueryRequest {
         let timeout_ms = self.client_timeout_ms().min(1_000);
-        let (rng, workload, keys) = (
-            &mut self.queries.rng,
-            &self.workload,
-            self.options.workload.keys,
-        );
+        let rng = &mut self.queries.rng;
+        let workload = &self.workload;
+        let keys = self.options.workload.keys;
         let name = |rng: &mut Rng| {
             workload.name(u32::try_from(rng.index(keys)).expect("a run has few keys"))
         };
@@ -169,10 +167,8 @@ impl World {
 
     /// Asks for a page. With one that the client has `seen`, waits until the page differs.
     fn send_query(&mut self, request: QueryRequest, seen: Option<&QueryReply>) {
-        let (keys, r) = (
-            (0..).take(self.options.workload.keys),
-            request.r.unwrap_or(R_DEFAULT),
-        );
+        let keys = (0..).take(self.options.workload.keys);
+        let r = request.r.unwrap_or(R_DEFAULT);
         let reads = keys
             .map(|key| self.session.read(key, r, self.now))
             .collect();
@@ -181,10 +177,8 @@ impl World {
             reads,
             seen: seen.cloned(),
         }));
-        let (target, budget) = (
-            self.queries.rng.index(self.processes.len()),
-            u64::from(request.timeout_ms) * 1_000_000,
-        );
+        let target = self.queries.rng.index(self.processes.len());
+        let budget = u64::from(request.timeout_ms) * 1_000_000;
         let request = match seen {
             None => Request::Query(request),
             Some(page) => Request::Wait(Box::new(WaitRequest {
@@ -233,7 +227,8 @@ impl World {
         if self.options.data.collections > 0 {
             self.query_all(false, Range::default())?;
         }
-        let (mut fewest, mut idle) = (usize::MAX, 0);
+        let mut fewest = usize::MAX;
+        let mut idle = 0;
         while self.options.data.indexed && self.broken.is_none() {
             if self.index_id().is_some() {
                 for skipped in [false, true] {

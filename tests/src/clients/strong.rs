@@ -144,7 +144,7 @@ impl StrongClients {
         Ok(())
     }
 
-    /// Notes the version floor of the strong bucket in a new configuration.
+    /// Records the version floor of the strong bucket in a new configuration.
     pub(crate) fn adopted(&mut self, config: &ClusterConfig, at: u64) {
         let catalogue = Catalogue::from_bytes(&config.buckets).ok();
         let floor = catalogue.and_then(|all| all.find(STRONG_BUCKET).ok()?.info.version_floor);
@@ -259,7 +259,8 @@ pub(crate) fn name(key: usize) -> Bytes {
 /// Returns the request for an operation. In a sorted bucket, a key has one item, which half of the reads
 /// query. With a feed, some reads are snapshots of a part that has only their key.
 fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, data: &DataOptions) -> Request {
-    let (bucket, key) = (STRONG_BUCKET.to_owned(), name(key));
+    let bucket = STRONG_BUCKET.to_owned();
+    let key = name(key);
     if *deed == Deed::Get && data.feed_ms > 0 && op.is_multiple_of(3) {
         let number =
             u32::try_from(Token::of(TOKEN_SEED, &bucket, &key).get() >> 33).expect("31 bits") + 1;
@@ -575,7 +576,9 @@ impl World {
         {
             self.strong.callers.end(id, response);
         }
-        let (key, answered, doubtful) = (open.key, open.answered, open.doubtful);
+        let key = open.key;
+        let answered = open.answered;
+        let doubtful = open.doubtful;
         let is_read = matches!(
             open.request,
             Request::Get(_) | Request::Query(_) | Request::Feed(_)
@@ -638,7 +641,7 @@ impl World {
                         .synced(Table::Objects, &stored.store_key());
                     let record = bytes.and_then(|bytes| format::decode(&stored, &bytes).ok());
                     *owner != node
-                        && record.is_some_and(|record| !record.container.clock().is_empty())
+                        && record.is_some_and(|record| !record.version_set.clock().is_empty())
                 };
                 if owners[key % owners.len()] == node && !owners.iter().any(has_version) {
                     self.strong_alone(key, Deed::Get);

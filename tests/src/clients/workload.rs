@@ -56,7 +56,8 @@ fn neighbours_first(keys: &mut [Bytes], bucket: &str) {
 /// Returns the stored name of an item. Sort keys are all short strings of the lowest, a middle and the
 /// highest byte, so many are prefixes of others, and so are the keys.
 fn item(number: usize, collections: usize) -> Bytes {
-    let (mut rest, mut sort) = (number / collections, Vec::new());
+    let mut rest = number / collections;
+    let mut sort = Vec::new();
     while rest > 0 {
         sort.push([0, b'c', u8::MAX][(rest - 1) % 3]);
         rest = (rest - 1) / 3;

@@ -40,7 +40,8 @@ impl World {
         let Some((key, other)) = self.some_key_of(node) else {
             return;
         };
-        let (lasts, down) = (self.losses.between(30, 260), self.losses.between(5, 40));
+        let lasts = self.losses.between(30, 260);
+        let down = self.losses.between(5, 40);
         let mut all: Vec<usize> = (0..self.processes.len()).collect();
         all.retain(|from| *from != node && *from != other);
         self.keep_apart_from(other, &all, lasts * MS);

@@ -9,7 +9,7 @@ use quorate_core::storage::{
     gap::{Gap, token_of},
     identity::{
         META_IDENTITY_KEY,
-        table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_better},
+        table::{DIRECTORIES_MAX, META_INCARNATIONS_KEY, knows_later_incarnation},
     },
 };
 use quorate_ring::{Member, NodeUuid, Phase, Voter};
@@ -213,7 +213,8 @@ impl World {
     fn ambush(&mut self, key: usize, lasts: u64) {
         let owners = &self.layout.owners[key];
         let next = |by: usize| owners[(key + by) % owners.len()];
-        let (first, second) = (next(1), next(2));
+        let first = next(1);
+        let second = next(2);
         self.cut_off(first, 0, lasts);
         self.cut_off(second, lasts, lasts);
         let rot = Fault::Harm(Harm::BitRot(key));
@@ -302,7 +303,7 @@ impl World {
         let knows = |other: &usize| {
             let disk = &self.processes[*other].disk;
             let incarnations = disk.synced(Table::Meta, META_INCARNATIONS_KEY);
-            incarnations.is_some_and(|incarnations| knows_better(&incarnations, old))
+            incarnations.is_some_and(|incarnations| knows_later_incarnation(&incarnations, old))
         };
         // A restarted node serves requests once `heard_by` other members have registered its start. Every
         // such group must include a member that can tell that the restored directory is outdated.
@@ -324,8 +325,8 @@ impl World {
         (0_u32..).zip(&self.layout.owners).all(|(key, _)| {
             self.hints_of(node, key).next().is_none()
                 && self.record(node, key).is_none_or(|own| {
-                    let clock = own.container.clock();
-                    others(key).any(|other| other.container.clock().dominates(clock))
+                    let clock = own.version_set.clock();
+                    others(key).any(|other| other.version_set.clock().dominates(clock))
                 })
         })
     }

@@ -37,7 +37,8 @@ impl World {
         else {
             return;
         };
-        let (rings, buckets) = (self.rings_in_force(), catalogue.list());
+        let rings = self.rings_in_force();
+        let buckets = catalogue.list();
         let outlives = |ring: &Ring, site: usize| {
             let is_safe = |bucket: &BucketInfo| {
                 if tokens::BUCKETS.contains(&&bucket.name[..]) {
@@ -106,10 +107,8 @@ impl World {
                     );
                 }
                 // No other bucket uses a placement that has no other site.
-                let (name, counts) = (
-                    rule.name.clone(),
-                    left.join(",").parse::<SiteCounts>().ok()?,
-                );
+                let name = rule.name.clone();
+                let counts = left.join(",").parse::<SiteCounts>().ok()?;
                 let text = Change::Placement(name.clone(), counts.clone()).describe();
                 Some((text, StagedChange::Placement { name, counts }))
             });

@@ -72,7 +72,8 @@ impl World {
             && config.ring.member(id).is_some()
             && config.directory(id).is_none();
         if joins && self.turns.chance(600_000) {
-            let (after, down) = (self.turns.between(1, 200), self.turns.between(1, 100));
+            let after = self.turns.between(1, 200);
+            let down = self.turns.between(1, 100);
             let wipe = Fault::Harm(Harm::Wipe(node, down * MS));
             self.queue.plan(self.now + after * MS, Event::Fault(wipe));
         }
@@ -116,7 +117,8 @@ impl World {
         let first = self.turns.index(self.options.workload.keys);
         for at in 0..self.options.workload.keys {
             let key = (first + at) % self.options.workload.keys;
-            let (before, after) = (self.owners_in(old, key), self.owners_in(new, key));
+            let before = self.owners_in(old, key);
+            let after = self.owners_in(new, key);
             let stays: Vec<usize> = before
                 .iter()
                 .copied()

@@ -229,7 +229,10 @@ impl<'ast> Visit<'ast> for Finder {
 
 impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, file, line, code) = (&self.name, &self.file, self.line, &self.code);
+        let name = &self.name;
+        let file = &self.file;
+        let line = self.line;
+        let code = &self.code;
         match self.forced {
             None => write!(f, "{name} {file}:{line} `{code}` flipped"),
             Some(forced) => write!(f, "{name} {file}:{line} `{code}` always {forced}"),

@@ -225,7 +225,8 @@ fn planted(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantE
     let mut new: Vec<String> = text.lines().map(str::to_owned).collect();
     for mutant in mutants {
         for (first, body) in mutant.bodies(file, &lines)? {
-            let (name, head) = (&mutant.name, &mut new[first - 1]);
+            let name = &mutant.name;
+            let head = &mut new[first - 1];
             *head = head.replacen("const fn", "fn", 1);
             let _ = write!(
                 head,

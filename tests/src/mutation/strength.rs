@@ -299,7 +299,8 @@ esac
     #[test]
     fn results_are_written_as_they_come_and_a_resumed_run_skips_the_found_bugs() {
         let dir = tempfile::tempdir().unwrap();
-        let (root, program) = (dir.path(), dir.path().join("program"));
+        let root = dir.path();
+        let program = dir.path().join("program");
         let readme = root.join("tests/mutants/README.md");
         fs::create_dir_all(readme.parent().unwrap()).unwrap();
         fs::write(&readme, "").unwrap();

@@ -61,7 +61,7 @@ impl Options {
         } else {
             limits.feed_bytes_max
         };
-        limits.counter_shares_max = *rng.pick(&[8, 8, limits.counter_shares_max]);
+        limits.counter_shards_max = *rng.pick(&[8, 8, limits.counter_shards_max]);
         self.data.counter_ttl_ms = *rng.pick(&COUNTER_TTLS_MS);
         self.data.counter_ttl_changes = rng.chance(400_000);
         self

@@ -94,7 +94,8 @@ impl Options {
             ),
             (&[5], &["eu=3"], &["eu=3", "eu=5"]),
         ]);
-        let (counts, strong) = (*rng.pick(counts), *rng.pick(strong));
+        let counts = *rng.pick(counts);
+        let strong = *rng.pick(strong);
         let mut sites = SiteOptions::of(nodes_in, counts, strong);
         self.nodes = sites.of_node.len();
         self.spare = self.spare.min(2);

@@ -1,10 +1,11 @@
 //! W11, P4: no node merges a record that was read before a garbage collection of its key.
 //!
-//! Nodes refuse such records by their *write generation*, a counter that each collection raises. A
-//! member that lost its data directory has lost these counters. So it accepts nothing that was read
-//! before the other members agreed on the loss. A record that is sent again under a later generation
-//! was read again, so it includes everything on its sender's disk. A directory that is being
-//! quarantined accepts nothing and returns nothing, even after a restart.
+//! Nodes refuse such records by their *GC epoch*. A member that lost its data directory has lost its GC
+//! epochs. So it accepts nothing that was read before the other members agreed on the loss. A record that is
+//! sent again under a later GC epoch was read again, so it includes everything on its sender's disk. A
+//! directory that is being quarantined accepts nothing and returns nothing, even after a restart.
+
+use quorate_core::model::gc_epoch::GcEpoch;
 
 use super::Broken;
 
@@ -13,18 +14,17 @@ pub(crate) const PROMISE: &str = "age (P4, W11)";
 /// Reports that a node whose data directory is being rebuilt acknowledges a record that was read before
 /// the old directory was lost.
 #[must_use]
-pub fn too_old(node: &str, least: u64, at: u64) -> Broken {
-    let detail = format!("{node} is being rebuilt and merges what was read before {least:#x}");
+pub fn too_old(node: &str, least: GcEpoch, at: u64) -> Broken {
+    let detail = format!("{node} is being rebuilt and merges what was read before {least:#x?}");
     Broken::new(PROMISE, at, detail)
 }
 
-/// Reports that a node resent an outdated record with a newer write generation. That counter exists so that
-/// receivers can refuse records that were read before a garbage collection.
+/// Reports that a node resent an outdated record with a newer GC epoch.
 #[must_use]
-pub fn renewed(node: &str, key: u32, before: u64, now: u64, at: u64) -> Broken {
+pub fn renewed(node: &str, key: u32, before: GcEpoch, now: GcEpoch, at: u64) -> Broken {
     let detail = format!(
-        "{node} sent a state of key {key} under generation {before:#x} and sends it again under \
-         {now:#x}, though it holds another by now"
+        "{node} sent a state of key {key} under GC epoch {before:#x?} and sends it again under \
+         {now:#x?}, though it holds another by now"
     );
     Broken::new(PROMISE, at, detail)
 }

@@ -47,7 +47,8 @@ pub fn is_refusal(error: &ErrorBody) -> bool {
 /// Reports that a key cannot be read although all faults have ended.
 #[must_use]
 pub fn unreadable(node: &str, key: u32, error: &ErrorBody, at: u64) -> Broken {
-    let (code, message) = (error.code.as_str(), &error.message);
+    let code = error.code.as_str();
+    let message = &error.message;
     let detail = format!("{node} cannot read key {key} after all faults: {code}: {message}");
     Broken::new(PROMISE, at, detail)
 }

@@ -96,7 +96,8 @@ impl Buckets {
             [name] => name,
             _ => return fail(format!("one decree changes {changed:?}")),
         };
-        let (old, new) = (before.get(name), self.known.get(name));
+        let old = before.get(name);
+        let new = self.known.get(name);
         let Some(new) = new else {
             let epochs = self.dropped.entry(name.clone()).or_default();
             epochs.insert(self.epoch);

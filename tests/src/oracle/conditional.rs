@@ -71,7 +71,8 @@ pub fn refused(
     if code != ErrorCode::Conflict || op.attempts != 1 {
         return Ok(());
     }
-    let (key, condition) = (op.key, op.condition);
+    let key = op.key;
+    let condition = op.condition;
     let wrong = match condition {
         Condition::None => true,
         Condition::IfAbsent => history.dots[place(key)].is_empty(),

@@ -116,7 +116,7 @@ pub struct Counted<'a> {
     pub value: i64,
     /// The read must reflect what was established before this time.
     pub sure_before: u64,
-    /// True if shares list so few increments that they forget some.
+    /// True if shards list so few increments that they forget some.
     pub forgets: bool,
     /// From the start of the read until its answer, in unix milliseconds.
     pub during_ms: RangeInclusive<u64>,
@@ -127,13 +127,12 @@ pub struct Counted<'a> {
 impl Counted<'_> {
     /// Checks the value against all increments of its key.
     pub fn check(&self, increments: &[Increment]) -> Ruling {
-        let (digits, none) = (digits(self.value), Increment::default());
+        let digits = digits(self.value);
+        let none = Increment::default();
         let holds = |since: Option<u64>| since.is_some_and(|since| since < self.sure_before);
         for k in 0..digits.len().max(increments.len()) {
-            let (count, known) = (
-                digits.get(k).copied().unwrap_or(0),
-                increments.get(k).unwrap_or(&none),
-            );
+            let count = digits.get(k).copied().unwrap_or(0);
+            let known = increments.get(k).unwrap_or(&none);
             let may_be_over = known
                 .ends
                 .iter()
@@ -171,11 +170,11 @@ impl Counted<'_> {
     }
 }
 
-/// Checks that a counter is full only for a node with too many shares of its own. `stored` is the most that
+/// Checks that a counter is full only for a node with too many shards of its own. `stored` is the most that
 /// one node has on the disks; its newest may not be there yet.
-pub(crate) fn full(stored: usize, shares_max: usize, at: u64) -> Ruling {
+pub(crate) fn full(stored: usize, shards_max: usize, at: u64) -> Ruling {
     if excuse_if(
-        shares_max <= stored + 1,
+        shards_max <= stored + 1,
         PROMISE,
         "a node has its maximum of shares",
     ) {

@@ -5,7 +5,7 @@
 //! Other oracles check that an expired write does not bring back what it replaced: its version remains
 //! and covers the replaced versions.
 
-use quorate_core::model::versions::{Container, SEEN_MAX};
+use quorate_core::model::versions::{SEEN_MAX, VersionSet};
 
 use super::{Broken, Listing, Ruling, excuse_if};
 use crate::clients::history::{History, Op, OpIndex, Reuse};
@@ -68,11 +68,11 @@ pub fn record(
     history: &History,
     node: &str,
     key: u32,
-    container: &Container,
+    version_set: &VersionSet,
     before_ms: u64,
     at: u64,
 ) -> Ruling {
-    for (dot, version) in container.siblings() {
+    for (dot, version) in version_set.siblings() {
         let broken = |what: &str| {
             let detail = format!("{node} holds {dot:?} of key {key}, {what}");
             Err(Broken::new(PROMISE, at, detail))

@@ -65,7 +65,8 @@ impl World {
     pub(crate) fn check_current(&self, polled: &Polled) -> Ruling {
         let consumer = &self.consumers.all[polled.consumer];
         for read in &polled.reads {
-            let (name, read) = (self.workload.name(read.key), self.as_answered(read));
+            let name = self.workload.name(read.key);
+            let read = self.as_answered(read);
             let versions = consumer
                 .rows
                 .get(&name)
@@ -93,7 +94,8 @@ impl World {
 
     /// Checks that something has happened since a consumer's snapshot that may have taken entries away.
     pub(crate) fn check_resync(&self, number: usize, response: &Response) -> Ruling {
-        let (consumer, options) = (&self.consumers.all[number], &self.options);
+        let consumer = &self.consumers.all[number];
+        let options = &self.options;
         let (retired, starts) = consumer.began;
         let mut disks = self.processes.iter().map(|process| &process.disk);
         let owners = self.rings.fewest_since(0).min(options.replicas);
@@ -129,8 +131,8 @@ impl World {
             {
                 let state = stored
                     .entry(Name::new(key.0, key.1))
-                    .or_insert_with(|| record.container.clone());
-                state.sync(&record.container).ok()?;
+                    .or_insert_with(|| record.version_set.clone());
+                state.sync(&record.version_set).ok()?;
             }
         }
         let mut names = stored

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_core::model::versions::{Clock, Container, Dot};
+use quorate_core::model::versions::{Clock, Dot, VersionSet};
 
 use super::{Broken, Ruling};
 
@@ -19,7 +19,7 @@ pub struct Collected<'a> {
     /// The index of the garbage-collected key.
     pub key: u32,
     /// The key's versions and vector clock, as all replicas agreed on them before the garbage collection.
-    pub state: &'a Container,
+    pub state: &'a VersionSet,
     /// True if the record is deleted, false if its clock is compacted.
     pub gone: bool,
     /// The time of the collection.
@@ -41,7 +41,7 @@ impl Collected<'_> {
 
     /// Checks that `held`, another copy of the key, has no live version that this garbage collection has
     /// discarded. `place` says where that copy is, for the error message.
-    pub fn is_nowhere(&self, held: &Container, place: &str) -> Ruling {
+    pub fn is_nowhere(&self, held: &VersionSet, place: &str) -> Ruling {
         let kept: BTreeSet<Dot> = self.state.siblings().map(|(dot, _)| dot).collect();
         let clock = self.state.clock();
         let live = held.siblings().find(|(dot, version)| {
@@ -62,7 +62,7 @@ impl Collected<'_> {
 }
 
 /// Checks that a node's record has nothing live that was garbage-collected.
-pub fn is_not_back(key: u32, dead: &Clock, held: &Container, place: &str, at: u64) -> Ruling {
+pub fn is_not_back(key: u32, dead: &Clock, held: &VersionSet, place: &str, at: u64) -> Ruling {
     let mut live = held.siblings().filter(|(_, s)| s.value.is_some());
     match live.find(|(dot, _)| dead.covers(*dot)) {
         None => Ok(()),

@@ -365,7 +365,7 @@ impl World {
         let hints = (0..self.processes.len()).flat_map(|node| self.hints_of(node, key));
         let hints = hints.filter_map(|bytes| self.decode(key, &bytes));
         records.chain(hints).any(|record| {
-            let values = record.container.siblings();
+            let values = record.version_set.siblings();
             let sizes = values.filter_map(|(_, version)| version.value.as_ref().map(Bytes::len));
             let (count, bytes) =
                 sizes.fold((0, 0), |(count, bytes), size| (count + 1, bytes + size));
@@ -474,7 +474,8 @@ impl World {
             return None;
         }
         let [w, pw] = [op.w.max(op.pw), op.pw].map(|count| owners.len().min(count.into()));
-        let (stored, roomy) = (replicas(Degree::Stores), replicas(Degree::HasRoom));
+        let stored = replicas(Degree::Stores);
+        let roomy = replicas(Degree::HasRoom);
         let others = all.iter().filter(|node| {
             !owners.contains(node)
                 && is_member(**node)

@@ -71,7 +71,7 @@ impl World {
             .take(self.options.workload.keys)
             .filter_map(|key| Some((key, self.record(node, key)?)))
         {
-            for (_, version) in record.container.siblings() {
+            for (_, version) in record.version_set.siblings() {
                 needed.extend(self.skipped_entry(id, key, version.value.as_ref()));
                 let op = self.history.find_number(version.op.id);
                 let op = op.filter(|op| {
@@ -106,7 +106,8 @@ impl World {
 
     /// Returns the entries that nodes have and their records do not need, each with its node.
     pub(crate) fn surplus_entries(&self) -> Vec<(usize, Bytes)> {
-        let (id, mut surplus) = (self.index_id(), Vec::new());
+        let id = self.index_id();
+        let mut surplus = Vec::new();
         for node in (0..self.processes.len()).filter(|node| !self.node_loss.dead.contains(node)) {
             let needed = id
                 .map(|id| self.needed_entries(node, id))
@@ -155,7 +156,8 @@ impl World {
                 format!("{what}: {:?} = {page:?}", asked.request),
             ))
         };
-        let (mut hits, mut last) = (BTreeSet::new(), None::<Bytes>);
+        let mut hits = BTreeSet::new();
+        let mut last = None::<Bytes>;
         for item in &page.items {
             let name = Name::new(item.key.clone(), item.sort.clone());
             let read = asked

@@ -316,7 +316,8 @@ impl Register {
         }
         let (longest, _) = seen.last_key_value().expect("the empty prefix is there");
         let AnswerMoment { op, at, .. } = self.answers[longest.explained];
-        let (deed, told) = (&self.deeds[&op], &self.told[&op]);
+        let deed = &self.deeds[&op];
+        let told = &self.told[&op];
         let detail = format!(
             "operation {op} ({deed:?}) was answered {told:?}, which none of {count} states explains; \
              possible before: {longest:?}"

@@ -44,7 +44,8 @@ pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> R
         known.find(|known| !may_be_gone(known.op) && session.reaches(read.key, read.r, known));
     match owed.filter(|_| !excuse_if(session.is_moot(read), PROMISE, MOOT)) {
         Some(known) => {
-            let (key, started) = (read.key, read.started);
+            let key = read.key;
+            let started = read.started;
             let detail =
                 format!("a listing started at {started} lacks key {key}, despite {known:?}");
             Err(Broken::new(PROMISE, at, detail))

@@ -30,7 +30,8 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
                 .find(|their| their.peer == process.id && their.placement == pair.placement);
             if theirs.map(|their| their.root) != Some(pair.root) {
                 let name = &process.name;
-                let (peer, placement) = (pair.peer, pair.placement);
+                let peer = pair.peer;
+                let placement = pair.placement;
                 return Some(format!(
                     "{name} and {peer} differ for {placement}: {pair:?}"
                 ));

@@ -17,6 +17,7 @@ use quorate_core::{
         ring::{Progress, RingMessage},
         sync::TreeMessage,
     },
+    model::gc_epoch::GcEpoch,
     node::Node,
     storage::{Table, format, quarantine::META_QUARANTINE_KEY},
 };
@@ -41,8 +42,8 @@ struct Taken {
     known: RingEpoch,
     token: u64,
     /// Set if the node must refuse the write because it was read before the node lost its data directory.
-    /// Holds the lowest write generation (a counter that dates replicated records) that the node may accept.
-    too_old: Option<u64>,
+    /// Holds the lowest GC epoch that the node may accept.
+    too_old: Option<GcEpoch>,
     /// How many acknowledgements the node may still send for this write: its acceptable deliveries, minus the
     /// acknowledgements already sent.
     sound: u32,
@@ -58,9 +59,8 @@ struct Life {
     /// (quarantined) yet.
     quarantining: bool,
     taken: BTreeMap<(NodeId, RpcId), Taken>,
-    /// For each replication request that the process has sent: the write generation (a counter that garbage
-    /// collection raises) that the request last carried.
-    sent: BTreeMap<RpcId, u64>,
+    /// For each replication request that the process has sent: the GC epoch that the request last carried.
+    sent: BTreeMap<RpcId, GcEpoch>,
 }
 
 /// What the message oracle remembers.
@@ -130,7 +130,7 @@ impl World {
             id,
             epoch,
             key,
-            generation,
+            gc_epoch,
             ..
         } = message
         else {
@@ -154,8 +154,8 @@ impl World {
             .rings
             .lost(process.id)
             .filter(|_| !self.options.extras.clone);
-        let least = lost.map(|lost| lost.epoch << 32);
-        let least = least.filter(|least| config.suspends(process.id) && generation < least);
+        let least = lost.map(|lost| GcEpoch::first_in(RingEpoch::new(lost.epoch)));
+        let least = least.filter(|least| config.suspends(process.id) && gc_epoch < least);
         let known = config.epoch.max(*epoch);
         let new = Taken {
             known,
@@ -305,14 +305,14 @@ impl World {
         Ok(())
     }
 
-    /// Checks a replication request that a node sends again. It may carry a newer write generation (a counter
-    /// that garbage collection raises) only if the node has read the record from its disk again.
+    /// Checks a replication request that a node sends again. It may carry a newer GC epoch only if the node
+    /// has read the record from its disk again.
     fn sends(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> Ruling {
         let Message::Replicate {
             id,
             key,
             record,
-            generation,
+            gc_epoch,
             ..
         } = message
         else {
@@ -323,11 +323,11 @@ impl World {
             .life(node)
             .sent
             .entry(*id)
-            .or_insert(*generation);
-        if *generation <= first {
+            .or_insert(*gc_epoch);
+        if *gc_epoch <= first {
             return Ok(());
         }
-        self.message_oracle.life(node).sent.insert(*id, *generation);
+        self.message_oracle.life(node).sent.insert(*id, *gc_epoch);
         let number = self
             .layout
             .record_keys
@@ -342,9 +342,9 @@ impl World {
         let Ok((sent, _)) = format::decode_with_base(key, record) else {
             return Ok(());
         };
-        let clock = sent.container.clock();
+        let clock = sent.version_set.clock();
         let is_current = match self.record(node, number) {
-            Some(held) => clock.dominates(held.container.clock()),
+            Some(held) => clock.dominates(held.version_set.clock()),
             // The sender's disk has no record. That is fine if the record is not written yet, but not if it
             // was garbage-collected.
             None => {
@@ -356,7 +356,7 @@ impl World {
             return Ok(());
         }
         let name = &self.processes[node].name;
-        Err(age::renewed(name, number, first, *generation, self.now))
+        Err(age::renewed(name, number, first, *gc_epoch, self.now))
     }
 
     fn says_how_far(&self, node: usize, config: &ClusterConfig, progress: &Progress) -> Ruling {
@@ -405,7 +405,7 @@ impl World {
         let Ok(gone) = format::decode(&self.layout.record_keys[key], value) else {
             return Ok(());
         };
-        let clock = gone.container.clock();
+        let clock = gone.version_set.clock();
         let collected = self.collected_clocks.get(&number);
         if collected.is_some_and(|collected| collected.dominates(clock)) {
             return Ok(());
@@ -414,10 +414,11 @@ impl World {
             (other != node
                 && self
                     .record(other, number)
-                    .is_some_and(|record| record.container.clock().dominates(clock)))
+                    .is_some_and(|record| record.version_set.clock().dominates(clock)))
                 || self.excuses_copy(handover::PROMISE, other, number)
         };
-        let (known, newest) = (machine.view().config(), self.rings.newest());
+        let known = machine.view().config();
+        let newest = self.rings.newest();
         let rings = [known, newest].into_iter();
         let rings = rings.flat_map(|config| [Some(&config.ring), config.old.as_ref()]);
         let lacking = |ring: &Ring| -> Vec<usize> {
@@ -468,7 +469,8 @@ impl World {
             let Some(holder) = holder.filter(|holder| !self.covers(*holder, index)) else {
                 continue;
             };
-            let (key, w) = (self.history.op(index).key, self.history.op(index).w);
+            let key = self.history.op(index).key;
+            let w = self.history.op(index).w;
             // A fallback or a former replica may have handed its copy over and deleted it. That is fine if W
             // nodes still hold the write.
             if holder == node || !self.layout.owners[place(key)].contains(&holder) {
@@ -499,7 +501,7 @@ impl World {
         let op = self.history.op(index);
         let record = self.record(node, op.key);
         let covers = record.is_some_and(|record| {
-            let clock = record.container.clock();
+            let clock = record.version_set.clock();
             op.dots.iter().any(|&dot| clock.covers(dot))
         });
         covers || self.is_kept(node, index) || self.was_collected(index)
@@ -554,7 +556,8 @@ impl World {
             };
             let mut others = others.filter(sound);
             if let Some(other) = others.find(|other| self.covers(**other, index)) {
-                let (name, other) = (&self.processes[node].name, &self.processes[*other].name);
+                let name = &self.processes[node].name;
+                let other = &self.processes[*other].name;
                 return Err(rebuilt::lacks(name, op.key, index, other, self.now));
             }
         }

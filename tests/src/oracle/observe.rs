@@ -270,7 +270,8 @@ impl World {
     /// Checks a node's answer to a request.
     pub(crate) fn check_reply(&mut self, node: usize, attempt: &Attempt, response: Response) {
         if self.trace.prints() {
-            let (name, serial) = (&self.processes[node].name, attempt.serial);
+            let name = &self.processes[node].name;
+            let serial = attempt.serial;
             self.trace
                 .line(self.now, format_args!("{name}: {serial} = {response:?}"));
         }
@@ -306,7 +307,8 @@ impl World {
             (Call::Write(index), Response::Error(error)) => {
                 contexts::refused(&self.history, *index, error.code, self.now)?;
                 idempotence::refused(&self.history, *index, error.code, self.now)?;
-                let (history, session) = (&mut self.history, &self.session);
+                let history = &mut self.history;
+                let session = &self.session;
                 conditional::refused(history, session, *index, error.code, self.now)?;
                 if error.code != ErrorCode::UnknownOutcome {
                     outcome::refused(&mut self.history, *index, error.code, self.now)?;
@@ -441,7 +443,8 @@ impl World {
                 if self.is_forgotten(read.key, index) {
                     continue;
                 }
-                let (history, at) = (&mut self.history, self.now);
+                let history = &mut self.history;
+                let at = self.now;
                 self.session.established(history, index, W_BUCKET, at);
             }
         }
@@ -484,7 +487,9 @@ impl World {
         self.kept.counted += u64::from(reply.hinted > 0);
         let op = &mut self.history.ops[index.at()];
         let members = self.rings.fewest_since(op.started);
-        let (key, wanted, w) = (op.key, op.w, op.w.min(members));
+        let key = op.key;
+        let wanted = op.w;
+        let w = op.w.min(members);
         if !matches!(op.outcome, OpStatus::Acknowledged { .. }) {
             let owner = self.layout.owners[place(key)].contains(&node);
             op.prompt = op.attempts == 1 && owner && !op.sloppy;
@@ -572,7 +577,7 @@ impl World {
         let Some((_, record)) = last else {
             return false;
         };
-        let clock = record.container.clock();
+        let clock = record.version_set.clock();
         let mut dots = self.history.op(index).dots.iter();
         let covered = dots.any(|&dot| clock.covers(dot)) || self.was_collected(index);
         // If a node deleted a key and received it again, the record's vector clock may legitimately be
@@ -694,7 +699,8 @@ impl World {
                 .iter()
                 .find(|(_, waiting)| waiting.deadline + bounds::SLACK < self.now);
             if let Some((request, waiting)) = overdue {
-                let (name, due) = (&process.name, waiting.deadline);
+                let name = &process.name;
+                let due = waiting.deadline;
                 rulings.push(Err(bounds::unanswered(name, *request, due, self.now)));
             }
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_core::message::{
     Message,
     query::QueryMessage,
-    sync::{Portions, TreeMessage},
+    sync::{BatchLimits, TreeMessage},
 };
 use quorate_wire::{FoundItem, GetReply, Name, QueryReply, QueryRequest, Range, Source};
 
@@ -73,7 +73,8 @@ impl Asked {
 impl World {
     /// Checks a page of a collection or of an index.
     pub(crate) fn check_found(&mut self, asked: &Asked, page: &QueryReply) -> Ruling {
-        let (request, now) = (&asked.request, self.now);
+        let request = &asked.request;
+        let now = self.now;
         let broken = |what: String| {
             Err(Broken::new(
                 PROMISE,
@@ -192,9 +193,9 @@ impl World {
         {
             self.queries.leaf_keys += entries.len();
             let portions = if is_near {
-                Portions::NEAR
+                BatchLimits::NEAR
             } else {
-                Portions::FAR
+                BatchLimits::FAR
             };
             (entries.len(), limits.chunk_records * portions.chunks_listed)
         } else {

@@ -20,10 +20,8 @@ pub fn match_records(process: &Process, at: u64) -> Ruling {
     if listed == stored {
         return Ok(());
     }
-    let (missing, stray) = (
-        listed.difference(&stored).count(),
-        stored.difference(&listed).count(),
-    );
+    let missing = listed.difference(&stored).count();
+    let stray = stored.difference(&listed).count();
     let detail = format!(
         "{}: {missing} pieces are missing, {stray} have no record",
         process.name

@@ -113,7 +113,8 @@ impl Rings {
     /// If there is another configuration for the epoch, or a partition has the wrong number of
     /// owners.
     pub fn adopted(&mut self, config: &Arc<ClusterConfig>, at: u64) -> Result<bool, Broken> {
-        let (epoch, hash) = (config.epoch.get(), config.hash());
+        let epoch = config.epoch.get();
+        let hash = config.hash();
         let known = *self.hashes.entry(epoch).or_insert(hash);
         if known != hash {
             let detail = format!("two decrees for epoch {epoch}, one is {:?}", config.note);

@@ -21,6 +21,7 @@ use quorate_core::{
         ring::RingMessage,
         sync::TreeMessage,
     },
+    model::gc_epoch::GcEpoch,
     node::Node,
     storage::{Command, RecordKey, Table, Write, feed::LogPosition, index},
 };
@@ -47,7 +48,7 @@ pub struct Borders {
     /// For each bucket, the sites that any configuration so far has named.
     named: BTreeMap<BucketId, BTreeSet<String>>,
     /// What coordinators have sent to relays: by coordinator, id, and the relay's site.
-    relayed: BTreeMap<(NodeId, RpcId, usize), (RingEpoch, u64)>,
+    relayed: BTreeMap<(NodeId, RpcId, usize), (RingEpoch, GcEpoch)>,
     /// True once a placement has had other counts, or a bucket another placement.
     pub(crate) has_moved: bool,
     pub(crate) rng: Rng,
@@ -128,7 +129,8 @@ impl World {
 
     /// True if `node` is in the site that answers the queries of the run.
     pub(crate) fn serves_queries(&self, node: usize) -> bool {
-        let (sites, ring) = (&self.options.sites, &self.rings.newest().ring);
+        let sites = &self.options.sites;
+        let ring = &self.rings.newest().ring;
         let serving = sites
             .clients_in
             .first()
@@ -221,7 +223,8 @@ impl World {
         index: OpIndex,
         reply: &WriteReply,
     ) -> Ruling {
-        let (ring, placement) = (&self.rings.newest().ring, self.layout.placement);
+        let ring = &self.rings.newest().ring;
+        let placement = self.layout.placement;
         if !self.options.sites.is_on() || self.borders.has_moved {
             return Ok(());
         }
@@ -264,7 +267,9 @@ impl World {
         let (Some(to), true) = (self.number(to), self.options.sites.is_on()) else {
             return Ok(());
         };
-        let (me, is_near, at) = (self.processes[from].id, self.is_near(from, to), self.now);
+        let me = self.processes[from].id;
+        let is_near = self.is_near(from, to);
+        let at = self.now;
         let broken = |promise, what: &str| {
             Err(Broken::new(
                 promise,
@@ -276,10 +281,8 @@ impl World {
         self.borders.crossings += u64::from(is_record && !is_near);
         let keys: Vec<&RecordKey> = match message {
             Message::Relay(relay) => {
-                let (name, sent) = (
-                    (relay.coordinator, relay.id, self.options.sites.site(to)),
-                    (relay.epoch, relay.generation),
-                );
+                let name = (relay.coordinator, relay.id, self.options.sites.site(to));
+                let sent = (relay.epoch, relay.gc_epoch);
                 if relay.coordinator == me {
                     if self.borders.relayed.insert(name, sent).is_some()
                         && self.options.ring_interval.is_none()

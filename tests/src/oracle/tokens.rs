@@ -61,7 +61,7 @@ pub(crate) struct Tokens {
 }
 
 impl Tokens {
-    /// Notes the buckets of the newest configuration.
+    /// Records the buckets of the newest configuration.
     pub(crate) fn adopted(&mut self, config: &ClusterConfig) {
         if std::mem::replace(&mut self.epoch, config.epoch) == config.epoch {
             return;
@@ -76,7 +76,8 @@ impl Tokens {
         }
     }
 
-    /// Notes a request to a node that has adopted `epoch`. Returns its number, which a put has as its value.
+    /// Records a request to a node that has adopted `epoch`. Returns its number, which a put has as its
+    /// value.
     pub(crate) fn sent(
         &mut self,
         bucket: &'static str,

@@ -154,7 +154,7 @@ impl World {
         });
         if let Some(record) = self.record(self.layout.owners[place(key)][0], key) {
             let address = &self.layout.record_keys[place(key)];
-            let context = record.container.context();
+            let context = record.version_set.context();
             op = op.having_seen(
                 ContextKey::new(CONTEXT_SECRET).seal(CLUSTER, address, &context),
                 &[],

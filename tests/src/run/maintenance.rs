@@ -148,7 +148,8 @@ impl World {
         let mut rng = Rng::new(self.options.seed, 0x5c0b);
         // Draws the keys of which a second copy is damaged.
         let mut second = Rng::new(self.options.seed, 0x5c0c);
-        let (mut damaged, mut struck) = (BTreeSet::new(), BTreeSet::new());
+        let mut damaged = BTreeSet::new();
+        let mut struck = BTreeSet::new();
         for _ in 0..DAMAGED_MAX {
             let key = rng.index(self.options.workload.keys);
             let owners = self.layout.owners[key].clone();
@@ -180,7 +181,7 @@ impl World {
     /// repaired.
     fn keeps_a_value(&self, node: usize, key: u32) -> bool {
         self.record(node, key).is_some_and(|record| {
-            let mut siblings = record.container.siblings();
+            let mut siblings = record.version_set.siblings();
             siblings.any(|(_, sibling)| sibling.value.is_some() && sibling.expires_at_ms.is_none())
         })
     }
@@ -204,8 +205,10 @@ impl World {
     /// If `verify` finds a problem, or does not look at every record.
     pub(crate) fn verify_everything(&mut self) -> Ruling {
         let limit = self.now + maintenance::PASS_MAX;
-        let (before, began) = (self.records_stored(), self.now);
-        let (mut after, mut records) = (Bytes::new(), 0);
+        let before = self.records_stored();
+        let began = self.now;
+        let mut after = Bytes::new();
+        let mut records = 0;
         while self.broken.is_none() {
             if limit < self.now {
                 return maintenance::false_alarm("no answer to verify", self.now);

@@ -69,9 +69,9 @@ impl Speed {
 impl Summary {
     /// Runs one simulation, and adds its results to this summary.
     pub fn run(&mut self, plan: Plan, print: bool) -> Report {
-        let before = processor_time();
+        let before = cpu_time();
         let report = guarded(plan, print);
-        let busy = processor_time().saturating_sub(before);
+        let busy = cpu_time().saturating_sub(before);
         let speed = if plan.encode {
             &mut self.encoded
         } else {
@@ -100,9 +100,9 @@ impl Summary {
             encode: false,
             ..plan
         };
-        let before = processor_time();
+        let before = cpu_time();
         let second = guarded(unencoded, false);
-        let busy = processor_time().saturating_sub(before);
+        let busy = cpu_time().saturating_sub(before);
         self.plain.add(second.simulated, busy);
         if second.hash != report.hash && report.broken.is_none() {
             let detail = "encoding changes what happens".to_owned();
@@ -168,7 +168,7 @@ impl fmt::Display for Summary {
 
 /// Processor time of this thread so far. Unlike wall time, it does not include other programs. Zero
 /// if the system does not report it.
-fn processor_time() -> Duration {
+fn cpu_time() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let nanos = text.split(' ').next().and_then(|nanos| nanos.parse().ok());
     Duration::from_nanos(nanos.unwrap_or(0))

@@ -2,13 +2,13 @@
 //! back, and no other value is lost.
 //!
 //! The model has two owners, and a member that owns nothing but may hold a hint and read for a
-//! client. States are the product's containers, merged and minted by the product's own rules; the
+//! client. States are the product's version sets, merged and minted by the product's own rules; the
 //! agreement is a model of its rules. A message may arrive at any later time, any number of times,
 //! or never. A read in progress may repair an owner at any time. There is one round of garbage
 //! collection, which either owner may start at any time. The number of states is finite, and all
 //! are searched.
 //!
-//! The *fence* is the point at which members raise their write generation. Members that own nothing are
+//! The *fence* is the point at which members raise their GC epoch. Members that own nothing are
 //! fenced too. No node accepts what they sent before the fence, but a hint that they kept would count
 //! as new after it, so they must hold none.
 //!
@@ -22,7 +22,7 @@ use std::{
 };
 
 use quorate_core::model::versions::{
-    Container, Coordinated, Minter, OpId, VersionWrite, coordinate, receive,
+    Coordinated, Minter, OpId, VersionSet, VersionWrite, coordinate, receive,
 };
 use quorate_ring::NodeUuid;
 use xxhash_rust::xxh3::Xxh3Default;
@@ -45,9 +45,9 @@ pub enum GcRule {
     /// A member that holds a hint does not agree to the collection.
     NoHints,
     /// Nodes refuse records that were read before the fence. The fence is the step of a garbage collection in
-    /// which every member raises its write generation, a counter that is sent with every record.
+    /// which every member raises its GC epoch.
     Fence,
-    /// Members begin to refuse old in-flight records (they raise their write generation) only after all
+    /// Members begin to refuse old in-flight records (they raise their GC epoch) only after all
     /// replicas have agreed to the garbage collection.
     FenceLast,
     /// A record that an operation sends is dated by the operation's start, not its end. So the record is
@@ -327,7 +327,8 @@ impl GcSearch {
             GcStep::Delete { node } => self.write(state, node, false),
             GcStep::Send { node, slot } => {
                 let node = state.nodes[usize::from(node)];
-                let (held, late) = (node.store, node.fenced);
+                let held = node.store;
+                let late = node.fenced;
                 state.messages[usize::from(slot)] = Carried { state: held, late };
             }
             GcStep::Deliver { slot, to } => {
@@ -348,7 +349,8 @@ impl GcSearch {
             }
             GcStep::Fetch { from } => {
                 let node = state.nodes[usize::from(from)];
-                let (held, late) = (node.store, node.fenced);
+                let held = node.store;
+                let late = node.fenced;
                 state.answer = Carried { state: held, late };
                 state.answered = true;
             }
@@ -385,11 +387,11 @@ impl GcSearch {
         let made = self
             .pool
             .make(ids, [0, to, node.epochs, 0, 0, 0, 0, 0], |pool| {
-                let [local, incoming] = ids.map(|id| pool.container(id));
+                let [local, incoming] = ids.map(|id| pool.version_set(id));
                 let received = receive(local, incoming?.clone(), &mut minter(to, node.epochs));
                 let received = received.expect("there are epochs left");
                 let events = ids.map(|id| pool.events(id));
-                Some((received.container, events[0] | events[1], received.rule3))
+                Some((received.version_set, events[0] | events[1], received.rule3))
             });
         node.take(made);
     }
@@ -402,8 +404,8 @@ impl GcSearch {
         let GcNode { store, epochs, .. } = state.nodes[usize::from(node)];
         let call = [1, node, epochs, at, value.into(), 0, 0, 0];
         let made = self.pool.make([store, 0], call, |pool| {
-            let local = pool.container(store);
-            let context = local.filter(|_| !value).map(Container::context);
+            let local = pool.version_set(store);
+            let context = local.filter(|_| !value).map(VersionSet::context);
             let write = VersionWrite {
                 op: OpId {
                     principal: 1,
@@ -421,12 +423,12 @@ impl GcSearch {
                 content_type: None,
             };
             let Coordinated::Minted {
-                container, rule, ..
+                version_set, rule, ..
             } = coordinate(local, &mut minter(node, epochs), write)
             else {
                 return None;
             };
-            Some((container, 1 << at | pool.events(store), rule.is_some()))
+            Some((version_set, 1 << at | pool.events(store), rule.is_some()))
         });
         state.nodes[usize::from(node)].take(made);
     }

@@ -1,7 +1,7 @@
-//! Stores every distinct container (a key's versions and clock) once.
+//! Stores every distinct version set once.
 //!
-//! Histories share nearly all their containers. A state refers to them by number, so states are small,
-//! comparable and cheap to copy. Histories also repeat what is done with containers. Such an operation
+//! Histories share nearly all their version sets. A state refers to them by number, so states are small,
+//! comparable and cheap to copy. Histories also repeat what is done with version sets. Such an operation
 //! depends only on the arguments, so each result is computed once.
 
 use std::{
@@ -10,7 +10,7 @@ use std::{
 };
 
 use quorate_core::{
-    model::versions::Container,
+    model::versions::VersionSet,
     storage::{
         RecordKey,
         format::{self, Record},
@@ -25,13 +25,13 @@ const MERGED: u8 = u8::MAX;
 /// A set of writes as a bit mask: bit i stands for write number i.
 pub(super) type WriteSet = u8;
 
-/// The number of a container (a key's versions and clock) in the pool. Zero means that the key is absent.
+/// The number of a version set in the pool. Zero means that the key is absent.
 pub(super) type Id = u32;
 
-/// A container (a key's versions and clock), and the writes that it includes according to the model.
+/// A version set, and the writes that it includes according to the model.
 #[derive(Debug)]
 pub(super) struct Pooled {
-    pub(super) container: Container,
+    pub(super) version_set: VersionSet,
     pub(super) events: WriteSet,
     /// The writes whose values are live.
     pub(super) live: WriteSet,
@@ -41,12 +41,12 @@ pub(super) struct Pooled {
 
 /// The result of a step: the key's new versions and clock, the writes that they include, and whether the node
 /// started a new dot epoch (actor id).
-pub(super) type Made = (Container, WriteSet, bool);
+pub(super) type Made = (VersionSet, WriteSet, bool);
 
 /// A map whose keys are hashes already.
 type Hashes<T> = HashMap<u128, T, BuildHasherDefault<Hashed>>;
 
-/// All distinct containers (a key's versions and clock) that the search has produced, each stored once.
+/// All distinct version sets that the search has produced, each stored once.
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     known: Vec<Pooled>,
@@ -60,17 +60,17 @@ impl Pool {
         Some(&self.known[index])
     }
 
-    pub(super) fn container(&self, id: Id) -> Option<&Container> {
-        self.get(id).map(|known| &known.container)
+    pub(super) fn version_set(&self, id: Id) -> Option<&VersionSet> {
+        self.get(id).map(|known| &known.version_set)
     }
 
-    /// Returns the writes that a container includes; empty if there is no container.
+    /// Returns the writes that a version set includes; empty if there is no version set.
     pub(super) fn events(&self, id: Id) -> WriteSet {
         self.get(id).map_or(0, |known| known.events)
     }
 
     /// Returns the result of `compute`, from the cache if possible. The result must depend only on
-    /// these containers and numbers.
+    /// these version sets and numbers.
     pub(super) fn make(
         &mut self,
         from: [Id; 2],
@@ -84,40 +84,42 @@ impl Pool {
             return *made;
         }
         let made = compute(self);
-        let made = made.map(|(container, events, epoch)| (self.add(container, events), epoch));
+        let made = made.map(|(version_set, events, epoch)| (self.add(version_set, events), epoch));
         self.made.insert(name, made);
         made
     }
 
-    /// Merges two containers. `None` if two writes have the same dot.
+    /// Merges two version sets. `None` if two writes have the same dot.
     pub(super) fn merge(&mut self, one: Id, other: Id) -> Option<Id> {
         if one == 0 || other == 0 || one == other {
             return Some(one.max(other));
         }
         let merged = self.make([one, other], [MERGED; 8], |pool| {
-            let mut union = pool.container(one)?.clone();
-            union.sync(pool.container(other)?).ok()?;
+            let mut union = pool.version_set(one)?.clone();
+            union.sync(pool.version_set(other)?).ok()?;
             Some((union, pool.events(one) | pool.events(other), false))
         });
         merged.map(|(id, _)| id)
     }
 
-    fn add(&mut self, container: Container, events: WriteSet) -> Id {
-        let record = Record::of(container);
+    fn add(&mut self, version_set: VersionSet, events: WriteSet) -> Id {
+        let record = Record::of(version_set);
         let bytes = format::encode(&RecordKey::first(0), &record);
         let hash = xxh3_128(&bytes) ^ u128::from(events);
         let next = Id::try_from(self.known.len() + 1).expect("memory ends before ids do");
         let id = *self.ids.entry(hash).or_insert(next);
         if id == next {
-            let (mut live, mut met, mut twice) = (0, 0, false);
-            for (_, version) in record.container.siblings() {
+            let mut live = 0;
+            let mut met = 0;
+            let mut twice = false;
+            for (_, version) in record.version_set.siblings() {
                 let write = 1 << version.op.id;
                 twice |= met & write != 0;
                 met |= write;
                 live |= if version.value.is_some() { write } else { 0 };
             }
             self.known.push(Pooled {
-                container: record.container,
+                version_set: record.version_set,
                 events,
                 live,
                 twice,

@@ -105,7 +105,7 @@ impl Faults {
         match rule {
             Rule::Restart => Self::CUT,
             Rule::Absent => Self::HAND_OFF,
-            Rule::Amnesia | Rule::Received => Self::LOSS,
+            Rule::LostWrites | Rule::Received => Self::LOSS,
         }
     }
 }

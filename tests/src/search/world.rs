@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_core::model::versions::{
-    Clock, Container, Context, Coordinated, Minter, OpId, Received, Rule, Stamp, VersionWrite,
+    Clock, Context, Coordinated, Minter, OpId, Received, Rule, Stamp, VersionSet, VersionWrite,
     coordinate, coordinate_under, receive, receive_under, rules,
 };
 use quorate_ring::NodeUuid;
@@ -262,25 +262,25 @@ impl ModelState {
             past,
         ];
         let made = pool.make(ids, call, |pool| {
-            let [local, context] = ids.map(|id| pool.container(id));
-            let mut request = request(write, context.map(Container::context).unwrap_or_default());
+            let [local, context] = ids.map(|id| pool.version_set(id));
+            let mut request = request(write, context.map(VersionSet::context).unwrap_or_default());
             request.stamp = (stamp_ms != 0).then(|| Stamp::at_ms(stamp_ms.into()));
             request.repeated = repeated;
             let outcome = if setting.rules_off.is_empty() {
                 coordinate(local, &mut minter(at, node), request)
             } else {
-                let clock = local.map(Container::clock);
+                let clock = local.map(VersionSet::clock);
                 let rule = demanded(setting, at, node, clock, &request.context.clock);
                 coordinate_under(rule, local, &mut minter(at, node), request)
             };
             let Coordinated::Minted {
-                container, rule, ..
+                version_set, rule, ..
             } = outcome
             else {
                 return None;
             };
             let events = pool.events(node.latest) | past | 1 << write;
-            Some((container, events, rule.is_some()))
+            Some((version_set, events, rule.is_some()))
         });
         self.made(at, made);
     }
@@ -299,18 +299,21 @@ impl ModelState {
         let node = self.nodes[at];
         let call = [RECEIVES, small(at), node.boot, node.next, 0, 0, 0, 0];
         let made = pool.make([node.latest, sent], call, |pool| {
-            let local = pool.container(node.latest);
-            let incoming = pool.container(sent).expect("only states are sent").clone();
+            let local = pool.version_set(node.latest);
+            let incoming = pool
+                .version_set(sent)
+                .expect("only states are sent")
+                .clone();
             let outcome = if setting.rules_off.contains(&Rule::Received) {
                 receive_under(None, local, incoming, &mut minter(at, node))
             } else {
                 receive(local, incoming, &mut minter(at, node))
             };
             let Received {
-                container, rule3, ..
+                version_set, rule3, ..
             } = outcome.ok()?;
             let events = pool.events(node.latest) | pool.events(sent);
-            Some((container, events, rule3))
+            Some((version_set, events, rule3))
         });
         let is_taken = self.made(at, made);
         if is_taken {
@@ -324,7 +327,7 @@ impl ModelState {
         if !self.receive(setting, pool, to, hint) {
             return;
         }
-        let clock = |id| pool.container(id).map(Container::clock);
+        let clock = |id| pool.version_set(id).map(VersionSet::clock);
         let covered = clock(self.nodes[to].durable)
             .zip(clock(hint))
             .is_some_and(|(owner, hint)| owner.dominates(hint));
@@ -358,7 +361,8 @@ impl ModelState {
             }
         }
         let union = pool.get(union)?;
-        let (events, live) = (union.events, union.live);
+        let events = union.events;
+        let live = union.live;
         let known = |write: &u8| events >> write & 1 == 1;
         let replaced = (0..self.writes)
             .filter(known)
@@ -428,8 +432,8 @@ fn demanded(
     let ours = clock.highest(uuid(at));
     if on(Rule::Restart) && rules::restart(ours, node.boot.into()) {
         Some(Rule::Restart)
-    } else if on(Rule::Amnesia) && rules::amnesia(ours, context.highest(uuid(at))) {
-        Some(Rule::Amnesia)
+    } else if on(Rule::LostWrites) && rules::amnesia(ours, context.highest(uuid(at))) {
+        Some(Rule::LostWrites)
     } else {
         None
     }

@@ -137,7 +137,8 @@ impl Layout {
     /// Updates the owners of all keys for a new ring. Former owners stay in `owner_names`, because
     /// answers in flight may still name them.
     pub fn follow(&mut self, config: &ClusterConfig) {
-        let (ring, buckets) = (&config.ring, Catalogue::from_bytes(&config.buckets).ok());
+        let ring = &config.ring;
+        let buckets = Catalogue::from_bytes(&config.buckets).ok();
         self.placement = buckets
             .and_then(|buckets| buckets.placement(self.bucket))
             .unwrap_or(self.placement);
@@ -200,7 +201,7 @@ pub fn founding(ring: &Ring, run: &Options) -> ClusterConfig {
 pub fn catalogue(ring: &Ring, run: &Options) -> Catalogue {
     let sloppy = run.sloppy;
     let mut catalogue = Catalogue::founding(ring.replicas_limit());
-    catalogue.incarnate(0);
+    catalogue.ensure_incarnation(0);
     let placed = ring
         .placement(PLACEMENT)
         .map(|id| (DEFAULT_BUCKET.to_owned(), id));

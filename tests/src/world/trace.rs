@@ -51,7 +51,8 @@ impl Trace {
     /// Prints a line if tracing is on.
     pub fn line(&self, time: u64, line: fmt::Arguments<'_>) {
         if self.print {
-            let (seconds, nanos) = (time / 1_000_000_000, time % 1_000_000_000);
+            let seconds = time / 1_000_000_000;
+            let nanos = time % 1_000_000_000;
             // Ignore write errors: they only mean that stdout was closed, for example by `head`.
             let _ = writeln!(std::io::stdout(), "{seconds:4}.{nanos:09} {line}");
         }
@@ -151,6 +152,15 @@ impl Head {
 
 impl fmt::Write for Head {
     fn write_str(&mut self, part: &str) -> fmt::Result {
+        // Keeps the hashes of runs comparable across a renaming.
+        let part = match part {
+            "gc_epoch" => "generation",
+            "record_key" => "place",
+            "Notify" => "Rang",
+            "Watch" => "Listen",
+            "Watching" => "Listening",
+            other => other,
+        };
         self.bytes.extend_from_slice(part.as_bytes());
         if self.bytes.len() < HEAD_BYTES {
             Ok(())

@@ -158,7 +158,7 @@ impl AddressBook {
     }
 
     /// Sets the name and address that this node announces for itself.
-    pub(crate) fn reside(&mut self, own: Member) {
+    pub(crate) fn set_own_address(&mut self, own: Member) {
         self.own = Some(own);
     }
 
@@ -204,7 +204,8 @@ mod tests {
     fn what_was_heard_before_the_process_began_counts() {
         let hour = Duration::from_hours(1);
         let early = Instant::from_nanos(5);
-        let (old, new) = (LastHeard::ago(early, hour), LastHeard::now(early));
+        let old = LastHeard::ago(early, hour);
+        let new = LastHeard::now(early);
         assert_eq!(old.away(early + hour), hour * 2);
         assert_eq!(old.latest(new, early), new);
         assert_eq!(new.latest(old, early), new);

@@ -46,7 +46,7 @@ impl Cluster {
     }
 
     /// Lets in the nodes whose join is staged, and bars those whose join was withdrawn.
-    pub(crate) fn note_staged(&mut self, out: &mut Outbox, staged: &Staged) {
+    pub(crate) fn record_staged(&mut self, out: &mut Outbox, staged: &Staged) {
         self.staged_joins = staged.joining().collect();
         self.update_barred(out);
     }

@@ -95,7 +95,8 @@ impl Bucket {
     pub fn index(&self, name: &str) -> Result<&IndexInfo, ErrorBody> {
         let found = self.info.indexes.iter().find(|index| index.name == name);
         found.ok_or_else(|| {
-            let (bucket, name) = (&self.info.name, shorten(name));
+            let bucket = &self.info.name;
+            let name = shorten(name);
             let message = format!(
                 "bucket {bucket:?} has no index {name:?}; see `quorate index list {bucket}`"
             );
@@ -108,9 +109,9 @@ impl Bucket {
 struct CatalogueEntry {
     #[serde(rename = "b")]
     id: u64,
-    /// See [`BucketFloor::generation`].
+    /// See [`BucketFloor::gc_epoch`].
     #[serde(rename = "g")]
-    floor_generation: u64,
+    floor_gc_epoch: u64,
     /// The bucket's name and settings, shared with the requests in progress.
     #[serde(
         rename = "i",
@@ -124,7 +125,7 @@ impl CatalogueEntry {
     fn new(id: u64, info: BucketInfo) -> Self {
         Self {
             id,
-            floor_generation: 0,
+            floor_gc_epoch: 0,
             info: Arc::new(info),
         }
     }
@@ -132,7 +133,7 @@ impl CatalogueEntry {
     fn floor(&self) -> BucketFloor {
         BucketFloor {
             version: self.info.version_floor.unwrap_or(0),
-            generation: self.floor_generation,
+            gc_epoch: self.floor_gc_epoch,
         }
     }
 
@@ -141,7 +142,7 @@ impl CatalogueEntry {
         if let Some(wanted) = wanted.filter(|wanted| self.floor().version < *wanted) {
             let floor = history.raise(self.floor(), wanted);
             Arc::make_mut(&mut self.info).version_floor = Some(floor.version);
-            self.floor_generation = floor.generation;
+            self.floor_gc_epoch = floor.gc_epoch;
         }
     }
 }
@@ -538,7 +539,8 @@ impl Catalogue {
             let message = format!("bucket {name:?} has an index {taken:?} already");
             return Err(ErrorBody::new(ErrorCode::Conflict, message));
         }
-        let (mut info, id) = (Arc::unwrap_or_clone(bucket.info), self.new_id(author));
+        let mut info = Arc::unwrap_or_clone(bucket.info);
+        let id = self.new_id(author);
         info.indexes.push(IndexInfo {
             id,
             ..index.clone()
@@ -637,7 +639,7 @@ impl Catalogue {
             return Err(invalid("the bucket \"default\" always exists"));
         }
         if info.mode == Mode::Strong {
-            self.history.note_drop(name);
+            self.history.record_drop(name);
         }
         self.entries.remove(name);
         self.index();

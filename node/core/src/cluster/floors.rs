@@ -1,8 +1,8 @@
 //! Keeps the versions of strong keys rising where their history may be lost: they are fencing tokens.
 //!
 //! Nobody knows the last version of a lost key, but there is a bound. A version rises by one with each write,
-//! and no key is written once per microsecond. After a tombstone is collected, it jumps to the write
-//! generation, which grows by 2^32 with each epoch. So every version in the cluster is below the *ceiling*:
+//! and no key is written once per microsecond. After a tombstone is collected, it jumps to the GC epoch,
+//! which grows by 2^32 with each epoch. So every version in the cluster is below the *ceiling*:
 //!
 //! ```text
 //! time in microseconds + 2^32 * next epoch + offset
@@ -33,8 +33,9 @@ const UNSEEN_EPOCHS: u64 = 64;
 pub(super) struct VersionHistory {
     /// The latest time of a change of the buckets, in Unix microseconds. It never falls.
     time_us: u64,
-    /// The first write generation of that change's epoch.
-    generation: u64,
+    /// The first GC epoch of that change's epoch.
+    #[serde(rename = "generation")]
+    gc_epoch: u64,
     /// What restores and forced changes have added to the ceiling.
     offset: u64,
     /// The names of dropped strong buckets.
@@ -50,35 +51,35 @@ impl VersionHistory {
     pub(super) fn advance(&mut self, epoch: RingEpoch, now_ms: u64) {
         let micros = now_ms.saturating_mul(1_000).min(FLOOR_MAX);
         self.time_us = self.time_us.max(micros);
-        self.generation = epoch.get() << 32;
+        self.gc_epoch = epoch.get() << 32;
     }
 
     /// Returns a number above all versions of earlier epochs.
     pub(super) const fn ceiling(&self) -> u64 {
-        self.time_us + self.generation + self.offset
+        self.time_us + self.gc_epoch + self.offset
     }
 
     /// Returns a floor of at least `wanted` that replaces `old`, and lifts the ceiling to it.
     pub(super) fn raise(&mut self, old: BucketFloor, wanted: u64) -> BucketFloor {
-        let above_collected = old.version + self.generation.saturating_sub(old.generation);
+        let above_collected = old.version + self.gc_epoch.saturating_sub(old.gc_epoch);
         let version = wanted.max(above_collected);
         self.offset += version.saturating_sub(self.ceiling());
         BucketFloor {
             version,
-            generation: self.generation,
+            gc_epoch: self.gc_epoch,
         }
     }
 
-    /// Notes that a strong bucket is dropped.
-    pub(super) fn note_drop(&mut self, name: &str) {
+    /// Records that a strong bucket is dropped.
+    pub(super) fn record_drop(&mut self, name: &str) {
         self.dropped.insert(name.to_owned());
         if self.dropped.len() > DROPPED_MAX {
             self.forget_names();
         }
     }
 
-    /// Notes a forced change. The lost majority may have had epochs and buckets that no survivor knows.
-    pub(super) fn note_force(&mut self, epoch: RingEpoch) {
+    /// Records a forced change. The lost majority may have had epochs and buckets that no survivor knows.
+    pub(super) fn record_force(&mut self, epoch: RingEpoch) {
         self.forced_in = epoch;
         self.offset += UNSEEN_EPOCHS << 32;
         self.forget_names();

@@ -17,7 +17,7 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
 use crate::{
-    effect::{event::Event, notice::News, outbox::Outbox},
+    effect::{event::Event, notice::InternalEvent, outbox::Outbox},
     message::{Class, ClientAddresses, ClientProtocol, Message, RpcId},
 };
 
@@ -59,7 +59,7 @@ pub(crate) struct Heartbeats {
     /// shows how old the heartbeat is, and answers meant for an earlier process are not taken as recent.
     first_id: u64,
     next_round: Instant,
-    wakes: Instant,
+    next_timeout: Instant,
     /// Where this node serves clients now.
     own_addresses: ClientAddresses,
     /// Where the peers serve clients, according to their latest heartbeat or answer.
@@ -73,7 +73,7 @@ impl Heartbeats {
             peers: BTreeMap::new(),
             first_id,
             next_round: now,
-            wakes: now,
+            next_timeout: now,
             own_addresses: ClientAddresses::new(),
             addresses: BTreeMap::new(),
         }
@@ -99,7 +99,7 @@ impl Heartbeats {
             None => self.own_addresses.remove(&protocol),
         };
         self.next_round = now;
-        self.wakes = now;
+        self.next_timeout = now;
     }
 
     /// Returns where a peer serves Redis clients. `None` if it serves none, or is out of reach.
@@ -125,8 +125,8 @@ impl Heartbeats {
     }
 
     /// Returns when [`timeout`](Self::timeout) must be called next.
-    pub(crate) const fn wakes(&self) -> Instant {
-        self.wakes
+    pub(crate) const fn next_timeout(&self) -> Instant {
+        self.next_timeout
     }
 
     /// Sends the heartbeats that are due. `peers` are all other nodes.
@@ -152,7 +152,7 @@ impl Heartbeats {
         let awaits = self.peers.values().any(|peer| peer.is_awaited());
         // While some peer's heartbeat is being retried, delay the regular heartbeats until the next
         // retry. Otherwise a heartbeat that was only just sent would count as unanswered.
-        self.wakes = if awaits {
+        self.next_timeout = if awaits {
             now + REPEAT
         } else {
             self.next_round
@@ -191,7 +191,7 @@ impl Heartbeats {
         if is_reached {
             if peer.is_lost() {
                 out.event(Event::WithinReach { node: from });
-                out.tell(News::Reached(from));
+                out.emit(InternalEvent::Reached(from));
             }
             peer.unanswered = 0;
         } else if peer.is_lost() && peer.prompted.is_none_or(|at| at + REPEAT <= now) {
@@ -247,7 +247,7 @@ mod tests {
 
         /// Runs the next timeout, `late_ms` too late. Returns the heartbeat to n2, if there is one.
         fn wake(&mut self, late_ms: u64) -> Option<RpcId> {
-            self.now = self.heartbeats.wakes() + Duration::from_millis(late_ms);
+            self.now = self.heartbeats.next_timeout() + Duration::from_millis(late_ms);
             self.heartbeats.timeout(&mut self.out, self.now, &[node(2)]);
             sent(&mut self.out)
                 .pop()
@@ -293,7 +293,8 @@ mod tests {
 
     #[test]
     fn an_address_for_redis_clients_counts_until_it_is_withdrawn_or_its_node_is_lost() {
-        let (mut test, mut peer) = (Test::new(), Heartbeats::new(0, Instant::START));
+        let mut test = Test::new();
+        let mut peer = Heartbeats::new(0, Instant::START);
         let id = test.wake(0).unwrap();
         for address in [Some("b:6379"), None, Some("b:6380")] {
             peer.offer(test.now, ClientProtocol::Redis, address.map(str::to_owned));
@@ -309,10 +310,10 @@ mod tests {
         let mut test = Test::new();
         test.wake(0);
         test.heartbeats.offer(test.now, ClientProtocol::Redis, None);
-        assert!(test.now < test.heartbeats.wakes());
+        assert!(test.now < test.heartbeats.next_timeout());
         test.heartbeats
             .offer(test.now, ClientProtocol::Redis, Some("a:6379".to_owned()));
-        assert_eq!(test.now, test.heartbeats.wakes());
+        assert_eq!(test.now, test.heartbeats.next_timeout());
         assert!(test.wake(0).is_some());
     }
 

@@ -137,13 +137,13 @@ fn wall_ms(offset: i64, now: Moment) -> u64 {
     u64::try_from(offset.saturating_add(mono_ms(now))).unwrap_or(0)
 }
 
-/// Sorts this node's wall clock into the ascending `offsets` of others, and returns the one at index `place`.
-fn nth(offsets: &[i64], place: usize, now: Moment) -> i64 {
+/// Sorts this node's wall clock into the ascending `offsets` of others, and returns the one at index `position`.
+fn nth(offsets: &[i64], position: usize, now: Moment) -> i64 {
     let own = offset(now.wall_ms, now);
-    match place.cmp(&offsets.partition_point(|offset| *offset < own)) {
-        Ordering::Less => offsets[place],
+    match position.cmp(&offsets.partition_point(|offset| *offset < own)) {
+        Ordering::Less => offsets[position],
         Ordering::Equal => own,
-        Ordering::Greater => offsets[place - 1],
+        Ordering::Greater => offsets[position - 1],
     }
 }
 
@@ -317,7 +317,7 @@ impl HybridClock {
         matches!(self.bound, Bound::Unread(None))
     }
 
-    /// Notes the ticket (id) of the store command that reads the saved upper bound on timestamps.
+    /// Records the ticket (id) of the store command that reads the saved upper bound on timestamps.
     pub(crate) fn reading(&mut self, ticket: Ticket) {
         self.bound = Bound::Unread(Some(ticket));
     }
@@ -345,7 +345,8 @@ impl HybridClock {
 
     /// Returns the store write that raises the bound on timestamps, if the time is about to reach it.
     pub(crate) fn extend(&mut self, now: Moment, ticket: Ticket) -> Option<Write> {
-        let (time, taken) = (self.guess_ms(now), self.last.ms());
+        let time = self.guess_ms(now);
+        let taken = self.last.ms();
         let Bound::Known { ms, writing } = &mut self.bound else {
             return None;
         };
@@ -476,7 +477,8 @@ mod tests {
     #[test]
     fn a_wrong_clock_and_a_right_one_confirm_nothing() {
         for wrong in [START_MS - 120_000, START_MS - 2_000, START_MS + 2_000] {
-            let (mut clock, now) = (HybridClock::new(), at(0, wrong));
+            let mut clock = HybridClock::new();
+            let now = at(0, wrong);
             clock.expect(vec![peer(2), peer(3)]);
             assert_eq!(clock.confirmed_ms(now), None);
             clock.heard(peer(2), START_MS, now);
@@ -508,9 +510,10 @@ mod tests {
         ) {
             let right = vec![0; errors.len() + more];
             let mut clocks: Vec<_> = order.iter().zip([errors, right].concat()).collect();
-            clocks.sort_by_key(|(place, _)| **place);
+            clocks.sort_by_key(|(position, _)| **position);
             let wall = |at: usize| START_MS.saturating_add_signed(clocks[at].1);
-            let (mut clock, now) = (HybridClock::new(), at(0, wall(0)));
+            let mut clock = HybridClock::new();
+            let now = at(0, wall(0));
             clock.expect((1..clocks.len() as u64).map(peer).collect());
             for other in 1..clocks.len() {
                 clock.heard(peer(other as u64), wall(other), now);

@@ -27,7 +27,7 @@ use crate::{
     effect::{
         api::{KnownMembers, Output},
         event::Event,
-        outbox::{Outbox, Then},
+        outbox::{Continuation, Outbox},
     },
     message::{Class, Message},
     storage::Write,
@@ -36,9 +36,9 @@ use crate::{
 impl Cluster {
     /// Sets the address of this node, and announces it if other nodes know a different one. Call it
     /// after `recall`, which loads the previously announced address from disk.
-    pub(crate) fn reside(&mut self, out: &mut Outbox, own: Member) {
-        self.addresses.reside(own);
-        self.hold_place(out);
+    pub(crate) fn set_own_address(&mut self, out: &mut Outbox, own: Member) {
+        self.addresses.set_own_address(own);
+        self.correct_own_address(out);
     }
 
     /// Adds as pending members the nodes outside the ring that the configuration file lists, or
@@ -66,7 +66,7 @@ impl Cluster {
             self.expect_at(out, id, &member.address);
             return;
         }
-        self.meet(
+        self.upsert_pending(
             out,
             PendingMember {
                 member,
@@ -84,11 +84,11 @@ impl Cluster {
         let long = self.limits.forget_after.as_secs();
         for mut record in records_from_bytes(members) {
             record.away_s = record.away_s.max(long - long / 8);
-            self.meet_record(out, &record);
+            self.upsert_record(out, &record);
         }
     }
 
-    /// Notes a node's request to join, and returns what it needs to start. That gives it no rights.
+    /// Records a node's request to join, and returns what it needs to start. That gives it no rights.
     pub(crate) fn welcome(
         &mut self,
         out: &mut Outbox,
@@ -130,7 +130,7 @@ impl Cluster {
             left: false,
             applicant,
         };
-        if self.meet(out, pending) {
+        if self.upsert_pending(out, pending) {
             self.spread_members(out);
         }
         Ok(())
@@ -157,7 +157,8 @@ impl Cluster {
             return Ok(());
         }
         if known.id == self.me || self.has_heard(known.id) {
-            let (name, says) = (&known.name, &asks.address);
+            let name = &known.name;
+            let says = &asks.address;
             let message = format!(
                 "{name} is up at {at}: stop it there before it starts at {says}, or give this node \
                  another name"
@@ -173,7 +174,7 @@ impl Cluster {
 
     /// If the cluster knows a wrong address for this node, announces the right address with a
     /// higher version.
-    pub(crate) fn hold_place(&mut self, out: &mut Outbox) {
+    pub(crate) fn correct_own_address(&mut self, out: &mut Outbox) {
         let Some(own) = self.addresses.own().cloned() else {
             return;
         };
@@ -338,15 +339,15 @@ impl Cluster {
     pub(crate) fn take_members(&mut self, out: &mut Outbox, members: &[u8]) {
         let mut changed = false;
         for record in records_from_bytes(members) {
-            changed |= self.meet_record(out, &record);
+            changed |= self.upsert_record(out, &record);
         }
         if changed {
             self.store_members(out);
         }
-        self.hold_place(out);
+        self.correct_own_address(out);
     }
 
-    fn meet_record(&mut self, out: &mut Outbox, record: &MemberRecord) -> bool {
+    fn upsert_record(&mut self, out: &mut Outbox, record: &MemberRecord) -> bool {
         let Ok(member) = record.member() else {
             return false;
         };
@@ -359,7 +360,7 @@ impl Cluster {
         if self.config.member(member.id).is_some() {
             return version != 0 && self.relocate(out, member.id, &member.address, version);
         }
-        self.meet(
+        self.upsert_pending(
             out,
             PendingMember {
                 member,
@@ -372,8 +373,9 @@ impl Cluster {
     }
 
     /// Adds or updates a pending member (a node that has joined but is not in the ring). True if it changed.
-    fn meet(&mut self, out: &mut Outbox, pending: PendingMember) -> bool {
-        let (id, now) = (pending.member.id, self.now.mono);
+    fn upsert_pending(&mut self, out: &mut Outbox, pending: PendingMember) -> bool {
+        let id = pending.member.id;
+        let now = self.now.mono;
         if self.config.member(id).is_some() || self.addresses.is_gone(id, pending.version) {
             return false;
         }
@@ -389,8 +391,8 @@ impl Cluster {
         }
         self.gossip.add(now, id);
         if id != self.me {
-            let meet = Output::Meet(pending.member.clone());
-            out.push(meet);
+            let upsert_pending = Output::Meet(pending.member.clone());
+            out.push(upsert_pending);
         }
         self.pending_members.insert(id, pending);
         self.update_barred(out);
@@ -406,7 +408,7 @@ impl Cluster {
             if self.config.member(member.id).is_none() {
                 let (member, version) = (self.located(member), self.addresses.version(member.id));
                 self.addresses.leave(member.id);
-                self.meet(
+                self.upsert_pending(
                     out,
                     PendingMember {
                         member,
@@ -430,7 +432,7 @@ impl Cluster {
                     .moves(node, &place.member.address, place.version);
             }
         }
-        self.meet_members(out);
+        self.connect_to_members(out);
     }
 
     /// Records as removed the dead members that the configuration no longer lists. A node that has missed
@@ -449,7 +451,7 @@ impl Cluster {
     }
 
     /// Asks for a connection to each member of the ring, including those that join or leave.
-    pub(crate) fn meet_members(&self, out: &mut Outbox) {
+    pub(crate) fn connect_to_members(&self, out: &mut Outbox) {
         let old = self.config.old.iter().flat_map(Ring::members);
         let all = self.config.ring.members().iter().chain(old);
         let others = all.filter(|member| member.id != self.me);
@@ -490,7 +492,7 @@ impl Cluster {
     /// Stores the list of known nodes.
     fn store_members(&self, out: &mut Outbox) {
         let members = self.members_after(out.adopting().unwrap_or(&self.config));
-        out.persist(vec![members], Then::Nothing);
+        out.persist(vec![members], Continuation::Nothing);
     }
 
     /// Returns the store write that saves the known nodes that the configuration `after` does not

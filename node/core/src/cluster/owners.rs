@@ -7,7 +7,7 @@ use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Sites};
 
 use super::{Cluster, buckets::Bucket};
 use crate::{
-    model::quorum::{Quorum, StandIns, Threshold},
+    model::quorum::{FallbackReads, Quorum, Threshold},
     storage::{BucketId, RecordKey},
 };
 
@@ -51,8 +51,8 @@ impl SiteScope {
 
 impl Cluster {
     /// Returns the key's owners in all sites, in the ring that serves reads. Empty if its bucket is unknown.
-    pub(crate) fn owners(&self, address: &RecordKey) -> Vec<NodeId> {
-        self.owners_in(&self.ring, address)
+    pub(crate) fn owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
+        self.owners_in(&self.ring, record_key)
             .flat_map(|site| site.nodes)
             .copied()
             .collect()
@@ -60,41 +60,42 @@ impl Cluster {
 
     /// Returns those of the key's owners that serve the clients of this node: all of a strong key, and those
     /// of one site otherwise.
-    pub(crate) fn near_owners(&self, address: &RecordKey) -> Vec<NodeId> {
-        self.quorum(address, Threshold::All).owners().to_vec()
+    pub(crate) fn near_owners(&self, record_key: &RecordKey) -> Vec<NodeId> {
+        self.quorum(record_key, Threshold::All).owners().to_vec()
     }
 
     /// During a ring change, returns the key's owners in the ring that does not serve reads; a
     /// write needs their quorum as well. Empty if no ring change moves the key.
-    pub(crate) fn others(&self, address: &RecordKey) -> Vec<NodeId> {
+    pub(crate) fn others(&self, record_key: &RecordKey) -> Vec<NodeId> {
         let sites = self
-            .second_ring(address)
+            .second_ring(record_key)
             .into_iter()
-            .flat_map(|ring| self.owners_in(ring, address));
+            .flat_map(|ring| self.owners_in(ring, record_key));
         sites.flat_map(|site| site.nodes).copied().collect()
     }
 
     /// Returns the key's owners in all sites and in both rings, each once.
-    pub(crate) fn holders(&self, address: &RecordKey) -> Vec<NodeId> {
-        let (mut owners, mut others) = (self.owners(address), self.others(address));
+    pub(crate) fn holders(&self, record_key: &RecordKey) -> Vec<NodeId> {
+        let mut owners = self.owners(record_key);
+        let mut others = self.others(record_key);
         others.retain(|node| !owners.contains(node));
         owners.append(&mut others);
         owners
     }
 
     /// Returns the quorum for this node's clients, in the ring that serves reads.
-    pub(crate) fn quorum(&self, address: &RecordKey, threshold: Threshold) -> Quorum {
-        self.quorum_for(address, threshold, SiteScope::local(self.me))
+    pub(crate) fn quorum(&self, record_key: &RecordKey, threshold: Threshold) -> Quorum {
+        self.quorum_for(record_key, threshold, SiteScope::local(self.me))
     }
 
     /// Returns the quorum in the sites of `scope`, in the ring that serves reads.
     pub(crate) fn quorum_for(
         &self,
-        address: &RecordKey,
+        record_key: &RecordKey,
         threshold: Threshold,
         scope: SiteScope,
     ) -> Quorum {
-        self.quorum_in(&self.ring, address, threshold, scope)
+        self.quorum_in(&self.ring, record_key, threshold, scope)
     }
 
     /// Returns the quorum of a partition for this node's clients, in the ring that serves reads.
@@ -111,18 +112,18 @@ impl Cluster {
     /// the new ring. Another site may serve the client in each, and its later reads find the write in both.
     pub(crate) fn joint_quorum(
         &self,
-        address: &RecordKey,
+        record_key: &RecordKey,
         threshold: Threshold,
         scope: SiteScope,
     ) -> Quorum {
-        let first = self.quorum_for(address, threshold, scope);
-        let Some(ring) = self.second_ring(address) else {
+        let first = self.quorum_for(record_key, threshold, scope);
+        let Some(ring) = self.second_ring(record_key) else {
             return first;
         };
         // A node that has not switched yet reads the old ring with the old R, which overlaps only the old W.
-        let old = self.catalogue.old_quorums(address.bucket);
+        let old = self.catalogue.old_quorums(record_key.bucket);
         let threshold = old.map_or(threshold, |old| threshold.inheriting(old));
-        first.joint(self.quorum_in(ring, address, threshold, scope))
+        first.joint(self.quorum_in(ring, record_key, threshold, scope))
     }
 
     /// Returns the site that has a majority of these owners. `None` if none has, or the ring has one site.
@@ -144,20 +145,20 @@ impl Cluster {
         let partitions = self.ring.partitions();
         let has_quorum = |at: &u32| {
             let token = *partitions.tokens(Partition(*at)).start();
-            let address = RecordKey {
+            let record_key = RecordKey {
                 bucket: bucket.id,
                 ..RecordKey::first(token)
             };
             let is_met = |quorum: Quorum| {
-                let fallbacks = || self.fallbacks_in_reach(&address, quorum.owners());
+                let fallbacks = || self.fallbacks_in_reach(&record_key, quorum.owners());
                 quorum.is_met(&usable)
                     || bucket.info.sloppy
-                        && quorum.is_met_with(&usable, StandIns::Spare(&fallbacks()))
+                        && quorum.is_met_with(&usable, FallbackReads::Spare(&fallbacks()))
             };
             let writes = Threshold::of_writes(&bucket.info);
-            is_met(self.joint_quorum(&address, writes, SiteScope::local(self.me)))
+            is_met(self.joint_quorum(&record_key, writes, SiteScope::local(self.me)))
                 || !bucket.is_strong()
-                    && is_met(self.quorum(&address, Threshold::of_reads(&bucket.info)))
+                    && is_met(self.quorum(&record_key, Threshold::of_reads(&bucket.info)))
         };
         let half = partitions.count() as usize / 2;
         (0..partitions.count())
@@ -169,23 +170,21 @@ impl Cluster {
     fn quorum_in(
         &self,
         ring: &Ring,
-        address: &RecordKey,
+        record_key: &RecordKey,
         threshold: Threshold,
         scope: SiteScope,
     ) -> Quorum {
         // The bucket is unknown or dropped. A quorum without owners is never met.
-        let Some(bucket) = self.catalogue.info(address.bucket) else {
+        let Some(bucket) = self.catalogue.info(record_key.bucket) else {
             return Quorum::all_of([]);
         };
-        let (partition, site) = (
-            ring.partitions().of(Token::new(address.token)),
-            self.site_of(scope.via),
-        );
+        let partition = ring.partitions().of(Token::new(record_key.token));
+        let site = self.site_of(scope.via);
         if scope.count == 1 || bucket.mode == Mode::Strong {
             return Quorum::for_site(threshold, ring, partition, bucket, site);
         }
         let first = ring.serving(partition, bucket.placement(), site);
-        let mut sites: Vec<_> = self.owners_in(ring, address).collect();
+        let mut sites: Vec<_> = self.owners_in(ring, record_key).collect();
         let takes_all = sites.len() <= scope.count.into();
         sites.sort_by_cached_key(|owners| {
             let is_short =
@@ -203,29 +202,37 @@ impl Cluster {
         Quorum::in_sites(threshold, sites.into_iter().take(scope.count.into()))
     }
 
-    fn second_ring(&self, address: &RecordKey) -> Option<&Ring> {
+    fn second_ring(&self, record_key: &RecordKey) -> Option<&Ring> {
         let ring = self.other.as_deref();
-        ring.filter(|_| self.config.moved(Token::new(address.token)))
+        ring.filter(|_| self.config.moved(Token::new(record_key.token)))
     }
 
     fn owners_in<'a>(
         &self,
         ring: &'a Ring,
-        address: &RecordKey,
+        record_key: &RecordKey,
     ) -> impl Iterator<Item = SiteOwners<'a>> + use<'a> {
-        let partition = ring.partitions().of(Token::new(address.token));
-        let placement = self.catalogue.placement(address.bucket).into_iter();
+        let partition = ring.partitions().of(Token::new(record_key.token));
+        let placement = self.catalogue.placement(record_key.bucket).into_iter();
         placement.flat_map(move |placement| ring.site_owners(partition, placement))
     }
 
     /// Returns the nodes that may keep hints for the key's owners in the sites for which `is_wanted` holds,
     /// in order of preference. Owners in either ring are excluded.
-    fn fallbacks_in(&self, address: &RecordKey, is_wanted: impl Fn(&str) -> bool) -> Vec<NodeId> {
-        let (mut found, holders) = (Vec::new(), self.holders(address));
-        for ring in [&*self.ring].into_iter().chain(self.second_ring(address)) {
-            let partition = ring.partitions().of(Token::new(address.token));
+    fn fallbacks_in(
+        &self,
+        record_key: &RecordKey,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> Vec<NodeId> {
+        let mut found = Vec::new();
+        let holders = self.holders(record_key);
+        for ring in [&*self.ring]
+            .into_iter()
+            .chain(self.second_ring(record_key))
+        {
+            let partition = ring.partitions().of(Token::new(record_key.token));
             for owners in self
-                .owners_in(ring, address)
+                .owners_in(ring, record_key)
                 .filter(|owners| is_wanted(owners.site))
             {
                 for node in ring.fallbacks_for(partition, owners).take(FALLBACKS_MAX) {
@@ -239,13 +246,17 @@ impl Cluster {
     }
 
     /// Returns the key's fallbacks in the site of `owner`. A hint never leaves its owner's site.
-    pub(crate) fn fallbacks_for(&self, address: &RecordKey, owner: NodeId) -> Vec<NodeId> {
-        self.fallbacks_in(address, |site| site == self.site_of(owner))
+    pub(crate) fn fallbacks_for(&self, record_key: &RecordKey, owner: NodeId) -> Vec<NodeId> {
+        self.fallbacks_in(record_key, |site| site == self.site_of(owner))
     }
 
     /// Returns the key's fallbacks that this node reaches, in the sites of these owners.
-    pub(crate) fn fallbacks_in_reach(&self, address: &RecordKey, owners: &[NodeId]) -> Vec<NodeId> {
-        let mut all = self.fallbacks_in(address, |site| {
+    pub(crate) fn fallbacks_in_reach(
+        &self,
+        record_key: &RecordKey,
+        owners: &[NodeId],
+    ) -> Vec<NodeId> {
+        let mut all = self.fallbacks_in(record_key, |site| {
             owners.iter().any(|owner| self.site_of(*owner) == site)
         });
         all.retain(|node| self.reaches(*node));
@@ -253,17 +264,17 @@ impl Cluster {
     }
 
     /// True if this node owns the key, in the old or the new ring during a ring change.
-    pub(crate) fn belongs_here(&self, address: &RecordKey) -> bool {
-        self.belongs_to(self.me, address)
+    pub(crate) fn belongs_here(&self, record_key: &RecordKey) -> bool {
+        self.belongs_to(self.me, record_key)
     }
 
     /// True if `node` owns the key, in the old or the new ring during a ring change.
-    pub(crate) fn belongs_to(&self, node: NodeId, address: &RecordKey) -> bool {
+    pub(crate) fn belongs_to(&self, node: NodeId, record_key: &RecordKey) -> bool {
         let owns = |ring| {
-            self.owners_in(ring, address)
+            self.owners_in(ring, record_key)
                 .any(|site| site.nodes.contains(&node))
         };
-        owns(&self.ring) || self.second_ring(address).is_some_and(owns)
+        owns(&self.ring) || self.second_ring(record_key).is_some_and(owns)
     }
 
     /// True if the bucket has replicas in this node's site, in the old or the new ring.

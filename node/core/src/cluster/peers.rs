@@ -191,7 +191,8 @@ mod tests {
     #[test]
     fn a_peer_that_nobody_asks_is_tried_and_recovers_its_place() {
         let mut peers = Peers::default();
-        let (slow, quick) = (NodeId::new(1), NodeId::new(2));
+        let slow = NodeId::new(1);
+        let quick = NodeId::new(2);
         let ms = Duration::from_millis;
         let mut now = Instant::START;
         for _ in 0..50 {

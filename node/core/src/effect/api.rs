@@ -61,7 +61,7 @@ pub type Gauges = Vec<(&'static str, usize, usize)>;
 
 /// Facts that only the server can observe, such as free disk space.
 #[derive(Clone, Debug, Default)]
-pub struct Surroundings {
+pub struct HostStatus {
     /// Size of the store in bytes.
     pub disk_bytes: u64,
     /// Free bytes on the store's disk; zero if unknown.
@@ -95,7 +95,7 @@ pub struct Compaction {
     pub failure: Option<String>,
 }
 
-impl Surroundings {
+impl HostStatus {
     /// Returns the free disk space in bytes, if it is too low to accept new values.
     pub(crate) fn low_space(&self) -> Option<u64> {
         self.disk_low.then_some(self.disk_free)

@@ -5,7 +5,10 @@ use quorate_ring::{NodeId, NodeUuid, Phase, RingEpoch};
 use quorate_wire::Limit;
 
 use crate::{
-    model::versions::{Container, Dot, OpId, Rule, Stamp, counter::End},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{Dot, OpId, Rule, Stamp, VersionSet, counter::End},
+    },
     storage::RecordKey,
 };
 
@@ -22,7 +25,7 @@ pub enum Event {
         op: OpId,
         /// The version's timestamp, in last-write-wins buckets.
         stamp: Option<Stamp>,
-        /// The end of the dot's share, in buckets of counters.
+        /// The end of the dot's shard, in buckets of counters.
         end: Option<End>,
         /// Why the write needed a new actor (epoch) in the key's version vector; `None` if it did not.
         rule: Option<Rule>,
@@ -130,12 +133,12 @@ pub enum Event {
     Collected {
         /// The record's key.
         key: RecordKey,
-        /// The key's new write generation, a fencing token: replicas refuse records read under earlier ones.
-        generation: u64,
+        /// The key's new GC epoch: replicas refuse records read under earlier ones.
+        gc_epoch: GcEpoch,
         /// True if the record is deleted, false if only its clock is compacted.
         gone: bool,
         /// The record's versions and clock before the collection.
-        state: Box<Container>,
+        state: Box<VersionSet>,
     },
     /// This node cannot refill a damaged block of its store yet, because another replica is down.
     RefillWaits {
@@ -265,7 +268,7 @@ pub enum Mark {
     /// Two replicas compare a wide Merkle leaf by the sums of its chunks.
     LeafWalked,
     /// A comparison has left a wide Merkle leaf alone, because it was walked a moment ago.
-    LeafRests,
+    LeafBacksOff,
     /// The owners of a counter have agreed on a fold.
     FoldAgreed,
 }

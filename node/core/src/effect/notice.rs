@@ -6,17 +6,16 @@ use quorate_wire::{ErrorBody, Response};
 
 use crate::{
     message::{feed::FeedMessage, query::RowsAnswer},
-    model::versions::Container,
-    replica::{Done, OpKey},
+    model::{gc_epoch::GcEpoch, versions::VersionSet},
+    replica::{Done, OpHandle},
     storage::{RecordKey, Unreadable},
 };
 
 /// The result of a read, for the operation that needs it.
 #[derive(Debug)]
 pub(crate) enum ReadOutcome {
-    /// A quorum answered. Contains the merged versions, and the write generation (the fencing token
-    /// of tombstone GC) under which they were read.
-    Quorum(Container, u64),
+    /// A quorum answered. Contains the merged versions, and the GC epoch under which they were read.
+    Quorum(VersionSet, GcEpoch),
     Failed(ErrorBody),
 }
 
@@ -53,15 +52,15 @@ pub(crate) struct Repaired {
 
 /// An internal event that one component of the node reports, and on which other components must act.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum InternalEvent {
     /// A page of a transfer has been merged; its size in bytes.
     Received(u64),
     /// A transfer is complete.
-    Pulled(OpKey),
+    Pulled(OpHandle),
     /// A push of a record to its owners has ended, whether or not this node could delete its copy.
-    Pushed(OpKey),
+    Pushed(OpHandle),
     /// The delivery of a hint has ended.
-    Hint(OpKey, HintOutcome),
+    Hint(OpHandle, HintOutcome),
     /// A peer that was out of reach answers again.
     Reached(NodeId),
     /// The members have refused this node's data directory as outdated. Its completed transfers no

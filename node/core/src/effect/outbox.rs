@@ -16,10 +16,11 @@ use crate::{
     effect::{
         api::Output,
         event::Event,
-        notice::{News, Notice},
+        notice::{InternalEvent, Notice},
     },
     message::{Class, Message, RpcId},
-    replica::{Done, OpKey, Refusal},
+    model::gc_epoch::GcEpoch,
+    replica::{Done, OpHandle, Refusal},
     storage::{Command, Ticket, Write, gap::Gap, identity::Identity},
 };
 
@@ -45,7 +46,7 @@ pub(crate) enum Purpose {
     Transfer,
     /// To find out which records of a transfer this node already holds, so that the source can skip
     /// them.
-    Comparison(OpKey),
+    Comparison(OpHandle),
     /// To find records of other owners.
     Cleanup,
     Quarantine,
@@ -55,7 +56,7 @@ pub(crate) enum Purpose {
 
 /// The action that the node takes once a write of its own state is durable.
 #[derive(Debug)]
-pub(crate) enum Then {
+pub(crate) enum Continuation {
     /// Send this message, which relies on the stored state, as a Paxos vote does.
     Send(NodeId, Box<Message>),
     /// Put this cluster configuration into force.
@@ -65,7 +66,7 @@ pub(crate) enum Then {
     /// Note that this version of the table of known data directories is on disk, and answer the
     /// peer that announced its directory.
     IncarnationTable(u64, NodeId, Box<Message>),
-    Raised(Raise),
+    Raised(GcEpochRaise),
     /// Report to the members soon: this node has recorded on disk that it holds no data. Contains
     /// the epoch in which it left the ring.
     CameBack(RingEpoch),
@@ -89,19 +90,18 @@ pub(crate) enum Then {
 /// Who waits for staged ring changes to become durable on this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StagedWaiter {
-    Op(OpKey),
+    Op(OpHandle),
     Peer(NodeId, RpcId),
     Nobody,
 }
 
-/// A new write generation (the fencing token of tombstone GC) for one slot of the key space, while
-/// the node writes it to disk.
+/// A new GC epoch for one slot of the key space, while the node writes it to disk.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Raise {
+pub(crate) struct GcEpochRaise {
     pub(crate) slot: u8,
-    pub(crate) generation: u64,
-    /// The sender, id and ring epoch of the tombstone GC request that asked for the higher write
-    /// generation (fencing token). None if no such request waits for an answer.
+    pub(crate) gc_epoch: GcEpoch,
+    /// The sender, id and ring epoch of the tombstone GC request that asked for the higher GC epoch. None if
+    /// no such request waits for an answer.
     pub(crate) fence: Option<(NodeId, RpcId, RingEpoch)>,
 }
 
@@ -111,15 +111,15 @@ pub(crate) struct Outbox {
     me: NodeId,
     outputs: VecDeque<Output>,
     loopback: VecDeque<Message>,
-    notices: VecDeque<(OpKey, Notice)>,
-    news: VecDeque<News>,
-    /// Urgent news, which the node handles before all other queued work.
-    first: VecDeque<News>,
+    notices: VecDeque<(OpHandle, Notice)>,
+    internal_events: VecDeque<InternalEvent>,
+    /// Urgent events, which the node handles before all other queued work.
+    first: VecDeque<InternalEvent>,
     /// Completed local writes whose operations are notified once this node may acknowledge them.
-    unacknowledged: Vec<(OpKey, Done)>,
+    unacknowledged: Vec<(OpHandle, Done)>,
     tickets: u64,
     reads: BTreeMap<Ticket, Purpose>,
-    writes: BTreeMap<Ticket, Then>,
+    writes: BTreeMap<Ticket, Continuation>,
     next_op: u64,
 }
 
@@ -131,7 +131,7 @@ impl Outbox {
             outputs: VecDeque::new(),
             loopback: VecDeque::new(),
             notices: VecDeque::new(),
-            news: VecDeque::new(),
+            internal_events: VecDeque::new(),
             first: VecDeque::new(),
             unacknowledged: Vec::new(),
             tickets: 0,
@@ -141,10 +141,10 @@ impl Outbox {
         }
     }
 
-    /// Allocates the `OpKey` that identifies a new operation.
-    pub(crate) fn op_key(&mut self) -> OpKey {
+    /// Allocates the `OpHandle` that identifies a new operation.
+    pub(crate) fn op_key(&mut self) -> OpHandle {
         self.next_op += 1;
-        OpKey(self.next_op)
+        OpHandle(self.next_op)
     }
 
     /// Sends a message. This node receives its own messages after the current input.
@@ -165,22 +165,22 @@ impl Outbox {
     }
 
     /// Queues a notice, the result of local work, for an operation.
-    pub(crate) fn notify(&mut self, op: OpKey, notice: Notice) {
+    pub(crate) fn notify(&mut self, op: OpHandle, notice: Notice) {
         self.notices.push_back((op, notice));
     }
 
     /// Queues an internal event, which the node passes to the components that must act on it.
-    pub(crate) fn tell(&mut self, news: News) {
-        self.news.push_back(news);
+    pub(crate) fn emit(&mut self, event: InternalEvent) {
+        self.internal_events.push_back(event);
     }
 
     /// Queues an internal event like [`tell`](Self::tell), but ahead of all other queued work.
-    pub(crate) fn tell_first(&mut self, news: News) {
-        self.first.push_back(news);
+    pub(crate) fn emit_first(&mut self, event: InternalEvent) {
+        self.first.push_back(event);
     }
 
     /// Delays the result of a local write until this node may acknowledge it.
-    pub(crate) fn delay(&mut self, op: OpKey, done: Done) {
+    pub(crate) fn delay(&mut self, op: OpHandle, done: Done) {
         self.unacknowledged.push((op, done));
     }
 
@@ -223,7 +223,7 @@ impl Outbox {
     }
 
     /// Writes the node's own state to the store in one batch. `then` runs once the batch is durable.
-    pub(crate) fn persist(&mut self, writes: Vec<Write>, then: Then) {
+    pub(crate) fn persist(&mut self, writes: Vec<Write>, then: Continuation) {
         let ticket = self.ticket();
         self.push(Output::Store(Command::Write { ticket, writes }));
         self.writes.insert(ticket, then);
@@ -241,19 +241,19 @@ impl Outbox {
 
     /// Removes and returns the action that waits for the completed store write with this ticket. `None`
     /// if the local replica issued the write.
-    pub(crate) fn was_written(&mut self, ticket: Ticket) -> Option<Then> {
+    pub(crate) fn was_written(&mut self, ticket: Ticket) -> Option<Continuation> {
         self.writes.remove(&ticket)
     }
 
     /// True if a store write is in progress whose follow-up action matches `kind`.
-    pub(crate) fn is_writing(&self, kind: impl Fn(&Then) -> bool) -> bool {
+    pub(crate) fn is_writing(&self, kind: impl Fn(&Continuation) -> bool) -> bool {
         self.writes.values().any(kind)
     }
 
     /// The newest configuration that is on its way to the disk.
     pub(crate) fn adopting(&self) -> Option<&Arc<ClusterConfig>> {
         let configs = self.writes.values().filter_map(|then| {
-            if let Then::Adopt(config) = then {
+            if let Continuation::Adopt(config) = then {
                 Some(config)
             } else {
                 None
@@ -272,7 +272,7 @@ impl Outbox {
         output
     }
 
-    pub(crate) fn poll_notice(&mut self) -> Option<(OpKey, Notice)> {
+    pub(crate) fn poll_notice(&mut self) -> Option<(OpHandle, Notice)> {
         self.notices.pop_front()
     }
 
@@ -280,12 +280,12 @@ impl Outbox {
         self.loopback.pop_front()
     }
 
-    pub(crate) fn poll_first(&mut self) -> Option<News> {
+    pub(crate) fn poll_first(&mut self) -> Option<InternalEvent> {
         self.first.pop_front()
     }
 
-    pub(crate) fn poll_news(&mut self) -> Option<News> {
-        self.news.pop_front()
+    pub(crate) fn poll_internal_event(&mut self) -> Option<InternalEvent> {
+        self.internal_events.pop_front()
     }
 }
 

@@ -18,8 +18,8 @@ use std::{collections::VecDeque, time::Duration};
 use quorate_gossip::Instant;
 
 use crate::{
-    effect::notice::News,
-    model::versions::Container,
+    effect::notice::InternalEvent,
+    model::versions::VersionSet,
     replica::{Caller, Held, Job},
     runtime::{context::Cx, governor::Work},
     storage::RecordKey,
@@ -35,7 +35,7 @@ const STEP: Duration = Duration::from_millis(5);
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
     due: VecDeque<RecordKey>,
-    rests: Option<Instant>,
+    paused_until: Option<Instant>,
     /// The earliest future expiry time among the values that were stored or scanned, in unix
     /// milliseconds.
     next_ms: Option<u64>,
@@ -46,18 +46,18 @@ impl Expiry {
     /// expiry time.
     pub(crate) fn found(&mut self, cx: &Cx<'_>, mortal: Vec<(RecordKey, u64)>) {
         let past_ms = cx.past_ms();
-        for (address, at_ms) in mortal {
+        for (record_key, at_ms) in mortal {
             if past_ms.is_some_and(|past_ms| at_ms <= past_ms) {
-                self.due.push_back(address);
+                self.due.push_back(record_key);
             } else {
                 self.expect(at_ms);
             }
         }
     }
 
-    /// Notes the earliest expiry time of a record that was just stored.
+    /// Records the earliest expiry time of a record that was just stored.
     pub(crate) fn stored(&mut self, held: &Held) {
-        if let Some(at_ms) = held.container().and_then(Container::expires_at_ms) {
+        if let Some(at_ms) = held.version_set().and_then(VersionSet::expires_at_ms) {
             self.expect(at_ms);
         }
     }
@@ -76,30 +76,34 @@ impl Expiry {
     /// Removes the expired values of a few records, if it is time.
     pub(crate) fn step(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        if self.due.is_empty() || self.rests.is_some_and(|rests| now < rests) {
+        if self.due.is_empty()
+            || self
+                .paused_until
+                .is_some_and(|paused_until| now < paused_until)
+        {
             return;
         }
         let Some(before_ms) = cx.past_ms() else {
             return self.due.clear();
         };
-        self.rests = Some(now + STEP + cx.governor.rest_of(Work::Expiry, STEP));
+        self.paused_until = Some(now + STEP + cx.governor.pause_for(Work::Expiry, STEP));
         let few = STEP_MAX.min(cx.limits.replica_keys_max / 4).max(1);
         for _ in 0..few {
-            let Some(address) = self.due.pop_front() else {
+            let Some(record_key) = self.due.pop_front() else {
                 return;
             };
-            if cx.cluster.catalogue.strong(address.bucket).is_none() {
+            if cx.cluster.catalogue.strong(record_key.bucket).is_none() {
                 // The result is ignored: if the replica refuses the job, the next scan finds the
                 // record again.
-                cx.submit_for(Caller::Nobody, &address, Job::Expire { before_ms });
-            } else if cx.cluster.owners(&address).first() == Some(&cx.cluster.me) {
-                cx.out.tell(News::Unsettled(address));
+                cx.submit_for(Caller::Nobody, &record_key, Job::Expire { before_ms });
+            } else if cx.cluster.owners(&record_key).first() == Some(&cx.cluster.me) {
+                cx.out.emit(InternalEvent::Unsettled(record_key));
             }
         }
     }
 
     /// When the next batch of expired values is due for removal; None if no records wait.
-    pub(crate) fn wakes(&self, now: Instant) -> Option<Instant> {
-        (!self.due.is_empty()).then(|| self.rests.unwrap_or(now))
+    pub(crate) fn next_timeout(&self, now: Instant) -> Option<Instant> {
+        (!self.due.is_empty()).then(|| self.paused_until.unwrap_or(now))
     }
 }

@@ -9,7 +9,7 @@
 //!    tombstones only, and is not suspect. Every member also reports whether the ring is stable and
 //!    whether it holds data that it does not own.
 //! 2. **Fence**: asks all members, once all owners have agreed. Each member durably raises its
-//!    *write generation* for this part of the key space, and confirms that it holds no hint for it.
+//!    *GC epoch* for this part of the key space, and confirms that it holds no hint for it.
 //! 3. **Commit**: asks the owners. Each owner deletes the record if it is still identical.
 //!
 //! A member that is down, unknown, rebuilding or moving data blocks garbage collection until that
@@ -17,11 +17,11 @@
 //!
 //! # Write generations
 //!
-//! The key space is cut into 256 *slots*. Each node has a generation for each slot: a number that
-//! only rises. Every message that carries the state of a key also carries a generation: the one its
+//! The key space is cut into 256 *slots*. Each node has a GC epoch for each slot: a number that
+//! only rises. Every message that carries the state of a key also carries a GC epoch: the one its
 //! sender had when it *read the state from its store or created it*. An operation in progress keeps
-//! the generation it began with, since it fetches everything later than that. A node never merges
-//! state that is older than its own generation of the slot, whether a message brings it or one of
+//! the GC epoch it began with, since it fetches everything later than that. A node never merges
+//! state that is older than its own GC epoch of the slot, whether a message brings it or one of
 //! its own operations fetched it. A refused sender reads its state again, and sends the result.
 //!
 //! So after the fence, no node can merge state that was read before the fence. State that is read
@@ -56,20 +56,20 @@
 //!   longer than ids are kept anyway. This is the only rule that depends on time. Its failure can
 //!   duplicate a write, never lose one.
 //! - *A member was away.* Nothing is collected without a current member. A node that left the ring,
-//!   or was removed from it, keeps its old generations. Generations begin with the ring's epoch, so
-//!   any fence that it missed is above all generations it ever had. Its old records are therefore
+//!   or was removed from it, keeps its old GC epochs. GC epochs begin with the ring's epoch, so
+//!   any fence that it missed is above all GC epochs it ever had. Its old records are therefore
 //!   refused in every slot in which something was collected, and it quarantines them. It must
 //!   deliver or quarantine everything it holds before it can take part again. Until then it is
 //!   *away*, and blocks garbage collection if it is in the ring. A node outside the ring blocks it
 //!   too, until it reports that it has nothing left, hints included: its data may count, and would
 //!   be refused.
 //! - *A data directory is rolled back*, for example to a backup. It then holds collected records,
-//!   and old generations. Until the members have acknowledged the registration of its process, the
-//!   node raises no generation, agrees to no round and acknowledges nothing. So its messages are
+//!   and old GC epochs. Until the members have acknowledged the registration of its process, the
+//!   node raises no GC epoch, agrees to no round and acknowledges nothing. So its messages are
 //!   refused in every slot in which something was collected. If the members refuse its directory,
 //!   it quarantines all its records (`lifecycle::quarantine`). It has also forgotten its newer
-//!   generations. So when the members agree that it holds nothing, all of them raise all
-//!   generations to the first one of that ring. That refuses messages which were sent to its
+//!   GC epochs. So when the members agree that it holds nothing, all of them raise all
+//!   GC epochs to the first one of that ring. That refuses messages which were sent to its
 //!   earlier incarnation.
 //!
 //! # Clocks
@@ -88,9 +88,9 @@
 //!
 //! # Counters
 //!
-//! A counter gains a share with each epoch, and a note with each retry. The same rounds *fold* the old ones
-//! into one sum, also while the counter is busy: the owners vote only on that part, and store their vote.
-//! After the fence they vote again, because a hint may have changed the part in between.
+//! A counter gains a shard with each epoch, and a duplicate with each retry. The same rounds *fold* the old
+//! ones into one sum, also while the counter is busy: the owners vote only on that part, and store their
+//! vote. After the fence they vote again, because a hint may have changed the part in between.
 //!
 //! Not decided here: what is durable (the store), who is a member (`quorate_ring`), and where hints
 //! are (`hints`).

@@ -29,7 +29,7 @@ use crate::{
     cluster::Cluster,
     effect::{event::Event, notice::HintOutcome, outbox::Purpose},
     message::hint::HintTotals,
-    replica::{HintSum, OpKey, Replica},
+    replica::{HintSum, OpHandle, Replica},
     runtime::{context::Cx, resend::Resend},
     storage::{Bounds, Command, RecordKey, ScanResult, Table},
 };
@@ -96,7 +96,7 @@ pub(crate) struct Hints {
     /// The store key at which the next page of stored hints begins.
     next: Bytes,
     lanes: BTreeMap<NodeId, Lane>,
-    batch: BTreeMap<OpKey, NodeId>,
+    batch: BTreeMap<OpHandle, NodeId>,
     begun: Instant,
     /// True if at least one hint of this batch was delivered.
     delivered: bool,
@@ -106,12 +106,12 @@ pub(crate) struct Hints {
 
 /// How many hints for one replica a batch may deliver, and how many it may examine.
 #[derive(Clone, Copy, Debug)]
-struct Share {
+struct Quota {
     keys: usize,
     looked_at: usize,
 }
 
-impl Share {
+impl Quota {
     fn among(lanes: usize, batch: usize) -> Self {
         let lanes = lanes.max(1);
         Self {
@@ -173,13 +173,13 @@ impl Hints {
             return Vec::new();
         }
         let mut wanted = Vec::new();
-        let batch = cx.governor.portion(BATCH_MAX, BATCH_MIN);
-        let share = Share::among(kept.len(), batch);
+        let batch = cx.governor.step_size(BATCH_MAX, BATCH_MIN);
+        let quota = Quota::among(kept.len(), batch);
         for owner in kept {
             let lane = self.lanes.entry(owner).or_insert_with(|| Lane::new(now));
             lane.meter(now);
             if lane.resend.is_due(now) {
-                lane.choose(cx, owner, share, &mut wanted);
+                lane.choose(cx, owner, quota, &mut wanted);
             }
         }
         self.begun = now;
@@ -193,12 +193,12 @@ impl Hints {
     }
 
     /// Adds a started hint delivery to the current batch.
-    pub(crate) fn began(&mut self, op: OpKey, owner: NodeId) {
+    pub(crate) fn began(&mut self, op: OpHandle, owner: NodeId) {
         self.batch.insert(op, owner);
     }
 
     /// Handles the end of one hint's delivery. Once the whole batch has ended, schedules the next.
-    pub(crate) fn delivered(&mut self, cx: &mut Cx<'_>, op: OpKey, outcome: HintOutcome) {
+    pub(crate) fn delivered(&mut self, cx: &mut Cx<'_>, op: OpHandle, outcome: HintOutcome) {
         let Some(owner) = self.batch.remove(&op) else {
             return;
         };
@@ -225,11 +225,11 @@ impl Hints {
         }
         if self.batch.is_empty() {
             let travel = cx.cluster.gossip.round_trip(owner);
-            let rest = cx
+            let pause = cx
                 .governor
-                .rest(now.since(self.begun).saturating_sub(travel));
+                .pause(now.since(self.begun).saturating_sub(travel));
             let least = if self.delivered { Duration::ZERO } else { TICK };
-            self.next_tick = now + rest.max(least);
+            self.next_tick = now + pause.max(least);
         }
     }
 
@@ -302,27 +302,27 @@ impl Hints {
 
 impl Lane {
     /// Adds to `wanted` the next hints for `owner` whose receivers are all up.
-    fn choose(&mut self, cx: &Cx<'_>, owner: NodeId, mut share: Share, wanted: &mut DueHints) {
+    fn choose(&mut self, cx: &Cx<'_>, owner: NodeId, mut quota: Quota, wanted: &mut DueHints) {
         let index = cx.replica.hints();
         let mut last = self.after.take();
         let mut blocked = None;
-        for address in index.after(owner, last.clone().as_ref()) {
-            if share.looked_at == 0 || share.keys == 0 {
+        for record_key in index.after(owner, last.clone().as_ref()) {
+            if quota.looked_at == 0 || quota.keys == 0 {
                 self.after = last;
                 return;
             }
-            share.looked_at -= 1;
-            match targets(cx, owner, address) {
+            quota.looked_at -= 1;
+            match targets(cx, owner, record_key) {
                 None => "its bucket is not known here yet".clone_into(&mut self.trouble),
                 Some(to) => match to.iter().find(|node| !cx.cluster.reaches(**node)) {
                     Some(down) => blocked = Some(*down),
                     None => {
-                        share.keys -= 1;
-                        wanted.push((owner, address.clone()));
+                        quota.keys -= 1;
+                        wanted.push((owner, record_key.clone()));
                     }
                 },
             }
-            last = Some(address.clone());
+            last = Some(record_key.clone());
         }
         if let Some(down) = blocked {
             self.trouble = format!("{} is down", cx.cluster.name(down));
@@ -342,14 +342,14 @@ impl Lane {
 /// The nodes that must have a hint on disk before this node may delete it: the intended replica, if it owns
 /// the key both now and after the current ring change; otherwise every current and future owner that was not
 /// declared dead. Empty if the bucket was dropped; `None` if the bucket is unknown.
-pub(crate) fn targets(cx: &Cx<'_>, owner: NodeId, address: &RecordKey) -> Option<Vec<NodeId>> {
-    if cx.cluster.catalogue.is_dropped(address.bucket) {
+pub(crate) fn targets(cx: &Cx<'_>, owner: NodeId, record_key: &RecordKey) -> Option<Vec<NodeId>> {
+    if cx.cluster.catalogue.is_dropped(record_key.bucket) {
         return Some(Vec::new());
     }
     // The hint waits until this node knows its bucket.
-    cx.cluster.catalogue.placement(address.bucket)?;
-    let mut owners = cx.cluster.owners(address);
-    let others = cx.cluster.others(address);
+    cx.cluster.catalogue.placement(record_key.bucket)?;
+    let mut owners = cx.cluster.owners(record_key);
+    let others = cx.cluster.others(record_key);
     let stays = owners.contains(&owner) && (others.is_empty() || others.contains(&owner));
     if stays {
         return Some(vec![owner]);

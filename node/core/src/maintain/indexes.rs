@@ -22,7 +22,7 @@ use crate::{
     cluster::Cluster,
     effect::{
         event::Event,
-        outbox::{Purpose, Then},
+        outbox::{Continuation, Purpose},
     },
     model::key::{past_prefix, successor},
     replica::{Caller, Held, Job},
@@ -109,7 +109,7 @@ impl Indexes {
         building
     }
 
-    /// Notes that the buckets have changed, from those with the indexes `before`.
+    /// Records that the buckets have changed, from those with the indexes `before`.
     pub(crate) fn changed(&mut self, cluster: &Cluster, before: &BTreeSet<u64>) {
         let now = ids(cluster);
         if now == *before {
@@ -132,17 +132,17 @@ impl Indexes {
         (self.step, self.open, self.next) = (None, None, Some(now));
     }
 
-    pub(crate) fn wakes(&self) -> Option<Instant> {
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
         self.next.filter(|_| self.open.is_none())
     }
 
     /// Takes the next step, if it is due.
     pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        if self.wakes().is_none_or(|at| now < at) {
+        if self.next_timeout().is_none_or(|at| now < at) {
             return;
         }
-        let is_blocked = !cx.cluster.gaps.is_empty() || cx.cluster.surroundings.disk_low;
+        let is_blocked = !cx.cluster.gaps.is_empty() || cx.cluster.host_status.disk_low;
         self.next = Some(now + BLOCKED);
         match self.step.clone() {
             Some(Step::Read(..)) if is_blocked => {}
@@ -199,7 +199,7 @@ impl Indexes {
         if writes.is_empty() {
             return self.written(cx, ticket, true);
         }
-        cx.out.persist(writes, Then::Indexed);
+        cx.out.persist(writes, Continuation::Indexed);
     }
 
     /// Goes on after a batch. If a full disk has refused it, the work begins again.
@@ -212,13 +212,14 @@ impl Indexes {
             self.must_sweep |= !matches!(self.step.take(), Some(Step::Read(..) | Step::Finish(_)));
             return self.next = Some(now + BLOCKED);
         }
-        self.next = Some(now + cx.governor.rest_of(Work::Index, now.since(begun)));
+        self.next = Some(now + cx.governor.pause_for(Work::Index, now.since(begun)));
         if let Some(Step::Finish(build)) = self.step.take_if(|step| matches!(step, Step::Finish(_)))
         {
             let bucket = cx.cluster.catalogue.name(build.bucket).unwrap_or_default();
             for index in build.indexes {
                 self.built.insert(index.id);
-                let (bucket, index) = (bucket.to_owned(), index.name);
+                let bucket = bucket.to_owned();
+                let index = index.name;
                 cx.out.event(Event::IndexBuilt { bucket, index });
             }
         }
@@ -259,7 +260,8 @@ impl Indexes {
         page: &[(Bytes, Bytes)],
         more: bool,
     ) -> (Vec<Write>, Step) {
-        let (mut writes, mut bytes) = (Vec::new(), 0);
+        let mut writes = Vec::new();
+        let mut bytes = 0;
         for (store_key, value) in page {
             // Each entry repeats its record's key, so entries may be far larger than their records.
             if bytes >= PAGE_BYTES {
@@ -277,7 +279,7 @@ impl Indexes {
                 return (writes, Step::Read(build, store_key.clone()));
             }
             let entries = held
-                .container()
+                .version_set()
                 .map(|state| index::entries(&build.indexes, &key, state));
             bytes += entries.iter().flatten().map(Bytes::len).sum::<usize>();
             writes.extend(entries.into_iter().flatten().map(index::put));

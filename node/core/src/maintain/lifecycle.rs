@@ -1,9 +1,9 @@
 //! Decides whether this node's data directory can be trusted. The process registers the directory
-//! with the members, tracks its write generations, and quarantines the records of an outdated
+//! with the members, tracks its GC epochs, and quarantines the records of an outdated
 //! directory.
 
 pub(crate) mod directory;
-pub(crate) mod generations;
+pub(crate) mod gc_epochs;
 pub(crate) mod quarantine;
 pub(crate) mod readiness;
 pub(crate) mod rebuild;

@@ -13,7 +13,7 @@ use crate::{
 };
 
 /// How long a recovery waits for the answers of all other replicas.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Counts the damaged records that this process has found and repaired.
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,35 +31,35 @@ pub(crate) fn recover(
     totals: &mut DamageTotals,
     damage: &Damage,
 ) {
-    let address = &damage.location().key;
+    let record_key = &damage.location().key;
     let is_hint = damage.location().is_hint();
-    if !is_hint && operations.recoveries().contains_key(address) {
+    if !is_hint && operations.recoveries().contains_key(record_key) {
         return;
     }
     if is_hint || matches!(damage, Damage::Unreadable(_)) {
         totals.found += 1;
         cx.out.event(Event::CorruptRecord {
-            key: address.clone(),
+            key: record_key.clone(),
         });
     }
     // If too many recoveries are running, skip this one. The next access to the key tries again.
     if is_hint
-        || cx.cluster.catalogue.placement(address.bucket).is_none()
+        || cx.cluster.catalogue.placement(record_key.bucket).is_none()
         || operations.recoveries().len() >= cx.limits.recoveries_max
     {
         return;
     }
     let key = cx.out.op_key();
-    if cx.cluster.catalogue.strong(address.bucket).is_some() {
-        if let Some(op) = RecoveryOp::start(cx, key, address.clone()) {
-            operations.run_recovery(address.clone(), key, op);
+    if cx.cluster.catalogue.strong(record_key.bucket).is_some() {
+        if let Some(op) = RecoveryOp::start(cx, key, record_key.clone()) {
+            operations.run_recovery(record_key.clone(), key, op);
         }
         return;
     }
-    let deadline = cx.now.mono + PATIENCE;
+    let deadline = cx.now.mono + TIMEOUT;
 
-    if let Some(op) = ReadOp::recovery(cx, key, address.clone(), deadline) {
-        operations.run_recovery(address.clone(), key, op);
+    if let Some(op) = ReadOp::recovery(cx, key, record_key.clone(), deadline) {
+        operations.run_recovery(record_key.clone(), key, op);
     }
 }
 

@@ -12,19 +12,22 @@ use crate::storage::{
 /// Requests and answers of feeds and waiters.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FeedMessage {
-    /// Asks a node to ring once, at its next durable change of such a record.
-    Listen(Interest),
-    /// The answer to `Listen`. There is none if the node has too many listeners.
-    Listening,
+    /// Asks a node to notify once, at its next durable change of such a record.
+    #[serde(rename = "Listen")]
+    Watch(Interest),
+    /// The answer to `Watch`. There is none if the node has too many watchers.
+    #[serde(rename = "Listening")]
+    Watching,
     /// A record has changed.
-    Rang,
+    #[serde(rename = "Rang")]
+    Notify,
     /// Asks for the next entries of a log.
     Ask(LogRequest),
     /// The answer to `Ask`. There is none while the node's log does not count.
     Log(LogAnswer),
     /// The answer to `Ask` if entries after the position are gone.
     Gone,
-    /// Prolongs the `Listen` with the same id. The answer is `Listening`, or `Rang` if that has ended.
+    /// Prolongs the `Watch` with the same id. The answer is `Watching`, or `Notify` if that has ended.
     Renew(Interest),
 }
 
@@ -60,8 +63,9 @@ pub struct LogRequest {
     pub listing: Option<Bytes>,
     /// The maximum number of entries, and of listed records.
     pub limit: u32,
-    /// True if this request is also a `Listen`, without its answer.
-    pub listens: bool,
+    /// True if this request is also a `Watch`, without its answer.
+    #[serde(rename = "listens")]
+    pub watches: bool,
 }
 
 /// The answer to a [`LogRequest`].

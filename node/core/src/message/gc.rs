@@ -3,7 +3,10 @@
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
-use crate::{model::versions::counter::Base, storage::RecordKey};
+use crate::{
+    model::{gc_epoch::GcEpoch, versions::counter::Base},
+    storage::RecordKey,
+};
 
 /// What garbage collection does with a record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -12,7 +15,7 @@ pub enum Goal {
     Collect,
     /// Keep the record, but drop the obsolete entries (closed epochs) from its version vector.
     Compact,
-    /// Give a counter this base, in place of the shares and notes that it sums up.
+    /// Give a counter this base, in place of the shards and records that it sums up.
     Fold(Box<Base>),
 }
 
@@ -20,7 +23,8 @@ pub enum Goal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
     /// The key.
-    pub place: RecordKey,
+    #[serde(rename = "place")]
+    pub record_key: RecordKey,
     /// Digest of the record's versions and clock; for a fold, of the part that is folded.
     pub digest: u128,
     /// What happens to the record.
@@ -41,8 +45,7 @@ pub enum GcReadiness {
     Away = 4,
     /// The member holds a hint for a key in the key range (slot) that is being collected.
     Hints = 5,
-    /// The member's write generation (fencing token) for this key range is already as high as the
-    /// proposed one.
+    /// The member's GC epoch for this key range is already as high as the proposed one.
     Behind = 6,
 }
 
@@ -78,7 +81,7 @@ pub enum GcMessage {
     Vote {
         /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The slot (1/256 of the key space) that contains all the candidate keys.
+        /// The slot that contains all the candidate keys.
         slot: u8,
         /// The keys proposed for garbage collection, limited to those that the receiver owns. Ascending.
         candidates: Vec<Candidate>,
@@ -88,25 +91,26 @@ pub enum GcMessage {
     },
     /// The answer to `Vote`.
     Voted {
-        /// The voter's write generation (the fencing token of tombstone GC) for the key range being
-        /// collected.
-        generation: u64,
+        /// The voter's GC epoch for the key range being collected.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
         /// For each candidate, in order: whether the member holds exactly this state.
         agreed: Vec<bool>,
     },
-    /// Asks a member to refuse from now on all copies of records that were read earlier, in one slot (1/256)
-    /// of the key space. To do so, it raises the slot's write generation, a fencing token.
+    /// Asks a member to refuse from now on all copies of records that were read earlier, in one slot. To do
+    /// so, it raises the slot's GC epoch.
     Fence {
         /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The slot (1/256 of the key space) that this message is about.
+        /// The slot that this message is about.
         slot: u8,
-        /// The slot's new write generation: the member must refuse records that were read under a lower one.
-        generation: u64,
+        /// The slot's new GC epoch: the member must refuse records that were read under a lower one.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
     },
-    /// The answer to `Fence`. If the member agrees, it has the new write generation (fencing token) on disk.
+    /// The answer to `Fence`. If the member agrees, it has the new GC epoch on disk.
     Fenced {
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
@@ -115,10 +119,11 @@ pub enum GcMessage {
     Commit {
         /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The slot (1/256 of the key space) that this message is about.
+        /// The slot that this message is about.
         slot: u8,
-        /// The write generation (fencing token) that the `Fence` message of this GC round has set.
-        generation: u64,
+        /// The GC epoch that the `Fence` message of this GC round has set.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
         /// The keys proposed for garbage collection, limited to those that the receiver owns.
         candidates: Vec<Candidate>,
     },
@@ -127,13 +132,13 @@ pub enum GcMessage {
         /// Number of records that were deleted or compacted.
         done: u32,
     },
-    /// Reports that the sender refused a record that was read under an outdated write generation (the fencing
-    /// token of tombstone GC). The receiver must adopt the sender's generation and read the record again.
+    /// Reports that the sender refused a record that was read under an outdated GC epoch. The receiver must
+    /// adopt the sender's GC epoch and read the record again.
     Behind {
-        /// The slot (1/256 of the key space) that this message is about.
+        /// The slot that this message is about.
         slot: u8,
-        /// The current write generation (the fencing token of tombstone GC) of the node that
-        /// refused the record.
-        generation: u64,
+        /// The current GC epoch of the node that refused the record.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
     },
 }

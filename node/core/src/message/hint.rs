@@ -9,7 +9,10 @@ use quorate_ring::{NodeId, RingEpoch};
 use serde::{Deserialize, Serialize};
 
 use super::basics::Verdict;
-use crate::{model::versions::Clock, storage::RecordKey};
+use crate::{
+    model::{gc_epoch::GcEpoch, versions::Clock},
+    storage::RecordKey,
+};
 
 /// Totals of the hints that a node keeps for one other node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,9 +43,9 @@ pub enum HintMessage {
         owner: NodeId,
         /// The hinted record, in the format of `storage::format`.
         record: Bytes,
-        /// The sender's write generation (the fencing token of tombstone GC) when it read or
-        /// created the record.
-        generation: u64,
+        /// The sender's GC epoch when it read or created the record.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
     },
     /// Delivers a hint to its owner, which merges the record and returns a receipt.
     Deliver {
@@ -52,8 +55,9 @@ pub enum HintMessage {
         key: RecordKey,
         /// The hinted record, in the format of `storage::format`.
         record: Bytes,
-        /// The sender's write generation (the fencing token of tombstone GC) when it read the hint.
-        generation: u64,
+        /// The sender's GC epoch when it read the hint.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
     },
     /// The receipt for a delivered hint.
     Delivered {
@@ -73,8 +77,9 @@ pub enum HintMessage {
         complete: bool,
         /// The owner and record of each hint.
         hints: Vec<(NodeId, Bytes)>,
-        /// The sender's write generation (the fencing token of tombstone GC) when it read the hints.
-        generation: u64,
+        /// The sender's GC epoch when it read the hints.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
     },
     /// Asks a node for the number and size of the hints that it keeps for each owner.
     Count,

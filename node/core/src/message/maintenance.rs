@@ -46,7 +46,8 @@ pub struct ScrubProgress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
     /// The key.
-    pub place: RecordKey,
+    #[serde(rename = "place")]
+    pub record_key: RecordKey,
     /// Hash of the record's versions and clock; zero if it has none. None if the record is unreadable.
     pub hash: Option<u64>,
     /// True if the node may have lost an earlier state of this key. The record then does not count
@@ -139,7 +140,7 @@ impl MaintenanceMessage {
         20 + match self {
             Self::Inspect { first, end, .. } => first.len() + end.len(),
             Self::Inspected { records, .. } => {
-                let records = records.iter().map(|seen| 36 + seen.place.key.len());
+                let records = records.iter().map(|seen| 36 + seen.record_key.key.len());
                 records.sum()
             }
             Self::Scrubbing(_) | Self::Compacting(_) => 60,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     message::paxos::{Ballot, Vote},
+    model::gc_epoch::GcEpoch,
     storage::RecordKey,
 };
 
@@ -44,8 +45,9 @@ pub struct Item {
     pub key: RecordKey,
     /// The record, in the format of `storage::format`.
     pub record: Bytes,
-    /// The sender's write generation (the fencing token of tombstone GC) when it began to read the record.
-    pub generation: u64,
+    /// The sender's GC epoch when it began to read the record.
+    #[serde(rename = "generation")]
+    pub gc_epoch: GcEpoch,
 }
 
 /// A message about the ring.
@@ -113,9 +115,10 @@ pub enum RingMessage {
         /// The share of time that the sender grants to background work, in thousandths. The
         /// receiver paces its transfers accordingly.
         share: u32,
-        /// The sender's write generations (the fencing tokens of tombstone GC) for the token range,
-        /// as pairs of key-space slot and generation. Zero generations are left out.
-        generations: Vec<(u8, u64)>,
+        /// The sender's GC epochs for the token range, as pairs of key-space slot and GC epoch. Zero GC
+        /// epochs are left out.
+        #[serde(rename = "generations")]
+        gc_epochs: Vec<(u8, GcEpoch)>,
     },
 }
 

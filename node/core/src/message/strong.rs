@@ -7,7 +7,10 @@ use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    model::versions::strong::{Ballot, Round},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::strong::{Ballot, Round},
+    },
     storage::RecordKey,
 };
 
@@ -27,8 +30,9 @@ pub enum StrongMessage {
     Promised {
         /// The state that the owner held when it promised.
         record: Bytes,
-        /// The owner's write generation (the fencing token of tombstone GC) for this key.
-        generation: u64,
+        /// The owner's GC epoch for this key.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
     },
     /// Paxos phase 2: asks an owner to accept a proposed state of the key.
     Accept {
@@ -38,9 +42,9 @@ pub enum StrongMessage {
         key: RecordKey,
         /// The proposed state, as a record or a delta in the format of `storage::format`.
         record: Bytes,
-        /// The sender's write generation (the fencing token of tombstone GC) when it created or
-        /// read the state.
-        generation: u64,
+        /// The sender's GC epoch when it created or read the state.
+        #[serde(rename = "generation")]
+        gc_epoch: GcEpoch,
     },
     /// The answer to `Accept`: the owner has durably accepted the state, or a later one of the same round.
     Accepted {

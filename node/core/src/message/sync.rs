@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::basics::ReplicaState;
 use crate::{
-    model::versions::Clock,
+    model::{gc_epoch::GcEpoch, versions::Clock},
     storage::{RecordKey, trie::Prefix},
 };
 
@@ -18,7 +18,7 @@ pub const ASK_CHUNKS_MAX: usize = 64;
 
 /// How much one request of a comparison may carry. A comparison has one open request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Portions {
+pub struct BatchLimits {
     /// Merkle subtrees in one `Ask`.
     pub branches: usize,
     /// Merkle leaves in one request.
@@ -30,12 +30,12 @@ pub struct Portions {
     /// Records that are read at once to fill a batch.
     pub records_read: usize,
     /// Keys in one batch of records.
-    pub parcel_keys: usize,
+    pub batch_keys: usize,
     /// The size at which a batch of records is closed, in bytes.
-    pub parcel_bytes: usize,
+    pub batch_bytes: usize,
 }
 
-impl Portions {
+impl BatchLimits {
     /// Within a site: small, so that clients hardly notice a comparison.
     pub const NEAR: Self = Self {
         branches: 64,
@@ -43,8 +43,8 @@ impl Portions {
         chunks_listed: 1,
         leaves_scanned: 1,
         records_read: 1,
-        parcel_keys: 64,
-        parcel_bytes: 512 << 10,
+        batch_keys: 64,
+        batch_bytes: 512 << 10,
     };
     /// Between sites: large, because each request costs a long round trip.
     pub const FAR: Self = Self {
@@ -53,8 +53,8 @@ impl Portions {
         chunks_listed: 16,
         leaves_scanned: 256,
         records_read: 64,
-        parcel_keys: 2_048,
-        parcel_bytes: 2 << 20,
+        batch_keys: 2_048,
+        batch_bytes: 2 << 20,
     };
 }
 
@@ -89,7 +89,7 @@ pub enum TreeReadiness {
 
 /// A summary of a node's record of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Holds {
+pub enum RecordSummary {
     /// A readable record.
     Record {
         /// The clock of the record.
@@ -105,9 +105,10 @@ pub enum Holds {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeafKey {
     /// The key.
-    pub place: RecordKey,
+    #[serde(rename = "place")]
+    pub record_key: RecordKey,
     /// A summary of the node's record of the key.
-    pub holds: Holds,
+    pub holds: RecordSummary,
 }
 
 /// A range of keys. An absent bound is open.
@@ -132,7 +133,8 @@ pub struct PairReport {
     pub leads: bool,
     /// The sequence number of the last operator request for a comparison that is fulfilled for this
     /// peer. Only valid if `leads` is true.
-    pub generation: u64,
+    #[serde(rename = "generation")]
+    pub repair_seq: u64,
     /// Time since the two nodes' records were last known to agree, in milliseconds.
     pub agreed_ms_ago: Option<u64>,
     /// Keys found to differ and not repaired yet.
@@ -214,19 +216,18 @@ pub enum TreeMessage {
     /// Asks a peer for its records of these keys.
     Pull {
         /// The keys of the wanted records.
-        places: Vec<RecordKey>,
+        #[serde(rename = "places")]
+        record_keys: Vec<RecordKey>,
     },
     /// The answer to `Pull`. It may contain fewer records than requested.
     Pulled {
-        /// Each record with its key, and the sender's write generation (the fencing token of
-        /// tombstone GC) when it read the record.
-        records: Vec<(RecordKey, ReplicaState, u64)>,
+        /// Each record with its key, and the sender's GC epoch when it read the record.
+        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
     },
     /// Sends records for the receiver to merge and store.
     Push {
-        /// Each record with its key, and the sender's write generation (the fencing token of
-        /// tombstone GC) when it read the record.
-        records: Vec<(RecordKey, Bytes, u64)>,
+        /// Each record with its key, and the sender's GC epoch when it read the record.
+        records: Vec<(RecordKey, Bytes, GcEpoch)>,
     },
     /// The answer to `Push`, sent once the receiver has merged and stored the records.
     Pushed {
@@ -245,7 +246,8 @@ pub enum TreeMessage {
         /// Number of hints kept for other nodes.
         hints: u64,
         /// The sequence number of the latest operator request to compare the replicas.
-        generation: u64,
+        #[serde(rename = "generation")]
+        repair_seq: u64,
         /// One report for each peer and replication factor.
         pairs: Vec<PairReport>,
     },
@@ -255,7 +257,7 @@ impl TreeMessage {
     /// Approximate size of the message in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {
-        let place = |place: &RecordKey| 28 + place.key.len();
+        let record_key = |record_key: &RecordKey| 28 + record_key.key.len();
         20 + match self {
             Self::Ask {
                 branches, doubtful, ..
@@ -267,22 +269,24 @@ impl TreeMessage {
             Self::AskLeaves { leaves, .. } => 40 + leaves.len() * 5,
             Self::Leaves { entries, .. } => {
                 let entries = entries.iter().map(|entry| match &entry.holds {
-                    Holds::Record { clock, .. } => place(&entry.place) + 16 + 26 * clock.len(),
-                    Holds::Unreadable => place(&entry.place) + 4,
+                    RecordSummary::Record { clock, .. } => {
+                        record_key(&entry.record_key) + 16 + 26 * clock.len()
+                    }
+                    RecordSummary::Unreadable => record_key(&entry.record_key) + 4,
                 });
                 8 + entries.sum::<usize>()
             }
             Self::AskChunks { leaves, ends, .. } => {
-                40 + leaves.len() * 5 + ends.iter().flatten().map(place).sum::<usize>()
+                40 + leaves.len() * 5 + ends.iter().flatten().map(record_key).sum::<usize>()
             }
             Self::Agreed { .. } => 10,
             Self::Chunks { sums } => 8 + sums.len() * 9,
-            Self::Pull { places } => places.iter().map(place).sum(),
+            Self::Pull { record_keys } => record_keys.iter().map(record_key).sum(),
             Self::Pulled { records } => {
                 let records = records.iter().map(|(at, state, _)| match state {
-                    ReplicaState::Present(bytes) => place(at) + 8 + bytes.len(),
+                    ReplicaState::Present(bytes) => record_key(at) + 8 + bytes.len(),
                     ReplicaState::Absent | ReplicaState::Known | ReplicaState::Unreadable => {
-                        place(at) + 4
+                        record_key(at) + 4
                     }
                 });
                 records.sum()
@@ -290,7 +294,7 @@ impl TreeMessage {
             Self::Push { records } => {
                 let records = records
                     .iter()
-                    .map(|(at, bytes, _)| place(at) + 5 + bytes.len());
+                    .map(|(at, bytes, _)| record_key(at) + 5 + bytes.len());
                 records.sum()
             }
             Self::Pushed { .. } | Self::AskRoots { .. } => 8,

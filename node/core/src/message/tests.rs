@@ -12,7 +12,7 @@ use quorate_wire::{
     frame::{HEADER_BYTES, kind},
 };
 
-use self::samples::{place, samples};
+use self::samples::{record_key, samples};
 use crate::{
     message::{
         BucketId, ForwardRequest, Message, Principal, ReplicaState, Role, RpcId, ScannedKey,
@@ -20,6 +20,7 @@ use crate::{
         sync::{Branch, TreeMessage},
         wire::{decode, decode_frame, encode},
     },
+    model::gc_epoch::GcEpoch,
     storage::{RecordKey, trie::Prefix},
 };
 
@@ -55,9 +56,9 @@ fn a_record_is_bytes_on_the_wire_and_not_an_array_of_numbers() {
     let message = Message::Replicate {
         id: RpcId(u64::MAX),
         epoch: RingEpoch::FIRST,
-        key: place(),
+        key: record_key(),
         record: Bytes::from(vec![200; 1_000]),
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     assert!(encode(&message).unwrap().len() < 1_100);
 }
@@ -85,7 +86,8 @@ fn a_cut_or_padded_frame_is_refused() {
 
 #[test]
 fn an_unknown_field_is_skipped_and_an_unknown_variant_is_refused() {
-    let (id, verdict) = (RpcId(1), Verdict::Durable);
+    let id = RpcId(1);
+    let verdict = Verdict::Durable;
     let later = b"\x81\xaaReplicated\x83\xa2id\x01\xa7verdict\xa7Durable\xa5later\x92\x01\x02";
     assert_eq!(
         decode_body(later).unwrap(),
@@ -149,21 +151,21 @@ fn prefixes_that_do_not_exist_are_refused() {
 fn messages() -> impl Strategy<Value = Message> {
     let bytes = || prop::collection::vec(any::<u8>(), 0..300).prop_map(Bytes::from);
     let replicate = (any::<(u64, u64, u64, u64, u64)>(), bytes(), bytes()).prop_map(
-        |((id, epoch, bucket, token, generation), key, record)| Message::Replicate {
+        |((id, epoch, bucket, token, gc_epoch), key, record)| Message::Replicate {
             id: RpcId(id),
             epoch: RingEpoch::new(epoch),
             key: RecordKey::new(token, BucketId(bucket), key),
             record,
-            generation,
+            gc_epoch: GcEpoch::new(gc_epoch),
         },
     );
     let fetched = (any::<(u64, bool, u8, u64)>(), bytes());
     let fetched = fetched.prop_map(
-        |((id, suspect, state, generation), record)| Message::Fetched {
+        |((id, suspect, state, gc_epoch), record)| Message::Fetched {
             id: RpcId(id),
             suspect,
-            digest: state % 3 == 1 && generation % 2 == 1,
-            generation,
+            digest: state % 3 == 1 && gc_epoch % 2 == 1,
+            gc_epoch: GcEpoch::new(gc_epoch),
             state: match state % 3 {
                 0 => ReplicaState::Absent,
                 1 => ReplicaState::Present(record),
@@ -201,7 +203,7 @@ fn messages() -> impl Strategy<Value = Message> {
                 ..WriteRequest::default()
             },
             is_fallback: timeout_ms % 2 == 0,
-            generation: budget.into(),
+            gc_epoch: GcEpoch::new(budget.into()),
         })
     });
     prop_oneof![replicate, fetched, scanned, forward]

@@ -55,16 +55,16 @@ pub struct Limits {
     pub queries_max: usize,
     /// Records in one chunk. Two replicas compare a wide Merkle leaf by the sums of its chunks.
     pub chunk_records: usize,
-    /// How many of its last increments a share of a counter lists, to recognise their retries.
+    /// How many of its last increments a shard of a counter lists, to recognise their retries.
     pub counter_listed: usize,
-    /// Shares of one node in one counter. That node then refuses increments that need another.
-    pub counter_shares_max: usize,
+    /// Shards of one node in one counter. That node then refuses increments that need another.
+    pub counter_shards_max: usize,
     /// Requests that wait for a change, or for a page of a feed (`waiters`).
     pub waiters_max: usize,
     /// Those of them that read at once. The others queue.
     pub awake_max: usize,
     /// Operations of all nodes that this node rings at its next change.
-    pub listeners_max: usize,
+    pub watchers_max: usize,
     /// Bytes of the logs of all feeds. Beyond that, the largest log loses its oldest entries.
     pub feed_bytes_max: usize,
     /// If a record's values exceed this many bytes, a replica may leave them out of its answer to a
@@ -138,10 +138,10 @@ impl Default for Limits {
             queries_max: 1_024,
             chunk_records: 512,
             counter_listed: 128,
-            counter_shares_max: 256,
+            counter_shards_max: 256,
             waiters_max: 16_384,
             awake_max: 256,
-            listeners_max: 65_536,
+            watchers_max: 65_536,
             feed_bytes_max: 1 << 30,
             full_max: 4 << 10,
             siblings_bytes_max: 2 * VALUE_BYTES_MAX,

@@ -307,14 +307,14 @@ impl Threshold {
 /// The fallbacks that count in place of owners in a sloppy quorum. Each owner counts at most once,
 /// by itself or through a fallback.
 #[derive(Clone, Copy, Debug)]
-pub enum StandIns<'a> {
+pub enum FallbackReads<'a> {
     /// The owners in whose place a fallback has agreed.
     For(&'a [NodeId]),
     /// Fallbacks, each of which can take the place of any one owner.
     Spare(&'a [NodeId]),
 }
 
-impl StandIns<'_> {
+impl FallbackReads<'_> {
     /// No fallbacks: the quorum is strict.
     pub const NONE: Self = Self::For(&[]);
 }
@@ -411,7 +411,8 @@ impl Quorum {
         threshold: Threshold,
         all: impl IntoIterator<Item = (&'a [NodeId], u8)>,
     ) -> Self {
-        let (mut owners, mut groups) = (Nodes::new(), SmallVec::new());
+        let mut owners = Nodes::new();
+        let mut groups = SmallVec::new();
         let length = |owners: &Nodes| u16::try_from(owners.len()).expect("a ring has few members");
         for (nodes, replicas) in all {
             let start = length(&owners);
@@ -535,13 +536,17 @@ impl Quorum {
     /// True if enough owners have agreed, without any fallback.
     #[must_use]
     pub fn is_met(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
-        self.is_met_with(agreed, StandIns::NONE)
+        self.is_met_with(agreed, FallbackReads::NONE)
     }
 
     /// True if enough owners have agreed, themselves or through fallbacks.
     #[must_use]
-    pub fn is_met_with(&self, agreed: impl Fn(NodeId) -> bool, stand_ins: StandIns<'_>) -> bool {
-        self.shortfall(agreed, stand_ins).is_none()
+    pub fn is_met_with(
+        &self,
+        agreed: impl Fn(NodeId) -> bool,
+        usable_fallbacks: FallbackReads<'_>,
+    ) -> bool {
+        self.shortfall(agreed, usable_fallbacks).is_none()
     }
 
     /// True if the owners that have not failed are still enough.
@@ -555,24 +560,24 @@ impl Quorum {
     pub fn shortfall(
         &self,
         agreed: impl Fn(NodeId) -> bool,
-        stand_ins: StandIns<'_>,
+        usable_fallbacks: FallbackReads<'_>,
     ) -> Option<Shortfall<'_>> {
-        self.shortfall_by(agreed, |_| stand_ins)
+        self.shortfall_by(agreed, |_| usable_fallbacks)
     }
 
     /// Like [`shortfall`](Self::shortfall), with other fallbacks for the owners of each site.
     pub fn shortfall_by<'s>(
         &self,
         agreed: impl Fn(NodeId) -> bool,
-        stand_ins: impl Fn(&[NodeId]) -> StandIns<'s>,
+        usable_fallbacks: impl Fn(&[NodeId]) -> FallbackReads<'s>,
     ) -> Option<Shortfall<'_>> {
         self.groups().find_map(|(threshold, owners)| {
             let primaries = count(owners, &agreed);
-            let replaced = match stand_ins(owners) {
-                StandIns::For(covered) => {
+            let replaced = match usable_fallbacks(owners) {
+                FallbackReads::For(covered) => {
                     count(owners, |node| !agreed(node) && covered.contains(&node))
                 }
-                StandIns::Spare(fallbacks) => fallbacks.len().min(owners.len() - primaries),
+                FallbackReads::Spare(fallbacks) => fallbacks.len().min(owners.len() - primaries),
             };
             let short_of = |needed, votes, of_primaries| {
                 (votes < needed).then_some(Shortfall {
@@ -768,10 +773,11 @@ mod tests {
         #[test]
         fn more_votes_never_undo_a_quorum(quorum in any_quorum(), sets in any::<[u8; 4]>()) {
             let [agreed, more, covered, more_covered] = sets;
-            let (few, many) = (nodes(covered), nodes(covered | more_covered));
+            let few = nodes(covered);
+            let many = nodes(covered | more_covered);
             for (few, many) in [
-                (StandIns::For(&few), StandIns::For(&many)),
-                (StandIns::Spare(&few), StandIns::Spare(&many)),
+                (FallbackReads::For(&few), FallbackReads::For(&many)),
+                (FallbackReads::Spare(&few), FallbackReads::Spare(&many)),
             ] {
                 let was_met = quorum.is_met_with(has(agreed), few);
                 prop_assert!(!was_met || quorum.is_met_with(has(agreed | more), many));
@@ -796,7 +802,7 @@ mod tests {
             quorum in any_quorum(), agreed in any::<u8>(),
         ) {
             let of_voters = quorum.is_met(|node| quorum.has_voter(node) && has(agreed)(node));
-            let twice = quorum.is_met_with(has(agreed), StandIns::For(&nodes(agreed)));
+            let twice = quorum.is_met_with(has(agreed), FallbackReads::For(&nodes(agreed)));
             prop_assert_eq!(twice, of_voters);
         }
     }
@@ -804,10 +810,10 @@ mod tests {
     #[test]
     fn fallbacks_count_towards_w_but_not_towards_pw() {
         let two = nodes(0b110);
-        for stand_ins in [StandIns::For(&two), StandIns::Spare(&two)] {
+        for usable_fallbacks in [FallbackReads::For(&two), FallbackReads::Spare(&two)] {
             let short = |threshold| {
                 let quorum = quorum(threshold, 0b111, 0);
-                let shortfall = quorum.shortfall(has(0b001), stand_ins);
+                let shortfall = quorum.shortfall(has(0b001), usable_fallbacks);
                 shortfall.map(|short| (short.needed, short.of_primaries))
             };
             assert_eq!(short(Threshold::count(3, 1)), None);
@@ -819,7 +825,7 @@ mod tests {
     #[test]
     fn each_ring_is_counted_by_its_own_size() {
         let growing = quorum(Threshold::count(2, 0), 0b001, 0b111);
-        let shortfall = growing.shortfall(has(0b001), StandIns::NONE).unwrap();
+        let shortfall = growing.shortfall(has(0b001), FallbackReads::NONE).unwrap();
         assert_eq!((shortfall.owners.len(), shortfall.needed), (3, 2));
         assert!(growing.is_met(has(0b011)) && !growing.is_met(has(0b110)));
         assert_eq!(growing.primaries(has(0b011)), 2);

@@ -1,11 +1,11 @@
 //! Decides which writes a replica knows, which of them are live, and who may create a new version.
 //!
-//! The state of a key is one [`Container`]: the live versions by [`Dot`], and one [`Clock`] over
-//! everything seen. A merge of two containers ([`Container::sync`]) drops a version only if the
+//! The state of a key is one [`VersionSet`]: the live versions by [`Dot`], and one [`Clock`] over
+//! everything seen. A merge of two version sets ([`VersionSet::sync`]) drops a version only if the
 //! other side has seen it and no longer holds it. Everything rests on one rule: *if a clock covers
 //! (a, n), then the same state has seen every (a, m) with m < n*, either live or superseded.
 //! [`rules`] decides when a node must stop using an actor, because it can no longer prove that
-//! rule. [`coordinate`] and [`receive`] are the only two functions that change a container on a
+//! rule. [`coordinate`] and [`receive`] are the only two functions that change a version set on a
 //! replica.
 //!
 //! The design follows "Dotted Version Vectors" (Preguiça, Baquero, Almeida, Fonte, Gonçalves) and
@@ -17,7 +17,6 @@
 
 mod clock;
 pub(crate) mod codec;
-mod container;
 mod context;
 pub mod counter;
 mod digest;
@@ -28,17 +27,14 @@ mod stamp;
 pub mod strong;
 #[cfg(test)]
 pub(crate) mod tests;
+mod version_set;
 mod writers;
 
-pub(crate) use container::{ExpiredLimits, RecentOps};
 pub(crate) use digest::digest;
 pub use digest::listed_digest;
+pub(crate) use version_set::{ExpiredLimits, RecentOps};
 
 pub use clock::Clock;
-pub use container::{
-    Container, Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN,
-    RECENT_WINDOW_MS, RecentOp, Sibling,
-};
 pub use context::{BadContext, Context, ContextKey, SEEN_MAX};
 pub use dot::{Actor, Dot, OpHash, OpId};
 pub use mint::{
@@ -47,4 +43,8 @@ pub use mint::{
 };
 pub use rules::Rule;
 pub use stamp::Stamp;
+pub use version_set::{
+    Delta, EqualDotsDiffer, ModeState, RECENT_BURST_MS, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
+    RecentOp, Sibling, VersionSet,
+};
 pub use writers::{WRITER_KEPT_MS, WRITERS_MAX};

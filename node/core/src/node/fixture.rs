@@ -39,7 +39,7 @@ use crate::{
     model::{
         limits::Limits,
         versions::{
-            Container, ContextKey,
+            ContextKey, VersionSet,
             tests::sample::{minter, put},
         },
     },
@@ -50,7 +50,7 @@ use crate::{
         format::{self, Record},
         identity::{
             self, Identity, Incarnations, META_IDENTITY_KEY,
-            table::{META_INCARNATIONS_KEY, Opinion},
+            table::{DirectoryVerdict, META_INCARNATIONS_KEY},
         },
         pieces,
         quarantine::QUARANTINE_PREFIX,
@@ -87,7 +87,7 @@ pub(crate) struct Fixture {
     replies: BTreeMap<u64, Response>,
     requests: u64,
     /// The verdict that the simulated peers give on the node's data directory; `None` if they do not answer.
-    pub(crate) opinion: Option<Opinion>,
+    pub(crate) opinion: Option<DirectoryVerdict>,
     /// The epoch that the peers report when they answer an announcement.
     pub(crate) peers_epoch: RingEpoch,
 }
@@ -137,15 +137,15 @@ pub(crate) fn shared(members: usize) -> Shared {
 }
 
 /// The address of a key in the default bucket.
-pub(crate) fn address(cluster: &Cluster, key: &str) -> RecordKey {
+pub(crate) fn record_key(cluster: &Cluster, key: &str) -> RecordKey {
     let bucket = cluster.catalogue.find("default").expect("it always exists");
     let key = Bytes::copy_from_slice(key.as_bytes());
     cluster.record_key(&bucket, &key, &[])
 }
 
 /// Encodes a record that holds these versions of the key.
-pub(crate) fn record(key: &RecordKey, container: Container) -> Bytes {
-    format::encode(key, &Record::of(container))
+pub(crate) fn record(key: &RecordKey, version_set: VersionSet) -> Bytes {
+    format::encode(key, &Record::of(version_set))
 }
 
 /// Drains the outbox and returns the messages in it. Drops all other outputs.
@@ -175,10 +175,10 @@ pub(crate) fn moving(config: &ClusterConfig, members: &[usize]) -> ClusterConfig
 impl Fixture {
     /// Starts node `n1` in a ring of `members` nodes, and lets its peers accept its data directory.
     pub(crate) fn new(members: usize) -> Self {
-        Self::with(members, Some(Opinion::Welcome))
+        Self::with(members, Some(DirectoryVerdict::Welcome))
     }
 
-    pub(crate) fn with(members: usize, opinion: Option<Opinion>) -> Self {
+    pub(crate) fn with(members: usize, opinion: Option<DirectoryVerdict>) -> Self {
         let options = options(members);
         let identity = options.identity.to_write();
         let mut fixture = Self {
@@ -201,7 +201,7 @@ impl Fixture {
         fixture.write(vec![identity]);
         fixture.settle();
         fixture.pass(500);
-        if opinion == Some(Opinion::Welcome) && members > 1 {
+        if opinion == Some(DirectoryVerdict::Welcome) && members > 1 {
             fixture.name_directories();
         }
         fixture.sent.clear();
@@ -333,7 +333,7 @@ impl Fixture {
                     next: Bytes::new(),
                     error: None,
                     share: SHARE_ALL,
-                    generations: Vec::new(),
+                    gc_epochs: Vec::new(),
                 };
                 requested.push((from, tokens));
                 self.answer(from, Message::Ring { id, message });
@@ -384,7 +384,8 @@ impl Fixture {
                 updates: Vec::new(),
             };
             self.answer(from, Message::Gossip(message));
-            let (id, wall_ms) = (RpcId(0), self.now.wall_ms);
+            let id = RpcId(0);
+            let wall_ms = self.now.wall_ms;
             self.answer(
                 from,
                 Message::HeartbeatAnswer {
@@ -438,7 +439,7 @@ impl Fixture {
                 // A refused data directory gets a new UUID, so the peers see it as another data directory.
                 let opinion = match who.uuid {
                     OWN => opinion,
-                    _ => Opinion::Another,
+                    _ => DirectoryVerdict::Another,
                 };
                 let (number, mark) = who.incarnations.newest();
                 Message::Announced(AnnounceAnswer {
@@ -506,7 +507,9 @@ impl Fixture {
                 table,
                 bounds,
             } => {
-                let (end, items_max, bytes_max) = (bounds.end, bounds.items_max, bounds.bytes_max);
+                let end = bounds.end;
+                let items_max = bounds.items_max;
+                let bytes_max = bounds.bytes_max;
                 let from = self.disk.range((table, bounds.start)..);
                 let within = from
                     .take_while(|((at, key), _)| *at == table && (end.is_empty() || *key < end));
@@ -558,14 +561,14 @@ impl Fixture {
 
     /// Puts these bytes on the disk as the record of a key, without the knowledge of the node.
     pub(crate) fn plant(&mut self, key: &str, record: Bytes) {
-        let address = self.place(key);
-        let at = (Table::Objects, address.store_key());
+        let record_key = self.record_key(key);
+        let at = (Table::Objects, record_key.store_key());
         self.disk.insert(at, record);
     }
 
     /// The bytes that the disk has for a key.
     pub(crate) fn raw(&self, key: &str) -> Option<Bytes> {
-        self.read(Table::Objects, &self.place(key).store_key())
+        self.read(Table::Objects, &self.record_key(key).store_key())
     }
 
     fn read(&self, table: Table, key: &[u8]) -> Option<Bytes> {
@@ -586,7 +589,7 @@ impl Fixture {
 
     /// The record of a key on the disk.
     pub(crate) fn stored(&self, key: &str) -> Option<Record> {
-        let record = format::decode(&self.place(key), &self.raw(key)?);
+        let record = format::decode(&self.record_key(key), &self.raw(key)?);
         Some(record.expect("the record is readable"))
     }
 
@@ -721,12 +724,12 @@ impl Fixture {
 
     /// Builds the encoded record of a key as it would be after one write on another replica.
     pub(crate) fn record(&self, key: &str, value: &str) -> Bytes {
-        let container = put(None, &mut minter(9), 9, &[], Some(value));
-        record(&self.place(key), container)
+        let version_set = put(None, &mut minter(9), 9, &[], Some(value));
+        record(&self.record_key(key), version_set)
     }
 
-    pub(crate) fn place(&self, key: &str) -> RecordKey {
-        address(&self.node.shared.cluster, key)
+    pub(crate) fn record_key(&self, key: &str) -> RecordKey {
+        record_key(&self.node.shared.cluster, key)
     }
 
     /// Whether the node counts its own copies towards quorums.
@@ -745,8 +748,8 @@ impl Fixture {
         let cluster = &self.node.shared.cluster;
         let mut keys = (0..100_000).map(|number| format!("key-{number}"));
         let found = keys.find(|key| {
-            let address = address(cluster, key);
-            meets(&address, &cluster.owners(&address))
+            let record_key = record_key(cluster, key);
+            meets(&record_key, &cluster.owners(&record_key))
         });
         found.expect("keys are spread over all nodes")
     }

@@ -16,8 +16,8 @@ use crate::{
     cluster::access::Right,
     effect::{
         event::Event,
-        notice::{News, Notice},
-        outbox::{Purpose, Then},
+        notice::{InternalEvent, Notice},
+        outbox::{Continuation, Purpose},
     },
     maintain::{
         gc::{TombstoneGc, queue::Queue},
@@ -25,7 +25,7 @@ use crate::{
         indexes::{self, Indexes},
         lifecycle::{
             directory::Directory,
-            generations::{generation_stored, store_generation},
+            gc_epochs::{gc_epoch_stored, store_gc_epoch},
             quarantine::reads_the_store,
         },
         rebalance::change::RingChange,
@@ -100,7 +100,8 @@ impl Parts {
         {
             return self.forget(shared, origin, node);
         }
-        let (cx, operations) = (&mut shared.cx(), &mut self.operations);
+        let cx = &mut shared.cx();
+        let operations = &mut self.operations;
         let directory = &mut self.directory;
         match request {
             Request::RingChange(change) => self
@@ -161,11 +162,12 @@ impl Parts {
     }
 
     fn route(&mut self, shared: &mut Shared, from: NodeId, message: Message) {
-        let (cx, operations) = (&mut shared.cx(), &mut self.operations);
+        let cx = &mut shared.cx();
+        let operations = &mut self.operations;
         match message {
             Message::Ring { id, message } => {
                 if let RingMessage::Beat(progress) = &message {
-                    shared.cluster.note_draining(from, progress.draining);
+                    shared.cluster.set_draining(from, progress.draining);
                 }
                 let directory = &mut self.directory;
                 self.rebalance
@@ -181,9 +183,9 @@ impl Parts {
                 id,
                 key,
                 record,
-                generation,
+                gc_epoch,
                 ..
-            } => peers::store(cx, from, id, &key, record, generation),
+            } => peers::store(cx, from, id, &key, record, gc_epoch),
             Message::Replicated { id, verdict } => {
                 // The answer may belong to a read repair. Those are tracked apart from
                 // `operations`, so check them first.
@@ -204,7 +206,7 @@ impl Parts {
                 state,
                 suspect,
                 digest,
-                generation,
+                gc_epoch,
                 accepted,
             } => {
                 cx.peers.tried(from, id, cx.now.mono);
@@ -212,7 +214,7 @@ impl Parts {
                     state,
                     suspect,
                     digest,
-                    generation,
+                    gc_epoch,
                     accepted,
                 };
                 operations.answer(id, |op| op.on_fetched(cx, from, answer));
@@ -240,13 +242,13 @@ impl Parts {
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.maintain(shared, from, id, body),
             Message::Gc {
-                body: GcMessage::Behind { slot, generation },
+                body: GcMessage::Behind { slot, gc_epoch },
                 ..
-            } => self.directory.catch_up(cx, slot, generation),
+            } => self.directory.catch_up(cx, slot, gc_epoch),
             Message::Gc { id, body } => {
                 let clean = self.rebalance.is_clean();
                 if let Some(raise) = self.gc.message(cx, clean, from, id, body) {
-                    store_generation(cx, raise);
+                    store_gc_epoch(cx, raise);
                 }
             }
             Message::Strong { id, body } => strong::serve::message(cx, operations, from, id, body),
@@ -258,7 +260,7 @@ impl Parts {
             }
             Message::Announced(answer) => self.directory.announcement_answered(cx, from, answer),
             Message::Heartbeat { id, .. } => cx.tell_clock(from, id),
-            Message::HeartbeatAnswer { id, wall_ms, .. } => cx.hear_clock(from, id, wall_ms),
+            Message::HeartbeatAnswer { id, wall_ms, .. } => cx.observe_clock(from, id, wall_ms),
             Message::Gossip(message) => shared.cluster.hear_gossip(from, message),
         }
     }
@@ -303,7 +305,7 @@ impl Parts {
                 return self.directory.drop_quarantined(cx, from, id, keys);
             }
             MaintenanceMessage::ListCredentials => {
-                MaintenanceMessage::Credentials(cx.cluster.surroundings.credentials.clone())
+                MaintenanceMessage::Credentials(cx.cluster.host_status.credentials.clone())
             }
             MaintenanceMessage::Scrubbing(_)
             | MaintenanceMessage::Credentials(_)
@@ -328,25 +330,25 @@ impl Parts {
         if begin {
             self.compaction_wished = scrub.wished;
         }
-        let surroundings = &cx.cluster.surroundings;
+        let host_status = &cx.cluster.host_status;
         let scrubbing = scrub.fulfilled < self.compaction_wished;
         CompactionStatus {
             wished: self.compaction_wished,
-            fulfilled: surroundings.compaction.fulfilled,
+            fulfilled: host_status.compaction.fulfilled,
             scrubbing,
             percent: if scrubbing {
                 u8::try_from(scrub.reached_millionths / 10_000).unwrap_or(100)
             } else {
-                surroundings.compaction.percent
+                host_status.compaction.percent
             },
-            disk_bytes: surroundings.disk_bytes,
-            failure: surroundings.compaction.failure.clone(),
+            disk_bytes: host_status.disk_bytes,
+            failure: host_status.compaction.failure.clone(),
             ..CompactionStatus::default()
         }
     }
 
     /// Records the gaps of the store: token ranges in which damaged blocks were dropped.
-    pub(crate) fn note_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
+    pub(crate) fn record_gaps(&mut self, shared: &mut Shared, gaps: Vec<Gap>) {
         for gap in gaps {
             if !shared.cluster.gaps.contains(&gap) {
                 shared.cluster.gaps.push(gap);
@@ -363,50 +365,50 @@ impl Parts {
     }
 
     /// Runs the action that has waited for a write of the node's own state to become durable.
-    pub(crate) fn written(&mut self, shared: &mut Shared, ticket: Ticket, then: Then) {
+    pub(crate) fn written(&mut self, shared: &mut Shared, ticket: Ticket, then: Continuation) {
         let cx = &mut shared.cx();
         match then {
-            Then::Send(to, message) => cx.out.send(to, Class::Control, *message),
-            Then::Adopt(config) => self.adopt(shared, &config),
-            Then::Staged(waiter) => {
+            Continuation::Send(to, message) => cx.out.send(to, Class::Control, *message),
+            Continuation::Adopt(config) => self.adopt(shared, &config),
+            Continuation::Staged(waiter) => {
                 self.rebalance
                     .staged_stored(cx, &mut self.operations, waiter);
                 shared
                     .cluster
-                    .note_staged(&mut shared.out, self.rebalance.staged());
+                    .record_staged(&mut shared.out, self.rebalance.staged());
             }
-            Then::Identity(identity) => {
+            Continuation::Identity(identity) => {
                 if identity.uuid != self.directory.uuid() {
                     let gossip = &mut shared.cluster.gossip;
                     gossip.rename(identity.uuid, identity.boot);
                 }
                 self.directory.identity_stored(&mut shared.cx(), identity);
             }
-            Then::IncarnationTable(version, to, answer) => {
+            Continuation::IncarnationTable(version, to, answer) => {
                 self.directory.incarnations_stored(cx, version, to, *answer);
             }
-            Then::Raised(raise) => {
-                let first = generation_stored(cx, raise);
+            Continuation::Raised(raise) => {
+                let first = gc_epoch_stored(cx, raise);
                 self.gc.raised(cx, self.rebalance.is_clean(), raise, first);
                 if first {
                     self.refresh(shared, [raise.slot]);
                 }
             }
-            Then::CameBack(_) => self.rebalance.report_soon(cx.now.mono),
-            Then::Quarantine => self.directory.quarantine_written(cx),
-            Then::Discarded(to, id, count) => self.directory.discarded(cx, to, id, count),
-            Then::Stamps => {
+            Continuation::CameBack(_) => self.rebalance.report_soon(cx.now.mono),
+            Continuation::Quarantine => self.directory.quarantine_written(cx),
+            Continuation::Discarded(to, id, count) => self.directory.discarded(cx, to, id, count),
+            Continuation::Stamps => {
                 shared.clock.written(ticket, true);
             }
-            Then::Refilled(gap) => {
+            Continuation::Refilled(gap) => {
                 shared.cluster.gaps.retain(|open| *open != gap);
                 self.damage_totals.mended += 1;
                 shared.out.event(Event::Refilled);
             }
-            Then::Saved => self.sync.saved(true),
-            Then::Indexed => self.indexes.written(cx, ticket, true),
-            Then::Trimmed => self.feeds.logs.written(cx.now.mono, ticket, true),
-            Then::Nothing => {}
+            Continuation::Saved => self.sync.saved(true),
+            Continuation::Indexed => self.indexes.written(cx, ticket, true),
+            Continuation::Trimmed => self.feeds.logs.written(cx.now.mono, ticket, true),
+            Continuation::Nothing => {}
         }
     }
 
@@ -471,11 +473,14 @@ impl Parts {
         // Mark the peers' writes in progress as begun under the old ring, before any new write is
         // submitted. Also plan the transfers of the new epoch.
         self.rebalance.adopted(&mut shared.cx(), &before);
-        // If the configuration declares a member's data lost, the write generations (the fencing tokens of
-        // tombstone GC) rise. Raise them first, so that operations resend records under the new ones.
-        let raised = self.directory.gave_up(&mut shared.cx(), &before, config);
+        // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
+        // operations resend records under the new ones.
+        let raised = self
+            .directory
+            .apply_declared_loss(&mut shared.cx(), &before, config);
         self.refresh(shared, raised);
-        let (operations, directory) = (&mut self.operations, &mut self.directory);
+        let operations = &mut self.operations;
+        let directory = &mut self.directory;
         // The configuration may list another data directory for this node. Decide whether the node
         // must be rebuilt before any operation counts its copies towards a quorum.
         directory.rebuild_anew(&mut shared.cx(), &before);
@@ -488,7 +493,7 @@ impl Parts {
         shared.cluster.keep_those_who_left(&mut shared.out, &before);
         shared
             .cluster
-            .note_staged(&mut shared.out, self.rebalance.staged());
+            .record_staged(&mut shared.out, self.rebalance.staged());
         // End this node's own proposal first: the next bucket change is proposed only while no
         // other proposal is open.
         self.rebalance.decided(&mut shared.cx(), config);
@@ -507,13 +512,14 @@ impl Parts {
             self.receive(shared, from, message);
         }
         // Transfers and the next step of a ring change start last, from the state set up above.
-        let (operations, directory) = (&mut self.operations, &mut self.directory);
+        let operations = &mut self.operations;
+        let directory = &mut self.directory;
         self.rebalance
-            .carry_on(&mut shared.cx(), operations, directory);
+            .start_due_work(&mut shared.cx(), operations, directory);
     }
 
-    /// Handles a rise of the write generation (the fencing token of tombstone GC) in these slots of the key
-    /// space. Records read earlier would be refused, so drops their read repairs and makes operations reread.
+    /// Handles a rise of the GC epoch in these slots of the key space. Records read earlier would be refused,
+    /// so drops their read repairs and makes operations reread.
     fn refresh(&mut self, shared: &mut Shared, slots: impl IntoIterator<Item = u8>) {
         for slot in slots {
             shared.repairs.forget(slot);
@@ -521,25 +527,30 @@ impl Parts {
         }
     }
 
-    /// Passes news from one part of the node to the parts that must act on it.
-    pub(crate) fn hear(&mut self, shared: &mut Shared, news: News) {
+    /// Passes an event from one part of the node to the parts that must act on it.
+    pub(crate) fn dispatch(&mut self, shared: &mut Shared, event: InternalEvent) {
         let now = shared.cluster.now.mono;
-        let (operations, directory) = (&mut self.operations, &mut self.directory);
-        match news {
-            News::Received(bytes) => self.rebalance.received(bytes),
-            News::Pulled(key) => {
+        let operations = &mut self.operations;
+        let directory = &mut self.directory;
+        match event {
+            InternalEvent::Received(bytes) => self.rebalance.received(bytes),
+            InternalEvent::Pulled(key) => {
                 self.rebalance
                     .pulled(&mut shared.cx(), operations, directory, key);
             }
-            News::Pushed(key) => self.rebalance.pushed(&mut shared.cx(), operations, key),
-            News::Hint(key, outcome) => self.hints.delivered(&mut shared.cx(), key, outcome),
-            News::Unsettled(key) => strong::begin::settle(&mut shared.cx(), operations, &key),
-            News::Reached(node) => {
+            InternalEvent::Pushed(key) => self.rebalance.pushed(&mut shared.cx(), operations, key),
+            InternalEvent::Hint(key, outcome) => {
+                self.hints.delivered(&mut shared.cx(), key, outcome)
+            }
+            InternalEvent::Unsettled(key) => {
+                strong::begin::settle(&mut shared.cx(), operations, &key)
+            }
+            InternalEvent::Reached(node) => {
                 self.sync.peer_up(&mut shared.cx(), node);
                 self.hints.peer_up(&mut shared.cx(), node);
             }
-            News::DirectoryRefused => self.rebalance.begin_anew(),
-            News::QuarantineBegan => {
+            InternalEvent::DirectoryRefused => self.rebalance.begin_anew(),
+            InternalEvent::QuarantineBegan => {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
                 self.listings = LocalScans::default();
@@ -551,7 +562,7 @@ impl Parts {
                     operations.settle(pull, Flow::Over);
                 }
             }
-            News::QuarantineEnded => {
+            InternalEvent::QuarantineEnded => {
                 // Discard the Merkle trees and all other state derived from the quarantined
                 // records, before the node serves again.
                 self.sync = AntiEntropy::new(&shared.cluster);
@@ -576,7 +587,7 @@ impl Parts {
             }
             quorate_gossip::Output::Event(event @ MemberEvent::Changed(update)) => {
                 if update.state == State::Up {
-                    shared.cluster.note_draining(update.node, false);
+                    shared.cluster.set_draining(update.node, false);
                     self.sync.peer_up(&mut shared.cx(), update.node);
                     self.hints.peer_up(&mut shared.cx(), update.node);
                     self.directory.announce(&mut shared.cx(), update.node);
@@ -595,38 +606,38 @@ impl Parts {
         location: &Location,
         done: Done,
     ) {
-        let address = &location.key;
+        let record_key = &location.key;
         let is_stored = matches!(done, Done::Stored { .. } | Done::Strong(_));
         let cx = &mut shared.cx();
         // Do not acknowledge a peer's write that began under an earlier ring if its key has moved since. Call
         // `is_fenced` even if the write failed, because the call also stops tracking the write.
         if let Some((node, id)) = caller.voted_for()
-            && self.rebalance.is_fenced(cx, node, id, address)
+            && self.rebalance.is_fenced(cx, node, id, record_key)
             && is_stored
         {
             return cx.refuse_stale(node, id);
         }
         match caller {
             Caller::Nobody => {}
-            Caller::Tree(task) => self.sync.done(cx, task, address, done),
+            Caller::Tree(task) => self.sync.done(cx, task, record_key, done),
             Caller::Holder(node, id) | Caller::Receipt(node, id) => {
-                answer_holder(cx, node, id, address, done);
+                answer_holder(cx, node, id, record_key, done);
             }
             Caller::Inquiry(number) => self.hints.inquired(cx, number, location, done),
-            Caller::Gc(task) => self.gc.voter.done(cx, task, address, done),
+            Caller::Gc(task) => self.gc.voter.done(cx, task, record_key, done),
             Caller::Op(key)
                 if is_stored && !cx.may_acknowledge() && self.operations.counts_copies(key) =>
             {
                 cx.out.delay(key, done);
             }
             Caller::Op(key) => cx.out.notify(key, Notice::Local(done)),
-            Caller::Peer(node, id) => peers::stored(cx, node, id, address, done),
-            Caller::Proposer(node, id) => strong::serve::voted(cx, node, id, address, done),
+            Caller::Peer(node, id) => peers::stored(cx, node, id, record_key, done),
+            Caller::Proposer(node, id) => strong::serve::voted(cx, node, id, record_key, done),
             Caller::Reader(node, id, omissions) => {
-                peers::read(cx, node, id, omissions, address, done);
+                peers::read(cx, node, id, omissions, record_key, done);
             }
             Caller::Lagging(node, id) => {
-                peers::catch_up(cx, &mut self.operations, node, id, address, &done);
+                peers::catch_up(cx, &mut self.operations, node, id, record_key, &done);
             }
         }
     }
@@ -635,7 +646,7 @@ impl Parts {
     pub(crate) fn set_drained(&mut self, shared: &mut Shared, on: bool) -> bool {
         let changed = shared.cluster.set_drained(on);
         if changed {
-            self.rebalance.tell_all(&mut shared.cx());
+            self.rebalance.broadcast_progress(&mut shared.cx());
         }
         changed
     }

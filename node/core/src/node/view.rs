@@ -388,8 +388,8 @@ impl<'a> View<'a> {
     /// Whether this node stores, or is about to store, a hint of this key. Also true while that is
     /// unknown.
     #[must_use]
-    pub fn holds_hint_of(self, place: &RecordKey) -> bool {
-        self.shared.replica.holds_hint_of(place)
+    pub fn holds_hint_of(self, record_key: &RecordKey) -> bool {
+        self.shared.replica.holds_hint_of(record_key)
     }
 
     /// Whether this node stores, or is about to store, any hint in this partition of the ring that
@@ -433,10 +433,8 @@ impl<'a> View<'a> {
     pub fn gauges(self) -> Gauges {
         let (keys, store_bytes) = self.shared.replica.load();
         let stash = self.rebalance.stashed();
-        let (hints, inquiries) = (
-            self.shared.replica.hints().load(),
-            self.hints.inquiries_load(),
-        );
+        let hints = self.shared.replica.hints().load();
+        let inquiries = self.hints.inquiries_load();
         let mut gauges = vec![
             (
                 "requests_in_flight",
@@ -472,8 +470,8 @@ impl<'a> View<'a> {
             ),
             (
                 "listeners",
-                self.feeds.listeners.len(),
-                self.shared.cluster.limits.listeners_max,
+                self.feeds.watchers.len(),
+                self.shared.cluster.limits.watchers_max,
             ),
             (
                 "log_reads",
@@ -521,7 +519,8 @@ impl<'a> View<'a> {
     /// This node's own status.
     #[must_use]
     pub fn status(self) -> NodeStatus {
-        let (corrupt, mended) = (self.damage_totals.found, self.damage_totals.mended);
+        let corrupt = self.damage_totals.found;
+        let mended = self.damage_totals.mended;
         let (behind_keys, oldest) = self.sync.behind();
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),
@@ -537,12 +536,12 @@ impl<'a> View<'a> {
                 .scrubbed()
                 .map(|at| self.shared.cluster.now.mono.since(at).as_secs()),
             quarantine: self.directory.quarantined().0,
-            disk_bytes: self.shared.cluster.surroundings.disk_bytes,
-            disk_low: self.shared.cluster.surroundings.low_space(),
-            unreachable: self.shared.cluster.surroundings.unreachable.clone(),
-            certificate_expires: self.shared.cluster.surroundings.certificate_expires,
-            issuer: self.shared.cluster.surroundings.issuer.clone(),
-            trusted_issuers: self.shared.cluster.surroundings.trusted_issuers.clone(),
+            disk_bytes: self.shared.cluster.host_status.disk_bytes,
+            disk_low: self.shared.cluster.host_status.low_space(),
+            unreachable: self.shared.cluster.host_status.unreachable.clone(),
+            certificate_expires: self.shared.cluster.host_status.certificate_expires,
+            issuer: self.shared.cluster.host_status.issuer.clone(),
+            trusted_issuers: self.shared.cluster.host_status.trusted_issuers.clone(),
             version: Some(env!("CARGO_PKG_VERSION").to_owned()),
             draining: self.shared.cluster.drained.is_some(),
             uptime_seconds: self

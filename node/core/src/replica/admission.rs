@@ -9,9 +9,9 @@ use bytes::Bytes;
 use quorate_wire::Limit;
 
 use super::job::{Effect, Intent, Precondition, Refusal};
-use crate::model::versions::Container;
+use crate::model::versions::VersionSet;
 
-pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Refusal> {
+pub(super) fn check(local: Option<&VersionSet>, intent: &Intent) -> Result<(), Refusal> {
     if local.is_some_and(|local| local.knows(intent.write.op).is_some()) {
         return Ok(());
     }
@@ -51,10 +51,12 @@ pub(super) fn check(local: Option<&Container>, intent: &Intent) -> Result<(), Re
 
 /// Refuses a value that would create too many siblings, or too large ones. Only live versions
 /// count. A write that replaces at least as much as it adds always passes.
-fn check_siblings(local: &Container, intent: &Intent, bytes: usize) -> Result<(), Refusal> {
+fn check_siblings(local: &VersionSet, intent: &Intent, bytes: usize) -> Result<(), Refusal> {
     let clock = &intent.write.context.clock;
-    let (mut count, mut held) = (0, 0);
-    let (mut replaced, mut replaced_bytes) = (0, 0);
+    let mut count = 0;
+    let mut held = 0;
+    let mut replaced = 0;
+    let mut replaced_bytes = 0;
     // Adds limit their own number, and a member is one value to others. Only blind puts of the empty value
     // could pile up.
     let mut members_counted = match (intent.effect, bytes) {
@@ -91,6 +93,7 @@ fn check_siblings(local: &Container, intent: &Intent, bytes: usize) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::gc_epoch::GcEpoch;
     use crate::model::versions::{
         Stamp,
         tests::sample::{coordinated, minter, put, write},
@@ -101,7 +104,7 @@ mod tests {
             effect: Effect::Version,
             write: write(id, value),
             base: None,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
             siblings_max,
             siblings_bytes_max: 10,
 

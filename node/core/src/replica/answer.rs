@@ -26,7 +26,7 @@ impl Replica {
     /// need not send them. It may be outdated: it is used only if a replica answers that it has these bytes.
     pub(crate) fn known(&self, key: &RecordKey) -> Option<Arc<Stored>> {
         let stored = self.cache.peek(&key.into())?;
-        (stored.record.container.remembered() >= KNOWN_OPS_MIN).then(|| Arc::clone(stored))
+        (stored.record.version_set.remembered() >= KNOWN_OPS_MIN).then(|| Arc::clone(stored))
     }
 
     /// Builds the answer to a peer's read. The answer omits the values (a digest) if they exceed
@@ -65,7 +65,7 @@ impl Replica {
             state,
             suspect,
             digest,
-            generation: self.generation(key.token),
+            gc_epoch: self.gc_epoch(key.token),
             accepted,
         }
     }
@@ -75,7 +75,7 @@ impl Replica {
 fn is_larger(stored: &Stored, max: u32) -> bool {
     let max = usize::try_from(max).unwrap_or(usize::MAX);
     let values = || {
-        let siblings = stored.record.container.siblings();
+        let siblings = stored.record.version_set.siblings();
         let values = siblings.filter_map(|(_, sibling)| sibling.value.as_ref());
         values.map(Bytes::len).sum::<usize>()
     };
@@ -84,7 +84,7 @@ fn is_larger(stored: &Stored, max: u32) -> bool {
 
 fn without_values(key: &RecordKey, record: &Record) -> Bytes {
     let record = Record {
-        container: record.container.without_values(),
+        version_set: record.version_set.without_values(),
         suspect: record.suspect,
         vote: record.vote,
     };

@@ -59,7 +59,7 @@ impl CachedRecord {
     }
 }
 
-/// A hash map, because a lookup in a tree would miss the processor's cache at every level.
+/// A hash map, because a lookup in a tree would miss the CPU cache at every level.
 #[expect(clippy::disallowed_types, reason = "it is never iterated")]
 type Records = std::collections::HashMap<CacheKey, CachedRecord, FxBuildHasher>;
 

@@ -28,24 +28,24 @@ impl Replica {
                 return self.not_collected(location, caller);
             }
         };
-        let container = &stored.record.container;
+        let version_set = &stored.record.version_set;
         // A Paxos promise above the record's ballot means that a proposer is about to replace the
         // tombstone. Deleting the record would lose that promise.
-        let ballot = container.ballot();
+        let ballot = version_set.ballot();
         let open = |vote: KeyVote| ballot.is_none_or(|ballot| ballot.round < vote.promised);
         if stored.record.vote.is_some_and(open) {
             return self.not_collected(location, caller);
         }
         // The record has changed since the owners voted to collect it. Collecting it would lose that write.
-        if digest(container) != agreed.digest {
+        if digest(version_set) != agreed.digest {
             return self.not_collected(location, caller);
         }
         entry.latest = match agreed.deletes {
-            true if !container.is_all_tombstones() => {
+            true if !version_set.is_all_tombstones() => {
                 return self.not_collected(location, caller);
             }
             true => Held::Absent,
-            false => hold(&location.key, container.compacted(), false),
+            false => hold(&location.key, version_set.compacted(), false),
         };
         let done = Done::GcRequest(stored);
         self.done.push_back((caller, location.clone(), done));

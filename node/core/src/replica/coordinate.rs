@@ -49,18 +49,18 @@ impl Replica {
         let merged = match (&entry.latest, &intent.base) {
             (Held::Unreadable, None) => return Err(Refusal::Unreadable),
             (latest, Some(base)) => {
-                let received = self.receive(location, latest.container(), base.clone())?;
+                let received = self.receive(location, latest.version_set(), base.clone())?;
                 // If the key is absent here and the other replicas' state is empty too, the key stays
                 // absent.
-                let nothing = received.container.clock().is_empty();
-                (!nothing).then_some((Cow::Owned(received.container), received.changed))
+                let nothing = received.version_set.clock().is_empty();
+                (!nothing).then_some((Cow::Owned(received.version_set), received.changed))
             }
             (latest, None) => latest
-                .container()
+                .version_set()
                 .map(|local| (Cow::Borrowed(local), false)),
         };
         let mut changed = merged.as_ref().is_some_and(|(_, changed)| *changed);
-        let local = merged.map(|(container, _)| container);
+        let local = merged.map(|(version_set, _)| version_set);
         let seen = local.as_deref();
         let is_renewal = intent.effect == Effect::Renew;
         if is_renewal {
@@ -93,16 +93,17 @@ impl Replica {
         match coordinated {
             Coordinated::Minted {
                 dot,
-                mut container,
+                mut version_set,
                 rule,
             } => {
                 if is_renewal {
-                    container.renew_with(dot, now_ms);
+                    version_set.renew_with(dot, now_ms);
                 }
                 // The owners are unlikely to include what a fallback holds.
-                let before = seen.filter(|_| !location.is_hint() && container.counter().is_none());
-                let delta = before.map(|before| container.since(before, &named));
-                entry.latest = hold(&location.key, container, suspect);
+                let before =
+                    seen.filter(|_| !location.is_hint() && version_set.counter().is_none());
+                let delta = before.map(|before| version_set.since(before, &named));
+                entry.latest = hold(&location.key, version_set, suspect);
                 let Held::Present(stored) = &entry.latest else {
                     unreachable!("just put there")
                 };

@@ -4,18 +4,18 @@ use quorate_wire::Limit;
 
 use super::{
     Replica,
-    fallback_shares::LastWrite,
+    fallback_shards::LastWrite,
     held::hold,
     job::{ActiveKey, Caller, Counting, FoldVote, Intent, Refusal, Waits},
     location::Location,
 };
 use crate::model::versions::{
-    Actor, Container, Coordinated, Dot, ReceiveError, Received, Rule, VersionWrite,
+    Actor, Coordinated, Dot, ReceiveError, Received, Rule, VersionSet, VersionWrite,
     counter::{Answer, Base, Counter, End, Increment, Uncounted},
     receive, receive_under,
 };
 
-/// The most increments without an acknowledgement that a node remembers. Then it ends all its shares.
+/// The most increments without an acknowledgement that a node remembers. Then it ends all its shards.
 const UNANSWERED_MAX: usize = 16_384;
 
 impl Replica {
@@ -23,12 +23,12 @@ impl Replica {
     pub(super) fn count(
         &mut self,
         location: &Location,
-        local: Option<&Container>,
+        local: Option<&VersionSet>,
         write: &VersionWrite,
         counting: Option<Counting>,
     ) -> Result<Coordinated, Refusal> {
         let mut counter = local
-            .and_then(Container::counter)
+            .and_then(VersionSet::counter)
             .cloned()
             .unwrap_or_default();
         let increment = counting.map(|counting| Increment {
@@ -51,7 +51,7 @@ impl Replica {
         }
         admitted.map_err(Refusal::from)?;
         if self.unanswered.len() >= UNANSWERED_MAX {
-            // No increment leaves the list of a share that has ended.
+            // No increment leaves the list of a shard that has ended.
             self.renew_epochs();
             self.unanswered.clear();
         }
@@ -61,11 +61,11 @@ impl Replica {
         });
         let (actor, rule) = self.counting_actor(location, local, &counter, fresh)?;
         let dot = if let Some((increment, counting)) = increment.zip(counting) {
-            if write.now_ms == 0 && local.is_some_and(Container::can_expire) {
+            if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
                 // This increment might join a window that has ended.
                 return Err(Refusal::Limit(Limit::ClocksCompared));
             }
-            if !counter.has_room_for(actor, counting.shares_max) {
+            if !counter.has_room_for(actor, counting.shards_max) {
                 return Err(Refusal::CounterFull);
             }
             counter.enter_window(actor, fresh);
@@ -83,18 +83,18 @@ impl Replica {
             counter.next_dot(actor)
         };
         if location.is_hint() {
-            let generation = self.generation(location.key.token);
+            let gc_epoch = self.gc_epoch(location.key.token);
             let last = LastWrite {
                 dot,
-                generation,
+                gc_epoch,
                 at_ms,
             };
-            self.fallback_shares.wrote(&location.key, last);
+            self.fallback_shards.wrote(&location.key, last);
         }
-        let container = Container::of_counter(counter);
+        let version_set = VersionSet::of_counter(counter);
         Ok(Coordinated::Minted {
             dot,
-            container,
+            version_set,
             rule,
         })
     }
@@ -103,26 +103,26 @@ impl Replica {
     fn counting_actor(
         &mut self,
         location: &Location,
-        local: Option<&Container>,
+        local: Option<&VersionSet>,
         counter: &Counter,
         fresh: End,
     ) -> Result<(Actor, Option<Rule>), Refusal> {
         let proof;
         let clock = if location.is_hint() {
-            let generation = self.generation(location.key.token);
+            let gc_epoch = self.gc_epoch(location.key.token);
             proof =
-                local.and_then(|hint| self.fallback_shares.proof(&location.key, generation, hint));
+                local.and_then(|hint| self.fallback_shards.proof(&location.key, gc_epoch, hint));
             proof.as_ref()
         } else {
-            local.map(Container::clock)
+            local.map(VersionSet::clock)
         };
         let uuid = self.minter.uuid();
         let clock = clock.filter(|clock| {
             let (epoch, _) = clock.highest(uuid);
             let actor = Actor { uuid, epoch };
-            // A share that cannot make its notes ends, and keeps its list instead.
-            let lacks_notes = counter.lacks_notes_for(actor, |dot| self.answer_to(dot));
-            !lacks_notes && !counter.outlasts(actor, fresh)
+            // A shard that cannot make its duplicates ends, and keeps its list instead.
+            let lacks_duplicates = counter.lacks_duplicates_for(actor, |dot| self.answer_to(dot));
+            !lacks_duplicates && !counter.outlasts(actor, fresh)
         });
         let actor = self.minter.actor(clock);
         actor.map_err(|_| Refusal::Limit(Limit::EpochLease))
@@ -138,8 +138,8 @@ impl Replica {
     pub(super) fn receive(
         &mut self,
         location: &Location,
-        local: Option<&Container>,
-        incoming: Container,
+        local: Option<&VersionSet>,
+        incoming: VersionSet,
     ) -> Result<Received, ReceiveError> {
         if location.is_hint() && incoming.counter().is_some() {
             return receive_under(None, local, incoming, &mut self.minter);
@@ -152,16 +152,16 @@ impl Replica {
         if !location.is_hint() {
             return;
         }
-        let generation = self.generation(location.key.token);
+        let gc_epoch = self.gc_epoch(location.key.token);
         let at_ms = intent.write.written_at_ms;
-        let kept = self.fallback_shares.kept(&location.key, generation, at_ms);
-        if let Some(kept) = kept.and_then(Container::counter) {
+        let kept = self.fallback_shards.kept(&location.key, gc_epoch, at_ms);
+        if let Some(kept) = kept.and_then(VersionSet::counter) {
             let base = intent.base.get_or_insert_default();
             base.change_counter(|counter| counter.merge(kept));
         }
     }
 
-    /// Notes how the write with this dot has ended, if it is an increment.
+    /// Records how the write with this dot has ended, if it is an increment.
     pub(crate) fn answered(&mut self, dot: Dot, answer: Answer) {
         if self.unanswered.remove(&dot).is_some() && answer == Answer::Missing {
             self.unanswered.insert(dot, answer);
@@ -183,7 +183,8 @@ impl Replica {
         caller: Caller,
         vote: &FoldVote,
     ) -> Waits {
-        let (base, uuid) = (&vote.base, self.minter.uuid());
+        let base = &vote.base;
+        let uuid = self.minter.uuid();
         self.change_sound(entry, location, caller, |counter| {
             let is_counting = counter
                 .newest_of(uuid)
@@ -217,17 +218,17 @@ impl Replica {
     ) -> Waits {
         let sound = entry
             .latest
-            .container()
+            .version_set()
             .filter(|_| !entry.latest.is_suspect());
-        let mut counter = sound.and_then(Container::counter).cloned();
+        let mut counter = sound.and_then(VersionSet::counter).cloned();
         let Some(counter) = counter.take_if(change) else {
             self.refuse_for(caller, location.clone(), Refusal::PreconditionFailed);
             return Waits::No;
         };
-        if sound.and_then(Container::counter) == Some(&counter) {
+        if sound.and_then(VersionSet::counter) == Some(&counter) {
             return Waits::ForWhatIsThere;
         }
-        entry.latest = hold(&location.key, Container::of_counter(counter), false);
+        entry.latest = hold(&location.key, VersionSet::of_counter(counter), false);
         Waits::ForNextWrite
     }
 }

@@ -79,7 +79,7 @@ impl Damages {
         self.known.get(location).map(|known| known.id)
     }
 
-    /// Notes that a record was read and is damaged.
+    /// Records that a record was read and is damaged.
     pub(super) fn found(&mut self, damage: &Damage) {
         let location = damage.location();
         let (again, written) = match damage {
@@ -104,14 +104,14 @@ impl Damages {
             .insert(location.clone(), TrackedDamage { id, written });
     }
 
-    /// Notes that a damaged record is being overwritten, but may still lack writes (it stays suspect).
+    /// Records that a damaged record is being overwritten, but may still lack writes (it stays suspect).
     pub(super) fn written(&mut self, location: &Location) {
         if let Some(known) = self.known.get_mut(location) {
             known.written = true;
         }
     }
 
-    /// Notes that a complete record is being written, which repairs the damage.
+    /// Records that a complete record is being written, which repairs the damage.
     pub(super) fn recovered(&mut self, location: &Location) {
         if let Some(known) = self.known.remove(location) {
             self.order.remove(&known.id);

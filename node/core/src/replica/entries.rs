@@ -19,7 +19,7 @@ impl Replica {
 
     fn entries_of(&self, location: &Location, held: &Held) -> BTreeSet<Bytes> {
         let bucket = self.indexed.get(&location.key.bucket);
-        match bucket.zip(held.container()) {
+        match bucket.zip(held.version_set()) {
             Some((bucket, state)) if !location.is_hint() => {
                 index::entries(&bucket.indexes, &location.key, state)
             }

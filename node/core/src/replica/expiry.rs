@@ -8,12 +8,12 @@ use super::{
 
 /// Removes a key's values that expired at or before `before_ms`, in unix milliseconds.
 pub(super) fn expire(entry: &mut ActiveKey, location: &Location, before_ms: u64) -> Waits {
-    let Some(mut container) = entry.latest.container().cloned() else {
+    let Some(mut version_set) = entry.latest.version_set().cloned() else {
         return Waits::ForWhatIsThere;
     };
-    if !container.expire(before_ms) {
+    if !version_set.expire(before_ms) {
         return Waits::ForWhatIsThere;
     }
-    entry.latest = hold(&location.key, container, entry.latest.is_suspect());
+    entry.latest = hold(&location.key, version_set, entry.latest.is_suspect());
     Waits::ForNextWrite
 }

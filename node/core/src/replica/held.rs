@@ -8,7 +8,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    model::versions::Container,
+    model::versions::VersionSet,
     storage::{
         RecordKey,
         format::{self, KeyVote, Record},
@@ -39,8 +39,8 @@ impl Stored {
     /// True if the record was decoded from the same bytes.
     pub(crate) fn has_bytes(&self, bytes: &[u8]) -> bool {
         // Compare in chunks: `==` on slices calls `memcmp`, which is bytewise in the static binary's libc.
-        let ((ours, our_rest), (theirs, their_rest)) =
-            (self.bytes.as_chunks::<16>(), bytes.as_chunks::<16>());
+        let (ours, our_rest) = self.bytes.as_chunks::<16>();
+        let (theirs, their_rest) = bytes.as_chunks::<16>();
         ours.iter().eq(theirs) && our_rest == their_rest
     }
 }
@@ -62,9 +62,9 @@ impl Held {
         }
     }
 
-    pub(crate) fn container(&self) -> Option<&Container> {
+    pub(crate) fn version_set(&self) -> Option<&VersionSet> {
         match self {
-            Self::Present(stored) => Some(&stored.record.container),
+            Self::Present(stored) => Some(&stored.record.version_set),
             Self::Absent | Self::Unreadable => None,
         }
     }
@@ -86,24 +86,24 @@ impl Held {
     }
 }
 
-/// Encodes a key's versions and clock (`container`) as its record, and returns that as its new state.
-pub(crate) fn hold(key: &RecordKey, container: Container, suspect: bool) -> Held {
-    hold_vote(key, container, suspect, None)
+/// Encodes a key's versions and clock (`version_set`) as its record, and returns that as its new state.
+pub(crate) fn hold(key: &RecordKey, version_set: VersionSet, suspect: bool) -> Held {
+    hold_vote(key, version_set, suspect, None)
 }
 
 /// Encodes a key's versions and clock as its record, like [`hold`], but with this replica's Paxos vote.
 pub(crate) fn hold_vote(
     key: &RecordKey,
-    container: Container,
+    version_set: VersionSet,
     suspect: bool,
     vote: Option<KeyVote>,
 ) -> Held {
     let mut record = Record {
-        container,
+        version_set,
         suspect,
         vote,
     };
-    let bytes = format::encode_and_share(key, &mut record);
+    let bytes = format::encode_reusing_buffer(key, &mut record);
     Held::Present(Arc::new(Stored::new(record, bytes)))
 }
 
@@ -115,18 +115,18 @@ mod tests {
     #[test]
     fn a_value_is_in_memory_once() {
         let key = RecordKey::new(1, BucketId(2), "key".into());
-        let container = sample::put(None, &mut sample::minter(1), 1, &[], Some("value"));
-        let Held::Present(stored) = hold(&key, container, false) else {
+        let version_set = sample::put(None, &mut sample::minter(1), 1, &[], Some("value"));
+        let Held::Present(stored) = hold(&key, version_set, false) else {
             panic!("a record is held");
         };
-        let (_, sibling) = stored.record.container.siblings().next().unwrap();
+        let (_, sibling) = stored.record.version_set.siblings().next().unwrap();
         let value = sibling.value.as_ref().unwrap();
         assert!(stored.bytes.as_ptr_range().contains(&value.as_ptr()));
     }
 
     #[test]
     fn every_byte_and_the_length_are_compared() {
-        let stored = Stored::new(Record::of(Container::new()), vec![0; 40].into());
+        let stored = Stored::new(Record::of(VersionSet::new()), vec![0; 40].into());
         for length in 0..60 {
             assert_eq!(stored.has_bytes(&vec![0; length]), length == 40);
         }

@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::{
     Replica,
-    hints::{HintIndex, Owed},
+    hints::{HintBacklog, HintIndex},
     job::Waits,
     location::Location,
 };
@@ -39,7 +39,7 @@ impl Replica {
     pub(crate) fn holds_hint_in(&self, tokens: &RangeInclusive<u64>) -> bool {
         let within = |key: &RecordKey| key.token <= *tokens.end();
         let first = RecordKey::first(*tokens.start());
-        let indexed = |owed: &Owed| {
+        let indexed = |owed: &HintBacklog| {
             let next = owed.keys.range(&first..).next();
             next.is_some_and(|(key, _)| within(key))
         };
@@ -70,7 +70,7 @@ impl Replica {
 
     /// Makes a merge that must be durable (`Job::MergeSynced`) wait for a write with fsync. Forces a
     /// write even if the merge changed nothing, since the stored record may never have been synced.
-    pub(super) fn insist(&self, waits: Waits, present: bool, sync: &mut bool) -> Waits {
+    pub(super) fn require_fsync(&self, waits: Waits, present: bool, sync: &mut bool) -> Waits {
         if self.durable_writes || !present {
             return waits;
         }

@@ -37,7 +37,7 @@ pub(super) struct IndexedHint {
 
 /// The hints that this node keeps for one other replica.
 #[derive(Debug, Default)]
-pub(super) struct Owed {
+pub(super) struct HintBacklog {
     pub(super) keys: BTreeMap<RecordKey, IndexedHint>,
     bytes: usize,
 }
@@ -45,7 +45,7 @@ pub(super) struct Owed {
 /// The index of stored hints.
 #[derive(Debug)]
 pub(crate) struct HintIndex {
-    pub(super) owners: BTreeMap<NodeId, Owed>,
+    pub(super) owners: BTreeMap<NodeId, HintBacklog>,
     bytes: usize,
     /// Total bytes of the hint writes that the store has not completed.
     in_flight: usize,
@@ -133,7 +133,7 @@ impl HintIndex {
 
     /// Returns the replicas for which this node keeps a hint of the key.
     pub(crate) fn of_key(&self, key: &RecordKey) -> Vec<NodeId> {
-        let kept = |(_, owed): &(&NodeId, &Owed)| owed.keys.contains_key(key);
+        let kept = |(_, owed): &(&NodeId, &HintBacklog)| owed.keys.contains_key(key);
         let owners = self.owners.iter().filter(kept);
         owners.map(|(owner, _)| *owner).collect()
     }
@@ -237,6 +237,6 @@ impl HintIndex {
 
 /// When the newest version was written, in unix milliseconds.
 fn written_ms(record: &Record) -> u64 {
-    let times = record.container.siblings().map(|(_, s)| s.written_at_ms);
+    let times = record.version_set.siblings().map(|(_, s)| s.written_at_ms);
     times.max().unwrap_or(0)
 }

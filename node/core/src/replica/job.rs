@@ -15,23 +15,26 @@ use super::{
 };
 use crate::{
     message::RpcId,
-    model::versions::{
-        Clock, Container, Dot, ReceiveError, Rule, VersionWrite,
-        counter::{Base, Lifetime},
-        strong::Round,
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{
+            Clock, Dot, ReceiveError, Rule, VersionSet, VersionWrite,
+            counter::{Base, Lifetime},
+            strong::Round,
+        },
     },
     storage::{Ticket, format::Record, pieces},
 };
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct OpKey(pub(crate) u64);
+pub(crate) struct OpHandle(pub(crate) u64);
 
 /// Number of bits of an [`RpcId`] that identify the operation. The other bits number the operation's
 /// rounds of requests to peers.
 pub(crate) const OP_BITS: u32 = 56;
 
-impl OpKey {
+impl OpHandle {
     /// Splits the id of a request to a peer into the operation, and the number of its round of requests.
     pub(crate) const fn of(id: RpcId) -> (Self, u8) {
         (Self(id.0 & ((1 << OP_BITS) - 1)), (id.0 >> OP_BITS) as u8)
@@ -54,7 +57,7 @@ pub(crate) struct RecordChange {
 /// The recipient of a job's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
-    Op(OpKey),
+    Op(OpHandle),
     Peer(NodeId, RpcId),
     /// A peer's read, and what the answer may leave out.
     Reader(NodeId, RpcId, Omissions),
@@ -129,10 +132,10 @@ pub(crate) struct Intent {
     pub(crate) write: VersionWrite,
     pub(crate) effect: Effect,
     /// The key's state, merged from a quorum of replicas. None if the caller has not read the key first.
-    pub(crate) base: Option<Container>,
-    /// The write generation when `base` was read. Collecting tombstones raises this counter, so an
+    pub(crate) base: Option<VersionSet>,
+    /// The GC epoch when `base` was read. Collecting tombstones raises this counter, so an
     /// older value shows that `base` may hold deleted data.
-    pub(crate) generation: u64,
+    pub(crate) gc_epoch: GcEpoch,
     /// If the key has this many live versions, a write must replace at least one of them.
     pub(crate) siblings_max: usize,
     /// Maximum total size of the key's live versions, in bytes.
@@ -162,10 +165,10 @@ pub(crate) enum Effect {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Counting {
     pub(crate) amount: i64,
-    /// How many of its last increments the share lists.
+    /// How many of its last increments the shard lists.
     pub(crate) listed: usize,
-    /// How many shares of this node the counter may have.
-    pub(crate) shares_max: usize,
+    /// How many shards of this node the counter may have.
+    pub(crate) shards_max: usize,
     /// How long a window lasts that this increment begins.
     pub(crate) lifetime: Lifetime,
 }
@@ -229,19 +232,19 @@ pub(crate) enum Job {
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
     /// Paxos phase 2 on a strong key: accepts a proposed state. The clock is its base, as in [`Merge`]. The
-    /// number is the write generation under which the proposer made the state.
-    Accept(Container, Clock, u64),
+    /// number is the GC epoch under which the proposer made the state.
+    Accept(VersionSet, Clock, GcEpoch),
     /// Applies operations to a strong key.
     Propose(Box<Proposal>),
     /// Recovers the damaged record of a strong key. All other owners have promised the Paxos round, and
-    /// the container is the newest state among them.
-    Recover(DamageId, Round, Container),
+    /// the version set is the newest state among them.
+    Recover(DamageId, Round, VersionSet),
 }
 
 /// A key's state from another node, to be merged into the local record.
 #[derive(Debug)]
 pub(crate) struct Merge {
-    pub(crate) incoming: Container,
+    pub(crate) incoming: VersionSet,
     /// If `incoming` is the outline of a delta, the clock that the local state must include. Else empty.
     pub(crate) base: Clock,
     /// The encoded record of `incoming`. It is stored unchanged if the merge adds nothing to it.
@@ -249,23 +252,23 @@ pub(crate) struct Merge {
     /// Identifies the damage to the local record that this merge repairs. Set only if `incoming`
     /// contains the state of every other replica, read after the damage was found.
     pub(crate) recovers: Option<DamageId>,
-    /// The sender's write generation when it read or created the state. Collecting tombstones raises
+    /// The sender's GC epoch when it read or created the state. Collecting tombstones raises
     /// this counter, and this replica refuses states with an older value.
-    pub(crate) generation: u64,
+    pub(crate) gc_epoch: GcEpoch,
     /// For strong keys: true if this node may count the state as accepted in Paxos, not merely copy it.
     pub(crate) may_vote: bool,
 }
 
 impl Merge {
     /// Makes the `Merge` for a record that another node has sent. `bytes` is the record's encoding.
-    pub(crate) fn of(record: Record, bytes: Bytes, generation: u64) -> Self {
+    pub(crate) fn of(record: Record, bytes: Bytes, gc_epoch: GcEpoch) -> Self {
         Self {
-            incoming: record.container,
+            incoming: record.version_set,
             base: Clock::new(),
             // A suspect record's bytes cannot be stored as they are: that flag describes the sender's copy.
             bytes: (!record.suspect).then_some(bytes),
             recovers: None,
-            generation,
+            gc_epoch,
             may_vote: false,
         }
     }
@@ -303,7 +306,7 @@ pub(crate) enum Refusal {
     NoValue,
     /// A renewal has found different values.
     ValuesDiffer,
-    /// The counter has its maximum of shares or notes.
+    /// The counter has its maximum of shards or duplicates.
     CounterFull,
     /// The context of a counter's delete has seen more than this replica.
     BehindContext,
@@ -311,7 +314,7 @@ pub(crate) enum Refusal {
     OutdatedContext,
     EqualDotsDiffer,
     /// The state to merge was read before tombstones in its token range were collected. Read it again.
-    OldGeneration,
+    StaleGcEpoch,
     /// The local state does not include the base of a delta. Send the whole record.
     BaseMissing,
     Limit(Limit),
@@ -432,7 +435,7 @@ impl ActiveKey {
 
     /// Makes the next write store all pieces again, if the key is too busy to check them on disk. Returns
     /// true if so. Otherwise its writes would go on without a piece that the disk has lost.
-    pub(crate) fn doubt_pieces(&mut self) -> bool {
+    pub(crate) fn invalidate_pieces(&mut self) -> bool {
         let has_pieces = self
             .latest
             .bytes()
@@ -451,7 +454,7 @@ impl ActiveKey {
         if !self.remembered || !self.writes.is_empty() {
             return false;
         }
-        match (job, self.latest.container()) {
+        match (job, self.latest.version_set()) {
             (Job::ReadDurable | Job::Unindex(_), _) => true,
             (Job::Drop(record), _) => self.latest.bytes() != Some(record),
             (Job::Merge(merge) | Job::MergeSynced(merge), Some(held)) => {
@@ -520,15 +523,15 @@ impl Job {
         values.map(Bytes::len).sum()
     }
 
-    /// Returns the write generation (a counter that tombstone collection raises) of the state that the
-    /// job brings from another node. None if the job brings no such state.
-    pub(crate) const fn generation(&self) -> Option<u64> {
+    /// Returns the GC epoch of the state that the job brings from another node. None if the job brings no
+    /// such state.
+    pub(crate) const fn gc_epoch(&self) -> Option<GcEpoch> {
         match self {
-            Self::Merge(merge) | Self::MergeSynced(merge) => Some(merge.generation),
-            Self::Coordinate(intent) if intent.base.is_some() => Some(intent.generation),
-            Self::Accept(_, _, generation) => Some(*generation),
+            Self::Merge(merge) | Self::MergeSynced(merge) => Some(merge.gc_epoch),
+            Self::Coordinate(intent) if intent.base.is_some() => Some(intent.gc_epoch),
+            Self::Accept(_, _, gc_epoch) => Some(*gc_epoch),
             Self::Propose(proposal) => match &proposal.prepared {
-                Some((_, _, generation)) => Some(*generation),
+                Some((_, _, gc_epoch)) => Some(*gc_epoch),
                 None => None,
             },
             Self::Coordinate(_)
@@ -551,7 +554,7 @@ impl Job {
 
 impl RecordChange {
     /// True if an unreadable record became readable.
-    pub(crate) fn mends(&self) -> bool {
+    pub(crate) fn repairs_damage(&self) -> bool {
         matches!(self.old, Held::Unreadable) && !matches!(self.new, Held::Unreadable)
     }
 }

@@ -36,7 +36,7 @@ impl Replica {
     }
 
     /// Makes this replica mint dots under a temporary node UUID, which only this process uses.
-    pub(crate) fn mint_apart(&mut self, uuid: NodeUuid) {
+    pub(crate) fn mint_under_temporary_uuid(&mut self, uuid: NodeUuid) {
         self.minter = Minter::new(uuid, 1, APART_END);
     }
 
@@ -65,7 +65,7 @@ impl Replica {
         self.to_store()
     }
 
-    /// Notes whether the node is being rebuilt after a loss of data. The caller must store the
+    /// Records whether the node is being rebuilt after a loss of data. The caller must store the
     /// returned identity.
     pub(crate) fn set_rebuilding(&mut self, rebuilding: bool) -> Identity {
         self.identity.rebuilding = rebuilding;

@@ -25,7 +25,7 @@ use crate::{
 impl Replica {
     /// Returns the locations that have jobs or writes in progress. A scan of the store may not see
     /// their latest state.
-    pub(crate) fn in_work(&self) -> impl Iterator<Item = &Location> {
+    pub(crate) fn active_locations(&self) -> impl Iterator<Item = &Location> {
         self.entries.keys()
     }
 
@@ -70,8 +70,8 @@ impl Replica {
         caller: Caller,
         record: &Bytes,
     ) {
-        if let Some(hint) = entry.durable.container().filter(|_| location.is_hint()) {
-            self.fallback_shares.keep(&location.key, hint, record.len());
+        if let Some(hint) = entry.durable.version_set().filter(|_| location.is_hint()) {
+            self.fallback_shards.keep(&location.key, hint, record.len());
         }
         self.take_out(tickets, entry, location, caller, record, None);
     }

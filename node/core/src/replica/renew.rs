@@ -1,13 +1,13 @@
 //! Decides whether a key that keeps siblings can be renewed.
 //!
-//! `Container::renew_with` applies the renewal. Strong keys have their own in `versions::strong::apply`.
+//! `VersionSet::renew_with` applies the renewal. Strong keys have their own in `versions::strong::apply`.
 
 use super::job::{Intent, Precondition, Refusal};
-use crate::model::versions::{Container, Context};
+use crate::model::versions::{Context, VersionSet};
 
 /// Checks a renewal against `local`, the merged state of the key. Makes `intent` a write that has no value,
 /// and replaces none.
-pub(super) fn complete(local: Option<&Container>, intent: &mut Intent) -> Result<(), Refusal> {
+pub(super) fn complete(local: Option<&VersionSet>, intent: &mut Intent) -> Result<(), Refusal> {
     let local = local.ok_or(Refusal::NoValue)?;
     let write = &mut intent.write;
     let Context { clock, .. } = std::mem::take(&mut write.context);

@@ -24,13 +24,13 @@ use super::{
 };
 use crate::{
     model::versions::{
-        Actor, Clock, Container, LeaseExhausted, Stamp,
+        Actor, Clock, LeaseExhausted, Stamp, VersionSet,
         strong::{Ballot, Round, apply},
     },
     storage::{
         RecordKey,
         format::{self, KeyVote},
-        generations::slot_of,
+        gc_epochs::slot_of,
     },
 };
 
@@ -43,7 +43,7 @@ impl Done {
 /// A strong key's record on which this replica may vote, because it is undamaged and lacks no writes.
 /// `bound` is the lowest Paxos round in which the replica may still vote.
 struct Votable {
-    container: Container,
+    version_set: VersionSet,
     vote: Option<KeyVote>,
     bound: Round,
 }
@@ -69,29 +69,29 @@ impl Replica {
     /// Returns the proposer of a strong key's current state, if the record is active or cached.
     pub(crate) fn last_proposer(&self, key: &RecordKey) -> Option<Actor> {
         let location = &Location::from(key);
-        let latest = |entry: &ActiveKey| entry.latest.container().and_then(Container::ballot);
+        let latest = |entry: &ActiveKey| entry.latest.version_set().and_then(VersionSet::ballot);
         let ballot = match self.entries.get(location) {
             Some(entry) => latest(entry),
-            None => self.cache.peek(location)?.record.container.ballot(),
+            None => self.cache.peek(location)?.record.version_set.ballot(),
         };
         ballot.map(|ballot| ballot.round.actor)
     }
 
     fn votable(&self, entry: &ActiveKey, location: &Location) -> Option<Votable> {
-        let (container, vote) = match &entry.latest {
+        let (version_set, vote) = match &entry.latest {
             Held::Unreadable => return None,
             Held::Present(stored) if stored.record.suspect => return None,
-            Held::Present(stored) => (stored.record.container.clone(), stored.record.vote),
-            Held::Absent => (Container::new(), None),
+            Held::Present(stored) => (stored.record.version_set.clone(), stored.record.vote),
+            Held::Absent => (VersionSet::new(), None),
         };
         // Garbage collection may have deleted the record together with its Paxos promise. Each collection
-        // raises the write generation, a counter, above all such promises. So never vote in a round below it.
-        let generation = self.generations.of(slot_of(location.key.token));
-        let held = container.ballot().map(|ballot| ballot.round);
-        let held = held.unwrap_or_else(|| Round::first(generation));
+        // raises the GC epoch above all such promises. So never vote in a round below it.
+        let gc_epoch = self.gc_epochs.of(slot_of(location.key.token));
+        let held = version_set.ballot().map(|ballot| ballot.round);
+        let held = held.unwrap_or_else(|| Round::first(gc_epoch.get()));
         let bound = vote.map_or(held, |vote| vote.promised.max(held));
         Some(Votable {
-            container,
+            version_set,
             vote,
             bound,
         })
@@ -131,7 +131,7 @@ impl Replica {
         });
         let changed = vote != held.vote;
         if changed {
-            entry.latest = hold_vote(&location.key, held.container, false, vote);
+            entry.latest = hold_vote(&location.key, held.version_set, false, vote);
         }
         let Held::Present(stored) = &entry.latest else {
             unreachable!("a promise makes a record")
@@ -145,7 +145,7 @@ impl Replica {
         &self,
         entry: &mut ActiveKey,
         location: &Location,
-        mut incoming: Container,
+        mut incoming: VersionSet,
         base: &Clock,
     ) -> Result<(Voted, bool), Refusal> {
         let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
@@ -154,10 +154,10 @@ impl Replica {
             return Ok((Voted::Refused(held.bound), false));
         }
         // The replica may already hold this state, or a later one of the same round.
-        let later = held.container.ballot().filter(|ours| proposed <= *ours);
+        let later = held.version_set.ballot().filter(|ours| proposed <= *ours);
         let state = if later.is_some() {
-            held.container
-        } else if incoming.complete(base, Some(&held.container)) {
+            held.version_set
+        } else if incoming.complete(base, Some(&held.version_set)) {
             incoming
         } else {
             return Err(Refusal::BaseMissing);
@@ -184,14 +184,14 @@ impl Replica {
         let held = self.votable(entry, location).ok_or(Refusal::Unreadable)?;
         let promised = held.vote.map(|vote| vote.promised);
         let is_prepared = proposal.prepared.is_some();
-        let known = apply::marks(&held.container);
+        let known = apply::marks(&held.version_set);
         let (round, base, n) = match proposal.prepared {
             // Phase 1 has succeeded. Its round is usable only if this replica has promised no other since.
             Some((round, base, _)) if promised == Some(round) => (round, base, 0),
             None if self.may_continue(&held, proposal.epoch_min, proposal.above) => {
-                let ballot = held.container.ballot();
+                let ballot = held.version_set.ballot();
                 let n = ballot.map_or(0, |ballot| ballot.n);
-                (held.bound, held.container, n)
+                (held.bound, held.version_set, n)
             }
             _ => {
                 let above = held.bound.max(proposal.above.unwrap_or(held.bound));
@@ -206,7 +206,7 @@ impl Replica {
             return Err(Refusal::Limit(Limit::ClocksCompared));
         }
         let ballot = Ballot { round, n: n + 1 };
-        let version_min = self.generations.of(slot_of(location.key.token));
+        let version_min = self.gc_epochs.of(slot_of(location.key.token)).get();
         let floor = proposal.version_floor.of_key(version_min);
         let (next, answers) =
             apply::apply(&base, ballot, floor, &proposal.commands, proposal.now_ms);
@@ -227,7 +227,7 @@ impl Replica {
             unreachable!("a proposal makes a record")
         };
         let stored = Arc::clone(stored);
-        let ballot = stored.record.container.ballot().unwrap_or(ballot);
+        let ballot = stored.record.version_set.ballot().unwrap_or(ballot);
         let delta =
             delta.and_then(|delta| format::encode_delta(&location.key, delta, stored.bytes.len()));
         let done = Done::Strong(Agreed::Proposed {
@@ -242,7 +242,7 @@ impl Replica {
     /// True if the proposer may skip Paxos phase 1: this process has proposed and accepted the state
     /// that it holds, and no replica is known to have promised a higher round.
     fn may_continue(&self, held: &Votable, epoch_min: RingEpoch, above: Option<Round>) -> bool {
-        let Some(ballot) = held.container.ballot() else {
+        let Some(ballot) = held.version_set.ballot() else {
             return false;
         };
         let round = ballot.round;
@@ -263,7 +263,8 @@ impl Replica {
         let Some(held) = self.votable(entry, location) else {
             return copy_over_damage(entry, location, merge.incoming);
         };
-        let (ours, theirs) = (held.container.ballot(), merge.incoming.ballot());
+        let ours = held.version_set.ballot();
+        let theirs = merge.incoming.ballot();
         let may = merge.may_vote && theirs.is_some_and(|ballot| held.bound <= ballot.round);
         let accepted = held.vote.is_some_and(|vote| vote.accepted);
         let newer = ours < theirs;
@@ -295,12 +296,12 @@ impl Replica {
         location: &Location,
         damage: DamageId,
         round: Round,
-        state: Container,
+        state: VersionSet,
     ) -> Waits {
         if self.damages.id(location) != Some(damage) || !entry.latest.is_suspect() {
             return Waits::No;
         }
-        let newest = match entry.latest.container() {
+        let newest = match entry.latest.version_set() {
             Some(copied) if state.ballot() < copied.ballot() => copied.clone(),
             Some(_) | None => state,
         };
@@ -314,12 +315,12 @@ impl Replica {
 }
 
 fn ballot_of(entry: &ActiveKey) -> Option<Ballot> {
-    entry.latest.container().and_then(Container::ballot)
+    entry.latest.version_set().and_then(VersionSet::ballot)
 }
 
 /// Stores a state from repair or transfer over a damaged record. The record stays suspect, so the
 /// replica does not vote on the key until the record is recovered from all other owners.
-fn copy_over_damage(entry: &mut ActiveKey, location: &Location, incoming: Container) -> Waits {
+fn copy_over_damage(entry: &mut ActiveKey, location: &Location, incoming: VersionSet) -> Waits {
     if matches!(entry.latest, Held::Present(_)) && incoming.ballot() <= ballot_of(entry) {
         return Waits::ForWhatIsThere;
     }

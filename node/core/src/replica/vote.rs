@@ -6,11 +6,14 @@ use bytes::Bytes;
 use quorate_ring::RingEpoch;
 
 use super::held::Stored;
-use crate::model::versions::{
-    Container,
-    strong::{
-        Ballot, Round,
-        apply::{BucketFloor, OpAnswer, StrongCommand},
+use crate::model::{
+    gc_epoch::GcEpoch,
+    versions::{
+        VersionSet,
+        strong::{
+            Ballot, Round,
+            apply::{BucketFloor, OpAnswer, StrongCommand},
+        },
     },
 };
 
@@ -18,10 +21,9 @@ use crate::model::versions::{
 #[derive(Debug)]
 pub(crate) struct Proposal {
     pub(crate) commands: Vec<StrongCommand>,
-    /// The result of Paxos phase 1: the round that a majority has promised, their newest state, and the
-    /// write generation (tombstone collection counter) when they were asked. If `None`, the node tries
-    /// to skip phase 1 and continue its previous round.
-    pub(crate) prepared: Option<(Round, Container, u64)>,
+    /// The result of Paxos phase 1: the round that a majority has promised, their newest state, and the GC
+    /// epoch when they were asked. If `None`, the node tries to skip phase 1 and continue its previous round.
+    pub(crate) prepared: Option<(Round, VersionSet, GcEpoch)>,
     /// The proposer must not use a Paxos round that began in a ring epoch below this one.
     pub(crate) epoch_min: RingEpoch,
     /// The highest Paxos round that another replica is known to have promised.

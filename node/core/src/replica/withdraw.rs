@@ -6,14 +6,14 @@
 
 use super::{
     Replica,
-    job::{Caller, OpKey},
+    job::{Caller, OpHandle},
     location::Location,
 };
 
 impl Replica {
     /// Removes an operation's waiting jobs from the key's queue. Returns false if there are none: they
     /// were already done, or never submitted.
-    pub(crate) fn withdraw(&mut self, location: impl Into<Location>, op: OpKey) -> bool {
+    pub(crate) fn withdraw(&mut self, location: impl Into<Location>, op: OpHandle) -> bool {
         let Some(entry) = self.entries.get_mut(&location.into()) else {
             return false;
         };

@@ -28,15 +28,15 @@ use crate::{
     model::{
         limits::Limits,
         quorum::Nodes,
-        versions::{Container, Stamp, strong::Round},
+        versions::{Stamp, VersionSet, strong::Round},
     },
-    replica::{Caller, Held, Job, Location, OpKey, Refusal, Replica, Stored},
+    replica::{Caller, Held, Job, Location, OpHandle, Refusal, Replica, Stored},
     runtime::{
         governor::{Governor, RequestKind},
         read_repair::Repairs,
         wakeups::Wakeups,
     },
-    storage::{RecordKey, generations::slot_of, identity::state::Lifecycle},
+    storage::{RecordKey, gc_epochs::slot_of, identity::state::Lifecycle},
 };
 
 /// The recipient of an operation's answer.
@@ -53,7 +53,7 @@ pub(crate) enum Origin {
     },
     /// A query, a page of a feed or a waiter of this node, which reads as a client would.
     Query {
-        query: OpKey,
+        query: OpHandle,
         number: usize,
         bytes: usize,
     },
@@ -117,11 +117,12 @@ impl Shared {
     pub(crate) fn new(options: &Options, now: Moment) -> Result<Self, BadCatalogue> {
         let mut rng = Pcg64Mcg::seed_from_u64(options.seed);
         let cluster = Cluster::new(options, rng.random(), now)?;
-        let generations = options.stored_ring.generations();
-        let (identity, durable) = (options.identity, options.durable_writes);
-        let mut replica = Replica::new(identity, durable, &options.limits, generations);
+        let gc_epochs = options.stored_ring.gc_epochs();
+        let identity = options.identity;
+        let durable = options.durable_writes;
+        let mut replica = Replica::new(identity, durable, &options.limits, gc_epochs);
         replica.set_indexed(cluster.indexed());
-        replica.mint_apart(NodeUuid::new(rng.random()));
+        replica.mint_under_temporary_uuid(NodeUuid::new(rng.random()));
         let mut shared = Self {
             cluster,
             replica,
@@ -255,7 +256,7 @@ impl Cx<'_> {
         }
     }
 
-    pub(crate) fn submit(&mut self, op: OpKey, location: impl Into<Location>, job: Job) {
+    pub(crate) fn submit(&mut self, op: OpHandle, location: impl Into<Location>, job: Job) {
         self.submit_for(Caller::Op(op), location, job);
     }
 
@@ -266,7 +267,7 @@ impl Cx<'_> {
         mut job: Job,
     ) {
         let location = location.into();
-        let address = &location.key;
+        let record_key = &location.key;
         if self.replica.is_quarantining() {
             return self.replica.refuse(caller, location, Limit::Quarantining);
         }
@@ -279,18 +280,18 @@ impl Cx<'_> {
                 | Job::Accept(..)
                 | Job::Propose(_)
         );
-        if brings && self.cluster.catalogue.is_dropped(address.bucket) {
+        if brings && self.cluster.catalogue.is_dropped(record_key.bucket) {
             return self.replica.refuse(caller, location, Limit::BucketDropped);
         }
-        let current = self.replica.generation(address.token);
-        if job.generation().is_some_and(|read| read < current) {
-            let why = Refusal::OldGeneration;
+        let current = self.replica.gc_epoch(record_key.token);
+        if job.gc_epoch().is_some_and(|read| read < current) {
+            let why = Refusal::StaleGcEpoch;
             return self.replica.refuse_for(caller, location, why);
         }
         if let Job::Merge(merge) | Job::MergeSynced(merge) = &mut job
             && let Some(ballot) = merge.incoming.ballot()
         {
-            merge.may_vote = self.may_vote(address) && self.is_current(address, ballot.round);
+            merge.may_vote = self.may_vote(record_key) && self.is_current(record_key, ballot.round);
         } else if let Job::Merge(merge) | Job::MergeSynced(merge) = &job
             && let Some(stamp) = merge.incoming.stamp()
             && !self.clock.observe(stamp, self.now)
@@ -298,7 +299,7 @@ impl Cx<'_> {
             // The record's timestamp is in the future. Report that, but merge the record: otherwise
             // the replicas would differ until that time.
             self.out.event(Event::StampAhead {
-                key: address.clone(),
+                key: record_key.clone(),
                 stamp,
             });
         }
@@ -314,42 +315,42 @@ impl Cx<'_> {
 
     /// Whether this node may act as a Paxos acceptor for a strongly consistent key: the cluster
     /// configuration lists its current data directory, and that directory has lost no data.
-    pub(crate) fn may_vote(&self, address: &RecordKey) -> bool {
+    pub(crate) fn may_vote(&self, record_key: &RecordKey) -> bool {
         let named = self.cluster.config.strong_directory(self.cluster.me);
         let is_local = || {
             !self
                 .cluster
-                .holders(address)
+                .holders(record_key)
                 .into_iter()
-                .any(|node| self.cluster.is_abroad(node))
+                .any(|node| self.cluster.is_in_remote_site(node))
         };
         let lifecycle = self.replica.lifecycle();
         (lifecycle == Lifecycle::Serving || (lifecycle == Lifecycle::ServingSite && is_local()))
             && named == Some(self.replica.identity().uuid)
-            && self.cluster.belongs_here(address)
+            && self.cluster.belongs_here(record_key)
     }
 
     /// True if this Paxos round is still valid for the key: no ring change has ended it.
-    pub(crate) fn is_current(&self, address: &RecordKey, round: Round) -> bool {
-        let token = Token::new(address.token);
+    pub(crate) fn is_current(&self, record_key: &RecordKey, round: Round) -> bool {
+        let token = Token::new(record_key.token);
         self.cluster.config.admits(round.epoch(), token)
     }
 
     /// True if this node's copy of a strongly consistent key may count in a read quorum as Paxos-accepted.
-    pub(crate) fn has_accepted(&self, address: &RecordKey, held: &Held) -> bool {
+    pub(crate) fn has_accepted(&self, record_key: &RecordKey, held: &Held) -> bool {
         let accepted = match held {
             Held::Unreadable => false,
             Held::Absent => true,
             Held::Present(stored) => {
                 let record = &stored.record;
                 let accepted = record.vote.is_some_and(|vote| vote.accepted);
-                let ballot = record.container.ballot();
+                let ballot = record.version_set.ballot();
                 !record.suspect
                     && ballot
-                        .is_none_or(|ballot| accepted && self.is_current(address, ballot.round))
+                        .is_none_or(|ballot| accepted && self.is_current(record_key, ballot.round))
             }
         };
-        accepted && self.may_vote(address)
+        accepted && self.may_vote(record_key)
     }
 
     /// True if this data directory may lack records that its node has acknowledged.
@@ -362,13 +363,12 @@ impl Cx<'_> {
         Job::Quarantine(record, self.now.wall_ms)
     }
 
-    /// Tells a peer that its record was read under an outdated write generation (the fencing token
-    /// of tombstone GC), and sends it the current one.
-    pub(crate) fn tell_behind(&mut self, to: NodeId, token: u64) {
+    /// Tells a peer that its record was read under an outdated GC epoch, and sends it the current one.
+    pub(crate) fn send_gc_epoch(&mut self, to: NodeId, token: u64) {
         let slot = slot_of(token);
-        let generation = self.replica.generations.of(slot);
+        let gc_epoch = self.replica.gc_epochs.of(slot);
         if to != self.cluster.me {
-            let body = GcMessage::Behind { slot, generation };
+            let body = GcMessage::Behind { slot, gc_epoch };
             self.out
                 .send(to, Class::Bulk, Message::Gc { id: RpcId(0), body });
         }
@@ -389,7 +389,7 @@ impl Cx<'_> {
                 own,
                 suspect,
                 draining,
-                self.cluster.is_abroad(*node),
+                self.cluster.is_in_remote_site(*node),
                 self.peers.expected(*node),
             )
         });
@@ -397,9 +397,9 @@ impl Cx<'_> {
     }
 
     /// Returns how long to wait for a node before another one is tried.
-    pub(crate) fn patience(&self, node: NodeId) -> Duration {
+    pub(crate) fn rpc_timeout(&self, node: NodeId) -> Duration {
         let limit = self.peers.limit(node, self.limits);
-        if !self.cluster.is_abroad(node) {
+        if !self.cluster.is_in_remote_site(node) {
             return limit;
         }
         // Few answers from another site are timed, but gossip knows how far away it is. A link that was
@@ -423,7 +423,7 @@ impl Cx<'_> {
 
     /// Returns the time against which a record's values are checked for expiry. `None` if a value
     /// can expire and the cluster's time is unknown.
-    pub(crate) fn time_for(&self, record: &Container) -> Option<u64> {
+    pub(crate) fn time_for(&self, record: &VersionSet) -> Option<u64> {
         let is_timeless = || (!record.can_expire()).then_some(0);
         self.cluster_time_ms().or_else(is_timeless)
     }

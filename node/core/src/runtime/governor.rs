@@ -3,7 +3,7 @@
 //! The governor counts requests in progress, and requests that are slower than they are without
 //! background work. If too many are slow, or if many are in progress, it halves the *share* of the
 //! time that background work may take. Otherwise the share grows slowly, up to half of the time;
-//! while no requests arrive, it is all of the time. After each step, a job rests long enough to
+//! while no requests arrive, it is all of the time. After each step, a job pauses long enough to
 //! stay within the share (the rule of Garage's tranquilizer). The share never falls to zero, so no
 //! job starves.
 //!
@@ -40,7 +40,7 @@ const SILENT: u32 = 2;
 const AFTERMATH: u32 = 1;
 /// The node is idle after this many measurement windows in which it answered no request.
 const IDLE: u32 = 25;
-const REST_MAX: Duration = Duration::from_secs(2);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The most network round trips that a request needs without contention: forwarding, Paxos phase 1,
 /// and the write.
 const REQUEST_ROUND_TRIPS: u32 = 3;
@@ -109,7 +109,7 @@ pub(crate) struct Governor {
     /// True if a background job has worked in the current measurement window.
     worked: bool,
     /// Measurement windows since a background job last worked.
-    rested: u32,
+    paused: u32,
     /// Measurement windows since the node last answered a request.
     idle: u32,
     /// Total time of the steps of each job, in microseconds.
@@ -125,7 +125,7 @@ impl Default for Governor {
             ends: None,
             windows: 0,
             worked: false,
-            rested: 0,
+            paused: 0,
             idle: IDLE,
             spent_us: [0; WORKS.len()],
         }
@@ -138,8 +138,8 @@ impl Governor {
         self.asked[asked as usize].observe(took);
     }
 
-    /// Notes the round trip to the farthest member.
-    pub(crate) const fn note_distance(&mut self, round_trip: Duration) {
+    /// Records the round trip to the farthest member.
+    pub(crate) const fn set_distance(&mut self, round_trip: Duration) {
         self.distance = round_trip;
     }
 
@@ -151,14 +151,14 @@ impl Governor {
             return;
         }
         self.ends = Some(now + WINDOW);
-        self.rested = if std::mem::take(&mut self.worked) {
+        self.paused = if std::mem::take(&mut self.worked) {
             0
         } else {
-            self.rested.saturating_add(1)
+            self.paused.saturating_add(1)
         };
         let mut any = false;
         for asked in &mut self.asked {
-            any |= asked.close(self.rested > AFTERMATH, self.distance * REQUEST_ROUND_TRIPS);
+            any |= asked.close(self.paused > AFTERMATH, self.distance * REQUEST_ROUND_TRIPS);
         }
         self.idle = if any { 0 } else { self.idle.saturating_add(1) };
         let crowded = max < 4 * in_flight;
@@ -192,8 +192,8 @@ impl Governor {
 
     /// The size of the next step, for a background job whose largest step is `most`. It shrinks with
     /// the background share of time, but never below `least`. Small steps matter because a request
-    /// waits behind a whole step, however long the job rests afterwards.
-    pub(crate) fn portion(&self, most: u32, least: u32) -> usize {
+    /// waits behind a whole step, however long the job pauses afterwards.
+    pub(crate) fn step_size(&self, most: u32, least: u32) -> usize {
         let part = u64::from(most) * u64::from(self.share) / u64::from(SHARE_ALL);
         usize::try_from(part).map_or(usize::MAX, |part| part.max(least as usize))
     }
@@ -210,18 +210,18 @@ impl Governor {
     }
 
     /// Returns how long a background job must pause after a step of this duration.
-    pub(crate) fn rest_of(&mut self, work: Work, step: Duration) -> Duration {
-        self.rest_with(work, step, SHARE_ALL)
+    pub(crate) fn pause_for(&mut self, work: Work, step: Duration) -> Duration {
+        self.pause_with(work, step, SHARE_ALL)
     }
 
-    /// Returns the pause after a step, like [`rest_of`](Self::rest_of), for a background job that also
+    /// Returns the pause after a step, like [`pause_for`](Self::pause_for), for a background job that also
     /// loads another node. `lent` is the share of time that the other node grants, in thousandths.
-    pub(crate) fn rest_with(&mut self, work: Work, step: Duration, lent: u32) -> Duration {
+    pub(crate) fn pause_with(&mut self, work: Work, step: Duration, lent: u32) -> Duration {
         let us = u64::try_from(step.as_micros()).unwrap_or(u64::MAX);
         let spent = &mut self.spent_us[work as usize];
         *spent = spent.saturating_add(us);
-        let own = self.rest(step);
-        own.max(rest_at(lent.clamp(SHARE_LEAST, SHARE_ALL), step))
+        let own = self.pause(step);
+        own.max(pause_at(lent.clamp(SHARE_LEAST, SHARE_ALL), step))
     }
 
     /// The total time that each job has worked.
@@ -232,15 +232,15 @@ impl Governor {
 
     /// Returns how long to pause after a background step of this duration, without adding it to any
     /// job's total.
-    pub(crate) fn rest(&mut self, step: Duration) -> Duration {
+    pub(crate) fn pause(&mut self, step: Duration) -> Duration {
         self.worked = true;
-        rest_at(self.share, step).max(self.silence())
+        pause_at(self.share, step).max(self.silence())
     }
 }
 
-fn rest_at(share: u32, step: Duration) -> Duration {
-    let rest = step * (SHARE_ALL - share) / share;
-    rest.min(REST_MAX)
+fn pause_at(share: u32, step: Duration) -> Duration {
+    let pause = step * (SHARE_ALL - share) / share;
+    pause.min(PAUSE_MAX)
 }
 
 #[cfg(test)]
@@ -258,7 +258,7 @@ mod tests {
     fn slow_requests_shrink_the_share_and_quiet_gives_it_back() {
         let mut governor = Governor::default();
         governor.tick(after(0), 0, 100);
-        assert_eq!(governor.rest(Duration::from_millis(10)), Duration::ZERO);
+        assert_eq!(governor.pause(Duration::from_millis(10)), Duration::ZERO);
         for window in 1..=10 {
             for _ in 0..100 {
                 governor.observe(RequestKind::Put, Duration::from_millis(2));
@@ -274,7 +274,7 @@ mod tests {
         }
         let busy = governor.share();
         assert!(busy < SHARE_ALL / 4, "{busy}");
-        assert!(Duration::from_millis(30) < governor.rest(Duration::from_millis(10)));
+        assert!(Duration::from_millis(30) < governor.pause(Duration::from_millis(10)));
         for window in 14..14 + u64::from(IDLE) {
             assert!(governor.share() < SHARE_ALL);
             governor.tick(after(window * 200), 0, 100);
@@ -285,20 +285,20 @@ mod tests {
     #[test]
     fn steps_are_as_large_as_the_share() {
         let mut governor = Governor::default();
-        assert_eq!(governor.portion(64, 8), 64);
-        for (share, portion) in [(SHARE_ALL / 2, 32), (SHARE_ALL / 4, 16), (SHARE_LEAST, 8)] {
+        assert_eq!(governor.step_size(64, 8), 64);
+        for (share, step_size) in [(SHARE_ALL / 2, 32), (SHARE_ALL / 4, 16), (SHARE_LEAST, 8)] {
             governor.share = share;
-            assert_eq!(governor.portion(64, 8), portion);
+            assert_eq!(governor.step_size(64, 8), step_size);
         }
         governor.share = SHARE_ALL;
-        assert_eq!(u32::try_from(governor.portion(u32::MAX, 0)), Ok(u32::MAX));
+        assert_eq!(u32::try_from(governor.step_size(u32::MAX, 0)), Ok(u32::MAX));
     }
 
     #[test]
     fn what_each_job_takes_is_told() {
         let mut governor = Governor::default();
-        governor.rest_of(Work::Scrub, Duration::from_millis(3));
-        governor.rest_of(Work::Scrub, Duration::from_millis(4));
+        governor.pause_for(Work::Scrub, Duration::from_millis(3));
+        governor.pause_for(Work::Scrub, Duration::from_millis(4));
         let spent = governor.spent();
         assert_eq!(spent[1], ("scrub", Duration::from_millis(7)));
         assert_eq!(spent[3], ("transfer", Duration::ZERO));
@@ -311,7 +311,7 @@ mod tests {
             governor.tick(after(window * 200), 90, 100);
         }
         assert_eq!(governor.share(), SHARE_LEAST);
-        assert!(governor.rest(Duration::from_mins(1)) <= REST_MAX);
+        assert!(governor.pause(Duration::from_mins(1)) <= PAUSE_MAX);
     }
 
     /// Simulates a node with an endless background job. Requests take `base` without the job; while
@@ -320,8 +320,11 @@ mod tests {
     fn beside_a_job(base: u64, harm: f64, seed: u64) -> (f64, f64) {
         let mut governor = Governor::default();
         let mut rng = Pcg64Mcg::seed_from_u64(seed);
-        let (mut begins, mut ends) = (0, 0);
-        let (mut sum, mut requests, mut worked) = (0.0, 0.0, 0.0);
+        let mut begins = 0;
+        let mut ends = 0;
+        let mut sum = 0.0;
+        let mut requests = 0.0;
+        let mut worked = 0.0;
         for ms in 0..200 * 1_000 {
             if ms == begins {
                 ends = ms + 20;
@@ -342,7 +345,7 @@ mod tests {
                 worked += 1.0;
             }
             if ms + 1 == ends {
-                begins = ends + millis(governor.rest(Duration::from_millis(20)));
+                begins = ends + millis(governor.pause(Duration::from_millis(20)));
             }
             governor.tick(after(ms), 1, 100);
         }
@@ -377,9 +380,9 @@ mod tests {
                 for _ in 0..50 {
                     governor.observe(RequestKind::Put, Duration::from_millis(ms));
                 }
-                // At the minimum share of time, the job rests for longer than a measurement window.
+                // At the minimum share of time, the job pauses for longer than a measurement window.
                 if window % 10 == 0 || governor.share() > SHARE_LEAST {
-                    governor.rest(Duration::from_millis(30));
+                    governor.pause(Duration::from_millis(30));
                 }
                 governor.tick(after(at), 1, 100);
             }
@@ -393,7 +396,7 @@ mod tests {
     #[test]
     fn round_trips_are_no_load_but_what_comes_on_top_of_them_is() {
         let mut governor = Governor::default();
-        governor.note_distance(Duration::from_millis(40));
+        governor.set_distance(Duration::from_millis(40));
         let mut share_after = |windows: std::ops::Range<u64>, ms: u64| {
             for window in windows {
                 for round_trips in 0..=3 {
@@ -402,7 +405,7 @@ mod tests {
                         Duration::from_millis(40 * round_trips + ms),
                     );
                 }
-                governor.rest(Duration::from_millis(1));
+                governor.pause(Duration::from_millis(1));
                 governor.tick(after(window * 200), 1, 100);
             }
             governor.share()
@@ -416,11 +419,11 @@ mod tests {
         let mut governor = Governor::default();
         governor.tick(after(0), 0, 100);
         let step = Duration::from_millis(10);
-        let rest = governor.rest_with(Work::Transfer, step, SHARE_ALL);
-        assert_eq!(rest, Duration::ZERO);
-        let rest = governor.rest_with(Work::Transfer, step, SHARE_ALL / 2);
-        assert_eq!(rest, step);
-        let rest = governor.rest_with(Work::Transfer, step, 0);
-        assert!(rest <= REST_MAX && 40 * step < rest);
+        let pause = governor.pause_with(Work::Transfer, step, SHARE_ALL);
+        assert_eq!(pause, Duration::ZERO);
+        let pause = governor.pause_with(Work::Transfer, step, SHARE_ALL / 2);
+        assert_eq!(pause, step);
+        let pause = governor.pause_with(Work::Transfer, step, 0);
+        assert!(pause <= PAUSE_MAX && 40 * step < pause);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! An operation receives the answers of replicas, the results of the local replica, and timeouts.
 //! Each of its methods returns a `Flow`: the time of its next timeout, or the news that it has ended. An
-//! operation's id (`OpKey`) is also the id of its messages to peers, so answers find their operation.
+//! operation's id (`OpHandle`) is also the id of its messages to peers, so answers find their operation.
 //! Late and duplicate answers change nothing.
 
 pub(crate) mod survey;
@@ -25,7 +25,8 @@ use crate::{
         maintenance::MaintenanceMessage, ring::RingMessage, strong::StrongMessage,
         sync::TreeMessage,
     },
-    replica::{OpKey, Stored},
+    model::gc_epoch::GcEpoch,
+    replica::{OpHandle, Stored},
     runtime::context::{Cx, Origin},
     storage::RecordKey,
 };
@@ -34,8 +35,8 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     Until(Instant),
-    /// Continue until this instant under a new `OpKey`, so that late answers to earlier requests are ignored.
-    Renamed(OpKey, Instant),
+    /// Continue until this instant under a new `OpHandle`, so that late answers to earlier requests are ignored.
+    Renamed(OpHandle, Instant),
     Over,
 }
 
@@ -46,12 +47,12 @@ pub(crate) struct FetchAnswer {
     pub(crate) state: ReplicaState,
     pub(crate) suspect: bool,
     pub(crate) digest: bool,
-    pub(crate) generation: u64,
+    pub(crate) gc_epoch: GcEpoch,
     pub(crate) accepted: bool,
 }
 
 /// New operations that a running operation asks the node to start.
-pub(crate) type Spawned = Vec<(OpKey, Box<dyn Operation>)>;
+pub(crate) type Spawned = Vec<(OpHandle, Box<dyn Operation>)>;
 
 /// An operation in progress.
 ///
@@ -142,7 +143,7 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
     }
 
     /// Handles the cancellation of the client's request.
-    fn give_up(&mut self, _: &mut Cx<'_>) -> Flow {
+    fn on_cancel(&mut self, _: &mut Cx<'_>) -> Flow {
         self.wait()
     }
 
@@ -151,8 +152,8 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
         self.wait()
     }
 
-    /// Rereads this operation's records in a slot (1/256 of the key space) whose write generation (the
-    /// fencing token of tombstone GC) has risen. Peers would refuse the copies that were read before.
+    /// Rereads this operation's records in a slot whose GC epoch has risen. Peers would refuse the copies
+    /// that were read before.
     fn refresh(&mut self, _: &mut Cx<'_>, _slot: u8) -> Flow {
         self.wait()
     }
@@ -182,7 +183,7 @@ pub(crate) trait Operation: Any + fmt::Debug + Send {
     fn forget_copy(&mut self, _me: NodeId) {}
 
     /// True if the operation may still store a record on this node (`me`) although the node does not own it.
-    fn strays(&self, _me: NodeId) -> bool {
+    fn may_store_unowned(&self, _me: NodeId) -> bool {
         false
     }
 }
@@ -205,31 +206,31 @@ fn request_of(operation: &dyn Operation) -> Option<RequestId> {
 /// All operations in progress, and when they want to be woken.
 #[derive(Debug, Default)]
 pub(crate) struct Operations {
-    running: BTreeMap<OpKey, Running>,
-    timers: BTreeSet<(Instant, OpKey)>,
-    by_request: BTreeSet<(RequestId, OpKey)>,
-    proposers: BTreeMap<RecordKey, OpKey>,
-    recoveries: BTreeMap<RecordKey, OpKey>,
+    running: BTreeMap<OpHandle, Running>,
+    timers: BTreeSet<(Instant, OpHandle)>,
+    by_request: BTreeSet<(RequestId, OpHandle)>,
+    proposers: BTreeMap<RecordKey, OpHandle>,
+    recoveries: BTreeMap<RecordKey, OpHandle>,
 }
 
 impl Operations {
-    pub(crate) fn run(&mut self, key: OpKey, operation: impl Operation) {
+    pub(crate) fn run(&mut self, key: OpHandle, operation: impl Operation) {
         self.begin(key, Box::new(operation));
     }
 
     /// Runs an operation that recovers a damaged record from the other replicas.
     pub(crate) fn run_recovery(
         &mut self,
-        address: RecordKey,
-        key: OpKey,
+        record_key: RecordKey,
+        key: OpHandle,
         operation: impl Operation,
     ) {
-        self.recoveries.insert(address, key);
+        self.recoveries.insert(record_key, key);
         self.run(key, operation);
     }
 
     /// The damaged records that are being recovered, each with its operation.
-    pub(crate) const fn recoveries(&self) -> &BTreeMap<RecordKey, OpKey> {
+    pub(crate) const fn recoveries(&self) -> &BTreeMap<RecordKey, OpHandle> {
         &self.recoveries
     }
 
@@ -241,10 +242,10 @@ impl Operations {
     }
 
     /// Runs an operation of any type.
-    pub(crate) fn begin(&mut self, key: OpKey, operation: Box<dyn Operation>) {
+    pub(crate) fn begin(&mut self, key: OpHandle, operation: Box<dyn Operation>) {
         if let Flow::Until(wake) = operation.wait() {
-            if let Some(address) = operation.proposes() {
-                self.proposers.insert(address.clone(), key);
+            if let Some(record_key) = operation.proposes() {
+                self.proposers.insert(record_key.clone(), key);
             }
             self.timers.insert((wake, key));
             let request = request_of(&*operation);
@@ -261,7 +262,7 @@ impl Operations {
     }
 
     /// Returns the earliest timeout of all operations.
-    pub(crate) fn wakes(&self) -> Option<Instant> {
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
         self.timers.first().map(|(wake, _)| *wake)
     }
 
@@ -281,7 +282,7 @@ impl Operations {
 
     /// Calls `handle` on the operation that waits for the answer with this id, if there is one.
     pub(crate) fn answer(&mut self, id: RpcId, handle: impl FnOnce(&mut dyn Operation) -> Flow) {
-        let (key, round) = OpKey::of(id);
+        let (key, round) = OpHandle::of(id);
         if let Some(running) = self.running.get_mut(&key)
             && running.operation.expects(round)
         {
@@ -290,7 +291,7 @@ impl Operations {
         }
     }
 
-    pub(crate) fn notice(&mut self, cx: &mut Cx<'_>, key: OpKey, notice: Notice) {
+    pub(crate) fn notice(&mut self, cx: &mut Cx<'_>, key: OpHandle, notice: Notice) {
         if let Some(running) = self.running.get_mut(&key) {
             let mut spawned = Vec::new();
             let flow = running.operation.notice(cx, notice, &mut spawned);
@@ -300,19 +301,19 @@ impl Operations {
     }
 
     /// Applies the `Flow` that an operation returned: removes the operation, or sets its next timeout.
-    pub(crate) fn settle(&mut self, key: OpKey, flow: Flow) {
+    pub(crate) fn settle(&mut self, key: OpHandle, flow: Flow) {
         self.settle_at(key, flow, None);
     }
 
     /// Applies a `Flow` like [`settle`](Self::settle), but sets no timeout before `earliest`.
-    fn settle_at(&mut self, key: OpKey, flow: Flow, earliest: Option<Instant>) {
+    fn settle_at(&mut self, key: OpHandle, flow: Flow, earliest: Option<Instant>) {
         let Some(running) = self.running.get_mut(&key) else {
             return;
         };
         match flow {
             Flow::Over => {
-                if let Some(address) = running.operation.proposes() {
-                    self.proposers.remove(address);
+                if let Some(record_key) = running.operation.proposes() {
+                    self.proposers.remove(record_key);
                 }
                 self.timers.remove(&(running.wake, key));
                 if let Some(id) = running.request {
@@ -352,9 +353,9 @@ impl Operations {
     pub(crate) fn cancel(&mut self, cx: &mut Cx<'_>, ids: &BTreeSet<RequestId>) {
         let of_request = |id: &RequestId| {
             self.by_request
-                .range((*id, OpKey(0))..=(*id, OpKey(u64::MAX)))
+                .range((*id, OpHandle(0))..=(*id, OpHandle(u64::MAX)))
         };
-        let keys: BTreeSet<OpKey> = ids
+        let keys: BTreeSet<OpHandle> = ids
             .iter()
             .flat_map(of_request)
             .map(|(_, key)| *key)
@@ -363,7 +364,7 @@ impl Operations {
             if let Some(running) = self.running.get_mut(&key)
                 && request_of(&*running.operation).is_some()
             {
-                let flow = running.operation.give_up(cx);
+                let flow = running.operation.on_cancel(cx);
                 self.settle(key, flow);
             }
         }
@@ -374,8 +375,7 @@ impl Operations {
         self.each(cx, Operation::replan);
     }
 
-    /// Makes every operation reread its records in a slot (1/256 of the key space) whose write
-    /// generation (the fencing token of tombstone GC) has risen.
+    /// Makes every operation reread its records in a slot whose GC epoch has risen.
     pub(crate) fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) {
         self.each(cx, |operation, cx| operation.refresh(cx, slot));
     }
@@ -385,7 +385,7 @@ impl Operations {
         cx: &mut Cx<'_>,
         mut act: impl FnMut(&mut (dyn Operation + 'static), &mut Cx<'_>) -> Flow,
     ) {
-        let keys: Vec<OpKey> = self.running.keys().copied().collect();
+        let keys: Vec<OpHandle> = self.running.keys().copied().collect();
         for key in keys {
             if let Some(running) = self.running.get_mut(&key) {
                 let flow = act(&mut *running.operation, cx);
@@ -395,19 +395,19 @@ impl Operations {
     }
 
     /// The operation with this key, if it is of type `O`.
-    pub(crate) fn get<O: Operation>(&mut self, key: OpKey) -> Option<&mut O> {
+    pub(crate) fn get<O: Operation>(&mut self, key: OpHandle) -> Option<&mut O> {
         let running = self.running.get_mut(&key)?;
         let any: &mut dyn Any = &mut *running.operation;
         any.downcast_mut()
     }
 
     /// Returns the operation that is this node's Paxos proposer for this strongly consistent key.
-    pub(crate) fn proposer(&self, address: &RecordKey) -> Option<OpKey> {
-        self.proposers.get(address).copied()
+    pub(crate) fn proposer(&self, record_key: &RecordKey) -> Option<OpHandle> {
+        self.proposers.get(record_key).copied()
     }
 
     /// The keys of all operations of type `O`.
-    pub(crate) fn of_kind<O: Operation>(&self) -> Vec<OpKey> {
+    pub(crate) fn of_kind<O: Operation>(&self) -> Vec<OpHandle> {
         let is_one = |running: &Running| {
             let any: &dyn Any = &*running.operation;
             any.is::<O>()
@@ -419,12 +419,12 @@ impl Operations {
             .collect()
     }
 
-    pub(crate) fn contains(&self, key: OpKey) -> bool {
+    pub(crate) fn contains(&self, key: OpHandle) -> bool {
         self.running.contains_key(&key)
     }
 
     /// True if the operation counts how many replicas store a record.
-    pub(crate) fn counts_copies(&self, key: OpKey) -> bool {
+    pub(crate) fn counts_copies(&self, key: OpHandle) -> bool {
         let running = self.running.get(&key);
         running.is_some_and(|running| running.operation.counts_copies())
     }
@@ -437,9 +437,9 @@ impl Operations {
     }
 
     /// True if an operation may still store a record on this node (`me`) although the node does not own it.
-    pub(crate) fn strays(&self, me: NodeId) -> bool {
+    pub(crate) fn may_store_unowned(&self, me: NodeId) -> bool {
         let mut running = self.running.values();
-        running.any(|running| running.operation.strays(me))
+        running.any(|running| running.operation.may_store_unowned(me))
     }
 
     /// How many operations answer requests that other nodes forwarded.

@@ -17,34 +17,34 @@ use crate::{
         outbox::Outbox,
     },
     message::{Class, RpcId, Verdict},
-    model::versions::Container,
-    replica::OpKey,
+    model::{gc_epoch::GcEpoch, versions::VersionSet},
+    replica::OpHandle,
     storage::{
         RecordKey,
         format::{self, Record},
-        generations::slot_of,
+        gc_epochs::slot_of,
     },
 };
 
 /// The result of a read, which a stale replica is to merge.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RepairRecord<'a> {
-    pub(crate) address: &'a RecordKey,
-    pub(crate) merged: &'a Container,
+    pub(crate) record_key: &'a RecordKey,
+    pub(crate) merged: &'a VersionSet,
     /// `merged`, encoded as a record.
     pub(crate) bytes: &'a Bytes,
-    /// The write generation (a counter that tombstone collection raises) when `merged` was read.
-    pub(crate) generation: u64,
+    /// The GC epoch when `merged` was read.
+    pub(crate) gc_epoch: GcEpoch,
 }
 
 /// A repair of one replica in progress.
 #[derive(Debug)]
 struct PendingRepair {
-    container: Container,
-    /// The write generation (a counter that tombstone collection raises) when `container` was read.
-    generation: u64,
+    version_set: VersionSet,
+    /// The GC epoch when `version_set` was read.
+    gc_epoch: GcEpoch,
     rpc: RpcId,
-    waiting: Vec<OpKey>,
+    waiting: Vec<OpHandle>,
     /// After this instant the repair message may be lost, so the next read that needs this repair
     /// resends it.
     again: Instant,
@@ -71,23 +71,23 @@ impl Repairs {
         out: &mut Outbox,
         replica: NodeId,
         record: RepairRecord<'_>,
-        waiter: Option<OpKey>,
-        patience: Duration,
+        waiter: Option<OpHandle>,
+        rpc_timeout: Duration,
     ) {
         let RepairRecord {
-            address,
+            record_key,
             merged,
             bytes,
-            mut generation,
+            mut gc_epoch,
         } = record;
-        let slot = (address.clone(), replica);
+        let slot = (record_key.clone(), replica);
         if let Some(repair) = self.running.get_mut(&slot)
-            && repair.container.includes(merged)
+            && repair.version_set.includes(merged)
         {
             repair.waiting.extend(waiter);
             let rpc = repair.rpc;
             if repair.again <= cluster.now.mono {
-                self.resend(cluster, out, replica, rpc, patience);
+                self.resend(cluster, out, replica, rpc, rpc_timeout);
             }
             return;
         }
@@ -107,17 +107,17 @@ impl Repairs {
         }
         let rpc = RpcId(out.op_key().0);
         let mut waiting = Vec::from_iter(waiter);
-        let mut container = merged.clone();
+        let mut version_set = merged.clone();
         let mut bytes = bytes.clone();
         if let Some(old) = self.running.remove(&slot) {
             self.rpcs.remove(&(replica, old.rpc));
             // This repair replaces an earlier one that reads still wait for. Merge the earlier repair's
             // data into it, so that it serves those reads too.
-            if container.sync(&old.container).is_ok() {
-                generation = generation.min(old.generation);
+            if version_set.sync(&old.version_set).is_ok() {
+                gc_epoch = gc_epoch.min(old.gc_epoch);
                 waiting.extend(old.waiting);
-                let record = Record::of(container.clone());
-                bytes = format::encode(address, &record);
+                let record = Record::of(version_set.clone());
+                bytes = format::encode(record_key, &record);
             } else {
                 tell(
                     out,
@@ -128,20 +128,20 @@ impl Repairs {
             }
         }
         let repair = PendingRepair {
-            container,
-            generation,
+            version_set,
+            gc_epoch,
             rpc,
             waiting,
-            again: cluster.now.mono + patience,
-            until: cluster.now.mono + patience * 8,
+            again: cluster.now.mono + rpc_timeout,
+            until: cluster.now.mono + rpc_timeout * 8,
         };
         self.running.insert(slot, repair);
-        self.rpcs.insert((replica, rpc), address.clone());
+        self.rpcs.insert((replica, rpc), record_key.clone());
         out.event(Event::ReadRepair {
             replica,
             blocking: waiter.is_some(),
         });
-        let message = cluster.replicate(address, rpc, &bytes, generation);
+        let message = cluster.replicate(record_key, rpc, &bytes, gc_epoch);
         out.send(replica, Class::Data, message);
     }
 
@@ -153,10 +153,10 @@ impl Repairs {
         rpc: RpcId,
         verdict: &Verdict,
     ) -> bool {
-        let Some(address) = self.rpcs.remove(&(from, rpc)) else {
+        let Some(record_key) = self.rpcs.remove(&(from, rpc)) else {
             return false;
         };
-        let Some(repair) = self.running.remove(&(address, from)) else {
+        let Some(repair) = self.running.remove(&(record_key, from)) else {
             return true;
         };
         let refusal = match verdict {
@@ -179,12 +179,12 @@ impl Repairs {
         out: &mut Outbox,
         to: NodeId,
         rpc: RpcId,
-        patience: Duration,
+        rpc_timeout: Duration,
     ) -> bool {
-        let Some(address) = self.rpcs.get(&(to, rpc)).cloned() else {
+        let Some(record_key) = self.rpcs.get(&(to, rpc)).cloned() else {
             return false;
         };
-        if !cluster.belongs_to(to, &address) {
+        if !cluster.belongs_to(to, &record_key) {
             return self.answered(
                 out,
                 to,
@@ -192,13 +192,13 @@ impl Repairs {
                 &Verdict::Failed("no replica any more".to_owned()),
             );
         }
-        let again = cluster.now.mono + patience;
-        if let Some(repair) = self.running.get_mut(&(address.clone(), to)) {
+        let again = cluster.now.mono + rpc_timeout;
+        if let Some(repair) = self.running.get_mut(&(record_key.clone(), to)) {
             repair.again = again;
-            let record = Record::of(repair.container.clone());
-            let generation = repair.generation;
-            let bytes = format::encode(&address, &record);
-            let message = cluster.replicate(&address, rpc, &bytes, generation);
+            let record = Record::of(repair.version_set.clone());
+            let gc_epoch = repair.gc_epoch;
+            let bytes = format::encode(&record_key, &record);
+            let message = cluster.replicate(&record_key, rpc, &bytes, gc_epoch);
             out.send(to, Class::Data, message);
         }
         true
@@ -215,7 +215,7 @@ impl Repairs {
     }
 
     /// Removes an operation from the waiters of all repairs.
-    pub(crate) fn stop_waiting(&mut self, op: OpKey) {
+    pub(crate) fn stop_waiting(&mut self, op: OpHandle) {
         for repair in self.running.values_mut() {
             repair.waiting.retain(|waiter| *waiter != op);
         }
@@ -224,8 +224,8 @@ impl Repairs {
     /// Drops the read repairs of keys in `slot`, a token range in which tombstones were just collected.
     /// These repairs may carry deleted values.
     pub(crate) fn forget(&mut self, slot: u8) {
-        let old = |(address, _): &(RecordKey, NodeId), _: &mut PendingRepair| {
-            slot_of(address.token) == slot
+        let old = |(record_key, _): &(RecordKey, NodeId), _: &mut PendingRepair| {
+            slot_of(record_key.token) == slot
         };
         let old = self.running.extract_if(.., old);
         let rpcs: Vec<_> = old.map(|((_, node), repair)| (node, repair.rpc)).collect();
@@ -238,7 +238,7 @@ impl Repairs {
 fn tell(
     out: &mut Outbox,
     replica: NodeId,
-    waiting: impl IntoIterator<Item = OpKey>,
+    waiting: impl IntoIterator<Item = OpHandle>,
     refusal: Option<&str>,
 ) {
     for op in waiting {

@@ -10,7 +10,7 @@ use std::{
 
 use quorate_gossip::Instant;
 
-use crate::replica::OpKey;
+use crate::replica::OpHandle;
 
 /// After this time a permit may be revoked, so that silent replicas do not block the readers of others.
 const PERMIT_TIME: Duration = Duration::from_secs(1);
@@ -19,15 +19,15 @@ const PERMIT_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Wakeups {
     /// The holders of permits, and when they got them.
-    awake: BTreeMap<OpKey, Instant>,
-    queued: BTreeSet<OpKey>,
+    awake: BTreeMap<OpHandle, Instant>,
+    queued: BTreeSet<OpHandle>,
     /// The order of `queued`. Operations that have ended are skipped when they reach the front.
-    order: VecDeque<OpKey>,
+    order: VecDeque<OpHandle>,
 }
 
 impl Wakeups {
     /// Returns true if the operation has one of the `max` permits now. If not, it is queued.
-    pub(crate) fn acquire(&mut self, key: OpKey, now: Instant, max: usize) -> bool {
+    pub(crate) fn acquire(&mut self, key: OpHandle, now: Instant, max: usize) -> bool {
         if self.awake.contains_key(&key) || self.queued.is_empty() && self.awake.len() < max {
             self.awake.entry(key).or_insert(now);
             return true;
@@ -39,13 +39,13 @@ impl Wakeups {
     }
 
     /// Ends the operation's permit, or removes it from the queue.
-    pub(crate) fn release(&mut self, key: OpKey) {
+    pub(crate) fn release(&mut self, key: OpHandle) {
         self.awake.remove(&key);
         self.queued.remove(&key);
     }
 
     /// Gives a free permit to the first operation in the queue, and returns that operation.
-    pub(crate) fn poll_granted(&mut self, now: Instant, max: usize) -> Option<OpKey> {
+    pub(crate) fn poll_granted(&mut self, now: Instant, max: usize) -> Option<OpHandle> {
         while self.awake.len() < max {
             let key = self.order.pop_front()?;
             if self.queued.remove(&key) {

@@ -147,7 +147,8 @@ pub(crate) fn begin(
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Keys(keys) => begin_keys(cx, operations, origin, keys),
         Request::Query(request) => {
-            let (key, deadline) = (cx.out.op_key(), cx.cluster.deadline(request.timeout_ms));
+            let key = cx.out.op_key();
+            let deadline = cx.cluster.deadline(request.timeout_ms);
             operations.run(key, QueryOp::start(cx, key, origin, &request, deadline)?);
             Ok(())
         }
@@ -163,10 +164,10 @@ pub(crate) fn begin(
         }
         Request::Maintenance(request) => maintenance::begin(cx, operations, origin, request),
         Request::Explain(explain) => {
-            let (_, address) = locate(cx, &explain.bucket, &explain.key, &explain.sort)?;
+            let (_, record_key) = locate(cx, &explain.bucket, &explain.key, &explain.sort)?;
             let key = cx.out.op_key();
             let deadline = cx.cluster.deadline(explain.timeout_ms);
-            let op = ExplainOp::start(cx, key, origin, address, deadline);
+            let op = ExplainOp::start(cx, key, origin, record_key, deadline);
             operations.run(key, op);
             Ok(())
         }
@@ -214,7 +215,7 @@ pub(crate) fn begin_forwarded(
         bucket: meant,
         write,
         is_fallback,
-        generation,
+        gc_epoch,
     } = request;
     if !dedup.is_new(from, rpc, budget) {
         return;
@@ -226,10 +227,10 @@ pub(crate) fn begin_forwarded(
             return refuse_other_bucket(cx, from, rpc, meant);
         }
         let token = cx.cluster.record_key(&bucket, &write.key, &[]).token;
-        // The sender's write generation is outdated: it has missed a tombstone collection. Refuse the
+        // The sender's GC epoch is outdated: it has missed a tombstone collection. Refuse the
         // write, which might bring a deleted value back.
-        if generation < cx.replica.generation(token) {
-            cx.tell_behind(from, token);
+        if gc_epoch < cx.replica.gc_epoch(token) {
+            cx.send_gc_epoch(from, token);
             return cx.refuse_stale(from, rpc);
         }
     }
@@ -274,7 +275,8 @@ fn begin_write(
         (Some(CoordinatorRole::FallbackFor(_)), Origin::Peer { node, .. })
             if passes_on(cx, &write, node) =>
         {
-            let coordinators = Coordinators::before_this_fallback(cx, write.address).without(node);
+            let coordinators =
+                Coordinators::before_this_fallback(cx, write.record_key).without(node);
             let op = ForwardOp::new(key, origin, original, coordinators, deadline);
             operations.run(key, op.start(cx)?);
             return Ok(());
@@ -287,7 +289,7 @@ fn begin_write(
             return Ok(());
         }
         (None, Origin::Client { .. } | Origin::Query { .. }) => {
-            let coordinators = Coordinators::eventual(cx, write.address, write.sloppy);
+            let coordinators = Coordinators::eventual(cx, write.record_key, write.sloppy);
             let op = ForwardOp::new(key, origin, original, coordinators, deadline);
             operations.run(key, op.start(cx)?);
             return Ok(());
@@ -304,7 +306,7 @@ fn begin_write(
 /// actor for a key, whereas a fallback needs new ones, which stay in the key's clock.
 fn passes_on(cx: &Cx<'_>, write: &EventualWrite, sender: NodeId) -> bool {
     let may_answer = |owner: &NodeId| *owner != sender && cx.cluster.reaches(*owner);
-    let owners = cx.cluster.near_owners(&write.address);
+    let owners = cx.cluster.near_owners(&write.record_key);
     // This node sends a write to itself only after it has asked them. A write that is sent again may have
     // waited for the same owners already, and a second wait would use up its time.
     sender != cx.cluster.me && !write.is_resent && owners.iter().any(may_answer)
@@ -316,19 +318,20 @@ fn coordinator_role(
     write: &EventualWrite,
     arrival: Arrival,
 ) -> Option<CoordinatorRole> {
-    let (cluster, me) = (cx.cluster, cx.cluster.me);
-    let owners = cluster.near_owners(&write.address);
+    let cluster = cx.cluster;
+    let me = cx.cluster.me;
+    let owners = cluster.near_owners(&write.record_key);
     let fallbacks = || {
         let fallbacks = write
             .sloppy
-            .then(|| cluster.fallbacks_for(&write.address, me));
+            .then(|| cluster.fallbacks_for(&write.record_key, me));
         fallbacks.unwrap_or_default()
     };
     match arrival {
         Arrival::Put | Arrival::Delete => {
             // Prefer another coordinator if this node's disk is nearly full, or if the write needs the
             // cluster's time and this node does not know it yet.
-            let lacks_room = cluster.surroundings.disk_low && write.value.is_some();
+            let lacks_room = cluster.host_status.disk_low && write.value.is_some();
             let is_other = |node: &NodeId| *node != me && cluster.reaches(*node);
             let hands_on = (lacks_room || write.timing.lacks_time)
                 && (owners.iter().any(is_other) || fallbacks().iter().any(is_other));
@@ -338,7 +341,7 @@ fn coordinator_role(
         Arrival::Forwarded { is_fallback }
             if is_fallback
                 && fallbacks().contains(&me)
-                && !owners.iter().any(|node| cluster.is_abroad(*node)) =>
+                && !owners.iter().any(|node| cluster.is_in_remote_site(*node)) =>
         {
             // Stand in for an owner that is out of reach. If there is none, stand in for the first
             // owner, which has not answered the forwarding node.

@@ -12,7 +12,7 @@
 //! | file | what it does |
 //! |---|---|
 //! | `log.rs` | adds entries to this node's logs, and trims them |
-//! | `listeners.rs` | who wants to hear of the next change on this node |
+//! | `watchers.rs` | who wants to hear of the next change on this node |
 //! | `serve.rs` | answers the nodes that follow this node's logs |
 //! | `cursor.rs` | where a consumer is in each log, and when it must resync |
 //! | `page.rs` | the coordinator of a page |
@@ -20,9 +20,9 @@
 //! | `wait.rs` | waits for a key or a range of items, on any bucket, without a log |
 
 pub(crate) mod cursor;
-pub(crate) mod listeners;
 pub(crate) mod log;
 mod names;
 pub(crate) mod page;
 pub(crate) mod serve;
 pub(crate) mod wait;
+pub(crate) mod watchers;

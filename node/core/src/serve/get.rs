@@ -14,7 +14,7 @@ use crate::{
         quorum::{Nodes, Threshold},
         versions::Clock,
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::Operation,
@@ -59,8 +59,8 @@ pub(crate) fn begin(
     origin: Origin,
     get: &GetRequest,
     deadline: Instant,
-) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
-    let (bucket, address) = locate(cx, &get.bucket, &get.key, &get.sort)?;
+) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+    let (bucket, record_key) = locate(cx, &get.bucket, &get.key, &get.sort)?;
     let mut rules = rules(cx, &bucket, get.r, get.pr)?;
     if bucket.is_strong() && get.sites.is_some() {
         return Err(no_quorum_options(&bucket));
@@ -71,19 +71,19 @@ pub(crate) fn begin(
     let seen = if bucket.is_strong() {
         Clock::new()
     } else {
-        seen(cx, &address, get)?
+        seen(cx, &record_key, get)?
     };
-    start(cx, origin, address, (rules, seen), deadline)
+    start(cx, origin, record_key, (rules, seen), deadline)
 }
 
-/// Starts a read of a majority without fallbacks, whose result is at least as new as the `ringers`' states.
+/// Starts a read of a majority without fallbacks, whose result is at least as new as the `notifiers`' states.
 pub(crate) fn for_feed(
     cx: &mut Cx<'_>,
     origin: Origin,
-    address: RecordKey,
-    ringers: Nodes,
+    record_key: RecordKey,
+    notifiers: Nodes,
     deadline: Instant,
-) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
+) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
     let rules = ReadRules {
         threshold: Threshold::Majority,
         scope: SiteScope::local(cx.cluster.me),
@@ -93,8 +93,8 @@ pub(crate) fn for_feed(
     start_with(
         cx,
         origin,
-        address,
-        (rules, Clock::new(), ringers),
+        record_key,
+        (rules, Clock::new(), notifiers),
         deadline,
     )
 }
@@ -103,31 +103,35 @@ pub(crate) fn for_feed(
 pub(crate) fn start(
     cx: &mut Cx<'_>,
     origin: Origin,
-    address: RecordKey,
+    record_key: RecordKey,
     (rules, seen): (ReadRules, Clock),
     deadline: Instant,
-) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
-    start_with(cx, origin, address, (rules, seen, Nodes::new()), deadline)
+) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+    start_with(
+        cx,
+        origin,
+        record_key,
+        (rules, seen, Nodes::new()),
+        deadline,
+    )
 }
 
 fn start_with(
     cx: &mut Cx<'_>,
     origin: Origin,
-    address: RecordKey,
-    (rules, seen, ringers): (ReadRules, Clock, Nodes),
+    record_key: RecordKey,
+    (rules, seen, notifiers): (ReadRules, Clock, Nodes),
     deadline: Instant,
-) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
-    if let Some(bucket) = cx.cluster.catalogue.strong(address.bucket) {
-        return strong::begin::read(cx, origin, bucket, address, ringers, deadline);
+) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+    if let Some(bucket) = cx.cluster.catalogue.strong(record_key.bucket) {
+        return strong::begin::read(cx, origin, bucket, record_key, notifiers, deadline);
     }
-    let (key, reader) = (
-        cx.out.op_key(),
-        ReadFor::Client {
-            origin,
-            seen,
-            ringers,
-        },
-    );
-    let op = ReadOp::start(cx, key, reader, address, rules, deadline)?;
+    let key = cx.out.op_key();
+    let reader = ReadFor::Client {
+        origin,
+        seen,
+        notifiers,
+    };
+    let op = ReadOp::start(cx, key, reader, record_key, rules, deadline)?;
     Ok((key, Box::new(op)))
 }

@@ -8,6 +8,7 @@ use quorate_wire::Limit;
 use crate::{
     effect::event::Event,
     message::{Class, Message, RpcId, Verdict},
+    model::gc_epoch::GcEpoch,
     replica::{Caller, Done, Held, Job, Merge, Omissions, Refusal},
     runtime::{context::Cx, operation::Operations, read_repair::RepairRecord},
     storage::{RecordKey, format},
@@ -32,11 +33,11 @@ pub(crate) fn store(
     id: RpcId,
     key: &RecordKey,
     record: Bytes,
-    generation: u64,
+    gc_epoch: GcEpoch,
 ) {
     match format::decode_with_base(key, &record) {
         Ok((decoded, base)) => {
-            let job = Job::Merge(Merge::of(decoded, record, generation).upon(base));
+            let job = Job::Merge(Merge::of(decoded, record, gc_epoch).upon(base));
             cx.submit_for(Caller::Peer(from, id), key, job);
         }
         Err(_) => {
@@ -49,7 +50,7 @@ pub(crate) fn store(
 }
 
 /// Tells a peer whether the local replica has stored or refused the record that the peer sent.
-pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordKey, done: Done) {
+pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, record_key: &RecordKey, done: Done) {
     let message = match done {
         // The cluster has not accepted this node's data directory yet, so its copies must not count
         // towards a quorum. A refusal makes the coordinator retry.
@@ -63,18 +64,18 @@ pub(crate) fn stored(cx: &mut Cx<'_>, node: NodeId, id: RpcId, address: &RecordK
             replicated(id, Verdict::Overloaded(limit))
         }
         // The record was read before a tombstone collection. The sender must read it again.
-        Done::Refused(Refusal::OldGeneration) => {
-            cx.tell_behind(node, address.token);
-            replicated(id, Verdict::Overloaded(Limit::WriteGeneration))
+        Done::Refused(Refusal::StaleGcEpoch) => {
+            cx.send_gc_epoch(node, record_key.token);
+            replicated(id, Verdict::Overloaded(Limit::GcEpoch))
         }
         Done::Refused(Refusal::BaseMissing) => Message::BaseMissing {
             id,
-            key: address.clone(),
+            key: record_key.clone(),
         },
         Done::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {
                 cx.out.event(Event::EqualDotsDiffer {
-                    key: address.clone(),
+                    key: record_key.clone(),
                     from: node,
                 });
             }
@@ -97,11 +98,11 @@ pub(crate) fn catch_up(
     operations: &mut Operations,
     node: NodeId,
     id: RpcId,
-    address: &RecordKey,
+    record_key: &RecordKey,
     done: &Done,
 ) {
     // A record in a directory that is not accepted, or on a former owner, may hold a deleted value.
-    let is_current = cx.may_acknowledge() && cx.cluster.belongs_here(address);
+    let is_current = cx.may_acknowledge() && cx.cluster.belongs_here(record_key);
     let latest = if let Done::Read(Held::Present(stored)) = done
         && is_current
     {
@@ -117,17 +118,17 @@ pub(crate) fn catch_up(
     // The write has usually reached its quorum without this replica, which must not stay behind.
     if let Some(latest) = latest
         && !is_awaited
-        && cx.cluster.belongs_to(node, address)
+        && cx.cluster.belongs_to(node, record_key)
     {
         let record = RepairRecord {
-            address,
-            merged: &latest.record.container,
+            record_key,
+            merged: &latest.record.version_set,
             bytes: &latest.bytes,
-            generation: cx.replica.generation(address.token),
+            gc_epoch: cx.replica.gc_epoch(record_key.token),
         };
-        let patience = cx.patience(node);
+        let rpc_timeout = cx.rpc_timeout(node);
         cx.repairs
-            .start(cx.cluster, cx.out, node, record, None, patience);
+            .start(cx.cluster, cx.out, node, record, None, rpc_timeout);
     }
 }
 
@@ -137,13 +138,14 @@ pub(crate) fn read(
     node: NodeId,
     id: RpcId,
     omissions: Omissions,
-    address: &RecordKey,
+    record_key: &RecordKey,
     done: Done,
 ) {
     let message = match done {
         Done::Read(held) => {
-            let accepted = cx.has_accepted(address, &held);
-            cx.replica.fetched(id, address, &held, omissions, accepted)
+            let accepted = cx.has_accepted(record_key, &held);
+            cx.replica
+                .fetched(id, record_key, &held, omissions, accepted)
         }
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
@@ -160,8 +162,8 @@ pub(crate) fn read(
 
 /// Repeats a repair or a request that a peer has refused because their rings differed.
 pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: NodeId, id: RpcId) {
-    let patience = cx.patience(from);
-    let resent = cx.repairs.resend(cx.cluster, cx.out, from, id, patience);
+    let rpc_timeout = cx.rpc_timeout(from);
+    let resent = cx.repairs.resend(cx.cluster, cx.out, from, id, rpc_timeout);
     if !resent {
         operations.answer(id, |op| op.on_stale(cx, from, id));
     }

@@ -42,13 +42,14 @@ use crate::{
     },
     message::{RpcId, Verdict},
     model::{
+        gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum},
         versions::{
-            Container, Dot, Stamp, VersionWrite,
+            Dot, Stamp, VersionSet, VersionWrite,
             counter::{Answer, Counter},
         },
     },
-    replica::{Done, Effect, Held, Intent, Job, Location, OpKey, Precondition, Refusal, Stored},
+    replica::{Done, Effect, Held, Intent, Job, Location, OpHandle, Precondition, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation, Spawned},
@@ -58,7 +59,7 @@ use crate::{
         get::plain::{ReadFor, ReadOp, ReadRules},
         put::forward::{ClientWrite, Coordinators, ForwardOp},
     },
-    storage::generations::slot_of,
+    storage::gc_epochs::slot_of,
 };
 
 /// The role in which a node coordinates a write.
@@ -94,9 +95,8 @@ enum WritePhase {
     Replicating {
         dot: Option<Dot>,
         stored: Arc<Stored>,
-        /// The encoded record that is sent to the replicas, and the write generation (a counter that
-        /// tombstone collection raises) when it was read.
-        sent: (Bytes, u64),
+        /// The encoded record that is sent to the replicas, and the GC epoch when it was read.
+        sent: (Bytes, GcEpoch),
     },
 }
 
@@ -106,7 +106,7 @@ struct PendingCopy {
     sent: Instant,
     resend: Resend,
     /// When the coordinator asks a fallback instead, if the copy's recipient is still silent.
-    given_up: Option<Instant>,
+    fallback_at: Option<Instant>,
     /// The pause before the copy is resent after a refusal; shorter than the pause after silence.
     after_refusal: Resend,
     /// The resource limit that the recipient gave as the reason for its last refusal. None if it has
@@ -117,7 +117,7 @@ struct PendingCopy {
 /// A put or delete that this node coordinates.
 #[derive(Debug)]
 pub(crate) struct WriteOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     write: EventualWrite,
     role: CoordinatorRole,
@@ -144,7 +144,7 @@ impl WriteOp {
     /// Prepares a write on its coordinator. Fails if too few nodes are within reach.
     pub(crate) fn new(
         cx: &Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         write: EventualWrite,
         role: CoordinatorRole,
@@ -161,7 +161,7 @@ impl WriteOp {
         };
         let quorum = cx
             .cluster
-            .joint_quorum(&write.address, write.threshold, scope);
+            .joint_quorum(&write.record_key, write.threshold, scope);
         fallback::check_reach(cx, &write, &quorum)?;
         let fallbacks = match role {
             CoordinatorRole::Owner => BTreeMap::new(),
@@ -206,14 +206,14 @@ impl WriteOp {
                 }
             }
         } else {
-            self.mint(cx, None, 0);
+            self.mint(cx, None, GcEpoch::ZERO);
         }
         Vec::new()
     }
 
     /// Starts a read of the key whose quorum overlaps every quorum of this write. None if too few nodes
     /// are within reach.
-    fn ask(&mut self, cx: &mut Cx<'_>) -> Option<(OpKey, Box<dyn Operation>)> {
+    fn ask(&mut self, cx: &mut Cx<'_>) -> Option<(OpHandle, Box<dyn Operation>)> {
         let now = cx.now.mono;
         self.phase = WritePhase::Asking(now);
         self.asked = true;
@@ -229,12 +229,13 @@ impl WriteOp {
             sloppy: self.write.sloppy,
             trusts_absence: !self.may_go_on(),
         };
-        let (read, address) = (cx.out.op_key(), self.write.address.clone());
+        let read = cx.out.op_key();
+        let record_key = self.write.record_key.clone();
         let op = ReadOp::start(
             cx,
             read,
             ReadFor::Inner(self.key),
-            address,
+            record_key,
             rules,
             now + time,
         );
@@ -250,16 +251,15 @@ impl WriteOp {
         write.precondition == Precondition::None && !learns_stamp && write.effect != Effect::Renew
     }
 
-    /// Asks the local replica to create the new version. `base` is the result of the preceding quorum
-    /// read, if any. `generation` is the write generation (a counter that tombstone collection raises)
-    /// when that read began.
-    fn mint(&mut self, cx: &mut Cx<'_>, base: Option<Container>, generation: u64) {
-        let patience = if self.request.is_some() {
+    /// Asks the local replica to create the new version. `base` is the result of the preceding quorum read,
+    /// if any. `gc_epoch` is the GC epoch when that read began.
+    fn mint(&mut self, cx: &mut Cx<'_>, base: Option<VersionSet>, gc_epoch: GcEpoch) {
+        let rpc_timeout = if self.request.is_some() {
             SLOW_READ
         } else {
             FRESH
         };
-        self.phase = WritePhase::Minting(cx.now.mono + patience);
+        self.phase = WritePhase::Minting(cx.now.mono + rpc_timeout);
         let lww = self.write.bucket.is_lww();
         // If the key's values can expire, `if-absent` cannot be decided without the cluster's time.
         let is_undecided = self.write.precondition == Precondition::Absent
@@ -305,7 +305,7 @@ impl WriteOp {
             sent_ms: write.timing.retry.then_some(sent_ms),
             expires_at_ms: write.timing.expires_at_ms,
             stamp,
-            // Each retry costs a counter a note, so there only a known attempt makes one.
+            // Each retry costs a counter a duplicate, so there only a known attempt makes one.
             repeated: match write.effect {
                 Effect::Count(_) => write.is_resent,
                 Effect::Version | Effect::Member | Effect::Renew => write.timing.keeps_stamp,
@@ -316,11 +316,11 @@ impl WriteOp {
             write: version,
             effect: write.effect,
             base,
-            generation,
+            gc_epoch,
             siblings_max: write.bucket.info.siblings_max as usize,
             siblings_bytes_max: cx.limits.siblings_bytes(write.bucket.info.siblings_max),
 
-            disk_low: cx.cluster.surroundings.disk_low,
+            disk_low: cx.cluster.host_status.disk_low,
             precondition: write.precondition.clone(),
         };
         let job = Job::Coordinate(Box::new(intent));
@@ -331,22 +331,22 @@ impl WriteOp {
     /// fallback.
     fn minted_at(&self) -> Location {
         match self.role {
-            CoordinatorRole::Owner => Location::own(self.write.address.clone()),
+            CoordinatorRole::Owner => Location::own(self.write.record_key.clone()),
             CoordinatorRole::FallbackFor(owner) => {
-                Location::hint(self.write.address.clone(), owner)
+                Location::hint(self.write.record_key.clone(), owner)
             }
         }
     }
 
     /// Returns the timestamp of the new version, even if a newer version has replaced it already.
-    fn stamp_of(&self, dot: Dot, container: &Container) -> Option<Stamp> {
-        let own = container.siblings().find(|(held, _)| *held == dot);
-        let issued = container
+    fn stamp_of(&self, dot: Dot, version_set: &VersionSet) -> Option<Stamp> {
+        let own = version_set.siblings().find(|(held, _)| *held == dot);
+        let issued = version_set
             .stamp()
             .map(|_| Stamp::at_ms(self.write.timing.issued_ms));
         own.map_or_else(
             || issued.max(self.write.context.stamp.map(Stamp::next)),
-            |_| container.stamp(),
+            |_| version_set.stamp(),
         )
     }
 
@@ -355,7 +355,7 @@ impl WriteOp {
     fn ask_first(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
         let Some(read) = self.ask(cx) else {
             let error = cx.cluster.unavailable(
-                self.write.address.bucket,
+                self.write.record_key.bucket,
                 "w",
                 self.quorum.needed(),
                 self.quorum.owners(),
@@ -385,30 +385,31 @@ impl WriteOp {
         let WritePhase::Replicating { dot, stored, sent } = &mut self.phase else {
             return false;
         };
-        let (container, before) = (&latest.record.container, &stored.record.container);
+        let version_set = &latest.record.version_set;
+        let before = &stored.record.version_set;
         // If the write had been applied before, it has no new dot.
         let is_in = dot.map_or_else(
             || {
-                container.knows(self.write.op).is_some()
-                    || container.clock().dominates(before.clock())
+                version_set.knows(self.write.op).is_some()
+                    || version_set.clock().dominates(before.clock())
             },
-            |dot| container.clock().covers(dot),
+            |dot| version_set.clock().covers(dot),
         );
         if is_in {
-            let generation = cx.replica.generation(self.write.address.token);
-            *sent = (latest.bytes.clone(), generation);
+            let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);
+            *sent = (latest.bytes.clone(), gc_epoch);
         }
         is_in
     }
 
     /// Emits a warning event if the key has many siblings.
-    fn warn(&self, cx: &mut Cx<'_>, container: &Container) {
-        let count = container.shown_values(cx.guessed_time_ms()).count();
+    fn warn(&self, cx: &mut Cx<'_>, version_set: &VersionSet) {
+        let count = version_set.shown_values(cx.guessed_time_ms()).count();
         let level = self.write.bucket.info.siblings_warn as usize;
         // Warn only at multiples of the threshold. A warning for each write would fill the log.
         if count > 0 && count.is_multiple_of(level.max(1)) {
             cx.out.event(Event::ManySiblings {
-                key: self.write.address.clone(),
+                key: self.write.record_key.clone(),
                 count,
             });
         }
@@ -444,15 +445,15 @@ impl WriteOp {
         let primaries = self.quorum.primaries(|node| self.stored.contains(&node));
         // A new increment has just ended the old windows of its counter. A known retry has not.
         let retried_ms = cx.cluster_time_ms().filter(|_| dot.is_none());
-        let container = stored.record.container.at(retried_ms.unwrap_or(0));
+        let version_set = stored.record.version_set.at(retried_ms.unwrap_or(0));
         let context = cx.cluster.context_key.seal(
             cx.cluster.id,
-            &self.write.address,
-            &container.context_at(cx.cluster_time_ms().unwrap_or(0)),
+            &self.write.record_key,
+            &version_set.context_at(cx.cluster_time_ms().unwrap_or(0)),
         );
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
-        let siblings = container.shown_to_writer(self.write.op, own, now_ms);
+        let siblings = version_set.shown_to_writer(self.write.op, own, now_ms);
         // The retry of an increment gets a number even if the counter has expired since.
         let is_increment = matches!(self.write.effect, Effect::Count(Some(_)));
         let reply = WriteReply {
@@ -468,18 +469,18 @@ impl WriteOp {
             time_ms: now_ms,
             version: None,
             resent: self.write.is_resent,
-            number: container
+            number: version_set
                 .counter()
                 .and_then(Counter::value)
                 .or_else(|| is_increment.then_some(0)),
         };
-        self.note_answer(cx, Answer::Acknowledged);
+        self.record_answer(cx, Answer::Acknowledged);
         cx.reply(self.origin, Response::Written(reply));
         Flow::Over
     }
 
     /// Tells the replica how an increment has ended.
-    fn note_answer(&self, cx: &mut Cx<'_>, answer: Answer) {
+    fn record_answer(&self, cx: &mut Cx<'_>, answer: Answer) {
         if let WritePhase::Replicating { dot: Some(dot), .. } = self.phase {
             cx.replica.answered(dot, answer);
         }
@@ -495,17 +496,17 @@ impl WriteOp {
     }
 
     fn coordinators(&self, cx: &Cx<'_>) -> Coordinators {
-        Coordinators::eventual(cx, self.write.address.clone(), self.write.sloppy)
+        Coordinators::eventual(cx, self.write.record_key.clone(), self.write.sloppy)
     }
 
     /// Continues a write whose local record is too slow to load from disk. The write has created no
     /// version yet.
     fn after_slow_read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
         if let Some(request) = self.request.take() {
-            return self.hand_on(cx, *request, self.coordinators(cx).slow_here(), spawn);
+            return self.forward_to_replica(cx, *request, self.coordinators(cx).slow_here(), spawn);
         }
         // The forwarding node has asked another coordinator by now, which may have applied the write.
-        self.write.timing.note_delay();
+        self.write.timing.record_delay();
         self.ask_first(cx, spawn)
     }
 
@@ -517,7 +518,7 @@ impl WriteOp {
     }
 
     /// Forwards the client's write to another replica. This node has not applied it.
-    fn hand_on(
+    fn forward_to_replica(
         &self,
         cx: &mut Cx<'_>,
         write: ClientWrite,
@@ -533,7 +534,7 @@ impl WriteOp {
     }
 
     fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
-        self.note_answer(cx, Answer::Missing);
+        self.record_answer(cx, Answer::Missing);
         cx.reply(self.origin, Response::Error(error));
         Flow::Over
     }
@@ -543,7 +544,7 @@ impl Operation for WriteOp {
     fn wait(&self) -> Flow {
         let next = |copy: &PendingCopy| {
             let due = copy.resend.due();
-            copy.given_up.map_or(due, |at| at.min(due))
+            copy.fallback_at.map_or(due, |at| at.min(due))
         };
         let next = match self.phase {
             WritePhase::Minting(until) => Some(until),
@@ -556,23 +557,23 @@ impl Operation for WriteOp {
 
     fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
         match notice {
-            Notice::Read(ReadOutcome::Quorum(container, generation)) => {
+            Notice::Read(ReadOutcome::Quorum(version_set, gc_epoch)) => {
                 if let WritePhase::Asking(since) = self.phase
                     && cx.now.mono.since(since) > FRESH
                 {
                     // The read is too old, so repeat it. Another coordinator may be applying the
                     // write by now, so treat the write as a retry.
-                    self.write.timing.note_delay();
+                    self.write.timing.record_delay();
                     return self.ask_first(cx, spawn);
                 }
-                self.mint(cx, Some(container), generation);
+                self.mint(cx, Some(version_set), gc_epoch);
                 self.wait()
             }
             Notice::Read(ReadOutcome::Failed(error))
                 if self.may_go_on() && error.code == ErrorCode::Unavailable =>
             {
-                let generation = cx.replica.generation(self.write.address.token);
-                self.mint(cx, None, generation);
+                let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);
+                self.mint(cx, None, gc_epoch);
                 self.wait()
             }
             Notice::Read(ReadOutcome::Failed(error)) => self.fail(cx, error),
@@ -583,21 +584,21 @@ impl Operation for WriteOp {
                 delta,
             }) => {
                 if let Some(dot) = dot {
-                    let counter = stored.record.container.counter();
-                    let share = counter.and_then(|counter| counter.shares.get(&dot.actor));
+                    let counter = stored.record.version_set.counter();
+                    let shard = counter.and_then(|counter| counter.shards.get(&dot.actor));
                     cx.out.event(Event::Minted {
-                        key: self.write.address.clone(),
+                        key: self.write.record_key.clone(),
                         dot,
                         op: self.write.op,
-                        stamp: self.stamp_of(dot, &stored.record.container),
-                        end: share.map(|share| share.end),
+                        stamp: self.stamp_of(dot, &stored.record.version_set),
+                        end: shard.map(|shard| shard.end),
                         rule,
                     });
                 }
-                self.warn(cx, &stored.record.container);
+                self.warn(cx, &stored.record.version_set);
                 let sent = (
                     stored.bytes.clone(),
-                    cx.replica.generation(self.write.address.token),
+                    cx.replica.gc_epoch(self.write.record_key.token),
                 );
                 // The local disk is still syncing: replicate in parallel, to save its latency.
                 self.phase = WritePhase::Replicating { dot, stored, sent };
@@ -614,7 +615,7 @@ impl Operation for WriteOp {
                 self.ask_first(cx, spawn)
             }
             // Tombstones were collected during the read, so its result may hold deleted values.
-            Notice::Local(Done::Refused(Refusal::OldGeneration)) => self.ask_first(cx, spawn),
+            Notice::Local(Done::Refused(Refusal::StaleGcEpoch)) => self.ask_first(cx, spawn),
             // The local replica refused because too many jobs wait for its disk. Let another replica
             // coordinate.
             Notice::Local(Done::Refused(Refusal::Limit(Limit::ReplicaKeys | Limit::KeyQueue)))
@@ -635,7 +636,7 @@ impl Operation for WriteOp {
                     && let Some(request) = self.request.take()
                 {
                     let others = self.coordinators(cx).without(cx.cluster.me);
-                    return self.hand_on(cx, *request, others, spawn);
+                    return self.forward_to_replica(cx, *request, others, spawn);
                 }
                 let error = self.refused(&refusal);
                 self.fail(cx, error)
@@ -683,7 +684,7 @@ impl Operation for WriteOp {
             Verdict::Overloaded(limit) => {
                 if let Some(copy) = self.waiting.get_mut(&from) {
                     // The replica is alive, so no fallback replaces it. It may be starting up.
-                    copy.given_up = None;
+                    copy.fallback_at = None;
                     copy.limit = Some(limit);
                     copy.resend
                         .set_due(cx.now.mono + copy.after_refusal.double());
@@ -720,18 +721,18 @@ impl Operation for WriteOp {
             .collect();
         for node in due {
             self.send(cx, node);
-            let patience = cx.patience(node);
+            let rpc_timeout = cx.rpc_timeout(node);
             if let Some(copy) = self.waiting.get_mut(&node) {
                 if copy.limit.is_none() {
                     cx.peers.silent(node, now.since(copy.sent));
                 } else if self.write.sloppy {
                     // The node has refused the copy before. If it stays silent now, it may be down.
-                    copy.given_up = Some(now + patience);
+                    copy.fallback_at = Some(now + rpc_timeout);
                 }
                 copy.resend.back_off(now);
             }
         }
-        self.give_up_the_silent(cx);
+        self.time_out_silent(cx);
         self.wait()
     }
 
@@ -740,7 +741,7 @@ impl Operation for WriteOp {
     }
 
     /// Handles the client's cancellation. A version that exists already is still replicated.
-    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.withdraw(cx) {
             let message = "given up by whoever asked for it before it was begun";
             return self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message));
@@ -753,7 +754,7 @@ impl Operation for WriteOp {
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.quorum =
             cx.cluster
-                .joint_quorum(&self.write.address, self.write.threshold, self.scope);
+                .joint_quorum(&self.write.record_key, self.write.threshold, self.scope);
         // A former owner may deliver and delete its copy at any time, so its copy does not count.
         let holders: Nodes = self.quorum.voters().collect();
         // A node that is being rebuilt may have lost records that it acknowledged.
@@ -783,7 +784,7 @@ impl Operation for WriteOp {
     /// just collected. The replicas would refuse a record that was read before the collection.
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
         let sends = matches!(self.phase, WritePhase::Replicating { .. });
-        if sends && slot_of(self.write.address.token) == slot {
+        if sends && slot_of(self.write.record_key.token) == slot {
             cx.submit(self.key, self.minted_at(), Job::ReadLatest);
         }
         self.wait()
@@ -800,7 +801,7 @@ impl Operation for WriteOp {
         true
     }
 
-    fn strays(&self, me: NodeId) -> bool {
+    fn may_store_unowned(&self, me: NodeId) -> bool {
         !self.quorum.has_voter(me)
     }
 }

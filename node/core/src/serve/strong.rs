@@ -20,8 +20,8 @@
 //! | `replica/vote.rs` | the arguments and results of those jobs |
 //! | `model/versions/strong.rs` | rounds, ballots, and the operations that a key remembers |
 //! | `model/versions/strong/apply.rs` | applies a `Command` to a state, at most once |
-//! | `model/versions/container/strong.rs` | the state inside a record, and how two states merge |
-//! | `model/versions/container/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
+//! | `model/versions/version_set/strong.rs` | the state inside a record, and how two states merge |
+//! | `model/versions/version_set/delta.rs` | what an `Accept` leaves out, and how an acceptor restores it |
 //! | `storage/format/strong.rs` | the state and the vote on disk |
 //! | `serve/strong/read.rs` | reads, which repair or propose when the owners differ |
 //! | `serve/strong/recover.rs` | replaces a damaged record |
@@ -41,8 +41,8 @@ use crate::{
     effect::event::{AgreementStep, Event},
     message::{Principal, Role},
     model::{
-        quorum::{Quorum, StandIns, Threshold},
-        versions::{Container, Context, Stamp},
+        quorum::{FallbackReads, Quorum, Threshold},
+        versions::{Context, Stamp, VersionSet},
     },
     runtime::context::Cx,
     serve::{put::forward::ClientWrite, version},
@@ -50,25 +50,26 @@ use crate::{
 };
 
 /// Returns the Paxos quorum of a key: a majority of its owners, during a ring change in both rings.
-pub(crate) fn majorities(cx: &Cx<'_>, address: &RecordKey) -> Quorum {
+pub(crate) fn majorities(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
     cx.cluster.joint_quorum(
-        address,
+        record_key,
         Threshold::Majority,
         SiteScope::local(cx.cluster.me),
     )
 }
 
 /// Fails if this node cannot reach a Paxos quorum of the key's owners.
-fn check_reach(cx: &Cx<'_>, address: &RecordKey) -> Result<(), ErrorBody> {
-    let quorum = majorities(cx, address);
-    let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), StandIns::NONE) else {
+fn check_reach(cx: &Cx<'_>, record_key: &RecordKey) -> Result<(), ErrorBody> {
+    let quorum = majorities(cx, record_key);
+    let Some(short) = quorum.shortfall(|node| cx.cluster.reaches(node), FallbackReads::NONE) else {
         return Ok(());
     };
     let (up, down): (Vec<NodeId>, Vec<NodeId>) = short
         .owners
         .iter()
         .partition(|node| cx.cluster.reaches(**node));
-    let (count, key) = (short.owners.len(), &address);
+    let count = short.owners.len();
+    let key = &record_key;
     let message = format!(
         "{} reaches {} of {count} replicas of key {key}, and a majority has to agree (out of \
          reach: {}); nothing was applied. {}",
@@ -84,12 +85,12 @@ fn check_reach(cx: &Cx<'_>, address: &RecordKey) -> Result<(), ErrorBody> {
 /// key again.
 fn internal_write(
     bucket: &Bucket,
-    address: &RecordKey,
+    record_key: &RecordKey,
     update: Update,
     if_version: Option<u64>,
 ) -> ClientWrite {
     let principal = Principal::internal(String::new(), Role::Write);
-    let (key, sort) = address.parts();
+    let (key, sort) = record_key.parts();
     let request = WriteRequest {
         bucket: bucket.info.name.clone(),
         key,
@@ -102,7 +103,7 @@ fn internal_write(
     ClientWrite { principal, request }
 }
 
-fn note(cx: &mut Cx<'_>, step: AgreementStep) {
+fn report_step(cx: &mut Cx<'_>, step: AgreementStep) {
     cx.out.event(Event::Agreement { step });
 }
 
@@ -117,7 +118,7 @@ fn seal(cx: &Cx<'_>, key: &RecordKey, version: u64) -> Bytes {
 pub(crate) fn got(
     cx: &Cx<'_>,
     key: &RecordKey,
-    state: &Container,
+    state: &VersionSet,
     asked: usize,
     answered: usize,
 ) -> GetReply {

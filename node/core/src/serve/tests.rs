@@ -19,9 +19,12 @@ use crate::{
     message::{
         ForwardRequest, Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage,
     },
-    model::versions::tests::sample::{minter, put},
-    node::fixture::{Fixture, address, node, record, settled},
-    storage::generations::{Generations, slot_of},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::tests::sample::{minter, put},
+    },
+    node::fixture::{Fixture, node, record, record_key, settled},
+    storage::gc_epochs::slot_of,
 };
 
 /// Takes the `Fetch` requests that the node has sent, except those that only measure the latency of
@@ -77,15 +80,15 @@ fn with_options(mode: &str, options: BucketOptions) -> Fixture {
 /// or the one `further` ranges after it.
 fn fence(fixture: &mut Fixture, key: &str, further: u8) {
     let body = GcMessage::Behind {
-        slot: slot_of(fixture.place(key).token).wrapping_add(further),
-        generation: Generations::next(0, fixture.config().epoch),
+        slot: slot_of(fixture.record_key(key).token).wrapping_add(further),
+        gc_epoch: GcEpoch::ZERO.next(fixture.config().epoch),
     };
     fixture.hear(2, Message::Gc { id: RpcId(0), body });
 }
 
 fn stop_other_owners(fixture: &mut Fixture, key: &str) {
     let cluster = &fixture.node.shared.cluster;
-    let owners = cluster.owners(&address(cluster, key));
+    let owners = cluster.owners(&record_key(cluster, key));
     for owner in owners.into_iter().filter(|owner| *owner != node(1)) {
         fixture.stop(owner);
     }
@@ -97,7 +100,7 @@ fn fetched(id: RpcId, state: ReplicaState) -> Message {
         state,
         suspect: false,
         digest: false,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
         accepted: false,
     }
 }
@@ -313,8 +316,8 @@ fn a_read_that_begins_again_does_not_count_the_repair_with_its_previous_result()
     fixture.adopt(&settled(&fixture.config(), &[1, 2, 3]));
     let first = put(None, &mut minter(9), 1, &[], Some("first"));
     let second = put(Some(&first), &mut minter(8), 2, &[], Some("second"));
-    let place = fixture.place(&key);
-    let state = |container| ReplicaState::Present(record(&place, container));
+    let record_key = fixture.record_key(&key);
+    let state = |version_set| ReplicaState::Present(record(&record_key, version_set));
     fixture.answer(from, fetched(id, state(first)));
     fixture.release_one(); // The new ring: the read begins again.
     let (from, id) = fetches(&mut fixture)[0];

@@ -55,7 +55,7 @@ pub(crate) enum ValidWrite {
 #[derive(Debug)]
 pub(crate) struct EventualWrite {
     pub(crate) bucket: Bucket,
-    pub(crate) address: RecordKey,
+    pub(crate) record_key: RecordKey,
     pub(crate) op: OpId,
     pub(crate) request_hash: u64,
     pub(crate) context: Context,
@@ -78,7 +78,7 @@ pub(crate) struct EventualWrite {
 /// An operation on a strong key.
 #[derive(Debug)]
 pub(crate) struct StrongWrite {
-    pub(crate) address: RecordKey,
+    pub(crate) record_key: RecordKey,
     pub(crate) command: apply::StrongCommand,
     /// True if the value has a ttl, but this node does not know the cluster's time. This node can
     /// then forward the write, but not propose it.
@@ -88,13 +88,13 @@ pub(crate) struct StrongWrite {
 /// The parts of a validated write that do not depend on its bucket's consistency mode.
 struct CommonParts {
     bucket: Bucket,
-    address: RecordKey,
+    record_key: RecordKey,
     op: OpId,
     context: Context,
     timing: Timing,
 }
 
-/// Checks a write. Also notes the time of its first attempt in `request`, so that every node to
+/// Checks a write. Also records the time of its first attempt in `request`, so that every node to
 /// which it is forwarded sees the same operation.
 pub(crate) fn validate(
     cx: &Cx<'_>,
@@ -107,7 +107,7 @@ pub(crate) fn validate(
         (Arrival::Delete, Some(_)) => return Err(invalid("a delete has no value")),
         _ => {}
     }
-    let (bucket, address) = locate(cx, &request.bucket, &request.key, &request.sort)?;
+    let (bucket, record_key) = locate(cx, &request.bucket, &request.key, &request.sort)?;
     if request.update == Update::Add {
         if !bucket.info.sorted {
             return Err(not_sorted(&bucket));
@@ -138,7 +138,7 @@ pub(crate) fn validate(
     let id = request.op_id[..].try_into();
     let id = id.map_err(|_| invalid("an operation id is 16 bytes long"))?;
     let context = match &request.context {
-        Some(sealed) => open(cx, &address, sealed)?,
+        Some(sealed) => open(cx, &record_key, sealed)?,
         None if request.condition == Condition::IfMatch && request.if_version.is_none() => {
             return Err(invalid(
                 "a write on the condition that the key is unchanged needs a context",
@@ -155,7 +155,7 @@ pub(crate) fn validate(
     timing.date(cx, request);
     let parts = CommonParts {
         bucket,
-        address,
+        record_key,
         op,
         context,
         timing,
@@ -181,7 +181,8 @@ fn eventual(
             info.name, info.value_bytes_max
         )));
     }
-    let (w, pw) = (request.w.unwrap_or(info.w), request.pw.unwrap_or(info.pw));
+    let w = request.w.unwrap_or(info.w);
+    let pw = request.pw.unwrap_or(info.pw);
     check_quorum("w", w, 1, info.n)?;
     check_quorum("pw", pw, 0, info.n)?;
     let timing = parts.timing;
@@ -211,7 +212,7 @@ fn eventual(
         sites: SiteScope::count(info, request.sites)?,
         sloppy: request.sloppy.unwrap_or(info.sloppy),
         bucket: parts.bucket,
-        address: parts.address,
+        record_key: parts.record_key,
         op: parts.op,
         context: parts.context,
     })
@@ -259,7 +260,7 @@ fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Ef
         Update::Increment => Ok(Effect::Count(Some(Counting {
             amount: amount(request.value.as_deref())?,
             listed: cx.limits.counter_listed,
-            shares_max: cx.limits.counter_shares_max,
+            shards_max: cx.limits.counter_shards_max,
             lifetime: lifetime(&parts.bucket, request),
         }))),
         _ if request.value.is_some() => refuse("has counters: increment them, or delete them"),
@@ -327,7 +328,7 @@ fn strong(
         sent_ms: timing.sent_ms.unwrap_or(0),
     };
     Ok(StrongWrite {
-        address: parts.address,
+        record_key: parts.record_key,
         command,
         lacks_time: timing.lacks_time,
     })
@@ -400,8 +401,8 @@ pub(crate) fn locate(
         return Err(not_sorted(&bucket));
     }
     check_sort_key(sort)?;
-    let address = cx.cluster.record_key(&bucket, key, sort);
-    Ok((bucket, address))
+    let record_key = cx.cluster.record_key(&bucket, key, sort);
+    Ok((bucket, record_key))
 }
 
 /// Checks the length of a sort key.
@@ -426,7 +427,11 @@ pub(crate) fn not_sorted(bucket: &Bucket) -> ErrorBody {
 
 /// Verifies the signed causal contexts in a get. Returns the clock of all versions that the client's
 /// session has seen.
-pub(crate) fn seen(cx: &Cx<'_>, address: &RecordKey, get: &GetRequest) -> Result<Clock, ErrorBody> {
+pub(crate) fn seen(
+    cx: &Cx<'_>,
+    record_key: &RecordKey,
+    get: &GetRequest,
+) -> Result<Clock, ErrorBody> {
     if get.seen.len() > SEEN_MAX {
         let count = get.seen.len();
         return Err(invalid(format!(
@@ -435,17 +440,21 @@ pub(crate) fn seen(cx: &Cx<'_>, address: &RecordKey, get: &GetRequest) -> Result
     }
     let mut seen = Clock::new();
     for sealed in &get.seen {
-        seen.join(&open(cx, address, sealed)?.clock);
+        seen.join(&open(cx, record_key, sealed)?.clock);
     }
     Ok(seen)
 }
 
 /// Verifies and decodes a client's causal context. Fails unless this cluster has issued it for this key.
-pub(crate) fn open(cx: &Cx<'_>, address: &RecordKey, sealed: &[u8]) -> Result<Context, ErrorBody> {
+pub(crate) fn open(
+    cx: &Cx<'_>,
+    record_key: &RecordKey,
+    sealed: &[u8],
+) -> Result<Context, ErrorBody> {
     let cluster = cx.cluster;
-    let opened = cluster.context_key.open(cluster.id, address, sealed);
+    let opened = cluster.context_key.open(cluster.id, record_key, sealed);
     opened.map_err(|error| {
-        let key = &address;
+        let key = &record_key;
         let message = format!("bad context for key {key}: {error}; read the key again");
         ErrorBody::new(ErrorCode::BadContext, message)
     })

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::model::{
     key::{BucketId, RecordKey},
-    versions::{Container, digest},
+    versions::{VersionSet, digest},
 };
 
 /// The key in [`Table::Meta`] of the floors.
@@ -61,7 +61,7 @@ pub struct LoggedName(pub RecordKey, pub u64);
 
 /// Returns a hash of a record's name and state. Zero if it has no state.
 #[must_use]
-pub fn state_digest(key: &RecordKey, state: Option<&Container>) -> u64 {
+pub fn state_digest(key: &RecordKey, state: Option<&VersionSet>) -> u64 {
     let state = state.filter(|state| !state.clock().is_empty());
     let seed = |state| u64::try_from(digest(state) >> 64).unwrap_or_default();
     state.map_or(0, |state| xxh3_64_with_seed(&key.key, seed(state)).max(1))
@@ -74,7 +74,8 @@ pub(crate) fn entry(position: LogPosition, now_ms: u64, key: &RecordKey, digest:
         value.put_u64(word);
     }
     value.put_slice(&key.key);
-    let (key, value) = (position.store_key(key.bucket), value.freeze());
+    let key = position.store_key(key.bucket);
+    let value = value.freeze();
     Write::Put {
         table: Table::Feed,
         key,

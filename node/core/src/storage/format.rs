@@ -30,8 +30,8 @@ use super::pieces::{self, Division, FLAG_PIECES, HEADER_BYTES, MAGIC};
 use crate::model::{
     key::RecordKey,
     versions::{
-        Actor, Clock, Container, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling,
-        Stamp,
+        Actor, Clock, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling, Stamp,
+        VersionSet,
         codec::{self, Malformed, Reader},
     },
 };
@@ -80,7 +80,7 @@ const DELTA_SAVES_MIN: usize = 128;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     /// The key's versions and their version vector.
-    pub container: Container,
+    pub version_set: VersionSet,
     /// True if this replica lost an earlier state of the key, and has not yet recovered it from all
     /// others. The record must not count towards a read quorum.
     pub suspect: bool,
@@ -93,9 +93,9 @@ impl Record {
     /// Wraps a key's state in a record to send to other replicas: not marked as possibly incomplete
     /// (`suspect`), and without a Paxos vote.
     #[must_use]
-    pub const fn of(container: Container) -> Self {
+    pub const fn of(version_set: VersionSet) -> Self {
         Self {
-            container,
+            version_set,
             suspect: false,
             vote: None,
         }
@@ -150,11 +150,11 @@ pub fn is_delta(bytes: &[u8]) -> bool {
 
 /// Encodes a record like [`encode`], and replaces its values and its page of operation ids by slices of the
 /// result. Otherwise each would keep alive the buffer of the request or older record that it came from.
-pub(crate) fn encode_and_share(key: &RecordKey, record: &mut Record) -> Bytes {
+pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Bytes {
     let Encoded { bytes, head, ends } = encode_with(key, record, &Clock::new());
-    let siblings = record.container.siblings().len();
+    let siblings = record.version_set.siblings().len();
     let mut next_piece = head;
-    for (value, end) in record.container.values_mut().zip(ends) {
+    for (value, end) in record.version_set.values_mut().zip(ends) {
         match value {
             Some(value) if is_piece(value, siblings) => {
                 next_piece += value.len();
@@ -164,9 +164,9 @@ pub(crate) fn encode_and_share(key: &RecordKey, record: &mut Record) -> Bytes {
             None => {}
         }
     }
-    if record.container.strong().is_none() {
-        let recent = record.container.recent_ops_mut();
-        recent.share_page(bytes.slice(next_piece..));
+    if record.version_set.strong().is_none() {
+        let recent = record.version_set.recent_ops_mut();
+        recent.reuse_buffer(bytes.slice(next_piece..));
     }
     bytes
 }
@@ -190,12 +190,12 @@ const fn is_piece(value: &Bytes, siblings: usize) -> bool {
         }
 }
 
-fn pieces_of(container: &Container) -> SmallVec<[Bytes; 2]> {
-    let siblings = container.siblings();
+fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
+    let siblings = version_set.siblings();
     let count = siblings.len();
     let values = siblings.filter_map(|(_, sibling)| sibling.value.as_ref());
-    let (page, _) = container.recent_ops().parts();
-    let page = container
+    let (page, _) = version_set.recent_ops().parts();
+    let page = version_set
         .strong()
         .map_or_else(|| page.clone(), strong::page);
     let large = values.filter(|value| is_piece(value, count)).cloned();
@@ -206,13 +206,13 @@ fn pieces_of(container: &Container) -> SmallVec<[Bytes; 2]> {
 
 /// Encodes a record. `base` is empty unless the record is the outline of a delta.
 fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
-    let container = &record.container;
-    let pieces = pieces_of(container);
-    let mut out = BytesMut::with_capacity(bytes_likely(container) + codec::clock_bytes(base));
+    let version_set = &record.version_set;
+    let pieces = pieces_of(version_set);
+    let mut out = BytesMut::with_capacity(bytes_likely(version_set) + codec::clock_bytes(base));
     out.put_u8(MAGIC);
     out.put_u8(RECORD_VERSION);
     let suspect = if record.suspect { FLAG_SUSPECT } else { 0 };
-    let forgotten = if container.forgotten_ms() == 0 {
+    let forgotten = if version_set.forgotten_ms() == 0 {
         0
     } else {
         FLAG_FORGOTTEN
@@ -226,20 +226,20 @@ fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
         pieces::put_list(&mut out, &pieces);
     }
     // The clock and the version of a counter follow from the state of its mode.
-    let nothing = Container::new();
-    let versions = container.counter().map_or(container, |_| &nothing);
+    let nothing = VersionSet::new();
+    let versions = version_set.counter().map_or(version_set, |_| &nothing);
     codec::put_clock(&mut out, versions.clock());
     codec::put_count(&mut out, versions.siblings().len());
     let mut ends = SmallVec::new();
     for (dot, sibling) in versions.siblings() {
-        put_sibling(&mut out, container, dot, sibling);
+        put_sibling(&mut out, version_set, dot, sibling);
         ends.push(out.len());
     }
-    put_recent(&mut out, container.recent_ops().parts().1);
+    put_recent(&mut out, version_set.recent_ops().parts().1);
     if forgotten != 0 {
-        codec::put_varint(&mut out, container.forgotten_ms());
+        codec::put_varint(&mut out, version_set.forgotten_ms());
     }
-    let mode = put_mode(&mut out, container.mode());
+    let mode = put_mode(&mut out, version_set.mode());
     out[2] = mode | suspect | forgotten | vote;
     if let Some(vote) = record.vote {
         strong::put_vote(&mut out, vote);
@@ -261,23 +261,27 @@ fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
 
 /// Estimates the size of the encoded record, to allocate its buffer. Excess capacity would stay
 /// allocated as long as the bytes live.
-fn bytes_likely(container: &Container) -> usize {
+fn bytes_likely(version_set: &VersionSet) -> usize {
     let listed = |length| length + if length < SIBLING_PIECE_BYTES { 0 } else { 16 };
-    let values: usize = container
+    let values: usize = version_set
         .siblings()
         .map(|(_, sibling)| SIBLING_BYTES + listed(sibling.value.as_ref().map_or(0, Bytes::len)))
         .sum();
-    let types = container
+    let types = version_set
         .siblings()
         .filter_map(|(_, sibling)| sibling.content_type.as_ref());
     let values = values + types.map(|text| 2 + text.as_str().len()).sum::<usize>();
-    let forgotten = if container.forgotten_ms() == 0 { 0 } else { 6 };
-    let (page, tail) = container.recent_ops().parts();
+    let forgotten = if version_set.forgotten_ms() == 0 {
+        0
+    } else {
+        6
+    };
+    let (page, tail) = version_set.recent_ops().parts();
     let page = if page.is_empty() { 0 } else { page.len() + 16 };
     let recent = page + tail.len() * RECENT_BYTES + 8 + forgotten;
-    let mode = 8 + container.strong().map_or(0, strong::bytes_likely);
-    let mode = mode + container.counter().map_or(0, counter::bytes_likely);
-    HEADER_BYTES + codec::clock_bytes(container.clock()) + 2 + values + recent + mode
+    let mode = 8 + version_set.strong().map_or(0, strong::bytes_likely);
+    let mode = mode + version_set.counter().map_or(0, counter::bytes_likely);
+    HEADER_BYTES + codec::clock_bytes(version_set.clock()) + 2 + values + recent + mode
 }
 
 /// Appends the state specific to the record's mode, and returns the mode's bits for the flags byte.
@@ -314,15 +318,15 @@ fn read_mode(reader: &mut Reader<'_>, code: u8, page: &mut Bytes) -> Result<Mode
     })
 }
 
-fn put_sibling(out: &mut BytesMut, container: &Container, dot: Dot, sibling: &Sibling) {
-    let index = container
+fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: &Sibling) {
+    let index = version_set
         .clock()
         .position(dot.actor)
         .expect("a container's clock covers its versions");
     codec::put_count(out, index);
     codec::put_varint(out, dot.n);
     let value = match &sibling.value {
-        Some(value) if is_piece(value, container.siblings().len()) => HAS_PIECE,
+        Some(value) if is_piece(value, version_set.siblings().len()) => HAS_PIECE,
         Some(_) => HAS_VALUE,
         None => 0,
     };
@@ -447,11 +451,11 @@ pub fn decode_with_base(key: &RecordKey, bytes: &Bytes) -> Result<(Record, Clock
     reader.end()?;
     let recent =
         RecentOps::from_parts(page, tail, forgotten_ms).filter(|_| pieces.next().is_none());
-    let container = recent
-        .and_then(|recent| Container::from_parts(mode, siblings, clock, recent))
+    let version_set = recent
+        .and_then(|recent| VersionSet::from_parts(mode, siblings, clock, recent))
         .ok_or(Malformed)?;
     let record = Record {
-        container,
+        version_set,
         suspect: flags & FLAG_SUSPECT != 0,
         vote,
     };

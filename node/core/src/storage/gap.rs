@@ -1,7 +1,7 @@
 //! Describes the records that a store has lost with a damaged block.
 //!
 //! The keys of a damaged block are unknown; only the keys before and after it are known. The store
-//! drops the block, and notes that range of tokens as a *gap* in the `Meta` table. While a gap exists,
+//! drops the block, and records that range of tokens as a *gap* in the `Meta` table. While a gap exists,
 //! every store reports an absent key in it as unreadable. Records that are present are read as usual,
 //! and scans return them.
 //!
@@ -75,7 +75,8 @@ impl Gap {
     }
 
     fn key(self) -> Bytes {
-        let (first, last) = (self.first.to_be_bytes(), self.last.to_be_bytes());
+        let first = self.first.to_be_bytes();
+        let last = self.last.to_be_bytes();
         [GAP_PREFIX, &first, &last].concat().into()
     }
 }

@@ -23,7 +23,7 @@ use super::{
     command::{Table, Write},
     fact::Format,
 };
-use crate::model::{key::RecordKey, versions::Container};
+use crate::model::{key::RecordKey, versions::VersionSet};
 
 /// A value has at most this many terms in one index. Further elements of an array are skipped.
 pub const TERMS_MAX: usize = 64;
@@ -55,7 +55,8 @@ pub(crate) fn store_built(ids: &BTreeSet<u64>) -> Write {
 
 /// Returns the write after which no index counts as built.
 pub(crate) fn forget_built() -> Write {
-    let (table, key) = (Table::Meta, Bytes::from_static(META_BUILT_KEY));
+    let table = Table::Meta;
+    let key = Bytes::from_static(META_BUILT_KEY);
     Write::Delete { table, key }
 }
 
@@ -197,7 +198,7 @@ pub fn record_of(entry: &Bytes) -> Option<RecordKey> {
 }
 
 /// Returns the entries of all values of a record, expired ones included.
-pub fn entries(indexes: &[IndexInfo], key: &RecordKey, state: &Container) -> BTreeSet<Bytes> {
+pub fn entries(indexes: &[IndexInfo], key: &RecordKey, state: &VersionSet) -> BTreeSet<Bytes> {
     let mut entries = BTreeSet::new();
     for json in state
         .siblings()

@@ -161,14 +161,16 @@ pub fn writes<'a>(
     };
     for piece in pieces {
         if !earlier.iter().all(|stored| lists(stored, piece)) {
-            let (key, value) = (piece.key(&key), new.slice(piece.range.clone()));
+            let key = piece.key(&key);
+            let value = new.slice(piece.range.clone());
             writes.push(Write::Put { table, key, value });
         }
     }
     let head = division
         .as_ref()
         .map_or(new.len(), |division| division.body.end);
-    let (table, value) = (Table::Objects, new.slice(..head));
+    let table = Table::Objects;
+    let value = new.slice(..head);
     writes.push(Write::Put { table, key, value });
     writes
 }

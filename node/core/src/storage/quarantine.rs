@@ -68,7 +68,7 @@ impl Quarantined {
     }
 }
 
-/// Returns the write which notes that the node is moving all its records into quarantine. After a
+/// Returns the write which records that the node is moving all its records into quarantine. After a
 /// restart, the node continues the move until it has stored the write from `end`.
 #[must_use]
 pub fn begin(why: QuarantineReason) -> Write {
@@ -79,7 +79,7 @@ pub fn begin(why: QuarantineReason) -> Write {
     }
 }
 
-/// Returns the write which notes that the node has finished moving all its records into quarantine.
+/// Returns the write which records that the node has finished moving all its records into quarantine.
 #[must_use]
 pub const fn end() -> Write {
     Write::Delete {

@@ -7,7 +7,7 @@ use quorate_ring::{BadRing, ClusterConfig, Ring, Staged};
 use quorate_wire::QuarantineReason;
 
 use crate::storage::{
-    generations::{Generations, META_GENERATIONS_KEY},
+    gc_epochs::{GcEpochs, META_GC_EPOCHS_KEY},
     quarantine::{self, META_QUARANTINE_KEY},
 };
 
@@ -33,7 +33,7 @@ pub struct StoredRing {
     pub(crate) staged: Option<Staged>,
     pub(crate) pulled: Option<Bytes>,
     pub(crate) clean: Option<Bytes>,
-    pub(crate) generations: Generations,
+    pub(crate) gc_epochs: GcEpochs,
     /// The list of built indexes, if this node has ever had an index.
     pub(crate) indexes: Option<Bytes>,
     /// The floors of the logs, if this node has ever trimmed one.
@@ -49,15 +49,15 @@ impl StoredRing {
     ///
     /// # Errors
     ///
-    /// If the configuration, the staged changes or the write generations are damaged or of a newer
+    /// If the configuration, the staged changes or the GC epochs are damaged or of a newer
     /// release, or if `get` fails.
     pub fn read<E: From<BadRing>>(
         mut get: impl FnMut(&'static [u8]) -> Result<Option<Bytes>, E>,
     ) -> Result<Self, E> {
         let config = get(META_CONFIG_KEY)?;
         let staged = get(META_STAGED_KEY)?;
-        let generations = get(META_GENERATIONS_KEY)?;
-        let generations = generations.map(|bytes| Generations::from_bytes(&bytes));
+        let gc_epochs = get(META_GC_EPOCHS_KEY)?;
+        let gc_epochs = gc_epochs.map(|bytes| GcEpochs::from_bytes(&bytes));
         // If this key exists, the node was still moving its records into quarantine. That holds even if
         // the key's value, the reason, is damaged.
         let quarantine = get(META_QUARANTINE_KEY)?;
@@ -75,14 +75,13 @@ impl StoredRing {
             agreed: get(META_AGREED_KEY)?,
             floors: get(super::feed::META_FLOORS_KEY)?,
             indexes: get(super::index::META_BUILT_KEY)?,
-            generations: generations.transpose()?.unwrap_or_default(),
+            gc_epochs: gc_epochs.transpose()?.unwrap_or_default(),
         })
     }
 
-    /// Returns the stored write generations: for each token range, a counter that tombstone collection
-    /// raises. The node refuses incoming records with a lower value.
-    pub(crate) fn generations(&self) -> Generations {
-        self.generations.clone()
+    /// Returns the stored GC epochs. The node refuses incoming records with a lower value.
+    pub(crate) fn gc_epochs(&self) -> GcEpochs {
+        self.gc_epochs.clone()
     }
 
     /// Why the node is moving all its records into quarantine; `None` if it is not.

@@ -77,10 +77,11 @@ pub(crate) struct Occupancy {
 }
 
 impl Occupancy {
-    /// Notes a record that is stored, or may be soon.
-    pub(crate) fn note(&mut self, key: &RecordKey) {
+    /// Records a record that is stored, or may be soon.
+    pub(crate) fn insert(&mut self, key: &RecordKey) {
         let stretch = stretch_of(key.token);
-        let (word, bit) = (stretch / 64, 1 << (stretch % 64));
+        let word = stretch / 64;
+        let bit = 1 << (stretch % 64);
         let none = || Arc::new([0; _]);
         let stretches = self.buckets.entry(key.bucket).or_insert_with(none);
         if stretches[word] & bit == 0 {
@@ -88,7 +89,7 @@ impl Occupancy {
         }
     }
 
-    /// Notes that a scan has shown all records with tokens below `end` to [`note`](Self::note). `None`
+    /// Records that a scan has shown all records with tokens below `end` to [`note`](Self::note). `None`
     /// stands for the end of the token space.
     pub(crate) fn complete_below(&mut self, end: Option<u64>) {
         self.known = self.known.max(end.map_or(1 << STRETCH_BITS, stretch_of));
@@ -166,7 +167,7 @@ mod tests {
                 RecordKey::new(stretch << 48 | low, BucketId(bucket), "k".into())
             };
             let mut occupancy = Occupancy::default();
-            records.iter().filter(|record| record.0 < known).for_each(|record| occupancy.note(&key(record)));
+            records.iter().filter(|record| record.0 < known).for_each(|record| occupancy.insert(&key(record)));
             occupancy.complete_below(Some(known << 48));
             let only = occupancy.only(BucketId(1));
             let keys: Vec<Bytes> = records.iter().map(|record| key(record).store_key()).collect();
@@ -182,7 +183,7 @@ mod tests {
     fn a_small_bucket_is_found_by_jumps() {
         let mut occupancy = Occupancy::default();
         let record = RecordKey::new(7 << 60, BucketId(1), Bytes::new());
-        occupancy.note(&record);
+        occupancy.insert(&record);
         occupancy.complete_below(None);
         let only = occupancy.only(BucketId(1));
         assert_eq!(only.next(&Bytes::new()), Some(record.store_key()));

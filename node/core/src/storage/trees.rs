@@ -31,7 +31,8 @@ pub(crate) enum TreeItem {
 /// Returns the write that stores a Merkle leaf's hashes, one for each replica count (placement). `None`
 /// marks the hashes as unknown.
 pub(crate) fn leaf(leaf: u32, sums: Option<impl Iterator<Item = (Placement, u64)>>) -> Write {
-    let (table, key) = (Table::Trees, Bytes::copy_from_slice(&leaf.to_be_bytes()));
+    let table = Table::Trees;
+    let key = Bytes::copy_from_slice(&leaf.to_be_bytes());
     let is_known = sums.is_some();
     let mut value = BytesMut::with_capacity(SUM_BYTES);
     for (placement, sum) in sums.into_iter().flatten().filter(|(_, sum)| *sum != 0) {

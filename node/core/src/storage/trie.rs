@@ -169,7 +169,7 @@ impl Default for Trie {
     }
 }
 
-fn place(leaf: u32) -> (usize, usize) {
+fn position(leaf: u32) -> (usize, usize) {
     let block = leaf >> BLOCK_BITS;
     let within = leaf & (BLOCK_LEAVES - 1);
     (block as usize, within as usize)
@@ -183,7 +183,7 @@ impl Trie {
 
     /// Sets one leaf's sum of record hashes.
     pub fn set(&mut self, leaf: u32, sum: u64) {
-        let (at, within) = place(leaf);
+        let (at, within) = position(leaf);
         let slot = &mut self.blocks[at];
         if slot.is_none() && sum == 0 {
             return;
@@ -198,7 +198,7 @@ impl Trie {
     /// Returns the sum of the record hashes in one leaf.
     #[must_use]
     pub fn leaf(&self, leaf: u32) -> u64 {
-        let (at, within) = place(leaf);
+        let (at, within) = position(leaf);
         self.blocks[at]
             .as_ref()
             .map_or(0, |block| block.leaves[within])
@@ -210,7 +210,7 @@ impl Trie {
         let mut sum = 0_u64;
         let mut leaf = span.first;
         while leaf < span.end {
-            let (at, within) = place(leaf);
+            let (at, within) = position(leaf);
             let end = span.end.min((leaf | (BLOCK_LEAVES - 1)) + 1);
             let count = (end - leaf) as usize;
             if let Some(block) = &self.blocks[at] {

@@ -85,7 +85,10 @@ fn expire_at(
     let base = if is_relative { now_ms } else { 0 };
     let invalid = || Reply::error(&format!("invalid expire time in '{name}' command"));
     let at = point(time, factor, base).ok_or_else(invalid)?;
-    let (mut if_none, mut if_some, mut if_later, mut if_sooner) = (false, false, false, false);
+    let mut if_none = false;
+    let mut if_some = false;
+    let mut if_later = false;
+    let mut if_sooner = false;
     for option in &rest[1..] {
         match &option.to_ascii_lowercase()[..] {
             b"nx" => if_none = true,

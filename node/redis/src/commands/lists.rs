@@ -145,7 +145,8 @@ pub(crate) fn lindex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repli
 }
 
 pub(crate) fn lrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
+    let start = integer_of(rest, 0)?;
+    let end = integer_of(rest, 1)?;
     let elements = view::<Elements>(entry)?;
     Ok(Reply::strings(elements.range(places(
         start,
@@ -155,7 +156,8 @@ pub(crate) fn lrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repli
 }
 
 pub(crate) fn ltrim(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
+    let start = integer_of(rest, 0)?;
+    let end = integer_of(rest, 1)?;
     let elements = view::<Elements>(entry)?;
     let kept = places(start, end, elements.len());
     if kept.len() < elements.len() {
@@ -221,7 +223,9 @@ pub(crate) fn lrem(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
 }
 
 pub(crate) fn lpos(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let (mut rank, mut count, mut most) = (1, None, usize::MAX);
+    let mut rank = 1;
+    let mut count = None;
+    let mut most = usize::MAX;
     let mut options = rest[1..].iter();
     while let Some(option) = options.next() {
         let number = integer(options.next().ok_or_else(syntax)?)?;

@@ -65,7 +65,8 @@ impl Adding {
 
 pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let mut adding = Adding::default();
-    let (mut counts_changes, mut increments) = (false, false);
+    let mut counts_changes = false;
+    let mut increments = false;
     let mut first = 0;
     for option in rest {
         match &option.to_ascii_lowercase()[..] {
@@ -100,7 +101,9 @@ pub(crate) fn zadd(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
     let scores = pairs.chunks_exact(2).map(|pair| score(&pair[0]));
     let scores: Vec<f64> = scores.collect::<Result<_, _>>()?;
     let mut members = edit::<Scores>(entry)?;
-    let (mut new, mut changed, mut last) = (0, 0, None);
+    let mut new = 0;
+    let mut changed = 0;
+    let mut last = None;
     for (pair, score) in pairs.chunks_exact(2).zip(scores) {
         let before = members.get(&pair[1]).copied();
         let after = if increments {
@@ -224,7 +227,8 @@ fn range(all: &Ordered, by: By, min: &Bytes, max: &Bytes) -> Result<Range<usize>
                 let invalid = || Reply::error("min or max is not a float");
                 Ok::<_, Reply>((open, parse_float(text).ok_or_else(invalid)?))
             };
-            let ((after, min), (before, max)) = (bound(min)?, bound(max)?);
+            let (after, min) = bound(min)?;
+            let (before, max) = bound(max)?;
             let below = |score: f64| score < min || (after && score <= min);
             let within = |score: f64| score < max || (!before && score <= max);
             (

@@ -51,7 +51,10 @@ pub(crate) fn set_plain(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Re
 
 pub(crate) fn set(entry: &mut KeyState, rest: Rest<'_>, env: &mut Env) -> Replied {
     let mut expiry = ExpiryOption::default();
-    let (mut if_absent, mut if_present, mut keeps, mut gets) = (false, false, false, false);
+    let mut if_absent = false;
+    let mut if_present = false;
+    let mut keeps = false;
+    let mut gets = false;
     let mut if_equal = None;
     let mut options = rest[1..].iter();
     while let Some(option) = options.next() {
@@ -179,7 +182,8 @@ fn part(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
 }
 
 pub(crate) fn getrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    let (start, end) = (integer_of(rest, 0)?, integer_of(rest, 1)?);
+    let start = integer_of(rest, 0)?;
+    let end = integer_of(rest, 1)?;
     let held = bytes(entry)?;
     Ok(Reply::Bulk(held.slice(part(start, end, held.len()))))
 }
@@ -251,7 +255,8 @@ pub(crate) fn setbit(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Repli
         _ => return Err(Reply::error("bit is not an integer or out of range")),
     };
     let held = bytes(entry)?;
-    let (byte, shift) = (offset / 8, 7 - offset % 8);
+    let byte = offset / 8;
+    let shift = 7 - offset % 8;
     if byte >= ARGUMENT_BYTES_MAX {
         return Err(too_large());
     }
@@ -285,7 +290,8 @@ pub(crate) fn bitcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Rep
         [start, end, unit] if is(unit, "byte") => (false, (start, end)),
         _ => return Err(syntax()),
     };
-    let (start, end) = (integer(range.0)?, integer(range.1)?);
+    let start = integer(range.0)?;
+    let end = integer(range.1)?;
     if !by_bit {
         return Ok(Reply::count(ones(&held[part(start, end, held.len())])));
     }

@@ -159,7 +159,10 @@ fn together_at(
     for command in commands {
         queue.push(job(0, command));
     }
-    let (mut env, mut answers, mut requests, mut response) = (Env::new(1), Vec::new(), 0, None);
+    let mut env = Env::new(1);
+    let mut answers = Vec::new();
+    let mut requests = 0;
+    let mut response = None;
     env.time_ms = time_ms;
     env.value_bytes_max = VALUE_BYTES_MAX;
     loop {
@@ -337,7 +340,8 @@ fn commands_answer_as_redis_does() {
 
 #[test]
 fn a_transaction_runs_only_if_the_watched_version_is_still_there() {
-    let (mut register, mut env) = (Register::default(), Env::new(1));
+    let mut register = Register::default();
+    let mut env = Env::new(1);
     run(&mut register, &["set k 1"]);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     for watched in [1, 1] {
@@ -383,11 +387,14 @@ proptest! {
     /// Two nodes push to one list and add to its length. Answers may be lost.
     #[test]
     fn each_command_takes_effect_once(choices in proptest::collection::vec(0_u8..12, 1..200)) {
-        let (mut register, mut env) = (Register::default(), Env::new(3));
+        let mut register = Register::default();
+        let mut env = Env::new(3);
         let mut queues: Vec<KeyQueue<usize>> =
             (0..2).map(|_| KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong)).collect();
         let mut asked: [Option<Request>; 2] = [None, None];
-        let (mut sent, mut acknowledged, mut doubtful) = (0, Vec::new(), Vec::new());
+        let mut sent = 0;
+        let mut acknowledged = Vec::new();
+        let mut doubtful = Vec::new();
         for choice in choices.into_iter().chain([9, 10].repeat(10)) {
             let node = usize::from(choice % 2);
             let turn = if choice < 7 {
@@ -431,7 +438,8 @@ proptest! {
 #[test]
 fn without_the_time_no_expiry_is_computed() {
     let mut queue = KeyQueue::new("b".to_owned(), "k".into(), Mode::Strong);
-    let (mut register, mut env) = (Register::default(), Env::new(1));
+    let mut register = Register::default();
+    let mut env = Env::new(1);
     queue.push(job(0, "set k a EX 10"));
     let mut turn = queue.advance(None, &mut env);
     while let Some(request) = turn.ask {
@@ -444,7 +452,8 @@ fn without_the_time_no_expiry_is_computed() {
 #[test]
 fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
     for (step_ms, attempts) in [(0, LOSSES_MAX + 1), (2_000, 4)] {
-        let (mut register, mut env) = (Register::default(), Env::new(1));
+        let mut register = Register::default();
+        let mut env = Env::new(1);
         env.time_ms = Some(1_000);
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         queue.push(job(0, "RPUSH k a"));
@@ -464,7 +473,8 @@ fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
 
 #[test]
 fn a_write_that_was_not_sent_is_made_anew() {
-    let (mut register, mut env) = (Register::default(), Env::new(1));
+    let mut register = Register::default();
+    let mut env = Env::new(1);
     let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     queue.push(job(0, "RPUSH k b"));
     let read = queue.advance(None, &mut env).ask.unwrap();
@@ -492,8 +502,10 @@ fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
             watched: None,
         });
     }
-    let (mut register, mut env) = (Register::default(), Env::new(1));
-    let (mut turn, mut done) = (queue.advance(None, &mut env), Vec::new());
+    let mut register = Register::default();
+    let mut env = Env::new(1);
+    let mut turn = queue.advance(None, &mut env);
+    let mut done = Vec::new();
     while let Some(request) = turn.ask {
         turn = queue.advance(Some(register.answer(&request)), &mut env);
         let large = turn.done.iter().filter(|(_, replies)| replies.is_ok());
@@ -527,7 +539,8 @@ fn until_put_off(
     mut answer: Option<Response>,
     alarm: Option<&Arc<Alarm>>,
 ) -> (Done, Option<(Lack, Request)>) {
-    let (mut env, mut done) = (Env::new(1), Vec::new());
+    let mut env = Env::new(1);
+    let mut done = Vec::new();
     loop {
         env.deadline = alarm.map(|alarm| {
             alarm.0.store(false, Ordering::Relaxed);
@@ -545,8 +558,10 @@ fn until_put_off(
 
 #[test]
 fn a_slow_transaction_is_undone_and_keeps_its_place() {
-    let (alarm, mut register) = (Arc::new(Alarm::default()), Register::default());
-    let (mut slow, ringing) = (job(1, "append k b"), alarm.clone());
+    let alarm = Arc::new(Alarm::default());
+    let mut register = Register::default();
+    let mut slow = job(1, "append k b");
+    let ringing = alarm.clone();
     slow.steps.push(KeyCommand::custom(false, 0, move |_, _| {
         ringing.0.store(true, Ordering::Relaxed);
         Reply::OK
@@ -568,7 +583,8 @@ fn a_slow_transaction_is_undone_and_keeps_its_place() {
 
 #[test]
 fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
-    let (mut greedy, mut register) = (job(0, "append k lost"), Register::default());
+    let mut greedy = job(0, "append k lost");
+    let mut register = Register::default();
     greedy.steps.extend(job(0, "get k").steps);
     let queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
     let mut queue = queue.holding(|_, _| false);

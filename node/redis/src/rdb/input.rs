@@ -120,7 +120,8 @@ impl<R: BufRead> Input<R> {
     }
 
     pub(super) fn array<const N: usize>(&mut self) -> Result<[u8; N], Damage> {
-        let (mut array, mut filled) = ([0; N], 0);
+        let mut array = [0; N];
+        let mut filled = 0;
         self.pieces(N as u64, |piece| {
             array[filled..filled + piece.len()].copy_from_slice(piece);
             filled += piece.len();
@@ -183,7 +184,8 @@ impl<R: BufRead> Input<R> {
     }
 
     fn compressed(&mut self) -> Result<Option<Bytes>, Damage> {
-        let (stored, length) = (self.number()?, self.number()?);
+        let stored = self.number()?;
+        let length = self.number()?;
         let invalid = Damage::Invalid("a compressed string");
         // Otherwise a damaged length would pass for a value that is only too large.
         if length > stored.saturating_mul(EXPANSION_MAX) {
@@ -202,7 +204,8 @@ impl<R: BufRead> Input<R> {
 fn decompress(mut rest: &[u8], length: u64) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     while let Some(&control) = rest.split_off_first() {
-        let (mut count, low) = (usize::from(control >> 5), usize::from(control & 0x1f));
+        let mut count = usize::from(control >> 5);
+        let low = usize::from(control & 0x1f);
         if count == 0 {
             out.extend_from_slice(rest.split_off(..=low)?);
         } else {

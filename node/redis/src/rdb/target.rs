@@ -83,7 +83,8 @@ impl Target {
         if key.name.is_empty() || key.name.len() > KEY_BYTES_MAX {
             return Ok(Some(Obstacle::KeyLength));
         }
-        let (mut obstacle, mut is_live) = (None, false);
+        let mut obstacle = None;
+        let mut is_live = false;
         let mut whole = WholeValue::default();
         reader.elements(&mut |element| {
             let added = match element {
@@ -138,7 +139,8 @@ impl Target {
         value: Bytes,
         expires_at_ms: Option<u64>,
     ) -> Result<SnapshotRecord, Obstacle> {
-        let (sort, value) = (sort.concat(), Value::String(value).encode());
+        let sort = sort.concat();
+        let value = Value::String(value).encode();
         if sort.len() > SORT_BYTES_MAX || value.len() > self.value_bytes_max {
             return Err(Obstacle::TooLarge);
         }

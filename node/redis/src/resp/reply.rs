@@ -221,7 +221,8 @@ mod tests {
         let long = "x".repeat(3 * PIECE_BYTES + 1);
         for (version, mark) in [(2, '*'), (3, '>')] {
             let push = Reply::Push(vec![Reply::text(long.clone()), Reply::Integer(1)]);
-            let (mut encoder, mut all) = (Encoder::new(push, version), Vec::new());
+            let mut encoder = Encoder::new(push, version);
+            let mut all = Vec::new();
             let mut is_complete = false;
             while !is_complete {
                 let mut out = BytesMut::new();

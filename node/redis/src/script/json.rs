@@ -93,7 +93,8 @@ impl Writer<'_> {
 
     /// Returns the length of a table whose keys are all positive integers, and zero for any other.
     fn array_length(&mut self, table: &Table) -> Result<usize> {
-        let (mut count, mut last) = (0, 0);
+        let mut count = 0;
+        let mut last = 0;
         for pair in table.pairs::<Value, Value>() {
             self.meter.spend(1)?;
             let Some(place) = pair?.0.as_usize().filter(|place| *place > 0) else {

@@ -60,7 +60,7 @@ const LOG_VERBOSE: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,qu
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a graceful stop waits for peers and clients to learn that their connections are closed.
 const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
-const SURROUNDINGS_EVERY: Duration = Duration::from_secs(2);
+const HOST_STATUS_EVERY: Duration = Duration::from_secs(2);
 
 /// How a node stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -232,7 +232,8 @@ async fn live(
     process: ProcessUse,
 ) -> Result<ExitReason, ServeError> {
     let server = assemble(config, booted, sockets, clock)?;
-    let (host, endpoint) = (server.host.clone(), server.endpoint.clone());
+    let host = server.host.clone();
+    let endpoint = server.endpoint.clone();
     let tasks = TaskTracker::new();
     let ended = CancellationToken::new();
     if process == ProcessUse::Own {
@@ -464,22 +465,22 @@ impl Server {
         http_tasks
             .tasks
             .spawn(http::serve(web, self.http, self.public_tls.subscribe()));
-        tasks.spawn(surroundings_ticker(
-            host.clone(),
-            self.record,
-            ended.clone(),
-        ));
+        tasks.spawn(host_status_ticker(host.clone(), self.record, ended.clone()));
         tasks.spawn(reload::watch_expiry(host.clone(), ended.clone()));
-        let (reading, stop) = (host.clone(), ended.clone());
+        let reading = host.clone();
+        let stop = ended.clone();
         tasks.spawn(async move {
             stop.run_until_cancelled(reading.run_reads(self.reads))
                 .await
         });
-        let (reporting, stop) = (host.clone(), ended.clone());
+        let reporting = host.clone();
+        let stop = ended.clone();
         tasks.spawn(async move { stop.run_until_cancelled(reporting.report_load()).await });
-        let (submitting, stop) = (host.clone(), ended.clone());
+        let submitting = host.clone();
+        let stop = ended.clone();
         tasks.spawn(async move { stop.run_until_cancelled(submitting.run_commands()).await });
-        let (timing, ended) = (host.clone(), ended.clone());
+        let timing = host.clone();
+        let ended = ended.clone();
         tasks.spawn(async move { timing.run_timer(ended).await });
         let completions = self.store.completions;
         let completing = tasks.spawn(async move { host.run_completions(completions).await });
@@ -496,7 +497,8 @@ async fn run_links(
     ended: CancellationToken,
 ) {
     while let Some(Some(link)) = ended.run_until_cancelled(links.recv()).await {
-        let (endpoint, ended) = (endpoint.clone(), ended.clone());
+        let endpoint = endpoint.clone();
+        let ended = ended.clone();
         let host = host.clone();
         tasks.spawn(async move {
             // Biased: stopping comes first.
@@ -550,17 +552,13 @@ async fn until_stopped(host: &Host, stop: &Stop) -> ExitReason {
     }
 }
 
-async fn surroundings_ticker(
-    host: Arc<Host>,
-    mut record: MembershipFile,
-    ended: CancellationToken,
-) {
-    let mut ticks = interval(SURROUNDINGS_EVERY);
+async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: CancellationToken) {
+    let mut ticks = interval(HOST_STATUS_EVERY);
     while ended.run_until_cancelled(ticks.tick()).await.is_some() {
         let host = host.clone();
         // Check the disk on a blocking thread, so that a hanging disk cannot stall requests.
         let check = spawn_blocking(move || {
-            host.note_surroundings(host.check_disk());
+            host.set_host_status(host.check_disk());
             let others = host.others();
             if !others.is_empty() {
                 record.note(&others);

@@ -14,10 +14,13 @@ impl Host {
     fn show_cluster(&self) {
         let inner = self.inner();
         let node = &inner.node;
-        let (config, pairs) = (node.view().config().clone(), node.view().pairs());
-        let (placements, progress) = (node.view().placements(), node.view().progress_of_moves());
+        let config = node.view().config().clone();
+        let pairs = node.view().pairs();
+        let placements = node.view().placements();
+        let progress = node.view().progress_of_moves();
         let rebuilding = (node.view().is_rebuilding(), node.view().rebuild_left());
-        let (quarantine, received_bytes) = (node.view().quarantine(), node.view().received_bytes());
+        let quarantine = node.view().quarantine();
+        let received_bytes = node.view().received_bytes();
         let site_lags = node.view().site_lags();
         let links = inner.links.values();
         let rtt = links.filter_map(|link| link.round_trip());

@@ -53,7 +53,8 @@ impl Host {
     /// Sends a published message to all peers, behind the earlier ones. A slow peer slows the publisher
     /// down. A peer that is out of reach, or makes no room in time, misses the message.
     pub(crate) async fn publish(&self, note: Bytes) {
-        let (message, until) = (Message::Redis { note }, Instant::now() + ROOM_WAIT);
+        let message = Message::Redis { note };
+        let until = Instant::now() + ROOM_WAIT;
         for (peer, link) in self.peers() {
             let patience = || {
                 if self.inner().node.view().out_of_reach().contains(&peer) {

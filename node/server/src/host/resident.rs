@@ -52,7 +52,8 @@ pub(crate) fn watch(
         }
     };
     let watch = move || {
-        let (mut was_large, mut blocked) = (None, None);
+        let mut was_large = None;
+        let mut blocked = None;
         loop {
             // Reading fails while the process has no file descriptor left, and without `/proc`.
             let bytes = resident().unwrap_or(0);

@@ -220,7 +220,8 @@ impl Results {
         Buffers::check(self.held.pool(), &mut answer, usize::MAX, |limit| {
             web.host.metrics.refused(limit);
         });
-        let (bucket, key) = (&begun.bucket, &begun.key);
+        let bucket = &begun.bucket;
+        let key = &begun.key;
         let (status, mut json) = match answer {
             quorate_wire::Response::Got(reply) => {
                 let bytes = bytes_of(&reply.siblings) + escapes_of(&reply.siblings);
@@ -370,10 +371,8 @@ fn request(
     timeout_ms: u32,
 ) -> Result<quorate_wire::Request, ErrorBody> {
     operation.check_fields()?;
-    let (text, base64) = (
-        operation.value.as_deref(),
-        operation.value_base64.as_deref(),
-    );
+    let text = operation.value.as_deref();
+    let base64 = operation.value_base64.as_deref();
     let mut value = bytes("value", text, base64)?;
     let contexts = [&operation.context, &operation.if_match];
     let contexts = contexts.into_iter().filter(|context| context.is_some());

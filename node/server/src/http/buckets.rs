@@ -51,7 +51,8 @@ pub(super) async fn put(
     name: Names<String>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let (principal, name) = (web.principal(request.headers())?, names(name)?);
+    let principal = web.principal(request.headers())?;
+    let name = names(name)?;
     web.require(&principal, Right::ADMIN)?;
     let options: BucketOptions = body(&web, request).await?;
     let create = BucketChange::Create(options.clone()).of(&name);
@@ -89,7 +90,8 @@ pub(super) async fn put_index(
     path: Names<(String, String)>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let (principal, (bucket, name)) = (web.principal(request.headers())?, names(path)?);
+    let principal = web.principal(request.headers())?;
+    let (bucket, name) = names(path)?;
     web.require(&principal, Right::ADMIN)?;
     let IndexBody { pointer, kind } = body(&web, request).await?;
     let index = IndexInfo {
@@ -123,13 +125,15 @@ pub(super) async fn remove_index(
     path: Names<(String, String)>,
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
-    let (principal, (bucket, name)) = (web.principal(&headers)?, names(path)?);
+    let principal = web.principal(&headers)?;
+    let (bucket, name) = names(path)?;
     ask(&web, &principal, BucketChange::DropIndex(name).of(bucket)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
-    let (mut has, wanted) = (view::json(BucketView::new(bucket)), view::json(options));
+    let mut has = view::json(BucketView::new(bucket));
+    let wanted = view::json(options);
     // The view leaves these out if they are off.
     (has["sorted"], has["feed_ms"]) = (bucket.sorted.into(), bucket.feed_ms.into());
     let mut wanted = wanted.as_object().into_iter().flatten();

@@ -83,7 +83,8 @@ pub(super) async fn get(
         // A cache may send tags of its own. The value is always a right answer to those.
         (Ok(None) | Err(_), "") => web.ask(quorate_wire::Request::Get(get), principal).await?,
         (unless, wait) => {
-            let (unless, timeout_ms) = (unless?, get.timeout_ms);
+            let unless = unless?;
+            let timeout_ms = get.timeout_ms;
             web.wait_for(
                 || web.principal(headers),
                 Watched::Key { get, unless },

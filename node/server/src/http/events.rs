@@ -82,7 +82,8 @@ pub(super) async fn stream(
     let after = headers.get("last-event-id");
     let after = after.and_then(|after| after.to_str().ok()?.parse().ok());
     let (sender, body) = Channel::<Bytes, Infallible>::new(QUEUE);
-    let (host, stop) = (web.host.clone(), web.stop.clone());
+    let host = web.host.clone();
+    let stop = web.stop.clone();
     web.tasks.spawn(async move {
         let told = Box::pin(tell(sender, &host, &principal, after.unwrap_or(0)));
         let _ = stop

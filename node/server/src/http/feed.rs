@@ -216,10 +216,8 @@ async fn page(
     headers: &HeaderMap,
     request: &FeedRequest,
 ) -> Result<FeedReply, HttpError> {
-    let (request, principal) = (
-        quorate_wire::Request::Feed(request.clone()),
-        web.principal(headers)?,
-    );
+    let request = quorate_wire::Request::Feed(request.clone());
+    let principal = web.principal(headers)?;
     let quorate_wire::Response::Changes(page) = web.ask(request, &principal).await? else {
         return Err(HttpError::odd());
     };
@@ -236,7 +234,8 @@ async fn tell(
     mut request: FeedRequest,
     mut next: Result<FeedReply, HttpError>,
 ) -> Option<()> {
-    let (mut text, mut last_digests) = (RETRY.to_owned(), Vec::new());
+    let mut text = RETRY.to_owned();
+    let mut last_digests = Vec::new();
     loop {
         match next {
             Ok(page) => {

@@ -14,6 +14,7 @@ pub(super) async fn recent(
 ) -> Result<Json<LoadView>, HttpError> {
     permit(&web, &headers).await?;
     let host = &web.host;
-    let (history, now) = (host.metrics.load.history(), host.load_time_ms() / 1_000);
+    let history = host.metrics.load.history();
+    let now = host.load_time_ms() / 1_000;
     Ok(Json(LoadView::new(&history, now, host.member_names())))
 }

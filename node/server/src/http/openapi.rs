@@ -80,7 +80,8 @@ fn describe() -> Value {
 }
 
 fn keys(api: &mut Api) {
-    let (read, error) = (api.answers.subschema_for::<ReadView<'_>>(), error());
+    let read = api.answers.subschema_for::<ReadView<'_>>();
+    let error = error();
     api.add("get", KEY, "get", "Reads a key")
         .query::<GetQuery>()
         .header("If-None-Match", "The `ETag` of an earlier answer")
@@ -486,7 +487,8 @@ mod tests {
 
     #[test]
     fn every_route_is_described() {
-        let (document, source) = (describe(), include_str!("../http.rs"));
+        let document = describe();
+        let source = include_str!("../http.rs");
         let paths = document["paths"].as_object().unwrap();
         let routes = source.split(".route(").skip(1);
         let routes: Vec<_> = routes.filter_map(|rest| rest.split('"').nth(1)).collect();

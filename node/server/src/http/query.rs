@@ -119,7 +119,8 @@ async fn page(
         r: parsed("r", &given.r)?,
         timeout_ms: timeout_ms(given.timeout.as_deref())?,
     };
-    let (headers, is_of_items) = (request.headers(), matches!(source, Source::Items(_)));
+    let headers = request.headers();
+    let is_of_items = matches!(source, Source::Items(_));
     unused::refuse(
         "an index",
         &[("wait", !is_of_items && !given.wait.is_empty())],
@@ -131,10 +132,8 @@ async fn page(
                 .await?
         }
         (tag, wait) => {
-            let (unless, timeout_ms) = (
-                parsed("If-None-Match", tag.unwrap_or("0"))?.unwrap_or(0),
-                query.timeout_ms,
-            );
+            let unless = parsed("If-None-Match", tag.unwrap_or("0"))?.unwrap_or(0);
+            let timeout_ms = query.timeout_ms;
             web.wait_for(
                 || web.principal(headers),
                 Watched::Items { query, unless },
@@ -173,11 +172,9 @@ async fn page(
 }
 
 fn range(uri: &axum::http::Uri, skipped: bool) -> Result<Range, HttpError> {
-    let (prefix, from, to) = (
-        parameter(uri, "prefix")?,
-        parameter(uri, "from")?,
-        parameter(uri, "to")?,
-    );
+    let prefix = parameter(uri, "prefix")?;
+    let from = parameter(uri, "from")?;
+    let to = parameter(uri, "to")?;
     let given = |bound: &Bytes| !bound.is_empty();
     // An empty `eq` alone asks for the empty term. A lookup of an empty input must not find everything.
     let is_alone = ![&prefix, &from, &to].into_iter().flatten().any(given);

@@ -39,7 +39,8 @@ pub(super) async fn measure(
     name: Names<String>,
     headers: HeaderMap,
 ) -> Result<Json<SizeView>, HttpError> {
-    let (principal, bucket) = (web.principal(&headers)?, names(name)?);
+    let principal = web.principal(&headers)?;
+    let bucket = names(name)?;
     let reader = BucketReader {
         web: &web,
         principal: &principal,
@@ -66,7 +67,9 @@ struct BucketReader<'a> {
 impl BucketReader<'_> {
     /// Returns the first items of the bucket, and whether they are all.
     async fn list(&self) -> Result<(Vec<KeyItem>, bool), HttpError> {
-        let (mut listed, mut cursor, began) = (Vec::new(), Bytes::new(), Instant::now());
+        let mut listed = Vec::new();
+        let mut cursor = Bytes::new();
+        let began = Instant::now();
         while listed.len() < LISTED_MAX && began.elapsed() < LISTING_TIME {
             let request = Request::Keys(KeysRequest {
                 bucket: self.bucket.to_owned(),

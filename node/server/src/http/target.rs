@@ -72,7 +72,8 @@ fn decode(text: &str) -> Option<Vec<u8>> {
     while let Some(byte) = bytes.next() {
         if byte == b'%' {
             let mut digit = || char::from(bytes.next()?).to_digit(16);
-            let (high, low) = (digit()?, digit()?);
+            let high = digit()?;
+            let low = digit()?;
             out.push(u8::try_from(high * 16 + low).ok()?);
         } else {
             out.push(byte);

@@ -395,10 +395,8 @@ async fn send(
     wrap: fn(WriteRequest) -> quorate_wire::Request,
     write: WriteRequest,
 ) -> Result<Response, HttpError> {
-    let (bucket, key) = (
-        write.bucket.clone(),
-        Name::new(write.key.clone(), write.sort.clone()),
-    );
+    let bucket = write.bucket.clone();
+    let key = Name::new(write.key.clone(), write.sort.clone());
     let conditional = write.condition != Condition::None || write.if_version.is_some();
     let size = write.value.as_ref().map_or(0, Bytes::len);
     let is_too_large = || {

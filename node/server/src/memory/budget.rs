@@ -33,7 +33,8 @@ impl MemoryBudget {
     pub(crate) fn new(setting: Option<u64>, available: Option<u64>) -> Result<Self, String> {
         let least = TOTAL_MIN as u64;
         let total = setting.unwrap_or_else(|| (available.unwrap_or(0) / 2).max(least));
-        let (shown, least_shown) = (size(total), size(least));
+        let shown = size(total);
+        let least_shown = size(least);
         match available {
             _ if total < least => Err(format!(
                 "memory = \"{shown}\" is too little: a node needs at least {least_shown}"
@@ -162,7 +163,7 @@ impl MemoryBudget {
             recent_bytes_max: self.cache_bytes() / 4 * 3,
             waiters_max: self.share(32 * KIB, 131_072),
             // A replica has listeners for the waiters of all nodes.
-            listeners_max: self.share(4 * KIB, 1 << 20),
+            watchers_max: self.share(4 * KIB, 1 << 20),
             hints_max: self.total / (4 * KIB),
             ..usual
         }

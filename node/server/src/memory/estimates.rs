@@ -162,7 +162,8 @@ mod tests {
                 ..GetRequest::default()
             })
         };
-        let (small, large) = (after_puts("small", 100), after_puts("large", 4_000_000));
+        let small = after_puts("small", 100);
+        let large = after_puts("large", 4_000_000);
         assert!(sizes.expect(&small) < 200 && 3_900_000 < sizes.expect(&large));
     }
 }

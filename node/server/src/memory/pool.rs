@@ -356,7 +356,8 @@ mod tests {
         let pool = BytePool::new(10);
         let lease = granted(pin!(pool.reserve(100))).expect("any size fits into an empty pool");
         let slice = lease.attach(Bytes::from_static(b"value")).slice(1..2);
-        let (mut first, mut second) = (pin!(pool.reserve(10)), pin!(pool.reserve(1)));
+        let mut first = pin!(pool.reserve(10));
+        let mut second = pin!(pool.reserve(1));
         assert!(granted(first.as_mut()).is_none() && granted(second.as_mut()).is_none());
         drop(slice);
         assert!(granted(second.as_mut()).is_none());

@@ -44,7 +44,8 @@ pub(crate) fn cancelled(frames: &[Frame]) -> BTreeMap<u64, usize> {
 
 /// Removes the requests that a later frame cancels. They are neither started nor answered.
 pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
-    let (cancelled, mut at) = (cancelled(frames), 0);
+    let cancelled = cancelled(frames);
+    let mut at = 0;
     frames.retain(|frame| {
         at += 1;
         cancelled.get(&frame.id).is_none_or(|last| *last < at)

@@ -111,7 +111,8 @@ impl Lane {
         if self.pool.is_full() {
             return Err(PushError::Full);
         }
-        let (lease, frame) = (self.pool.charge(frame.len()), Arc::new(frame));
+        let lease = self.pool.charge(frame.len());
+        let frame = Arc::new(frame);
         state.large.push(Arc::downgrade(&frame));
         if !state.buffer.is_empty() {
             // Earlier frames go first, or a flow of large ones would keep them waiting.

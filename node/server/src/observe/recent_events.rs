@@ -45,7 +45,8 @@ pub(crate) struct Names<'a> {
 impl Names<'_> {
     /// Returns the JSON of an event about one key.
     fn of_key(&self, kind: &str, key: &RecordKey) -> Value {
-        let (bucket, (key, sort)) = ((self.bucket)(key.bucket), key.parts());
+        let bucket = (self.bucket)(key.bucket);
+        let (key, sort) = key.parts();
         let mut json = view::json(BucketKeyView::new(&bucket, &Name::new(key, sort)));
         json["kind"] = json!(kind);
         json

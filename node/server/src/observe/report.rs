@@ -16,7 +16,8 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::Minted { .. } => _ = metrics.minted.inc(),
         Event::CorruptRecord { key } => {
             metrics.corrupt.inc();
-            let (bucket, key) = (key.bucket.0, mark(&key.key));
+            let bucket = key.bucket.0;
+            let key = mark(&key.key);
             tracing::error!(
                 bucket,
                 key,
@@ -24,7 +25,9 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             );
         }
         Event::EqualDotsDiffer { key, from } => {
-            let (bucket, key, from) = (key.bucket.0, mark(&key.key), name(*from));
+            let bucket = key.bucket.0;
+            let key = mark(&key.key);
+            let from = name(*from);
             tracing::error!(bucket, key, from, "two values under one dot: not merged");
         }
         Event::DamagedMessage { from } => {
@@ -36,7 +39,8 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::debug!(replica = name(*replica), blocking, "read repair");
         }
         Event::ManySiblings { key, count } => {
-            let (bucket, key) = (key.bucket.0, mark(&key.key));
+            let bucket = key.bucket.0;
+            let key = mark(&key.key);
             tracing::warn!(bucket, key, count, "many siblings");
         }
         Event::Refused { limit } => {
@@ -54,7 +58,8 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::StampAhead { key, stamp } => {
             metrics.stamps_ahead.inc();
-            let (bucket, key) = (key.bucket.0, mark(&key.key));
+            let bucket = key.bucket.0;
+            let key = mark(&key.key);
             tracing::debug!(bucket, key, %stamp, "a record has a timestamp in the future");
         }
         Event::Queried {
@@ -139,7 +144,8 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
             tracing::info!(bucket, index, "an index is built");
         }
         Event::ManyItems { key } => {
-            let (bucket, key) = (key.bucket.0, mark(&key.parts().0));
+            let bucket = key.bucket.0;
+            let key = mark(&key.parts().0);
             tracing::warn!(
                 bucket,
                 key,
@@ -177,7 +183,8 @@ fn report_hint(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metrics
     match event {
         Event::FallbackUsed { owner, holder } => {
             metrics.hints.stored();
-            let (owner, holder) = (name(*owner), name(*holder));
+            let owner = name(*owner);
+            let holder = name(*holder);
             tracing::debug!(owner, holder, "a fallback keeps a hint");
         }
         Event::HintDelivered { owner } => {

@@ -76,7 +76,8 @@ pub(crate) fn cpu_times() -> Option<(Duration, Duration)> {
 fn cpu_ticks(stat: &str) -> Option<(u64, u64)> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11);
-    let (user, system) = (fields.next()?, fields.next()?);
+    let user = fields.next()?;
+    let system = fields.next()?;
     Some((user.parse().ok()?, system.parse().ok()?))
 }
 

@@ -47,7 +47,8 @@ impl Intake {
         mut stream: Frames,
         window: impl Fn() -> usize,
     ) -> Result<(), ReceiveError> {
-        let (mut frames, mut granted) = (Vec::new(), 0);
+        let mut frames = Vec::new();
+        let mut granted = 0;
         loop {
             let window = window();
             if std::mem::replace(&mut granted, window) != window {
@@ -100,7 +101,9 @@ impl Intake {
     ) {
         let buffers = &self.host.buffers;
         let mut requests = Vec::with_capacity(frames.len());
-        let (mut count, mut written, mut read) = (0, 0, 0);
+        let mut count = 0;
+        let mut written = 0;
+        let mut read = 0;
         for frame in frames.iter() {
             count += 1;
             if frame.kind == kind::PUT {

@@ -97,7 +97,8 @@ pub(super) fn answer(
     Some(match name {
         "echo" => Ok(Reply::Bulk(rest[0].clone())),
         "time" => front.host.time_ms().ok_or_else(no_time).map(|now_ms| {
-            let (seconds, micros) = (now_ms / 1_000, now_ms % 1_000 * 1_000);
+            let seconds = now_ms / 1_000;
+            let micros = now_ms % 1_000 * 1_000;
             let parts = [seconds, micros].map(|part| Reply::text(part.to_string()));
             Reply::Array(parts.into())
         }),

@@ -139,7 +139,8 @@ impl AsRef<[u8]> for Letter {
 
 impl Drop for Letter {
     fn drop(&mut self) {
-        let (backlog, delivery) = (&self.backlog, &self.delivery);
+        let backlog = &self.backlog;
+        let delivery = &self.delivery;
         backlog
             .position
             .fetch_max(delivery.position, Ordering::Relaxed);
@@ -406,7 +407,9 @@ impl Channels {
         } else {
             Topic::Channel
         };
-        let (mut receivers, before, mut copy) = (0, table.position, None);
+        let mut receivers = 0;
+        let before = table.position;
+        let mut copy = None;
         for pattern in [None].into_iter().chain(patterns.into_iter().map(Some)) {
             let subscribers = match &pattern {
                 Some(pattern) => table.names[Topic::Pattern as usize].get(pattern),

@@ -177,7 +177,8 @@ impl RedisSession {
     }
 
     async fn delete(&self, database: &Database, key: &Bytes) -> Result<Reply, Reply> {
-        let (mut pages, mut has_deleted) = (self.pages(database, key, b"", PAGE), false);
+        let mut pages = self.pages(database, key, b"", PAGE);
+        let mut has_deleted = false;
         let error = loop {
             let items = match pages.next().await {
                 Ok(Some(items)) => items

@@ -87,7 +87,8 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
 
 fn described(command: &CommandSpec) -> Reply {
     let keys = key_words(command);
-    let (mut flags, mut categories) = (Vec::new(), Vec::new());
+    let mut flags = Vec::new();
+    let mut categories = Vec::new();
     if command.writes {
         flags.push(Reply::Simple("write"));
         categories.push(Reply::Simple("@write"));
@@ -105,7 +106,8 @@ fn described(command: &CommandSpec) -> Reply {
             (0, 0, 0)
         }
     };
-    let (tips, subcommands) = (Reply::Set(Vec::new()), Reply::Array(Vec::new()));
+    let tips = Reply::Set(Vec::new());
+    let subcommands = Reply::Array(Vec::new());
     Reply::Array(vec![
         Reply::text(command.name),
         Reply::Integer(command.arity.into()),
@@ -230,7 +232,8 @@ mod tests {
                 name,
                 ..*find(&words("PING")).unwrap()
             };
-            let (line, keys) = (words(line), words(keys));
+            let line = words(line);
+            let keys = words(keys);
             assert_eq!(
                 keys_among(key_words(&command), &line),
                 Some(keys.iter().collect())

@@ -60,7 +60,8 @@ pub(super) async fn converse<S>(
     S: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (reader, writer) = split(stream);
-    let ((outbox, outgoing), stalls) = (Outbox::new(), Stalls::default());
+    let (outbox, outgoing) = Outbox::new();
+    let stalls = Stalls::default();
     let session = RedisSession::new(
         front.clone(),
         registration.clone(),
@@ -93,10 +94,8 @@ pub(super) async fn converse<S>(
         since: None,
     };
     let gone = CancellationToken::new();
-    let (ends, overflowed) = (
-        gone.clone().drop_guard(),
-        conversation.session.subscriber.overflowed(),
-    );
+    let ends = gone.clone().drop_guard();
+    let overflowed = conversation.session.subscriber.overflowed();
     let left = conversation.session.caller.left.clone();
     let evicted = registration.closing.clone();
     let writing = front.tasks.spawn(async move {
@@ -336,7 +335,8 @@ async fn write<S: AsyncWrite>(
             };
             completed.send_modify(|count| *count += 1);
             let mut encoder = Encoder::new(reply, version);
-            let (mut bytes, mut is_complete) = (0, false);
+            let mut bytes = 0;
+            let mut is_complete = false;
             while !is_complete {
                 let before = buffer.len();
                 is_complete = encoder.fill(&mut buffer, WRITE_BYTES);
@@ -388,7 +388,8 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         // for answers. One that does not read its large replies must go before others are refused. That
         // loses the replies to its writes, so a pool that is merely full is no reason.
         let given_up = async {
-            let (since, _stall) = (Instant::now(), self.stalls.begin());
+            let since = Instant::now();
+            let _stall = self.stalls.begin();
             let mut unwanted = since;
             while since.elapsed() < WRITE_TIMEOUT {
                 sleep(MEMORY_WAIT / 8).await;

@@ -191,7 +191,8 @@ impl RedisSession {
     /// Returns all keys of the database that match a glob pattern.
     async fn all(&self, database: &Database, pattern: &[u8]) -> Result<Vec<Bytes>, Reply> {
         let pattern = filter(pattern)?;
-        let (mut found, mut from) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut from = 0;
         // A listing waits for memory only before it has any. Listings that kept their keys while they wait
         // would block each other. If the wait fails, a small reply still fits.
         let pool = &self.caller.replies;
@@ -218,7 +219,8 @@ impl RedisSession {
     }
 
     async fn size(&self, database: &Database) -> Result<Reply, Reply> {
-        let (mut count, mut from) = (0, 0);
+        let mut count = 0;
+        let mut from = 0;
         loop {
             let page = self.page(database, from, PAGE).await?;
             (count, from) = (count + page.keys.len(), page.next);
@@ -238,7 +240,8 @@ impl RedisSession {
         cursor: u64,
         limit: u32,
     ) -> Result<(Vec<Bytes>, u64), Reply> {
-        let (mut keys, mut from) = (Vec::new(), cursor << CURSOR_SHIFT);
+        let mut keys = Vec::new();
+        let mut from = cursor << CURSOR_SHIFT;
         loop {
             let page = self.page(database, from, limit).await?;
             keys.extend(page.keys);
@@ -265,7 +268,9 @@ impl RedisSession {
             return Err(Reply::error(message));
         }
         let from = given / CURSOR_MODULUS;
-        let (mut limit, mut pattern, mut kind) = (10, None, None);
+        let mut limit = 10;
+        let mut pattern = None;
+        let mut kind = None;
         for option in rest[1..].chunks(2) {
             let [name, value] = option else {
                 return Err(syntax());
@@ -364,7 +369,8 @@ impl RedisSession {
 
     async fn delete_all(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
         // An error says that some keys may be gone, if an earlier page has a reply among its own.
-        let (mut replies, mut from) = (Vec::new(), 0);
+        let mut replies = Vec::new();
+        let mut from = 0;
         loop {
             match self.page(database, from, PAGE).await {
                 Ok(page) => {

@@ -118,7 +118,8 @@ impl RedisSession {
             return Ok(PendingReply::Ready(Reply::NilArray));
         };
         // The commands without a key follow the step, so a subscriber finds what it has written.
-        let (mut stepped, mut all) = (stepped.into_iter(), Vec::new());
+        let mut stepped = stepped.into_iter();
+        let mut all = Vec::new();
         let mut room = self.front.reply_bytes_max();
         for one in queued {
             all.push(match one.key {
@@ -134,8 +135,10 @@ impl RedisSession {
         if queued.iter().any(|one| one.key.is_some()) {
             self.database().await?.kind.check_plain("multi")?;
         }
-        let (count, mut left) = (queued.len(), queued.into_iter().peekable());
-        let (mut all, mut room) = (Vec::new(), self.front.reply_bytes_max());
+        let count = queued.len();
+        let mut left = queued.into_iter().peekable();
+        let mut all = Vec::new();
+        let mut room = self.front.reply_bytes_max();
         let mut held = self
             .front
             .host

@@ -151,7 +151,8 @@ mod tests {
     use super::{super::outbox::Stalls, *};
 
     fn input(room: usize) -> (DuplexStream, Input<DuplexStream>, Stalls) {
-        let ((client, server), stalls) = (duplex(1 << 10), Stalls::default());
+        let (client, server) = duplex(1 << 10);
+        let stalls = Stalls::default();
         let input = Input::new(
             server,
             BytePool::new(room),
@@ -174,7 +175,8 @@ mod tests {
     async fn a_stalled_connection_keeps_what_its_client_sends_and_notices_its_end() {
         let (mut client, mut input, stalls) = input(1 << 20);
         let sent: Vec<u8> = (0..=250).cycle().take(100_000).collect();
-        let (_stall, left) = (stalls.begin(), input.left.clone());
+        let _stall = stalls.begin();
+        let left = input.left.clone();
         let leave = async {
             client.write_all(&sent).await.unwrap();
             drop(client);

@@ -177,7 +177,8 @@ impl KeyQueues {
         steps: Vec<KeyCommand>,
         watched: Option<u64>,
     ) -> oneshot::Receiver<Outcome> {
-        let ((sender, answers), held) = (oneshot::channel(), caller.replies.charge(0));
+        let (sender, answers) = oneshot::channel();
+        let held = caller.replies.charge(0);
         let job = Submission {
             waiter: ReplySender {
                 caller: caller.clone(),
@@ -248,7 +249,8 @@ impl KeyQueues {
         mut queue: KeyQueue<ReplySender>,
         opener: Arc<RedisCaller>,
     ) {
-        let (mut env, mut answer) = (Env::new(self.random()), None);
+        let mut env = Env::new(self.random());
+        let mut answer = None;
         let mut line = self.turns.line(&place.0, &place.1, env.random());
         let mut slow: Option<SlowPermit> = None;
         while let Some(jobs) = self.take(&place, answer.is_none()) {

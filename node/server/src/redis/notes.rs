@@ -73,7 +73,8 @@ impl Note {
 
     /// Returns `None` if the bytes are no note that this release knows.
     pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
-        let (kind, first) = (bytes.try_get_u8().ok()?, bytes.try_get_u64().ok()?);
+        let kind = bytes.try_get_u8().ok()?;
+        let first = bytes.try_get_u64().ok()?;
         match kind {
             PUBLISHED | PUBLISHED_TO_SHARD => {
                 let length = usize::try_from(first)
@@ -86,7 +87,8 @@ impl Note {
                 }))
             }
             CLAIM => {
-                let (number, lot) = (bytes.try_get_u64().ok()?, bytes.try_get_u64().ok()?);
+                let number = bytes.try_get_u64().ok()?;
+                let lot = bytes.try_get_u64().ok()?;
                 let ticket = Ticket { number, lot };
                 Some(Self::Claim { key: first, ticket })
             }

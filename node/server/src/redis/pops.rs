@@ -92,7 +92,8 @@ impl RedisSession {
         key: &Bytes,
         may_wait: bool,
     ) -> Option<Reply> {
-        let (name, take) = (Name::plain(key.clone()), pop.attempt(key.clone()));
+        let name = Name::plain(key.clone());
+        let take = pop.attempt(key.clone());
         let left = self.caller.left.clone();
         let closing = self.closing.clone();
         let step = KeyCommand::custom(true, key.len(), move |entry, env| {

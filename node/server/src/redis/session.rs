@@ -311,7 +311,8 @@ impl RedisSession {
 
     /// Waits until the command may start: until it can no longer overtake an earlier one in a way that shows.
     async fn await_turn(&mut self, command: &CommandSpec, words: &[Bytes]) -> Result<(), Over> {
-        let (name, database) = (command.name, self.who.database);
+        let name = command.name;
+        let database = self.who.database;
         let (key, writes) = match (command.scope, &self.transaction) {
             (Scope::Each(_, stride, _), _) if words.len() > 1 + stride => (None, command.writes),
             (Scope::Key(_) | Scope::Each(..), _) => (Some(&words[1]), command.writes),
@@ -423,7 +424,8 @@ impl RedisSession {
     }
 
     async fn eval(&self, name: &str, rest: &[Bytes]) -> Result<PendingReply, Reply> {
-        let (keys, (key, step)) = (&self.front.keys, self.script(name, rest).await?);
+        let keys = &self.front.keys;
+        let (key, step) = self.script(name, rest).await?;
         let Some(key) = key else {
             let (reply, held) = keys.run_keyless(&self.caller, step).await?;
             return Ok(PendingReply::Held(reply, held));
@@ -459,8 +461,11 @@ impl RedisSession {
     /// Runs independent steps, a limited number at a time, and returns their replies. It starts no further
     /// step after an error, or when time or memory is used up. The replies then contain an error.
     pub(super) async fn run(&self, database: &Database, mut steps: Steps<'_>) -> Vec<Reply> {
-        let (mut replies, mut receivers) = (Vec::new(), VecDeque::new());
-        let (mut bytes, mut has_failed, mut permits) = (0, false, Vec::new());
+        let mut replies = Vec::new();
+        let mut receivers = VecDeque::new();
+        let mut bytes = 0;
+        let mut has_failed = false;
+        let mut permits = Vec::new();
         let mut writes = false;
         // The memory of the tiny values. Larger ones are counted one by one.
         let mut held = self

@@ -106,7 +106,8 @@ impl Turns {
 
     /// Records the claim of another node. It replaces that node's earlier claim.
     pub(super) fn claimed(&self, from: NodeId, key: u64, ticket: Ticket) {
-        let (mut table, now) = (self.table(), Instant::now());
+        let mut table = self.table();
+        let now = Instant::now();
         table.highest = table.highest.max(ticket.number);
         if now > table.swept + self.lasts {
             table.swept = now;
@@ -189,7 +190,8 @@ impl Line<'_> {
 
     /// Claims a turn, and waits for it. A queue that loses again keeps its ticket, and so its place.
     async fn claim(&mut self) {
-        let (key, ticket) = (self.key, self.ticket.unwrap_or_else(|| self.draw()));
+        let key = self.key;
+        let ticket = self.ticket.unwrap_or_else(|| self.draw());
         self.ticket = Some(ticket);
         (self.turns.tell)(Note::Claim { key, ticket });
         self.give_way(ticket).await;
@@ -258,8 +260,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_winner_gives_way_to_a_loser_and_is_next() {
-        let (a, b) = (TestNode::new("a"), TestNode::new("b"));
-        let (mut winner, mut loser) = (a.line(1), b.line(2));
+        let a = TestNode::new("a");
+        let b = TestNode::new("b");
+        let mut winner = a.line(1);
+        let mut loser = b.line(2);
         for attempt in [
             Attempt::Read { losses: 1 },
             Attempt::Conditional,
@@ -286,7 +290,8 @@ mod tests {
 
     #[tokio::test]
     async fn one_of_two_equal_claims_goes_first() {
-        let (a, b) = (TestNode::new("a"), TestNode::new("b"));
+        let a = TestNode::new("a");
+        let b = TestNode::new("b");
         let mut lines = [a.line(1), b.line(2)];
         for line in &mut lines {
             line.wait(LOSING).await;
@@ -300,7 +305,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_lost_release_only_costs_time() {
-        let (a, mut b) = (TestNode::new("a"), TestNode::new("b"));
+        let a = TestNode::new("a");
+        let mut b = TestNode::new("b");
         b.1.lasts = Duration::from_millis(20);
         a.line(1).wait(LOSING).await;
         a.reach(&b);

@@ -141,7 +141,8 @@ pub fn moving(config: &ClusterConfig, placements: &[Placement]) -> Vec<MovingVie
     };
     let count = reading.partitions().count();
     let differing = (0..count).filter_map(|partition| {
-        let (mut from, mut to) = (BTreeSet::new(), BTreeSet::new());
+        let mut from = BTreeSet::new();
+        let mut to = BTreeSet::new();
         for placement in placements {
             let here = owners(&reading, partition, count, *placement);
             let there = owners(&other, partition, count, *placement);
@@ -164,7 +165,8 @@ pub fn moving(config: &ClusterConfig, placements: &[Placement]) -> Vec<MovingVie
 /// partition number `partition` in `ring`. `ring` itself may have a different number of partitions.
 fn owners(ring: &Ring, partition: u32, count: u32, placement: Placement) -> BTreeSet<NodeId> {
     let own = u64::from(ring.partitions().count());
-    let (at, count) = (u64::from(partition), u64::from(count));
+    let at = u64::from(partition);
+    let count = u64::from(count);
     let covered = at * own / count..=((at + 1) * own - 1) / count;
     let lists = covered.map(|part| {
         let part = Partition(u32::try_from(part).expect("below the number of partitions"));
@@ -306,7 +308,8 @@ mod tests {
 
     #[test]
     fn rings_of_different_numbers_of_partitions_are_compared_by_what_they_cover() {
-        let (coarse, fine) = (ring(&["n1", "n2"], 64), ring(&["n1", "n2"], 128));
+        let coarse = ring(&["n1", "n2"], 64);
+        let fine = ring(&["n1", "n2"], 128);
         for partition in 0..64 {
             let halves = [2 * partition, 2 * partition + 1];
             let both = halves.map(|half| owners(&fine, half, 128, Placement::new(1)));

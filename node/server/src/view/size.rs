@@ -68,7 +68,8 @@ impl SizeView {
             None => (seen, Accuracy::Exact),
             Some(token) if is_telling => {
                 let all = |count: usize| scale(count as u64, u64::MAX, token.get());
-                let (keys, items) = (all(collections.len() - 1), all(whole_items));
+                let keys = all(collections.len() - 1);
+                let items = all(whole_items);
                 ([keys.max(seen[0]), items.max(seen[1])], Accuracy::Estimate)
             }
             Some(_) => (seen, Accuracy::AtLeast),

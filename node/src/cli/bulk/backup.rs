@@ -278,7 +278,8 @@ async fn copy(
         let place = place.clone();
         move || Some((place.load(Ordering::Relaxed), count << 32))
     });
-    let (folder, earlier) = (Arc::new(folder), Arc::new(earlier));
+    let folder = Arc::new(folder);
+    let earlier = Arc::new(earlier);
     let mut copied = Ok(());
     for (at, name) in manifest.chosen.clone().into_iter().enumerate() {
         let part = manifest.part(&name);
@@ -362,7 +363,9 @@ impl BucketCopy {
         tally: &BulkTally,
         place: &AtomicU64,
     ) -> Result<(), Failure> {
-        let (name, begins, retry_for) = (self.name.clone(), self.place, self.retry_for);
+        let name = self.name.clone();
+        let begins = self.place;
+        let retry_for = self.retry_for;
         let mut changed = None;
         let bucket = match manifest.part(&name) {
             Some(part) => part.settings.clone(),
@@ -385,7 +388,8 @@ impl BucketCopy {
         };
         let next = manifest.part(&name).and_then(|part| part.next.as_ref());
         let cursor = next.map_or_else(Bytes::new, ResumePoint::cursor);
-        let (seed, earlier) = (manifest.seed, self.earlier.clone());
+        let seed = manifest.seed;
+        let earlier = self.earlier.clone();
         let (sender, pages) = mpsc::channel(PAGES);
         let before = manifest.clone();
         // Compress and write in another thread, so that the reads do not wait.
@@ -419,7 +423,8 @@ impl BucketCopy {
         };
         // Wait for the writing thread even if reading failed, because the caller may then delete the
         // files that this thread is writing.
-        let (read, written) = (reading.await, writing.await);
+        let read = reading.await;
+        let written = writing.await;
         *manifest =
             written.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))??;
         if read
@@ -510,7 +515,8 @@ fn verify(chain: &BackupChain, out: &mut Out) -> Result<u8, Failure> {
     let began = Instant::now();
     let mut sum = BackupTotals::default();
     for part in &chain.newest().buckets {
-        let (bucket, damage) = (&part.settings.name, RefCell::new(BackupDamage::default()));
+        let bucket = &part.settings.name;
+        let damage = RefCell::new(BackupDamage::default());
         for ((_, key), found) in chain.records(bucket, &damage) {
             match found {
                 StoredRecord::Intact(record) if record.siblings.is_empty() => {}

@@ -72,7 +72,8 @@ impl ExportArgs {
         retry_for: Option<Duration>,
         out: &mut Out,
     ) -> Result<u8, Failure> {
-        let (tally, mut losses) = (BulkTally::default(), TsvLosses::default());
+        let tally = BulkTally::default();
+        let mut losses = TsvLosses::default();
         let bucket = client.admin().bucket(&self.bucket).await?;
         if bucket.sorted && self.format == ExportFormat::Tsv {
             return Err(Failure::usage(

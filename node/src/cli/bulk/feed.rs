@@ -69,12 +69,14 @@ impl FeedArgs {
             feed = feed.wait(Duration::ZERO);
         }
         let timeout = timeout.or_else(|| self.until_current.then_some(WAIT_STALLED));
-        let (mut progressed, mut told) = (Instant::now(), WaitNotes::default());
+        let mut progressed = Instant::now();
+        let mut told = WaitNotes::default();
         out.begin_items();
         loop {
             let reason = match tools::feed(&mut feed).await {
                 Ok(page) => {
-                    let (current, stall) = (page.current, page.stalled.then(|| stall(&page)));
+                    let current = page.current;
+                    let stall = page.stalled.then(|| stall(&page));
                     self.print(page, out)?;
                     if current && self.until_current {
                         return Ok(0);

@@ -309,7 +309,9 @@ impl ImportRun<'_> {
         source: LineSource,
         part: impl Fn() -> Option<(u64, u64)> + Send + 'static,
     ) -> Result<(), Failure> {
-        let (client, tally, unit) = (self.client, &self.tally, self.unit(source));
+        let client = self.client;
+        let tally = &self.tally;
+        let unit = self.unit(source);
         let progress = ProgressTask::start(tally.clone(), unit, part);
         let workers = (0..self.args.concurrency).map(|_| {
             ImportWorker::new(
@@ -386,12 +388,11 @@ impl ImportRun<'_> {
     }
 
     fn report_snapshot(&self, mut left_out: LeftOut, out: &mut Out) -> Result<u8, Failure> {
-        let (tally, seconds) = (&self.tally, self.began.elapsed().as_secs_f64());
+        let tally = &self.tally;
+        let seconds = self.began.elapsed().as_secs_f64();
         left_out.add_expired(tally.expired_count());
-        let (imported, failed) = (
-            tally.done_count() - tally.expired_count(),
-            tally.failed_count(),
-        );
+        let imported = tally.done_count() - tally.expired_count();
+        let failed = tally.failed_count();
         let failures: Vec<Failure> = tally
             .failures()
             .into_iter()
@@ -425,9 +426,12 @@ impl ImportRun<'_> {
     }
 
     fn report_lines(&self, out: &mut Out) -> Result<u8, Failure> {
-        let (tally, took) = (&self.tally, self.began.elapsed());
-        let (imported, failed) = (tally.done_count(), tally.failed_count());
-        let (replaced, expired) = (tally.replaced_count(), tally.expired_count());
+        let tally = &self.tally;
+        let took = self.began.elapsed();
+        let imported = tally.done_count();
+        let failed = tally.failed_count();
+        let replaced = tally.replaced_count();
+        let expired = tally.expired_count();
         let failures = tally.failures();
         let exit = failures
             .first()

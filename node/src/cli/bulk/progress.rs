@@ -54,7 +54,9 @@ async fn show(tally: Arc<BulkTally>, unit: &str, part: impl Fn() -> Option<(u64,
     let style = ProgressStyle::with_template(template).expect("the templates are valid");
     let bar = ProgressBar::no_length().with_style(style.progress_chars("= "));
     let began = Instant::now();
-    let (mut done, mut moved, mut noted) = (0, began, began);
+    let mut done = 0;
+    let mut moved = began;
+    let mut noted = began;
     let mut ticks = interval(REDRAW);
     loop {
         ticks.tick().await;
@@ -96,7 +98,8 @@ pub(crate) async fn stuck_on_full_disks(
     tally: &BulkTally,
     resume: &str,
 ) -> Failure {
-    let (mut done, mut moved) = (0, Instant::now());
+    let mut done = 0;
+    let mut moved = Instant::now();
     loop {
         sleep(Duration::from_secs(1)).await;
         // If no request has failed, the command is only waiting for its input.

@@ -113,7 +113,10 @@ impl BucketOutlook {
             .map(|member| member.id)
             .filter(|id| after.stays(*id))
             .collect();
-        let (mut least, mut no_reads, mut no_writes, mut lost) = (usize::MAX, 0, 0, 0);
+        let mut least = usize::MAX;
+        let mut no_reads = 0;
+        let mut no_writes = 0;
+        let mut lost = 0;
         for partition in (0..after.ring.partitions().count()).map(Partition) {
             let threshold = Threshold::of_writes(&bucket);
             let writes = Quorum::for_site(threshold, after.ring, partition, &bucket, site);
@@ -217,7 +220,8 @@ fn reasons(
         ));
     }
     for node in &status.nodes {
-        let (name, stops) = (&node.name, down.contains(&node.name));
+        let name = &node.name;
+        let stops = down.contains(&node.name);
         if stops {
             reasons.extend(lockout(node, &status.nodes));
         }
@@ -370,7 +374,8 @@ impl CheckArgs {
             gone,
             rebuilding,
         };
-        let (sites, mut left) = (after.sites(), Vec::new());
+        let sites = after.sites();
+        let mut left = Vec::new();
         for bucket in &buckets {
             left.extend(
                 sites
@@ -491,7 +496,8 @@ mod tests {
             nodes: vec![row("n1", Some(9)), row("n2", Some(0)), row("n3", None)],
             ..ClusterStatus::default()
         };
-        let (after, down) = (after(&ring, &["n1"], &[]), ["n1".to_owned()]);
+        let after = after(&ring, &["n1"], &[]);
+        let down = ["n1".to_owned()];
         let remark = "n2 has little disk space, and may refuse writes";
         assert_eq!(remarks(&status, &after, &[], &down), [remark]);
         assert!(reasons(&status, &[], &after, &down).is_empty());

@@ -243,7 +243,8 @@ async fn wait(
     name: &str,
     timeout: Option<Duration>,
 ) -> Result<(), Failure> {
-    let (began, mut told) = (Instant::now(), WaitNotes::default());
+    let began = Instant::now();
+    let mut told = WaitNotes::default();
     loop {
         let status = client.admin().status().await?;
         let builders = builders(&status, bucket, name);

@@ -168,7 +168,8 @@ pub(crate) async fn plan(client: &Client, out: &mut Out) -> Result<(), Failure> 
 
 fn plan_lines(plan: &RingPlan) -> Vec<String> {
     let staged = plan.staged.join(", ");
-    let (digest, epoch) = (&plan.digest, plan.epoch);
+    let digest = &plan.digest;
+    let epoch = plan.epoch;
     let mut lines = vec![format!(
         "plan {digest} on ring {epoch}   (staged: {staged})"
     )];
@@ -370,10 +371,8 @@ impl TransferPace {
             *self = Self::of(answer);
         }
         let millis = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let (since, left) = (
-            u64::from(done - self.done),
-            u64::from(total - done.min(total)),
-        );
+        let since = u64::from(done - self.done);
+        let left = u64::from(total - done.min(total));
         if since == 0 || left == 0 || millis == 0 {
             return None;
         }
@@ -477,7 +476,8 @@ pub(crate) async fn wait(
         }
         let delay = delay(&answer);
         if tokio::time::Instant::now() >= until {
-            let (epoch, state) = (answer.epoch, &answer.state);
+            let epoch = answer.epoch;
+            let state = &answer.state;
             let message = format!("ring {epoch} is {state} and not finished: {delay}");
             let code = quorate_wire::ErrorCode::UnknownOutcome;
             return Err(Failure::new(code, message));

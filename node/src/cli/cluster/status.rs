@@ -263,7 +263,8 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
         ));
     }
     if node.corrupt > 0 {
-        let (count, mended) = (node.corrupt, node.mended);
+        let count = node.corrupt;
+        let mended = node.mended;
         remarks.push(format!(
             "{name} has found {count} damaged records and repaired {mended}; its disk may be \
              failing: quorate verify"

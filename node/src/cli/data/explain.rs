@@ -33,7 +33,9 @@ impl ExplainArgs {
 }
 
 fn explained_lines(key: &Name, reply: &Explanation) -> Vec<String> {
-    let (key, token, partition) = (show_name(key), reply.token, reply.partition);
+    let key = show_name(key);
+    let token = reply.token;
+    let partition = reply.partition;
     let mut lines = vec![format!(
         "key {key}   token 0x{token:016x}   partition {partition}"
     )];

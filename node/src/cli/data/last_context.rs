@@ -66,10 +66,8 @@ pub(crate) fn last(client: &Client, bucket: &str, key: &Name) -> Result<Option<C
         Err(NoContext::Foreign) => format!("the last context of key {shown} is of another cluster"),
     };
     let sort = (!key.sort.is_empty()).then(|| format!(" --sort {}", quote(&key.sort)));
-    let (bucket, key) = (
-        quote(bucket.as_bytes()),
-        quote(&key.key) + &sort.unwrap_or_default(),
-    );
+    let bucket = quote(bucket.as_bytes());
+    let key = quote(&key.key) + &sort.unwrap_or_default();
     let message = format!(
         "{why}: read it first, with {} get {bucket} {key}",
         program()
@@ -104,7 +102,9 @@ fn find(text: &str, cluster: u128, name: &str) -> Result<LastAnswer, NoContext> 
     let mut missing = NoContext::Unknown;
     for line in text.lines().rev() {
         let mut words = line.split(' ');
-        let (of, key, seen) = (words.next(), words.next(), words.next());
+        let of = words.next();
+        let key = words.next();
+        let seen = words.next();
         if key != Some(name) {
             continue;
         }
@@ -145,7 +145,8 @@ fn append(path: &Path, cluster: u128, name: &str, seen: &LastAnswer) -> io::Resu
 /// Compacts the file's text: keeps only the newest line for each key, and drops the oldest of these
 /// until the rest fits into `bytes_max`.
 fn newest(text: &str, bytes_max: usize) -> String {
-    let (mut known, mut bytes) = (BTreeSet::new(), 0);
+    let mut known = BTreeSet::new();
+    let mut bytes = 0;
     let lines = text.lines().rev();
     let lines = lines.filter(|line| known.insert(line.rsplit_once(' ').map(|(key, _)| key)));
     let fits = |line: &&str| {
@@ -171,7 +172,8 @@ mod tests {
     fn the_last_answer_about_a_key_counts_and_other_clusters_do_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("contexts");
-        let (k, l) = (name("b", &"k".into()), name("b", &"l".into()));
+        let k = name("b", &"k".into());
+        let l = name("b", &"l".into());
         assert_ne!(k, name("bk", &"".into()));
         for (cluster, key, seen) in [
             (1, &k, seen("AAAA")),
@@ -200,7 +202,8 @@ mod tests {
         let context = seen(&"A".repeat(400));
         std::thread::scope(|scope| {
             for writer in 0..4_u8 {
-                let (path, context) = (&path, &context);
+                let path = &path;
+                let context = &context;
                 scope.spawn(move || {
                     for key in 0..200_u8 {
                         append(

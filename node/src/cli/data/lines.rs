@@ -9,7 +9,8 @@ use crate::cli::terminal::quoting::{program, quote};
 
 /// Returns the two commands that read the siblings of a key and replace them with one value.
 fn resolving(bucket: &str, name: &Name) -> [String; 2] {
-    let (program, bucket) = (program(), quote(bucket.as_bytes()));
+    let program = program();
+    let bucket = quote(bucket.as_bytes());
     // Make the name usable as command-line arguments: use hex if it contains a NUL byte, and put `--`
     // before a key that begins with a dash.
     let is_hex = name.key.contains(&0) || name.sort.contains(&0);
@@ -20,11 +21,9 @@ fn resolving(bucket: &str, name: &Name) -> [String; 2] {
         _ => ("", "'<merged value>'"),
     };
     let sort = (!name.sort.is_empty()).then(|| format!("--sort {} ", shown(&name.sort)));
-    let (before, key, last) = (
-        sort.unwrap_or_default() + before,
-        shown(&name.key),
-        "--context last",
-    );
+    let before = sort.unwrap_or_default() + before;
+    let key = shown(&name.key);
+    let last = "--context last";
     let get = format!("{program} get {before}{bucket} {key}");
     let put = match before.as_str() {
         "" => format!("{program} put {bucket} {key} {last} {merged}"),

@@ -198,7 +198,8 @@ impl QueryArgs {
 
     /// Prints the items page by page, or their number.
     async fn print(&self, mut query: Query, source: &Source, out: &mut Out) -> Result<(), Failure> {
-        let (limit, mut progress) = (self.limit.unwrap_or(u64::MAX), Progress::new("counted"));
+        let limit = self.limit.unwrap_or(u64::MAX);
+        let mut progress = Progress::new("counted");
         let mut count = 0;
         out.begin_items();
         let rest = loop {

@@ -28,7 +28,8 @@ const GROUPS: [(&str, Declares); 6] = [
 /// Changes the top-level help text. Parsing, man pages and completions are not affected.
 pub(super) fn with_grouped_help(grammar: Grammar) -> Grammar {
     let styles = grammar.get_styles();
-    let (header, literal) = (styles.get_header(), styles.get_literal());
+    let header = styles.get_header();
+    let literal = styles.get_literal();
     let visible = || {
         grammar
             .get_subcommands()
@@ -42,7 +43,8 @@ pub(super) fn with_grouped_help(grammar: Grammar) -> Grammar {
     for (title, declares) in GROUPS {
         let _ = writeln!(text, "\n{header}{title}:{header:#}");
         for command in visible().filter(|command| declares(command.get_name())) {
-            let (name, about) = (command.get_name(), command.get_about());
+            let name = command.get_name();
+            let about = command.get_about();
             let about = about.map(ToString::to_string).unwrap_or_default();
             let _ = writeln!(text, "  {literal}{name:width$}{literal:#}  {about}");
         }

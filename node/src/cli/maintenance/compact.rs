@@ -118,7 +118,8 @@ impl CompactArgs {
         out: &mut Out,
     ) -> Result<u8, Failure> {
         let until = Instant::now() + timeout.unwrap_or(WAIT);
-        let (mut nodes, mut told) = (BTreeMap::new(), Vec::new());
+        let mut nodes = BTreeMap::new();
+        let mut told = Vec::new();
         let mut start = true;
         loop {
             let rows = if start {

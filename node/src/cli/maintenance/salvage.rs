@@ -181,8 +181,9 @@ impl SalvageArgs {
         key: Option<&Bytes>,
         out: &mut Out,
     ) -> Result<(), Failure> {
-        let (mut sum, mut listed, mut lines) =
-            (QuarantineTotals::default(), Vec::new(), Vec::new());
+        let mut sum = QuarantineTotals::default();
+        let mut listed = Vec::new();
+        let mut lines = Vec::new();
         let mut after = None;
         loop {
             let page = self.page(client, after).await?;
@@ -327,7 +328,8 @@ async fn states(client: &Client, row: &QuarantineRow) -> Result<Vec<VersionFate>
         .admin()
         .explain_item(bucket(row), &row.key, &row.sort)
         .await?;
-    let (mut held, mut clock) = (BTreeSet::new(), BTreeMap::new());
+    let mut held = BTreeSet::new();
+    let mut clock = BTreeMap::new();
     for replica in &explained.replicas {
         held.extend(replica.versions.iter().map(|version| version.dot.as_str()));
         for (actor, n) in &replica.clock {

@@ -60,7 +60,8 @@ impl VerifyTotals {
     }
 
     fn lines(&self, seconds: u64) -> Vec<String> {
-        let (records, size) = (self.records, size(self.bytes));
+        let records = self.records;
+        let size = size(self.bytes);
         let took = duration(seconds);
         let mut lines = vec![format!(
             "{records} records read, {size}, in {took}: {}",
@@ -134,7 +135,9 @@ fn percent(after: &[u8]) -> u64 {
 impl VerifyArgs {
     pub(super) async fn run(&self, client: &Client, out: &mut Out) -> Result<u8, Failure> {
         let begun = Instant::now();
-        let (mut sum, mut listed, mut told) = (VerifyTotals::default(), Vec::new(), begun);
+        let mut sum = VerifyTotals::default();
+        let mut listed = Vec::new();
+        let mut told = begun;
         let mut after = None;
         loop {
             let request = MaintenanceRequest::Verify { after };
@@ -152,8 +155,10 @@ impl VerifyArgs {
             let Some(next) = page.next else { break };
             if told.elapsed() >= TELL_EVERY {
                 told = Instant::now();
-                let (percent, records) = (percent(&next), sum.records);
-                let (size, found) = (size(sum.bytes), sum.differences);
+                let percent = percent(&next);
+                let records = sum.records;
+                let size = size(sum.bytes);
+                let found = sum.differences;
                 note(&format!(
                     "{percent:>3}%  {records} records, {size}, {found} differ"
                 ));

@@ -199,7 +199,8 @@ impl Dev {
         }
         let prompted = self.prompt(connections, format, &mut end).await;
         if cluster.shared {
-            let (program, at) = (program(), self.at());
+            let program = program();
+            let at = self.at();
             note(&format!(
                 "the nodes were running before, and keep running; {program} dev stop{at} stops \
                  them"
@@ -257,7 +258,8 @@ impl Dev {
 
     /// Returns the text that tells the user how to use the running cluster.
     fn banner(&self, format: OutputFormat, cluster: &ReadyCluster) -> Result<String, Failure> {
-        let (nodes, dir) = (&cluster.nodes, &self.dir);
+        let nodes = &cluster.nodes;
+        let dir = &self.dir;
         let token = DevDirectory::token(dir)?;
         let sites = by_site(nodes);
         if format == OutputFormat::Json {
@@ -279,17 +281,16 @@ impl Dev {
             });
             return Ok(format!("{json}\n"));
         }
-        let (program, at, shown) = (
-            program(),
-            self.at(),
-            quote(dir.as_os_str().as_encoded_bytes()),
-        );
+        let program = program();
+        let at = self.at();
+        let shown = quote(dir.as_os_str().as_encoded_bytes());
         let profile = match at.as_str() {
             "" => String::new(),
             _ => format!(" --profile {shown}/client.toml"),
         };
         let rows = nodes.iter().map(|node| {
-            let (quic, http) = (node.quic.to_string(), format!("http://{}/", node.http));
+            let quic = node.quic.to_string();
+            let http = format!("http://{}/", node.http);
             format!("  {:<5} {quic:<17} {http:<25} {}", node.name, node.zone)
         });
         let of_sites = sites.iter().filter(|_| sites.len() > 1).map(|(site, own)| {
@@ -300,10 +301,8 @@ impl Dev {
                 names.join(" ")
             )
         });
-        let (rows, http) = (
-            rows.chain(of_sites).collect::<Vec<_>>().join("\n"),
-            nodes[0].http,
-        );
+        let rows = rows.chain(of_sites).collect::<Vec<_>>().join("\n");
+        let http = nodes[0].http;
         let side = match &sites[..] {
             [_, .., (site, _)] => format!("--site {site}"),
             _ => format!("n{}", nodes.len()),

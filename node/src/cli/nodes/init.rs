@@ -222,7 +222,8 @@ impl InitArgs {
 
     /// Returns the `node.toml` of one node.
     fn config(&self, founder: &Founder, all: &[Founder]) -> String {
-        let (name, listen) = (&founder.member.name, founder.listen);
+        let name = &founder.member.name;
+        let listen = founder.listen;
         let http = SocketAddr::new(listen.ip(), founder.http_port);
         let hosts = self.hosts(founder).into_iter();
         let names = texts::list(hosts.filter(|host| host.parse::<IpAddr>().is_err()));
@@ -279,7 +280,8 @@ impl InitArgs {
     }
 
     fn tell(&self, founders: &[Founder], format: OutputFormat) -> Result<(), Failure> {
-        let (ca, profile) = (self.out.join("ca"), self.out.join(PROFILE));
+        let ca = self.out.join("ca");
+        let profile = self.out.join(PROFILE);
         if format == OutputFormat::Json {
             let node = |Founder { member, .. }: &Founder| {
                 let dir = self.out.join(&member.name);
@@ -289,7 +291,8 @@ impl InitArgs {
                 })
             };
             let nodes: Vec<_> = founders.iter().map(node).collect();
-            let (ca, profile) = (ca.to_string_lossy(), profile.to_string_lossy());
+            let ca = ca.to_string_lossy();
+            let profile = profile.to_string_lossy();
             return line(&json!({ "ca": ca, "profile": profile, "nodes": nodes }).to_string());
         }
         line("Copy each directory to its host, and run `quorate serve --config node.toml` in it:")?;

@@ -97,7 +97,8 @@ impl IssuedFiles {
                 line(&json.to_string())
             }
             OutputFormat::Table => {
-                let (files, out) = (files.join(", "), out.display());
+                let files = files.join(", ");
+                let out = out.display();
                 line(&format!("wrote {files} to {out}; expires {expires}"))
             }
         }
@@ -540,7 +541,8 @@ mod tests {
     fn key_ids(file: &Path) -> [Option<Vec<u8>>; 2] {
         let der = CertificateDer::from_pem_file(file).unwrap();
         let (_, parsed) = X509Certificate::from_der(&der).unwrap();
-        let (mut own, mut issuer) = (None, None);
+        let mut own = None;
+        let mut issuer = None;
         for extension in parsed.extensions() {
             let extension = extension.parsed_extension();
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension {
@@ -555,7 +557,8 @@ mod tests {
     #[test]
     fn certificates_name_the_key_of_their_authority_and_need_one_that_is_valid() {
         let dir = tempfile::tempdir().unwrap();
-        let (ca, dirs) = (dir.path().join("ca"), [dir.path().join("n1")]);
+        let ca = dir.path().join("ca");
+        let dirs = [dir.path().join("n1")];
         authority(&ca, "test", None).unwrap();
         node(&ca, &["localhost".to_owned()], &dirs[0], "n1", None).unwrap();
         let certificate = dirs[0].join("node.pem");

@@ -18,7 +18,8 @@ use quorate_wire::Name;
 /// Splits a line into words. `None` if a quote is not closed.
 pub(crate) fn split(line: &[u8]) -> Option<Vec<OsString>> {
     let mut bytes = line.iter().copied().peekable();
-    let (mut words, mut word) = (Vec::new(), None::<Vec<u8>>);
+    let mut words = Vec::new();
+    let mut word = None::<Vec<u8>>;
     while let Some(byte) = bytes.next() {
         match byte {
             b' ' | b'\t' | b'\n' => {

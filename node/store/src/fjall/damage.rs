@@ -42,7 +42,7 @@ fn frame(key: u32, version: u32) -> Bytes {
     Bytes::from(bytes)
 }
 
-/// Commits one batch that gives four keys a new version, and notes them in `acknowledged`.
+/// Commits one batch that gives four keys a new version, and records them in `acknowledged`.
 fn group(engine: &mut FjallEngine, acknowledged: &mut Acknowledged, version: u32) {
     let keys: Vec<u32> = (0..4).map(|nth| (version * 7 + nth * 13) % 50).collect();
     let writes: Vec<Write> = keys
@@ -63,7 +63,10 @@ fn populated(tables: bool) -> (TempDir, FjallEngine, Acknowledged) {
     let (mut engine, opened) = FjallEngine::open(dir.path(), options()).unwrap();
     assert_eq!(opened, Opened::default());
     // Stop the maintenance thread, which would delete outdated files while a test copies them.
-    engine.reader.orders.change(|state| state.stop = true);
+    engine
+        .reader
+        .maintenance_queue
+        .change(|state| state.stop = true);
     let mut acknowledged = Acknowledged::new();
     for version in 1..=60 {
         group(&mut engine, &mut acknowledged, version);
@@ -454,7 +457,9 @@ fn commits_missing_between_journals_are_a_hole() {
         };
         journal::audit(dir.path(), keys).unwrap().hole.is_some()
     };
-    let (before, at, after) = (ends[20], ends[21], ends[22]);
+    let before = ends[20];
+    let at = ends[21];
+    let after = ends[22];
     assert!(!hole(&bytes[..at], &bytes[at..]));
     assert!(!hole(&bytes[..0], &bytes[at..]));
     assert!(

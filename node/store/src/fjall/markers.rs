@@ -98,7 +98,8 @@ mod tests {
             ..Bounds::everything()
         };
         let number = |key: &Bytes| u32::from_be_bytes(key[..].try_into().unwrap());
-        let (mut found, mut widest) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut widest = 0;
         let [mut reached, end] = if reverse { [KEYS, 0] } else { [0, KEYS] };
         loop {
             let page = reader.scan(Table::Hints, &bounds).unwrap();

@@ -1,4 +1,4 @@
-//! Reads the engine from any thread, and reports damage to the maintenance thread (keeper).
+//! Reads the engine from any thread, and reports damage to the maintenance thread.
 
 use std::{
     fmt, mem,
@@ -17,8 +17,8 @@ use quorate_core::{
 
 use super::{
     database::{is_damage, prefixed},
+    maintenance_queue::MaintenanceQueue,
     markers,
-    orders::Orders,
 };
 use crate::engine::{self, Bounds, Page};
 
@@ -33,9 +33,9 @@ pub struct FjallReader {
     keyspace: Arc<RwLock<Option<Keyspace>>>,
     reads: Arc<Mutex<OpenReads>>,
     /// True if this handle repeats the reads that the operating system has failed.
-    is_patient: bool,
+    waits_for_repair: bool,
     pub(super) gaps: Arc<RwLock<Vec<Gap>>>,
-    pub(super) orders: Arc<Orders>,
+    pub(super) maintenance_queue: Arc<MaintenanceQueue>,
 }
 
 /// The reads in progress, in batches by their start. Each read holds a reference to its batch.
@@ -56,14 +56,14 @@ impl FjallReader {
         Self {
             keyspace: Arc::new(RwLock::new(Some(keyspace))),
             reads: Arc::default(),
-            is_patient: false,
+            waits_for_repair: false,
             gaps: Arc::default(),
-            orders: Arc::default(),
+            maintenance_queue: Arc::default(),
         }
     }
 
     pub(super) const fn patient(mut self) -> Self {
-        self.is_patient = true;
+        self.waits_for_repair = true;
         self
     }
 
@@ -164,13 +164,13 @@ impl FjallReader {
     /// Asks the maintenance thread for a compaction. `wish` numbers the request; a number that is not
     /// higher than all earlier ones has no effect.
     pub fn compact(&self, wish: u64) {
-        self.orders
+        self.maintenance_queue
             .change(|state| state.wished = state.wished.max(wish));
     }
 
     /// Returns the progress of the compactions requested with [`compact`](Self::compact).
     pub fn compaction(&self) -> Compaction {
-        self.orders.state().compaction.clone()
+        self.maintenance_queue.state().compaction.clone()
     }
 
     /// Returns a test of whether all reads that are in progress now have ended. It holds up no read.
@@ -202,7 +202,7 @@ impl FjallReader {
         })
     }
 
-    /// Runs a read that begins at `key`, and tells the keeper if it fails.
+    /// Runs a read that begins at `key`, and tells the maintenance thread if it fails.
     fn read_at<T>(
         &self,
         key: &[u8],
@@ -213,11 +213,11 @@ impl FjallReader {
                 Ok(found) => return Ok(found),
                 Err(error) => error,
             };
-            self.orders
+            self.maintenance_queue
                 .change(|state| state.suspect = Some(key.to_vec()));
             // The node overwrites an unreadable record with the copies of other replicas, which may be
             // older. So an error that may pass must look like a slow disk, not like damage.
-            if is_damage(&error) || !self.is_patient {
+            if is_damage(&error) || !self.waits_for_repair {
                 let reason = error.to_string();
                 return Err(Unreadable { reason });
             }
@@ -257,7 +257,8 @@ fn whole(
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     };
     match pieces::complete(key, head.clone(), get) {
-        // The head alone tells the node which record is damaged. Its read of that key calls the keeper.
+        // The head alone tells the node which record is damaged. Its read of that key calls the maintenance
+        // thread.
         Err(error) if is_damage(&error) => Ok(Some(head)),
         record => record,
     }

@@ -8,7 +8,7 @@
 //!   one table only. The database is reopened for each batch of drafts. Tombstones stay until fjall
 //!   compacts them.
 //!
-//! Not decided here: when that happens (`keeper`).
+//! Not decided here: when that happens (`maintenance`).
 #![expect(
     clippy::disallowed_methods,
     reason = "a flush that fails is noticed by its time"
@@ -26,11 +26,11 @@ use lsm_tree::{InternalValue, SeqNo, Table, TableId};
 use super::{
     database::{MIB, TABLE_BYTES, WORKERS},
     draft::Draft,
-    orders::Orders,
+    maintenance_queue::MaintenanceQueue,
     writer::SharedWriter,
 };
 
-/// How many milliseconds the keeper waits for reads that may still need replaced values.
+/// How many milliseconds the maintenance thread waits for reads that may still need replaced values.
 const READS_AWAITED_MS: u32 = 5_000;
 /// To estimate an SSTable's reclaimable space, one entry is checked for every so many bytes.
 const SAMPLE_BYTES: u64 = 8 << 10;
@@ -53,10 +53,10 @@ impl Usage {
     }
 }
 
-/// The handles with which the maintenance thread (keeper) measures and reclaims disk space.
+/// The handles with which the maintenance thread measures and reclaims disk space.
 pub(super) struct Space<'a> {
     pub(super) writer: &'a SharedWriter,
-    pub(super) orders: &'a Orders,
+    pub(super) maintenance_queue: &'a MaintenanceQueue,
 }
 
 impl Space<'_> {
@@ -142,14 +142,18 @@ impl Space<'_> {
     /// Copies the SSTables in `usages[*done..]` without their overwritten or deleted values. Stops when
     /// the copies take half of the free disk space.
     fn draft_some(&self, usages: &[Usage], done: &mut usize) -> SpaceResult<Vec<Draft>> {
-        let (keyspace, folder) = (self.keyspace()?, self.writer.lock().directory.drafts());
-        let (mut drafts, floor) = (Vec::new(), self.free_bytes()? / 2);
+        let keyspace = self.keyspace()?;
+        let folder = self.writer.lock().directory.drafts();
+        let mut drafts = Vec::new();
+        let floor = self.free_bytes()? / 2;
         for usage in &usages[*done..] {
             self.step(50, *done, usages.len())?;
-            let (free, needed) = (self.free_bytes()?, usage.live_bytes() + MIB);
+            let free = self.free_bytes()?;
+            let needed = usage.live_bytes() + MIB;
             if free < floor + needed {
                 if drafts.is_empty() {
-                    let (free, needed) = (free / MIB, 2 * needed.div_ceil(MIB));
+                    let free = free / MIB;
+                    let needed = 2 * needed.div_ceil(MIB);
                     return Err(format!(
                         "it needs {needed} MiB of free disk space, and has {free}"
                     )
@@ -175,7 +179,7 @@ impl Space<'_> {
     /// Reports the compaction's progress: `done` of `all` steps of its current half, which begins at
     /// `percent` (0 or 50). Fails if the maintenance thread must interrupt the compaction.
     fn step(&self, percent: u8, done: usize, all: usize) -> SpaceResult<()> {
-        let mut state = self.orders.state();
+        let mut state = self.maintenance_queue.state();
         state.compaction.percent = percent + u8::try_from(50 * done / all).unwrap_or(50);
         if state.is_urgent() {
             return Err("it was interrupted".into());
@@ -187,7 +191,8 @@ impl Space<'_> {
     fn oldest_reader(&self) -> SpaceResult<SeqNo> {
         let writer = self.writer.lock();
         let (db, _) = writer.open.as_ref().ok_or("the store is closed")?;
-        let (oldest, have_ended) = (db.visible_seqno(), writer.reader.present_reads());
+        let oldest = db.visible_seqno();
+        let have_ended = writer.reader.present_reads();
         // Commits and new reads go on meanwhile, because a read may hang.
         drop(writer);
         for _ in 0..READS_AWAITED_MS {
@@ -206,7 +211,8 @@ impl Space<'_> {
 }
 
 fn usage(keyspace: &Keyspace, table: &Table) -> lsm_tree::Result<Usage> {
-    let (mut read, mut dead) = (0, 0);
+    let mut read = 0;
+    let mut dead = 0;
     for entry in table.scan()? {
         let entry = entry?;
         let before = read / SAMPLE_BYTES;

@@ -1,7 +1,7 @@
-//! Commits batches, and closes and reopens the database for the maintenance thread (keeper).
+//! Commits batches, and closes and reopens the database for the maintenance thread.
 //!
 //! The writer keeps a copy of the node's own state in memory. No other replica has that state, so the
-//! copy is the only way to mend it.
+//! copy is the only way to repair it.
 
 use std::{
     collections::BTreeMap,
@@ -177,7 +177,8 @@ impl Writer {
         };
         // Bytes move between a record's head and its pieces, so only their sum counts.
         let replaces = || {
-            let (mut added, mut freed) = (0, 0);
+            let mut added = 0;
+            let mut freed = 0;
             for (table, key, value) in puts {
                 freed += size_of(table, key)? + GROWTH_BYTES_MAX;
                 added += value.len();

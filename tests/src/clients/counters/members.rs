@@ -62,14 +62,14 @@ impl Members {
         self.all.get_mut(number).filter(|_| key == SET_KEY)
     }
 
-    /// Notes the operation id of a write, if that is to a member.
+    /// Records the operation id of a write, if that is to a member.
     pub(super) fn named(&mut self, deed: &Deed, op_id: &Bytes) {
         if let Deed::Add(member, number) = *deed {
             self.all[member].added[number].op_id = op_id.clone();
         }
     }
 
-    /// Notes that a node has applied an operation to a record, which may be a member.
+    /// Records that a node has applied an operation to a record, which may be a member.
     pub(crate) fn minted(&mut self, key: &RecordKey, op_id: u128) {
         for added in self
             .of(key)
@@ -80,14 +80,14 @@ impl Members {
         }
     }
 
-    /// Notes that a node has collected the tombstone of a record, which may be a member.
+    /// Records that a node has collected the tombstone of a record, which may be a member.
     pub(crate) fn collected(&mut self, key: &RecordKey, now: u64) {
         if let Some(member) = self.of(key) {
             member.collected_at = now;
         }
     }
 
-    /// Notes that two replicas have acknowledged a write.
+    /// Records that two replicas have acknowledged a write.
     pub(super) fn establish(&mut self, deed: &Deed, reply: &WriteReply, now: u64) {
         if let Deed::Remove(look) = deed {
             for number in &look.seen {

@@ -50,7 +50,8 @@ impl World {
             && error.limit != Some(Limit::RememberedOperations)
             && !excuse_if(is_busy, PROMISE, "the asked node or an owner is at a limit")
         {
-            let (name, config) = (&self.processes[node].name, self.rings.newest());
+            let name = &self.processes[node].name;
+            let config = self.rings.newest();
             let broken = refused(name, key, config, error, self.now);
             self.rule(Err(broken));
         }

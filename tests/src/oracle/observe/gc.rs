@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_core::{
     effect::event::Event as NodeEvent,
     message::{Message, ReplicaState, ring::RingMessage, sync::TreeMessage, wire},
-    model::versions::Clock,
+    model::{gc_epoch::GcEpoch, versions::Clock},
     storage::{RecordKey, format},
 };
 
@@ -19,7 +19,7 @@ impl World {
     pub(crate) fn check_collected(&mut self, node: usize, event: &NodeEvent) {
         let NodeEvent::Collected {
             key,
-            generation,
+            gc_epoch,
             gone,
             state,
         } = event
@@ -34,7 +34,8 @@ impl World {
             // Skip strong keys: for them, the linearizability check detects a wrong garbage collection.
             return;
         }
-        let (generation, gone) = (*generation, *gone);
+        let gc_epoch = *gc_epoch;
+        let gone = *gone;
         let number = self
             .layout
             .record_keys
@@ -52,11 +53,11 @@ impl World {
             gone,
             at: self.now,
         };
-        let first = self.checked_collections.insert((number, generation, gone));
+        let first = self.checked_collections.insert((number, gc_epoch, gone));
         let ruling = collected.is_dead().and_then(|()| {
             self.check_disks(&collected)?;
             if first {
-                self.check_messages(&collected, generation)?;
+                self.check_messages(&collected, gc_epoch)?;
             }
             Ok(())
         });
@@ -110,7 +111,7 @@ impl World {
             let Some(record) = self.record(node, collected.key) else {
                 continue;
             };
-            let ruling = collected.is_nowhere(&record.container, &self.processes[node].name);
+            let ruling = collected.is_nowhere(&record.version_set, &self.processes[node].name);
             // Old versions do no harm on a node outside the ring, or in a restored data directory that is
             // about to be set aside: other nodes refuse their records.
             let outside = ring.member(self.processes[node].id).is_none();
@@ -129,16 +130,16 @@ impl World {
             for node in 0..self.processes.len() {
                 if let Some(record) = self.record(node, *key) {
                     let name = &self.processes[node].name;
-                    gc::is_not_back(*key, dead, &record.container, name, self.now)?;
+                    gc::is_not_back(*key, dead, &record.version_set, name, self.now)?;
                 }
             }
         }
         Ok(())
     }
 
-    /// Checks that no message in flight carries a garbage-collected version. Skips records whose write
-    /// generation (a counter that each collection raises) is older, because nodes refuse those.
-    fn check_messages(&self, collected: &Collected<'_>, generation: u64) -> Ruling {
+    /// Checks that no message in flight carries a garbage-collected version. Skips records whose GC epoch is
+    /// older, because nodes refuse those.
+    fn check_messages(&self, collected: &Collected<'_>, gc_epoch: GcEpoch) -> Ruling {
         for event in self.queue.events() {
             let Event::Deliver { payload, .. } = event else {
                 continue;
@@ -151,10 +152,10 @@ impl World {
                 },
             };
             let name = &self.layout.record_keys[place(collected.key)];
-            for record in records(&message, name, generation) {
+            for record in records(&message, name, gc_epoch) {
                 let record = format::decode_with_base(name, &record);
                 if let Ok((record, _)) = record {
-                    collected.is_nowhere(&record.container, "a message on its way")?;
+                    collected.is_nowhere(&record.version_set, "a message on its way")?;
                 }
             }
         }
@@ -162,12 +163,12 @@ impl World {
     }
 }
 
-/// Returns the encoded records of one key that a message carries. Skips those whose write generation (a
-/// counter that garbage collection raises) is below `least`.
-fn records(message: &Message, name: &RecordKey, least: u64) -> Vec<Bytes> {
+/// Returns the encoded records of one key that a message carries. Skips those whose GC epoch is below
+/// `least`.
+fn records(message: &Message, name: &RecordKey, least: GcEpoch) -> Vec<Bytes> {
     let mut found = Vec::new();
-    let mut look = |key: &RecordKey, record: &Bytes, generation: u64| {
-        if key == name && least <= generation {
+    let mut look = |key: &RecordKey, record: &Bytes, gc_epoch: GcEpoch| {
+        if key == name && least <= gc_epoch {
             found.push(record.clone());
         }
     };
@@ -179,20 +180,20 @@ fn records(message: &Message, name: &RecordKey, least: u64) -> Vec<Bytes> {
         Message::Replicate {
             key,
             record,
-            generation,
+            gc_epoch,
             ..
-        } => look(key, record, *generation),
-        Message::Relay(relay) => look(&relay.key, &relay.record, relay.generation),
+        } => look(key, record, *gc_epoch),
+        Message::Relay(relay) => look(&relay.key, &relay.record, relay.gc_epoch),
         Message::Tree { body, .. } => match body {
             TreeMessage::Push { records } => {
-                for (place, record, generation) in records {
-                    look(place, record, *generation);
+                for (place, record, gc_epoch) in records {
+                    look(place, record, *gc_epoch);
                 }
             }
             TreeMessage::Pulled { records } => {
-                for (place, state, generation) in records {
+                for (place, state, gc_epoch) in records {
                     if let ReplicaState::Present(record) = state {
-                        look(place, record, *generation);
+                        look(place, record, *gc_epoch);
                     }
                 }
             }
@@ -203,7 +204,7 @@ fn records(message: &Message, name: &RecordKey, least: u64) -> Vec<Bytes> {
             ..
         } => {
             for item in items {
-                look(&item.key, &item.record, item.generation);
+                look(&item.key, &item.record, item.gc_epoch);
             }
         }
         _ => {}

@@ -68,7 +68,7 @@ impl HintCounts {
 }
 
 impl World {
-    /// Notes that a replica reports overload.
+    /// Records that a replica reports overload.
     pub(crate) fn note_heard(&mut self, node: usize, from: NodeId, message: &Message) {
         if let Message::Replicated {
             id,
@@ -135,14 +135,14 @@ impl World {
                 continue;
             };
 
-            let clock = record.container.clock();
+            let clock = record.version_set.clock();
             // A node can hold a hint for itself only if it started on a copy of another node's data
             // directory.
             let covers = |other: usize| {
                 (other != node
                     && self
                         .record(other, key)
-                        .is_some_and(|record| record.container.clock().dominates(clock)))
+                        .is_some_and(|record| record.version_set.clock().dominates(clock)))
                     || self.excuses_copy(hints::PROMISE, other, key)
             };
             let meant = self.processes.iter().position(|p| p.id == owner);
@@ -174,7 +174,7 @@ impl World {
         self.hints_of(node, op.key).any(|bytes| {
             let record = format::decode(key, &bytes).ok();
             record.is_some_and(|record| {
-                let clock = record.container.clock();
+                let clock = record.version_set.clock();
                 op.dots.iter().any(|&dot| clock.covers(dot))
             })
         })

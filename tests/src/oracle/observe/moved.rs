@@ -48,7 +48,7 @@ impl World {
             for &node in after.iter().filter(|node| !before.contains(node)) {
                 let clock = held.entry((node, op.key)).or_insert_with(|| {
                     let record = self.record(node, op.key)?;
-                    Some(record.container.clock().clone())
+                    Some(record.version_set.clock().clone())
                 });
                 let covers = |clock: &Clock| op.dots.iter().any(|&dot| clock.covers(dot));
                 if clock.as_ref().is_some_and(covers) || self.covers(node, index) {
@@ -61,7 +61,8 @@ impl World {
                 if let Some(other) = before.iter().find(|other| self.covers(**other, index))
                     && !excuse_if(op.may_be_lost(), moved::PROMISE, SITE_LOST)
                 {
-                    let (name, other) = (&self.processes[node].name, &self.processes[*other].name);
+                    let name = &self.processes[node].name;
+                    let other = &self.processes[*other].name;
                     return Err(moved::lacks(name, op.key, index, other, self.now));
                 }
             }

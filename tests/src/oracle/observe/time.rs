@@ -37,7 +37,8 @@ impl World {
             return;
         }
         let op = &mut self.history.ops[index.at()];
-        let (earliest, latest) = (op.started + lasts, self.now + lasts);
+        let earliest = op.started + lasts;
+        let latest = self.now + lasts;
         let before = op.expires.unwrap_or((earliest, latest));
         op.expires = Some((before.0.min(earliest), before.1.max(latest)));
     }

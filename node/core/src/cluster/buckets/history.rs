@@ -7,7 +7,7 @@ use super::{COUNT_BITS, Catalogue};
 
 impl Catalogue {
     /// Makes the cluster's incarnation of a random number, unless it has one.
-    pub fn incarnate(&mut self, random: u64) {
+    pub fn ensure_incarnation(&mut self, random: u64) {
         // The counters of ids begin here, and keep at least half of their range.
         self.incarnation
             .get_or_insert(random % (1 << (COUNT_BITS - 1)));
@@ -37,9 +37,9 @@ impl Catalogue {
         has_strong
     }
 
-    /// Notes that the change for `epoch` is forced.
-    pub(crate) fn note_force(&mut self, epoch: RingEpoch) {
-        self.history.note_force(epoch);
+    /// Records that the change for `epoch` is forced.
+    pub(crate) fn record_force(&mut self, epoch: RingEpoch) {
+        self.history.record_force(epoch);
     }
 
     /// Returns the epoch of the last forced change; zero if there was none.

@@ -62,7 +62,8 @@ fn buckets_that_are_made_and_dropped_leave_nothing() {
     let mut away = None;
     let mut ids = Vec::new();
     for day in 0..3 * BUCKETS_MAX {
-        let (author, name) = ([A, B][day % 2], format!("day-{day}"));
+        let author = [A, B][day % 2];
+        let name = format!("day-{day}");
         catalogue
             .create(author, &name, &options, &ring_for(5))
             .unwrap();
@@ -161,7 +162,7 @@ fn after_many_drops_or_a_forced_change_every_new_bucket_gets_a_floor() {
     let mut catalogue = Catalogue::founding(3);
     catalogue.advance(RingEpoch::new(3), 5);
     let mut forced = catalogue.clone();
-    forced.note_force(RingEpoch::new(3));
+    forced.record_force(RingEpoch::new(3));
     assert_eq!(
         create_strong(&mut forced, "new", None),
         Some((67 << 32) + 5_000)
@@ -212,7 +213,7 @@ fn no_clock_and_no_client_brings_versions_beyond_the_numbers_of_javascript() {
 fn two_clusters_share_no_bucket_id() {
     let [first, second] = [1 << 20, u64::MAX].map(|random| {
         let mut catalogue = Catalogue::founding(3);
-        catalogue.incarnate(random);
+        catalogue.ensure_incarnation(random);
         create_strong(&mut catalogue, "locks", None);
         catalogue.find("locks").unwrap().id
     });

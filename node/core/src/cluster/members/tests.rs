@@ -36,7 +36,8 @@ fn hear(cluster: &mut Cluster, number: usize) {
         incarnation: 1,
         state: State::Up,
     };
-    let (kind, updates) = (Kind::Nack(0), Vec::new());
+    let kind = Kind::Nack(0);
+    let updates = Vec::new();
     let message = quorate_gossip::Message { kind, me, updates };
     cluster
         .gossip
@@ -45,7 +46,8 @@ fn hear(cluster: &mut Cluster, number: usize) {
 
 /// Drains the outbox. Returns the members that the node wants to connect to, and the member lists it sent.
 fn effects(out: &mut Outbox) -> (Vec<Member>, Vec<Vec<MemberRecord>>) {
-    let (mut met, mut told) = (Vec::new(), Vec::new());
+    let mut met = Vec::new();
+    let mut told = Vec::new();
     while let Some(output) = out.poll_output() {
         match output {
             Output::Meet(member) => met.push(member),
@@ -74,7 +76,7 @@ fn a_member_is_met_where_it_was_last_heard_to_be() {
 fn a_node_knows_best_where_it_is() {
     let mut shared = shared(3);
     let Shared { cluster, out, .. } = &mut shared;
-    cluster.reside(out, member(1));
+    cluster.set_own_address(out, member(1));
     cluster.take_members(out, &record(&moved(1), 7));
     let (_, told) = effects(out);
     assert_eq!(told.len(), 2, "both others are told");

@@ -22,7 +22,8 @@ fn outbox() -> Outbox {
 }
 
 fn want() -> Message {
-    let (id, message) = (RpcId(0), RingMessage::Want);
+    let id = RpcId(0);
+    let message = RingMessage::Want;
     Message::Ring { id, message }
 }
 
@@ -34,7 +35,8 @@ fn votes(fixture: &mut Fixture) -> usize {
         uuid: 2,
         boot: 1,
     };
-    let (id, message) = (RpcId(0), RingMessage::Prepare { epoch, ballot });
+    let id = RpcId(0);
+    let message = RingMessage::Prepare { epoch, ballot };
     fixture.hear(2, Message::Ring { id, message });
     let votes = fixture.take(|message| match message {
         Message::Ring {
@@ -51,7 +53,7 @@ fn effects_leave_in_the_order_in_which_they_were_caused() {
     let mut out = outbox();
     out.event(Event::Ready);
     out.send(node(2), Class::Control, want());
-    out.persist(Vec::new(), Then::Nothing);
+    out.persist(Vec::new(), Continuation::Nothing);
     assert!(matches!(out.poll_output(), Some(Output::Event(_))));
     assert!(matches!(out.poll_output(), Some(Output::Send { .. })));
     assert!(matches!(out.poll_output(), Some(Output::Store(_))));
@@ -69,14 +71,17 @@ fn a_message_to_the_node_itself_stays_inside() {
 #[test]
 fn a_completion_belongs_to_the_part_that_asked() {
     let mut out = outbox();
-    out.persist(Vec::new(), Then::Stamps);
+    out.persist(Vec::new(), Continuation::Stamps);
     let Some(Output::Store(command)) = out.poll_output() else {
         panic!("it goes to the store");
     };
     let ticket = command.ticket();
-    assert!(out.is_writing(|then| matches!(then, Then::Stamps)));
+    assert!(out.is_writing(|then| matches!(then, Continuation::Stamps)));
     assert!(out.was_written(Ticket(ticket.0 + 1)).is_none());
-    assert!(matches!(out.was_written(ticket), Some(Then::Stamps)));
+    assert!(matches!(
+        out.was_written(ticket),
+        Some(Continuation::Stamps)
+    ));
     assert!(out.was_written(ticket).is_none(), "it ends once");
 }
 
@@ -86,8 +91,8 @@ fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
     let first = moving(&shared.cluster.config, &[1, 2]);
     let second = first.switched(|node| first.directory(node).expect("it votes"));
     let out = &mut shared.out;
-    out.persist(Vec::new(), Then::Adopt(Arc::new(second)));
-    out.persist(Vec::new(), Then::Adopt(Arc::new(first)));
+    out.persist(Vec::new(), Continuation::Adopt(Arc::new(second)));
+    out.persist(Vec::new(), Continuation::Adopt(Arc::new(first)));
     let newest = out.adopting().expect("two are being written");
     assert_eq!(newest.phase, Phase::Switched);
 }
@@ -96,13 +101,13 @@ fn of_the_configurations_on_their_way_to_the_disk_the_newest_counts() {
 fn a_copy_that_may_not_count_yet_is_reported_later() {
     let mut out = outbox();
     let durable = true;
-    out.delay(OpKey(1), Done::Stored { durable });
+    out.delay(OpHandle(1), Done::Stored { durable });
     assert!(out.poll_notice().is_none());
     out.acknowledge();
     let told = out.poll_notice();
     assert!(matches!(
         told,
-        Some((OpKey(1), Notice::Local(Done::Stored { .. })))
+        Some((OpHandle(1), Notice::Local(Done::Stored { .. })))
     ));
 }
 
@@ -110,12 +115,12 @@ fn a_copy_that_may_not_count_yet_is_reported_later() {
 fn a_copy_that_is_quarantined_before_it_counted_has_failed() {
     let mut out = outbox();
     let durable = true;
-    out.delay(OpKey(1), Done::Stored { durable });
+    out.delay(OpHandle(1), Done::Stored { durable });
     out.refuse_unacknowledged(Limit::Quarantining);
     let told = out.poll_notice();
     assert!(matches!(
         told,
-        Some((OpKey(1), Notice::Local(Done::Refused(_))))
+        Some((OpHandle(1), Notice::Local(Done::Refused(_))))
     ));
     out.acknowledge();
     assert!(out.poll_notice().is_none(), "it is reported once");

@@ -1,9 +1,9 @@
 //! Handles the messages of tombstone GC rounds, and decides whether this node accepts a round's fence.
 //!
-//! A fence raises the write generation of a slot (1/256 of the key space), so that the node refuses
-//! records that were read earlier. The node answers the fence once the new generation is durable.
+//! A fence raises the GC epoch of a slot, so that the node refuses records that were read earlier. The node
+//! answers the fence once the new GC epoch is durable.
 //!
-//! Not decided here: how generations are stored and put into force (`lifecycle::generations`).
+//! Not decided here: how GC epochs are stored and put into force (`lifecycle::gc_epochs`).
 
 use quorate_ring::NodeId;
 
@@ -13,7 +13,7 @@ use super::{
     voter::{readiness, send},
 };
 use crate::{
-    effect::outbox::Raise,
+    effect::outbox::GcEpochRaise,
     message::{
         RpcId,
         gc::{GcMessage, GcReadiness},
@@ -23,7 +23,7 @@ use crate::{
 
 impl TombstoneGc {
     /// Handles a tombstone GC message. If it is an acceptable fence (a request to refuse records
-    /// read before now), returns the new write generation that the caller must store. `clean` is
+    /// read before now), returns the new GC epoch that the caller must store. `clean` is
     /// true if this node holds only records that it owns.
     pub(crate) fn message(
         &mut self,
@@ -32,7 +32,7 @@ impl TombstoneGc {
         from: NodeId,
         id: RpcId,
         body: GcMessage,
-    ) -> Option<Raise> {
+    ) -> Option<GcEpochRaise> {
         match body {
             GcMessage::Vote { epoch, .. } | GcMessage::Commit { epoch, .. } => {
                 let readiness = readiness(cx, epoch, clean);
@@ -41,15 +41,15 @@ impl TombstoneGc {
             GcMessage::Fence {
                 epoch,
                 slot,
-                generation,
+                gc_epoch,
             } => {
                 let readiness = readiness(cx, epoch, clean);
-                match self.voter.may_fence(cx, from, slot, generation, readiness) {
+                match self.voter.may_fence(cx, from, slot, gc_epoch, readiness) {
                     Ok(true) => {
                         let fence = Some((from, id, epoch));
-                        return Some(Raise {
+                        return Some(GcEpochRaise {
                             slot,
-                            generation,
+                            gc_epoch,
                             fence,
                         });
                     }
@@ -66,17 +66,21 @@ impl TombstoneGc {
         None
     }
 
-    /// Answers a GC request to raise the write generation (the fencing token of tombstone GC), once
-    /// the new value is on disk. `first` is true if this disk write is the one that raised it.
-    pub(crate) fn raised(&mut self, cx: &mut Cx<'_>, clean: bool, raise: Raise, first: bool) {
-        let Raise {
-            slot, generation, ..
-        } = raise;
+    /// Answers a GC request to raise the GC epoch, once the new value is on disk. `first` is true if this
+    /// disk write is the one that raised it.
+    pub(crate) fn raised(
+        &mut self,
+        cx: &mut Cx<'_>,
+        clean: bool,
+        raise: GcEpochRaise,
+        first: bool,
+    ) {
+        let GcEpochRaise { slot, gc_epoch, .. } = raise;
         if let Some((from, id, epoch)) = raise.fence {
             let readiness = readiness(cx, epoch, clean);
-            // A concurrent GC round may have stored a higher write generation for the same key
+            // A concurrent GC round may have stored a higher GC epoch for the same key
             // range. Then this round's request is refused.
-            let current = first || cx.replica.generations.of(slot) == generation;
+            let current = first || cx.replica.gc_epochs.of(slot) == gc_epoch;
             let hints = holds_hint(cx, slot);
             let readiness = if readiness != GcReadiness::Good {
                 readiness
@@ -88,7 +92,7 @@ impl TombstoneGc {
                 GcReadiness::Good
             };
             if readiness == GcReadiness::Good {
-                self.voter.fenced(from, slot, generation);
+                self.voter.fenced(from, slot, gc_epoch);
             }
             answer_fence(cx, from, id, readiness);
         }

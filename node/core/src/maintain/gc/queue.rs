@@ -1,15 +1,14 @@
 //! Candidates of garbage collection: keys whose tombstones or old clock entries may be deleted.
 //!
-//! The background scan finds the candidates. The queue is bounded; the next scan finds again any
-//! candidate that did not fit. Candidates are grouped by slot (1/256 of the key space), since one GC
-//! round covers one slot.
+//! The background scan finds the candidates. The queue is bounded; the next scan finds again any candidate
+//! that did not fit. Candidates are grouped by slot, since one GC round covers one slot.
 
 use std::collections::BTreeMap;
 
 use crate::{
     message::gc::{Candidate, Goal},
-    model::versions::{Container, counter::Counter},
-    storage::{RecordKey, generations::slot_of},
+    model::versions::{VersionSet, counter::Counter},
+    storage::{RecordKey, gc_epochs::slot_of},
 };
 
 /// Maximum number of keys that wait for a GC round.
@@ -18,21 +17,22 @@ pub(crate) const WAITING_MAX: usize = 16_384;
 /// A record from which garbage collection may remove something.
 #[derive(Clone, Debug)]
 pub(crate) struct GcCandidate {
-    pub(super) address: RecordKey,
-    pub(crate) state: Container,
+    pub(super) record_key: RecordKey,
+    pub(crate) state: VersionSet,
 }
 
 impl GcCandidate {
     /// Returns the record as a GC candidate. `None` if it has a live value and no obsolete clock entry,
-    /// share or note.
-    pub(crate) fn of(address: &RecordKey, container: &Container) -> Option<Self> {
-        let may_fold = |counter: &Counter| counter.shares.len() > 1 || !counter.notes.is_empty();
-        let has_garbage = container.is_all_tombstones()
-            || !container.closed_epochs().is_empty()
-            || container.counter().is_some_and(may_fold);
+    /// shard or duplicate.
+    pub(crate) fn of(record_key: &RecordKey, version_set: &VersionSet) -> Option<Self> {
+        let may_fold =
+            |counter: &Counter| counter.shards.len() > 1 || !counter.duplicates.is_empty();
+        let has_garbage = version_set.is_all_tombstones()
+            || !version_set.closed_epochs().is_empty()
+            || version_set.counter().is_some_and(may_fold);
         has_garbage.then(|| Self {
-            address: address.clone(),
-            state: container.clone(),
+            record_key: record_key.clone(),
+            state: version_set.clone(),
         })
     }
 }
@@ -59,8 +59,11 @@ impl Queue {
             let Some(entry) = proposal(&key).filter(|_| self.count < WAITING_MAX) else {
                 continue;
             };
-            let slot = self.waiting.entry(slot_of(key.address.token)).or_default();
-            self.count += usize::from(slot.insert(key.address, entry).is_none());
+            let slot = self
+                .waiting
+                .entry(slot_of(key.record_key.token))
+                .or_default();
+            self.count += usize::from(slot.insert(key.record_key, entry).is_none());
         }
     }
 
@@ -82,14 +85,15 @@ impl Queue {
         let slot = after.next().or_else(|| self.waiting.iter().next());
         let slot = *slot?.0;
         let keys = self.waiting.get_mut(&slot)?;
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let mut taken = Vec::new();
+        let mut bytes = 0;
         while taken.len() < keys_max.clamp(1, ROUND_KEYS_MAX)
             && bytes < ROUND_BYTES_MAX
-            && let Some((address, (digest, goal))) = keys.pop_first()
+            && let Some((record_key, (digest, goal))) = keys.pop_first()
         {
-            bytes += address.key.len();
+            bytes += record_key.key.len();
             taken.push(Candidate {
-                place: address,
+                record_key,
                 digest,
                 goal,
             });
@@ -107,7 +111,7 @@ impl Queue {
         for candidate in candidates {
             let entry = (candidate.digest, candidate.goal);
 
-            self.count += usize::from(keys.insert(candidate.place, entry).is_none());
+            self.count += usize::from(keys.insert(candidate.record_key, entry).is_none());
         }
     }
 
@@ -135,13 +139,13 @@ mod tests {
     use crate::message::BucketId;
 
     fn candidate(slot: u8, key: u8) -> Candidate {
-        let place = RecordKey {
+        let record_key = RecordKey {
             token: u64::from(slot) << 56,
             bucket: BucketId(1),
             key: Bytes::copy_from_slice(&[key]),
         };
         Candidate {
-            place,
+            record_key,
             digest: 1,
             goal: Goal::Collect,
         }

@@ -1,7 +1,7 @@
 //! The initiator of garbage collection: runs one round at a time, through vote, fence and commit.
 //!
 //! The initiator keeps all state of a round. It resends unanswered requests a few times, and then
-//! abandons the round. That is harmless: raised write generations stay raised, and records that were
+//! abandons the round. That is harmless: raised GC epochs stay raised, and records that were
 //! not deleted stay. The keys wait for another round, or the background scan finds them again.
 
 use std::{
@@ -16,15 +16,14 @@ use super::{queue::Queue, voter::GcVoter};
 use crate::{
     effect::{
         event::{Event, Mark},
-        notice::News,
+        notice::InternalEvent,
     },
     message::{
         Class, Message, RpcId,
         gc::{Candidate, GcMessage, GcReadiness, Goal},
     },
-    model::versions::counter::FoldRound,
+    model::{gc_epoch::GcEpoch, versions::counter::FoldRound},
     runtime::context::Cx,
-    storage::generations::Generations,
 };
 
 /// Pause between two checks for keys that are due for GC.
@@ -55,9 +54,9 @@ struct GcRound {
     epoch: RingEpoch,
     slot: u8,
     keys: Vec<Key>,
-    /// During the vote, the highest write generation (the fencing token of tombstone GC) that members have
-    /// reported. Afterwards, the new write generation that this GC round asks them to store.
-    generation: u64,
+    /// During the vote, the highest GC epoch that members have reported. Afterwards, the new GC epoch that
+    /// this GC round asks them to store.
+    gc_epoch: GcEpoch,
     step: GcStep,
     rpc: RpcId,
     /// Members that have not answered, each with the indexes of the keys it was asked about.
@@ -93,7 +92,7 @@ impl TombstoneGc {
         }
     }
 
-    pub(crate) fn wakes(&self) -> Instant {
+    pub(crate) fn next_timeout(&self) -> Instant {
         self.round.as_ref().map_or(self.next, |round| round.again)
     }
 
@@ -101,7 +100,7 @@ impl TombstoneGc {
     /// `unclean` is a node that has left the ring and may still hold records to hand over; it blocks GC.
     pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>, unclean: Option<NodeId>) {
         let now = cx.now.mono;
-        if now < self.wakes() {
+        if now < self.next_timeout() {
             return;
         }
         let Some(round) = &mut self.round else {
@@ -111,7 +110,7 @@ impl TombstoneGc {
         if round.tries >= TRIES_MAX {
             let silent = round.waiting.keys().next().copied();
             let node = silent.unwrap_or(cx.cluster.me);
-            return self.give_up(cx, node, "does not answer");
+            return self.abandon(cx, node, "does not answer");
         }
         round.ask(cx);
     }
@@ -119,7 +118,7 @@ impl TombstoneGc {
     /// Abandons the current GC round, because answers under the previous ring no longer count.
     pub(crate) fn replan(&mut self, cx: &mut Cx<'_>) {
         if self.round.is_some() {
-            self.give_up(cx, cx.cluster.me, GcReadiness::Moving.as_str());
+            self.abandon(cx, cx.cluster.me, GcReadiness::Moving.as_str());
         }
     }
 
@@ -158,9 +157,10 @@ impl TombstoneGc {
         let mut waiting: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         waiting.extend(members.into_iter().map(|node| (node, Vec::new())));
         let mut keys = Vec::new();
-        let (epoch, mut number) = (cx.cluster.ring.epoch().get(), None);
+        let epoch = cx.cluster.ring.epoch().get();
+        let mut number = None;
         for mut candidate in candidates {
-            let owners = cx.cluster.owners(&candidate.place);
+            let owners = cx.cluster.owners(&candidate.record_key);
             if owners.first() != Some(&cx.cluster.me) {
                 continue;
             }
@@ -181,7 +181,7 @@ impl TombstoneGc {
             epoch: cx.cluster.ring.epoch(),
             slot,
             keys,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
             step: GcStep::Vote,
             rpc: RpcId(cx.out.op_key().0),
             waiting,
@@ -204,7 +204,7 @@ impl TombstoneGc {
                 GcStep::Vote | GcStep::VoteAgain,
                 GcMessage::Voted {
                     readiness,
-                    generation,
+                    gc_epoch,
                     agreed,
                     ..
                 },
@@ -213,18 +213,18 @@ impl TombstoneGc {
                     return;
                 };
                 if matches!(round.step, GcStep::Vote) {
-                    round.generation = round.generation.max(generation);
+                    round.gc_epoch = round.gc_epoch.max(gc_epoch);
                 }
                 let agreed = agreed.into_iter().chain(std::iter::repeat(false));
                 let asked = asked.into_iter().zip(agreed);
                 let refused = asked.filter_map(|(key, agreed)| (!agreed).then_some(key));
                 for key in refused {
-                    let address = round.keys[key].candidate.place.clone();
+                    let record_key = round.keys[key].candidate.record_key.clone();
                     // An owner of a strongly consistent key may object because of a Paxos promise to a
                     // proposer that has died. Run Paxos for the key again, or that promise blocks GC.
-                    let is_strong = cx.cluster.catalogue.strong(address.bucket).is_some();
+                    let is_strong = cx.cluster.catalogue.strong(record_key.bucket).is_some();
                     if round.refused.insert(key) && is_strong {
-                        cx.out.tell(News::Unsettled(address));
+                        cx.out.emit(InternalEvent::Unsettled(record_key));
                     }
                 }
                 readiness
@@ -240,7 +240,7 @@ impl TombstoneGc {
             _ => return,
         };
         if readiness != GcReadiness::Good {
-            return self.give_up(cx, from, readiness.as_str());
+            return self.abandon(cx, from, readiness.as_str());
         }
         if round.waiting.is_empty() {
             self.proceed(cx);
@@ -263,9 +263,9 @@ impl TombstoneGc {
         let is_fold = |key: &Key| matches!(key.candidate.goal, Goal::Fold(_));
         match round.step {
             GcStep::Vote => {
-                // All owners hold exactly these records. Choose a write generation (fencing token) above
-                // every member's, so that they will refuse all copies of records that were read before now.
-                round.generation = Generations::next(round.generation, round.epoch);
+                // All owners hold exactly these records. Choose a GC epoch above every member's, so that they
+                // will refuse all copies of records that were read before now.
+                round.gc_epoch = round.gc_epoch.next(round.epoch);
                 round.step = GcStep::Fence;
                 let members = cx.cluster.ring.members().iter();
                 round.waiting = members.map(|member| (member.id, Vec::new())).collect();
@@ -298,7 +298,7 @@ impl TombstoneGc {
             // Vote, fence and commit each take a round trip. The governor, which paces background
             // work, does not count that time as work.
             let travel = cx.cluster.gossip.round_trip_max() * 3;
-            self.next = now + cx.governor.rest(took.saturating_sub(travel)).max(took);
+            self.next = now + cx.governor.pause(took.saturating_sub(travel)).max(took);
         }
     }
 
@@ -308,7 +308,7 @@ impl TombstoneGc {
         }
     }
 
-    fn give_up(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
+    fn abandon(&mut self, cx: &mut Cx<'_>, node: NodeId, why: &'static str) {
         self.is_blocked(cx, node, why);
         let pause = cx.jitter(BLOCKED);
         self.next = cx.now.mono + BLOCKED / 2 + pause;
@@ -333,9 +333,9 @@ impl GcRound {
 
     /// Sends the GC round's current request to the members that have not answered it.
     fn ask(&mut self, cx: &mut Cx<'_>) {
-        let patience = self.waiting.keys().map(|node| cx.patience(*node)).max();
-        let patience = patience.unwrap_or(IDLE) * 4 * (self.tries + 1);
-        self.again = cx.now.mono + patience.max(Duration::from_millis(250));
+        let rpc_timeout = self.waiting.keys().map(|node| cx.rpc_timeout(*node)).max();
+        let rpc_timeout = rpc_timeout.unwrap_or(IDLE) * 4 * (self.tries + 1);
+        self.again = cx.now.mono + rpc_timeout.max(Duration::from_millis(250));
         for (node, keys) in &self.waiting {
             let id = self.rpc;
             let body = self.question(keys);
@@ -344,7 +344,9 @@ impl GcRound {
     }
 
     fn question(&self, keys: &[usize]) -> GcMessage {
-        let (epoch, slot, generation) = (self.epoch, self.slot, self.generation);
+        let epoch = self.epoch;
+        let slot = self.slot;
+        let gc_epoch = self.gc_epoch;
         let candidates = keys.iter().map(|at| self.keys[*at].candidate.clone());
         match self.step {
             GcStep::Vote | GcStep::VoteAgain => GcMessage::Vote {
@@ -356,12 +358,12 @@ impl GcRound {
             GcStep::Fence => GcMessage::Fence {
                 epoch,
                 slot,
-                generation,
+                gc_epoch,
             },
             GcStep::Commit => GcMessage::Commit {
                 epoch,
                 slot,
-                generation,
+                gc_epoch,
                 candidates: candidates.collect(),
             },
         }

@@ -3,7 +3,7 @@
 use super::queue::GcCandidate;
 use crate::{message::gc::Goal, model::versions::digest, runtime::context::Cx};
 
-/// True if this node holds a hint for any key in this slot (1/256) of the key space.
+/// True if this node holds a hint for any key in this slot.
 pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
     let first = u64::from(slot) << 56;
     cx.replica.holds_hint_in(&(first..=first | u64::MAX >> 8))
@@ -23,7 +23,8 @@ pub(crate) fn is_old(cx: &Cx<'_>, touched_at_ms: u64) -> bool {
 /// Returns the digest and the goal that this node should propose for a key now, if any. Only a key's first
 /// owner proposes.
 pub(crate) fn proposal(cx: &Cx<'_>, candidate: &GcCandidate) -> Option<(u128, Goal)> {
-    let (state, owners) = (&candidate.state, cx.cluster.owners(&candidate.address));
+    let state = &candidate.state;
+    let owners = cx.cluster.owners(&candidate.record_key);
     if owners.first() != Some(&cx.cluster.me) {
         return None;
     }

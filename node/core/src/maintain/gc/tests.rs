@@ -19,13 +19,16 @@ use crate::{
         hint::HintMessage,
         ring::{Progress, RingMessage},
     },
-    model::versions::{
-        Actor, Container, OpHash,
-        counter::{Answer, Counter, End, Increment},
-        digest,
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{
+            Actor, OpHash, VersionSet,
+            counter::{Answer, Counter, End, Increment},
+            digest,
+        },
     },
     node::fixture::{Fixture, member, node, record},
-    storage::generations::{Generations, slot_of},
+    storage::gc_epochs::slot_of,
 };
 
 /// Returns a node that is the first owner of a deleted key with an old enough tombstone, and the key.
@@ -41,9 +44,9 @@ fn deleted() -> (Fixture, String) {
 
 /// Lets the background scan find the key's tombstone, so that a GC round is due.
 fn scan(fixture: &mut Fixture, key: &str) {
-    let address = fixture.place(key);
+    let record_key = fixture.record_key(key);
     let record = fixture.stored(key).expect("it has a tombstone");
-    let found = GcCandidate::of(&address, &record.container).expect("there is nothing else");
+    let found = GcCandidate::of(&record_key, &record.version_set).expect("there is nothing else");
     fixture
         .node
         .parts
@@ -69,7 +72,7 @@ fn agree(fixture: &mut Fixture, (from, (id, question)): (NodeId, (RpcId, GcMessa
     let body = match question {
         GcMessage::Vote { candidates, .. } => GcMessage::Voted {
             readiness,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
             agreed: vec![true; candidates.len()],
         },
         GcMessage::Fence { .. } => GcMessage::Fenced { readiness },
@@ -89,8 +92,8 @@ fn fence(fixture: &Fixture, key: &str) -> GcMessage {
     let epoch = fixture.config().epoch;
     GcMessage::Fence {
         epoch,
-        slot: slot_of(fixture.place(key).token),
-        generation: Generations::next(0, epoch),
+        slot: slot_of(fixture.record_key(key).token),
+        gc_epoch: GcEpoch::ZERO.next(epoch),
     }
 }
 
@@ -104,11 +107,11 @@ fn commit(fixture: &Fixture, key: &str) -> GcMessage {
     let epoch = fixture.config().epoch;
     GcMessage::Commit {
         epoch,
-        slot: slot_of(fixture.place(key).token),
-        generation: Generations::next(0, epoch),
+        slot: slot_of(fixture.record_key(key).token),
+        gc_epoch: GcEpoch::ZERO.next(epoch),
         candidates: vec![Candidate {
-            place: fixture.place(key),
-            digest: digest(&record.container),
+            record_key: fixture.record_key(key),
+            digest: digest(&record.version_set),
             goal: Goal::Collect,
         }],
     }
@@ -148,7 +151,7 @@ fn a_tombstone_stays_while_an_owner_has_another_state() {
     let (from, (id, _)) = votes.remove(0);
     let body = GcMessage::Voted {
         readiness: GcReadiness::Good,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
         agreed: vec![false],
     };
     fixture.answer(from, Message::Gc { id, body });
@@ -156,13 +159,14 @@ fn a_tombstone_stays_while_an_owner_has_another_state() {
     assert!(fixture.stored(&key).is_some());
 }
 
-/// Returns a node that has proposed to fold the only share of a counter, which a fallback has made, and the
+/// Returns a node that has proposed to fold the only shard of a counter, which a fallback has made, and the
 /// key. The owners have agreed, and all members are fenced.
 fn folding() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     fixture.node.shared.cluster.limits.tombstone_age = Duration::ZERO;
     let key = fixture.key_with(|_, owners| owners[0] == node(1));
-    let (address, mut counter) = (fixture.place(&key), Counter::default());
+    let record_key = fixture.record_key(&key);
+    let mut counter = Counter::default();
     let actor = Actor {
         uuid: NodeUuid::new(77),
         epoch: 1,
@@ -175,9 +179,9 @@ fn folding() -> (Fixture, String) {
     counter
         .count(actor, (increment, 1), true, 1, |_| Answer::Acknowledged)
         .unwrap();
-    let state = Container::of_counter(counter);
-    fixture.plant(&key, record(&address, state.clone()));
-    let found = GcCandidate::of(&address, &state).unwrap();
+    let state = VersionSet::of_counter(counter);
+    fixture.plant(&key, record(&record_key, state.clone()));
+    let found = GcCandidate::of(&record_key, &state).unwrap();
     let proposed = proposal(&fixture.node.shared.cx(), &found);
     fixture
         .node
@@ -211,14 +215,14 @@ fn a_fold_needs_a_second_vote_of_all_owners_after_the_fence() {
         let (from, (id, _)) = votes.remove(0);
         let body = GcMessage::Voted {
             readiness: GcReadiness::Good,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
             agreed: vec![agrees],
         };
         fixture.answer(from, Message::Gc { id, body });
-        let state = fixture.stored(&key).unwrap().container;
+        let state = fixture.stored(&key).unwrap().version_set;
         let counter = state.counter().unwrap();
         assert_eq!(
-            (counter.value(), counter.shares.is_empty()),
+            (counter.value(), counter.shards.is_empty()),
             (Some(5), agrees)
         );
     }
@@ -263,7 +267,8 @@ fn a_node_outside_the_ring_blocks_collection_until_it_is_empty() {
         clean: true,
         ..Progress::default()
     };
-    let (id, message) = (RpcId(0), RingMessage::Beat(empty));
+    let id = RpcId(0);
+    let message = RingMessage::Beat(empty);
     fixture.hear(9, Message::Ring { id, message });
     fixture.pass(5_000);
     assert!(!sent(&mut fixture).is_empty());
@@ -317,13 +322,13 @@ fn a_young_tombstone_is_needed_for_late_retries() {
 fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let body = HintMessage::Store {
         epoch: fixture.config().epoch,
         record: fixture.record(&key, "older"),
-        owner: fixture.node.shared.cluster.owners(&place)[0],
-        key: place.clone(),
-        generation: 0,
+        owner: fixture.node.shared.cluster.owners(&record_key)[0],
+        key: record_key.clone(),
+        gc_epoch: GcEpoch::ZERO,
     };
     let id = RpcId(1);
     fixture.hear(2, Message::Hint { id, body });
@@ -332,8 +337,12 @@ fn a_member_that_keeps_a_hint_of_the_slot_does_not_agree_to_a_fence() {
         ask(&mut fixture, 2, question),
         Some(fenced(GcReadiness::Hints))
     );
-    let generation = fixture.node.shared.replica.generation(place.token);
-    assert_eq!(generation, 0, "the hint would be too old to be delivered");
+    let gc_epoch = fixture.node.shared.replica.gc_epoch(record_key.token);
+    assert_eq!(
+        gc_epoch,
+        GcEpoch::ZERO,
+        "the hint would be too old to be delivered"
+    );
 }
 
 #[test]
@@ -346,9 +355,9 @@ fn a_fence_is_confirmed_when_it_is_on_disk() {
     let answer = sent(&mut fixture).remove(0).1.1;
     assert_eq!(answer, fenced(GcReadiness::Good));
     fixture.restart();
-    let slot = slot_of(fixture.place(&key).token);
-    let generation = fixture.node.shared.replica.generations.of(slot);
-    assert_eq!(generation, Generations::next(0, fixture.config().epoch));
+    let slot = slot_of(fixture.record_key(&key).token);
+    let gc_epoch = fixture.node.shared.replica.gc_epochs.of(slot);
+    assert_eq!(gc_epoch, GcEpoch::ZERO.next(fixture.config().epoch));
 }
 
 #[test]
@@ -368,7 +377,8 @@ fn of_two_initiators_with_the_same_fence_one_gives_up() {
 #[test]
 fn without_the_fence_a_commit_deletes_nothing() {
     let (mut fixture, key) = deleted();
-    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    let question = fence(&fixture, &key);
+    let order = commit(&fixture, &key);
     let done = ask(&mut fixture, 2, order.clone());
     assert_eq!(done, Some(GcMessage::Committed { done: 0 }));
     ask(&mut fixture, 2, question);
@@ -379,7 +389,8 @@ fn without_the_fence_a_commit_deletes_nothing() {
 #[test]
 fn questions_under_an_earlier_configuration_neither_fence_nor_delete() {
     let (mut fixture, key) = deleted();
-    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    let question = fence(&fixture, &key);
+    let order = commit(&fixture, &key);
     ask(&mut fixture, 2, question.clone());
     fixture.adopt(&fixture.config().naming(&[], String::new()));
     let answer = ask(&mut fixture, 2, question);
@@ -428,7 +439,8 @@ fn a_member_prepares_only_so_many_answers_at_a_time() {
 #[test]
 fn a_write_since_the_vote_survives_the_commit() {
     let (mut fixture, key) = deleted();
-    let (question, order) = (fence(&fixture, &key), commit(&fixture, &key));
+    let question = fence(&fixture, &key);
+    let order = commit(&fixture, &key);
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.written(put);
     ask(&mut fixture, 2, question);
@@ -443,18 +455,18 @@ fn a_write_that_is_too_old_for_a_replica_is_read_and_sent_again() {
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(2));
     let (to, id) = fixture.copies()[0];
-    let slot = slot_of(fixture.place(&key).token);
-    let generation = Generations::next(0, fixture.config().epoch);
-    let body = GcMessage::Behind { slot, generation };
+    let slot = slot_of(fixture.record_key(&key).token);
+    let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
+    let body = GcMessage::Behind { slot, gc_epoch };
     fixture.answer(to, Message::Gc { id: RpcId(0), body });
-    let verdict = Verdict::Overloaded(Limit::WriteGeneration);
+    let verdict = Verdict::Overloaded(Limit::GcEpoch);
     fixture.answer(to, Message::Replicated { id, verdict });
     let again = fixture.take(|message| match message {
-        Message::Replicate { id, generation, .. } => Some((*id, *generation)),
+        Message::Replicate { id, gc_epoch, .. } => Some((*id, *gc_epoch)),
         _ => None,
     });
     let (to, (id, sent)) = again[0];
-    assert_eq!(sent, generation);
+    assert_eq!(sent, gc_epoch);
     fixture.durable(to, id);
     fixture.written(put);
 }

@@ -17,7 +17,10 @@ use crate::{
         Class, Message, RpcId,
         gc::{Candidate, GcMessage, GcReadiness, Goal},
     },
-    model::versions::{Container, digest},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{VersionSet, digest},
+    },
     replica::{Caller, DamageId, Done, FoldVote, GcRequest, Held, Job},
     runtime::context::Cx,
     storage::{RecordKey, format::KeyVote, identity::state::Lifecycle},
@@ -32,15 +35,14 @@ enum VoterWork {
         slot: u8,
         asked: Vec<Candidate>,
         agreed: BTreeSet<RecordKey>,
-        /// The highest Paxos round or version among the strongly consistent keys to collect. The
-        /// new write generation (the fencing token of tombstone GC) must not be lower, because a
-        /// deleted key's rounds and versions restart from it.
+        /// The highest Paxos round or version among the strongly consistent keys to collect. The new GC epoch
+        /// must not be lower, because a deleted key's rounds and versions restart from it.
         floor: u64,
         /// True for the second vote on folds.
         again: bool,
     },
     Commit {
-        generation: u64,
+        gc_epoch: GcEpoch,
         done: u32,
     },
 }
@@ -58,9 +60,9 @@ struct Task {
 pub(crate) struct GcVoter {
     tasks: BTreeMap<u64, Task>,
     next: u64,
-    /// For each slot (1/256 of the key space), the last accepted GC request to raise its write
-    /// generation (fencing token): the node that asked, and the new value.
-    fenced: BTreeMap<u8, (NodeId, u64)>,
+    /// For each slot, the last accepted GC request to raise its GC epoch: the node that asked, and the new
+    /// value.
+    fenced: BTreeMap<u8, (NodeId, GcEpoch)>,
     /// For each slot and initiator, the last damage that this node had found at its first vote.
     voted: BTreeMap<(u8, NodeId), DamageId>,
 }
@@ -102,7 +104,7 @@ impl GcVoter {
                 if !good || is_void {
                     let body = GcMessage::Voted {
                         readiness,
-                        generation: cx.replica.generations.of(slot),
+                        gc_epoch: cx.replica.gc_epochs.of(slot),
                         agreed: Vec::new(),
                     };
                     return send(cx, from, id, body);
@@ -118,18 +120,18 @@ impl GcVoter {
             }
             GcMessage::Commit {
                 slot,
-                generation,
+                gc_epoch,
                 candidates,
                 ..
             } => {
-                // Delete only if this node has raised its write generation (fencing token) for
-                // these keys. Otherwise it could merge an old copy, and bring a deleted value back.
-                if !good || cx.replica.generations.of(slot) < generation {
+                // Delete only if this node has raised its GC epoch for these keys. Otherwise it could merge
+                // an old copy, and bring a deleted value back.
+                if !good || cx.replica.gc_epochs.of(slot) < gc_epoch {
                     let body = GcMessage::Committed { done: 0 };
                     return send(cx, from, id, body);
                 }
                 let done = 0;
-                let making = VoterWork::Commit { generation, done };
+                let making = VoterWork::Commit { gc_epoch, done };
                 self.start(cx, from, id, making, candidates);
             }
             GcMessage::Voted { .. }
@@ -161,7 +163,7 @@ impl GcVoter {
         };
         self.tasks.insert(task, open);
         for candidate in candidates {
-            let address = candidate.place;
+            let record_key = candidate.record_key;
             let job = match candidate.goal {
                 Goal::Fold(base) if commits => Job::Fold(base),
                 Goal::Fold(base) => Job::VoteOnFold(Box::new(FoldVote {
@@ -175,30 +177,30 @@ impl GcVoter {
                 }),
                 Goal::Collect | Goal::Compact => Job::Read,
             };
-            cx.submit_for(Caller::Gc(task), &address, job);
+            cx.submit_for(Caller::Gc(task), &record_key, job);
         }
         self.finish(cx, task);
     }
 
     /// Handles the local replica's result for one key of a GC vote or commit request.
-    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &RecordKey, done: Done) {
+    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, record_key: &RecordKey, done: Done) {
         let Some(open) = self.tasks.get_mut(&task) else {
             return;
         };
         match (&mut open.making, done) {
             // The key counts as done only later, when `Done::Stored` reports that the change is on disk.
-            (VoterWork::Commit { generation, .. }, Done::GcRequest(before)) => {
-                let container = &before.record.container;
+            (VoterWork::Commit { gc_epoch, .. }, Done::GcRequest(before)) => {
+                let version_set = &before.record.version_set;
                 return cx.out.event(Event::Collected {
-                    key: address.clone(),
-                    generation: *generation,
-                    gone: container.is_all_tombstones(),
-                    state: Box::new(container.clone()),
+                    key: record_key.clone(),
+                    gc_epoch: *gc_epoch,
+                    gone: version_set.is_all_tombstones(),
+                    state: Box::new(version_set.clone()),
                 });
             }
             (VoterWork::Commit { done, .. }, Done::Stored { .. }) => *done += 1,
             (VoterWork::Vote { agreed, .. }, Done::Stored { durable: true }) => {
-                agreed.insert(address.clone());
+                agreed.insert(record_key.clone());
             }
             (
                 VoterWork::Vote {
@@ -209,11 +211,11 @@ impl GcVoter {
                 },
                 Done::Read(held),
             ) => {
-                let at = asked.binary_search_by(|asked| asked.place.cmp(address));
+                let at = asked.binary_search_by(|asked| asked.record_key.cmp(record_key));
                 if at.is_ok_and(|at| agrees(cx, &held, &asked[at])) {
-                    agreed.insert(address.clone());
-                    let of_key = |container| floor_of(cx, address, container);
-                    *floor = (*floor).max(held.container().map_or(0, of_key));
+                    agreed.insert(record_key.clone());
+                    let of_key = |version_set| floor_of(cx, record_key, version_set);
+                    *floor = (*floor).max(held.version_set().map_or(0, of_key));
                 }
             }
             _ => {}
@@ -238,10 +240,10 @@ impl GcVoter {
                 ..
             } => GcMessage::Voted {
                 readiness: GcReadiness::Good,
-                generation: cx.replica.generations.of(slot).max(floor),
+                gc_epoch: cx.replica.gc_epochs.of(slot).max(GcEpoch::new(floor)),
                 agreed: asked
                     .iter()
-                    .map(|candidate| agreed.contains(&candidate.place))
+                    .map(|candidate| agreed.contains(&candidate.record_key))
                     .collect(),
             },
             VoterWork::Commit { done, .. } => GcMessage::Committed { done },
@@ -249,14 +251,14 @@ impl GcVoter {
         send(cx, task.from, task.rpc, body);
     }
 
-    /// Checks a GC request to raise the write generation (fencing token) of a slot (1/256 of the key space).
-    /// Returns true if it has to be stored, false if it is in force already, and `Err` to refuse.
+    /// Checks a GC request to raise the GC epoch of a slot. Returns true if it has to be stored, false if it
+    /// is in force already, and `Err` to refuse.
     pub(crate) fn may_fence(
         &self,
         cx: &Cx<'_>,
         from: NodeId,
         slot: u8,
-        generation: u64,
+        gc_epoch: GcEpoch,
         readiness: GcReadiness,
     ) -> Result<bool, GcReadiness> {
         if readiness != GcReadiness::Good {
@@ -265,19 +267,19 @@ impl GcVoter {
         if holds_hint(cx, slot) {
             return Err(GcReadiness::Hints);
         }
-        if self.fenced.get(&slot) == Some(&(from, generation)) {
+        if self.fenced.get(&slot) == Some(&(from, gc_epoch)) {
             return Ok(false);
         }
-        if generation <= cx.replica.generations.of(slot) {
+        if gc_epoch <= cx.replica.gc_epochs.of(slot) {
             return Err(GcReadiness::Behind);
         }
         Ok(true)
     }
 
-    /// Records that GC initiator `from` has raised the write generation (fencing token) of this
-    /// slot of the key space. Call it once the new value is on disk.
-    pub(crate) fn fenced(&mut self, from: NodeId, slot: u8, generation: u64) {
-        self.fenced.insert(slot, (from, generation));
+    /// Records that GC initiator `from` has raised the GC epoch of this slot of the key space. Call it once
+    /// the new value is on disk.
+    pub(crate) fn fenced(&mut self, from: NodeId, slot: u8, gc_epoch: GcEpoch) {
+        self.fenced.insert(slot, (from, gc_epoch));
     }
 }
 
@@ -286,39 +288,38 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
     let Held::Present(stored) = held else {
         return false;
     };
-    let container = &stored.record.container;
+    let version_set = &stored.record.version_set;
     let ripe = match candidate.goal {
-        Goal::Collect => container.is_all_tombstones() && is_old(cx, container.touched_at_ms()),
+        Goal::Collect => version_set.is_all_tombstones() && is_old(cx, version_set.touched_at_ms()),
         Goal::Compact => true,
         Goal::Fold(_) => false,
     };
     // A Paxos promise above the tombstone's round means that a proposer is about to replace it.
     let open = |vote: KeyVote| {
-        container
+        version_set
             .ballot()
             .is_none_or(|held| held.round < vote.promised)
     };
     let settled = !stored.record.vote.is_some_and(open);
     let epoch = cx.cluster.ring.epoch().get();
     settled
-        && floor_of(cx, &candidate.place, container) >> 32 <= epoch
+        && floor_of(cx, &candidate.record_key, version_set) >> 32 <= epoch
         && ripe
         && !stored.record.suspect
-        && digest(container) == candidate.digest
+        && digest(version_set) == candidate.digest
 }
 
-/// Returns the lowest write generation (the fencing token of tombstone GC) under which this key may
-/// be collected: the larger of its Paxos round and its version, or zero if it is not strongly
-/// consistent. The version is taken relative to the bucket's version floor, because a recreated key
-/// starts at floor plus generation.
-fn floor_of(cx: &Cx<'_>, address: &RecordKey, container: &Container) -> u64 {
-    let floor = cx.cluster.catalogue.version_floor(address.bucket);
-    let stamp = container
+/// Returns the lowest GC epoch under which this key may be collected: the larger of its Paxos round and its
+/// version, or zero if it is not strongly consistent. The version is taken relative to the bucket's version
+/// floor, because a recreated key starts at floor plus GC epoch.
+fn floor_of(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u64 {
+    let floor = cx.cluster.catalogue.version_floor(record_key.bucket);
+    let stamp = version_set
         .ballot()
         .map_or(0, |ballot| ballot.round.stamp.get());
-    container
+    version_set
         .strong()
-        .map_or(0, |strong| floor.generation_for(strong.version).max(stamp))
+        .map_or(0, |strong| floor.gc_epoch_for(strong.version).max(stamp))
 }
 
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.
@@ -335,7 +336,7 @@ pub(crate) fn readiness(cx: &Cx<'_>, epoch: RingEpoch, clean: bool) -> GcReadine
         GcReadiness::Moving
     } else if cx.replica.lifecycle() != Lifecycle::Serving || !named {
         GcReadiness::Rebuilding
-    } else if cx.replica.generations.is_away() {
+    } else if cx.replica.gc_epochs.is_away() {
         GcReadiness::Away
     } else {
         GcReadiness::Good

@@ -12,71 +12,77 @@ use quorate_wire::Limit;
 
 use super::targets;
 use crate::{
-    effect::notice::{HintOutcome, News, Notice},
+    effect::notice::{HintOutcome, InternalEvent, Notice},
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
-    replica::{Done, Held, Job, Location, OpKey, Stored},
+    model::gc_epoch::GcEpoch,
+    replica::{Done, Held, Job, Location, OpHandle, Stored},
     runtime::{
         context::Cx,
         operation::{Flow, Operation, Spawned},
         resend::Resend,
     },
-    storage::{RecordKey, generations::slot_of},
+    storage::{RecordKey, gc_epochs::slot_of},
 };
 
 /// How long to wait for a receiver that does not answer.
-const PATIENCE: Duration = Duration::from_secs(4);
+const TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug)]
 enum DeliveryStep {
     Reading,
-    /// The hint was sent. Holds the hint, the receivers that have not confirmed it, and the write
-    /// generation (the fencing token of tombstone GC) under which it was read.
-    Sent(Arc<Stored>, BTreeSet<NodeId>, u64),
+    /// The hint was sent. Holds the hint, the receivers that have not confirmed it, and the GC epoch under
+    /// which it was read.
+    Sent(Arc<Stored>, BTreeSet<NodeId>, GcEpoch),
     Deleting(HintOutcome),
 }
 
 #[derive(Debug)]
 pub(crate) struct DeliverOp {
-    key: OpKey,
+    key: OpHandle,
     owner: NodeId,
     /// The key of the hinted record.
-    address: RecordKey,
+    record_key: RecordKey,
     step: DeliveryStep,
     resend: Resend,
     deadline: Instant,
 }
 
 impl DeliverOp {
-    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, owner: NodeId, address: RecordKey) -> Self {
-        cx.submit(key, Location::hint(address.clone(), owner), Job::Read);
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        key: OpHandle,
+        owner: NodeId,
+        record_key: RecordKey,
+    ) -> Self {
+        cx.submit(key, Location::hint(record_key.clone(), owner), Job::Read);
         let now = cx.now.mono;
         let mut resend = Resend::new(cx.limits.replica_limit_max / 2);
         // Nothing is sent until the store has read the hint.
-        resend.set_due(now + PATIENCE);
+        resend.set_due(now + TIMEOUT);
         Self {
             key,
             owner,
-            address,
+            record_key,
             step: DeliveryStep::Reading,
             resend,
-            deadline: now + PATIENCE,
+            deadline: now + TIMEOUT,
         }
     }
 
     fn location(&self) -> Location {
-        Location::hint(self.address.clone(), self.owner)
+        Location::hint(self.record_key.clone(), self.owner)
     }
 
     fn send(&self, cx: &mut Cx<'_>) {
-        let DeliveryStep::Sent(stored, silent, generation) = &self.step else {
+        let DeliveryStep::Sent(stored, silent, gc_epoch) = &self.step else {
             return;
         };
         for node in silent {
             let body = HintMessage::Deliver {
                 epoch: cx.cluster.ring.epoch(),
-                key: self.address.clone(),
+                key: self.record_key.clone(),
                 record: stored.bytes.clone(),
-                generation: *generation,
+                gc_epoch: *gc_epoch,
             };
             let id = RpcId(self.key.0);
             cx.out.send(*node, Class::Bulk, Message::Hint { id, body });
@@ -92,7 +98,7 @@ impl DeliverOp {
     }
 
     fn end(&self, cx: &mut Cx<'_>, outcome: HintOutcome) -> Flow {
-        cx.out.tell(News::Hint(self.key, outcome));
+        cx.out.emit(InternalEvent::Hint(self.key, outcome));
         Flow::Over
     }
 }
@@ -108,8 +114,8 @@ impl Operation for DeliverOp {
         };
         match (&self.step, done) {
             (DeliveryStep::Reading, Done::Read(Held::Present(stored))) => {
-                let to = targets(cx, self.owner, &self.address).unwrap_or_default();
-                if to.is_empty() && cx.cluster.catalogue.is_dropped(self.address.bucket) {
+                let to = targets(cx, self.owner, &self.record_key).unwrap_or_default();
+                if to.is_empty() && cx.cluster.catalogue.is_dropped(self.record_key.bucket) {
                     self.step = DeliveryStep::Deleting(HintOutcome::Changed);
                     cx.submit(self.key, self.location(), Job::Drop(stored.bytes.clone()));
                     return self.wait();
@@ -117,8 +123,8 @@ impl Operation for DeliverOp {
                 if to.is_empty() {
                     return self.end(cx, HintOutcome::Changed);
                 }
-                let generation = cx.replica.generation(self.address.token);
-                self.step = DeliveryStep::Sent(stored, to.into_iter().collect(), generation);
+                let gc_epoch = cx.replica.gc_epoch(self.record_key.token);
+                self.step = DeliveryStep::Sent(stored, to.into_iter().collect(), gc_epoch);
                 self.send(cx);
                 self.resend.start(cx.now.mono);
                 self.wait()
@@ -152,10 +158,10 @@ impl Operation for DeliverOp {
             return self.wait();
         };
         let refused = match verdict {
-            // The owner may have folded shares of a counter that the hint still has.
+            // The owner may have folded shards of a counter that the hint still has.
             Verdict::Durable
-                if clock.dominates(stored.record.container.clock())
-                    || stored.record.container.counter().is_some() =>
+                if clock.dominates(stored.record.version_set.clock())
+                    || stored.record.version_set.counter().is_some() =>
             {
                 silent.remove(&from);
                 if silent.is_empty() {
@@ -171,11 +177,11 @@ impl Operation for DeliverOp {
             // The receiver refused the hint, because tombstone GC has run since this node read it.
             // Normally a later delivery reads and sends it again. But if GC ran while this node was
             // out of the ring, no node will ever accept the hint, so set it aside (quarantine it).
-            Verdict::Overloaded(Limit::WriteGeneration) => {
+            Verdict::Overloaded(Limit::GcEpoch) => {
                 if !cx
                     .replica
-                    .generations
-                    .is_refused(slot_of(self.address.token))
+                    .gc_epochs
+                    .is_refused(slot_of(self.record_key.token))
                 {
                     return self.end(cx, HintOutcome::Changed);
                 }
@@ -203,7 +209,7 @@ impl Operation for DeliverOp {
             }
         } else if self.deadline <= now {
             // The store is slow, but it always completes the job.
-            self.deadline = now + PATIENCE;
+            self.deadline = now + TIMEOUT;
             self.resend.set_due(self.deadline);
         }
         self.wait()

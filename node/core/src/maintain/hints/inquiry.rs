@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_ring::NodeId;
 
-use crate::message::RpcId;
+use crate::{message::RpcId, model::gc_epoch::GcEpoch};
 
 /// Maximum number of peers' requests for hints that this node handles at once.
 pub(crate) const INQUIRIES_MAX: usize = 1_024;
@@ -18,7 +18,7 @@ pub(crate) struct Inquiry {
     pub(crate) bytes: usize,
     pub(crate) complete: bool,
     pub(crate) hints: Vec<(NodeId, bytes::Bytes)>,
-    pub(crate) generation: u64,
+    pub(crate) gc_epoch: GcEpoch,
 }
 
 /// The requests for hints that wait for the local replica.

@@ -12,7 +12,7 @@ use crate::{
         inquiry::{INQUIRIES_MAX, Inquiry},
     },
     message::{Class, Message, RpcId, Verdict, hint::HintMessage},
-    model::versions::Container,
+    model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{Caller, Done, Held, Job, Location, Merge, Refusal},
     runtime::{context::Cx, operation::Operations},
     storage::{RecordKey, format},
@@ -36,25 +36,18 @@ impl Hints {
                 key,
                 owner,
                 record,
-                generation,
+                gc_epoch,
                 ..
             } => {
-                store_hint(
-                    cx,
-                    from,
-                    id,
-                    Location::hint(key, owner),
-                    &record,
-                    generation,
-                );
+                store_hint(cx, from, id, Location::hint(key, owner), &record, gc_epoch);
             }
             HintMessage::Deliver {
                 key,
                 record,
-                generation,
+                gc_epoch,
                 ..
             } => {
-                receive_hint(cx, from, id, &key, &record, generation);
+                receive_hint(cx, from, id, &key, &record, gc_epoch);
             }
             HintMessage::Ask { key } => {
                 self.inquire(cx, from, id, &key);
@@ -75,9 +68,9 @@ impl Hints {
         }
     }
 
-    fn inquire(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, address: &RecordKey) {
+    fn inquire(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, record_key: &RecordKey) {
         let index = cx.replica.hints();
-        let owners = index.of_key(address);
+        let owners = index.of_key(record_key);
         let crowded = self.inquiries.open.len() >= INQUIRIES_MAX;
         let inquiry = Inquiry {
             to: from,
@@ -86,7 +79,7 @@ impl Hints {
             bytes: 0,
             complete: index.is_complete() && !crowded,
             hints: Vec::new(),
-            generation: cx.replica.generation(address.token),
+            gc_epoch: cx.replica.gc_epoch(record_key.token),
         };
         if owners.is_empty() || crowded {
             return inform(cx, inquiry);
@@ -96,7 +89,7 @@ impl Hints {
         self.inquiries.open.insert(number, inquiry);
         for owner in owners {
             let caller = Caller::Inquiry(number);
-            cx.submit_for(caller, Location::hint(address.clone(), owner), Job::Read);
+            cx.submit_for(caller, Location::hint(record_key.clone(), owner), Job::Read);
         }
     }
 
@@ -126,9 +119,9 @@ impl Hints {
 
     /// Starts the hint deliveries that are due.
     pub(crate) fn deliver_hints(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
-        for (owner, address) in self.due(cx) {
+        for (owner, record_key) in self.due(cx) {
             let key = cx.out.op_key();
-            let op = DeliverOp::start(cx, key, owner, address);
+            let op = DeliverOp::start(cx, key, owner, record_key);
             self.began(key, owner);
             operations.run(key, op);
         }
@@ -142,7 +135,7 @@ fn store_hint(
     id: RpcId,
     hint: Location,
     record: &bytes::Bytes,
-    generation: u64,
+    gc_epoch: GcEpoch,
 ) {
     let refused = match format::decode(&hint.key, record) {
         Err(_) => {
@@ -152,13 +145,13 @@ fn store_hint(
         Ok(_) if hint.hint_for == Some(cx.cluster.me) => {
             Verdict::Failed("a node keeps no hints for itself".to_owned())
         }
-        Ok(decoded) if cx.cluster.surroundings.disk_low && !is_deleted(&decoded.container) => {
+        Ok(decoded) if cx.cluster.host_status.disk_low && !is_deleted(&decoded.version_set) => {
             let limit = Limit::DiskFull;
             cx.out.event(Event::Refused { limit });
             Verdict::Overloaded(limit)
         }
         Ok(decoded) => {
-            let job = Job::Merge(Merge::of(decoded, record.clone(), generation));
+            let job = Job::Merge(Merge::of(decoded, record.clone(), gc_epoch));
             cx.submit_for(Caller::Peer(from, id), hint, job);
             return;
         }
@@ -173,21 +166,21 @@ fn receive_hint(
     cx: &mut Cx<'_>,
     from: NodeId,
     id: RpcId,
-    address: &RecordKey,
+    record_key: &RecordKey,
     record: &bytes::Bytes,
-    generation: u64,
+    gc_epoch: GcEpoch,
 ) {
-    let verdict = match format::decode(address, record) {
+    let verdict = match format::decode(record_key, record) {
         Err(_) => {
             cx.out.event(Event::DamagedMessage { from });
             Verdict::Failed("the record arrived damaged".to_owned())
         }
-        Ok(_) if !cx.cluster.belongs_here(address) => {
+        Ok(_) if !cx.cluster.belongs_here(record_key) => {
             Verdict::Failed("this node does not own the key".to_owned())
         }
         Ok(decoded) => {
-            let job = Job::MergeSynced(Merge::of(decoded, record.clone(), generation));
-            cx.submit_for(Caller::Holder(from, id), address, job);
+            let job = Job::MergeSynced(Merge::of(decoded, record.clone(), gc_epoch));
+            cx.submit_for(Caller::Holder(from, id), record_key, job);
             return;
         }
     };
@@ -198,7 +191,7 @@ fn inform(cx: &mut Cx<'_>, inquiry: Inquiry) {
     let body = HintMessage::Held {
         complete: inquiry.complete,
         hints: inquiry.hints,
-        generation: inquiry.generation,
+        gc_epoch: inquiry.gc_epoch,
     };
     let id = inquiry.id;
     cx.out
@@ -210,7 +203,7 @@ pub(crate) fn answer_holder(
     cx: &mut Cx<'_>,
     node: NodeId,
     id: RpcId,
-    address: &RecordKey,
+    record_key: &RecordKey,
     done: Done,
 ) {
     let verdict = match done {
@@ -219,21 +212,21 @@ pub(crate) fn answer_holder(
             // Read the record back: the receipt must carry the clock that is on disk, not the one
             // that was sent.
             let caller = Caller::Receipt(node, id);
-            return cx.submit_for(caller, address, Job::Read);
+            return cx.submit_for(caller, record_key, Job::Read);
         }
         Done::Stored { durable: false } => Verdict::Stored,
         Done::Read(Held::Present(stored)) => {
-            let record = &stored.record.container;
+            let record = &stored.record.version_set;
             return receipt(cx, node, id, Verdict::Durable, Some(record));
         }
         Done::Read(Held::Absent | Held::Unreadable) => {
             Verdict::Failed("the record cannot be read back".to_owned())
         }
-        Done::Refused(Refusal::OldGeneration) => {
+        Done::Refused(Refusal::StaleGcEpoch) => {
             // Tombstone GC has run since the sender read the hint, so it must read the hint again
             // and resend it.
-            cx.tell_behind(node, address.token);
-            Verdict::Overloaded(Limit::WriteGeneration)
+            cx.send_gc_epoch(node, record_key.token);
+            Verdict::Overloaded(Limit::GcEpoch)
         }
         Done::Refused(Refusal::Limit(limit)) => {
             cx.out.event(Event::Refused { limit });
@@ -242,7 +235,7 @@ pub(crate) fn answer_holder(
         Done::Refused(refusal) => {
             if refusal == Refusal::EqualDotsDiffer {
                 cx.out.event(Event::EqualDotsDiffer {
-                    key: address.clone(),
+                    key: record_key.clone(),
                     from: node,
                 });
             }
@@ -254,13 +247,13 @@ pub(crate) fn answer_holder(
 }
 
 /// True if no version has a value.
-fn is_deleted(container: &Container) -> bool {
-    container
+fn is_deleted(version_set: &VersionSet) -> bool {
+    version_set
         .siblings()
         .all(|(_, version)| version.value.is_none())
 }
 
-fn receipt(cx: &mut Cx<'_>, to: NodeId, id: RpcId, verdict: Verdict, record: Option<&Container>) {
+fn receipt(cx: &mut Cx<'_>, to: NodeId, id: RpcId, verdict: Verdict, record: Option<&VersionSet>) {
     let clock = record.map(|record| record.clock().clone());
     let clock = clock.unwrap_or_default();
     let body = HintMessage::Delivered { verdict, clock };

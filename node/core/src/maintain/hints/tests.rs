@@ -10,26 +10,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_ring::{NodeId, Placement, Token};
 
 use crate::{
-    effect::api::Surroundings,
+    effect::api::HostStatus,
     message::{Message, RpcId, Verdict, hint::HintMessage, ring::RingMessage},
-    model::versions::{
-        Clock,
-        tests::sample::{minter, put},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{
+            Clock,
+            tests::sample::{minter, put},
+        },
     },
     node::fixture::{Fixture, node, record, settled},
 };
 
 /// Returns a node that keeps a hint for `key`, and the replica that the hint is meant for.
-fn keeper(key: &str) -> (Fixture, NodeId) {
+fn hint_holder(key: &str) -> (Fixture, NodeId) {
     let mut fixture = Fixture::new(5);
-    let place = fixture.place(key);
-    let owner = fixture.node.shared.cluster.owners(&place)[0];
+    let record_key = fixture.record_key(key);
+    let owner = fixture.node.shared.cluster.owners(&record_key)[0];
     let body = HintMessage::Store {
         epoch: fixture.node.view().config().epoch,
         record: fixture.record(key, "kept"),
-        key: place,
+        key: record_key,
         owner,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     let id = RpcId(1);
     fixture.hear(2, Message::Hint { id, body });
@@ -73,7 +76,7 @@ fn receipt(fixture: &mut Fixture, (from, id): (NodeId, RpcId), clock: Clock) {
     fixture.answer(from, Message::Hint { id, body });
 }
 
-/// The clock of the hint that [`keeper`] has.
+/// The clock of the hint that [`hint_holder`] has.
 fn clock() -> Clock {
     let kept = put(None, &mut minter(9), 9, &[], Some("kept"));
     kept.clock().clone()
@@ -91,7 +94,7 @@ fn held(fixture: &Fixture) -> usize {
 #[test]
 fn a_hint_is_deleted_when_its_owner_has_it_on_disk() {
     let key = Fixture::new(5).key(false);
-    let (mut fixture, owner) = keeper(&key);
+    let (mut fixture, owner) = hint_holder(&key);
     assert_eq!(held(&fixture), 1);
     let to = deliver(&mut fixture, &clock());
     assert_eq!(to, [owner]);
@@ -101,7 +104,7 @@ fn a_hint_is_deleted_when_its_owner_has_it_on_disk() {
 #[test]
 fn a_receipt_that_does_not_cover_the_hint_proves_nothing() {
     let key = Fixture::new(5).key(false);
-    let (mut fixture, _) = keeper(&key);
+    let (mut fixture, _) = hint_holder(&key);
     deliver(&mut fixture, &Clock::new());
     assert_eq!(held(&fixture), 1, "it is delivered again");
 }
@@ -110,13 +113,13 @@ fn a_receipt_that_does_not_cover_the_hint_proves_nothing() {
 fn a_node_keeps_no_hint_for_itself() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(true);
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let body = HintMessage::Store {
         epoch: fixture.node.view().config().epoch,
         record: fixture.record(&key, "kept"),
-        key: place,
+        key: record_key,
         owner: node(1),
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     fixture.hear(2, Message::Hint { id: RpcId(1), body });
     assert_eq!(held(&fixture), 0);
@@ -125,17 +128,17 @@ fn a_node_keeps_no_hint_for_itself() {
 #[test]
 fn a_hint_that_has_changed_since_it_was_sent_stays() {
     let key = Fixture::new(5).key(false);
-    let (mut fixture, owner) = keeper(&key);
+    let (mut fixture, owner) = hint_holder(&key);
     fixture.pass(500);
     let sent = deliveries(&mut fixture)[0];
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let newer = put(None, &mut minter(8), 8, &[], Some("newer"));
     let body = HintMessage::Store {
         epoch: fixture.config().epoch,
-        record: record(&place, newer),
-        key: place,
+        record: record(&record_key, newer),
+        key: record_key,
         owner,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     fixture.hear(2, Message::Hint { id: RpcId(2), body });
     receipt(&mut fixture, sent, clock());
@@ -145,20 +148,21 @@ fn a_hint_that_has_changed_since_it_was_sent_stays() {
 #[test]
 fn a_silent_owner_is_tried_less_and_less() {
     let key = Fixture::new(5).key(false);
-    let (mut fixture, _) = keeper(&key);
+    let (mut fixture, _) = hint_holder(&key);
     let attempts = |fixture: &mut Fixture| {
         fixture.pass(60_000);
         let sent = deliveries(fixture).into_iter();
         sent.map(|(_, id)| id).collect::<BTreeSet<_>>().len()
     };
-    let (first, second) = (attempts(&mut fixture), attempts(&mut fixture));
+    let first = attempts(&mut fixture);
+    let second = attempts(&mut fixture);
     assert!(second > 0 && second < first, "{first}, then {second}");
 }
 
 #[test]
 fn a_hint_waits_until_its_owner_is_up() {
     let key = Fixture::new(5).key(false);
-    let (mut fixture, owner) = keeper(&key);
+    let (mut fixture, owner) = hint_holder(&key);
     fixture.stop(owner);
     deliveries(&mut fixture);
     fixture.pass(30_000);
@@ -171,7 +175,7 @@ fn a_hint_waits_until_its_owner_is_up() {
 #[test]
 fn hints_are_delivered_after_a_restart_without_any_traffic() {
     let key = Fixture::new(5).key(false);
-    let (mut fixture, owner) = keeper(&key);
+    let (mut fixture, owner) = hint_holder(&key);
     fixture.restart();
     assert_eq!(deliver(&mut fixture, &clock()), [owner]);
     assert_eq!(held(&fixture), 0);
@@ -187,11 +191,11 @@ fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
             .owners(Token::new(token), Placement::new(3))
             .to_vec()
     };
-    let key = fixture.key_with(|address, before| {
-        before[0] == node(5) && !owners(address.token).contains(&node(1))
+    let key = fixture.key_with(|record_key, before| {
+        before[0] == node(5) && !owners(record_key.token).contains(&node(1))
     });
-    let expected = owners(fixture.place(&key).token);
-    (fixture, _) = keeper(&key);
+    let expected = owners(fixture.record_key(&key).token);
+    (fixture, _) = hint_holder(&key);
     fixture.adopt(&after);
     fixture.pass(1_000);
     let mut sent: BTreeMap<NodeId, RpcId> = deliveries(&mut fixture).into_iter().collect();
@@ -211,12 +215,12 @@ fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
 fn the_owner_confirms_what_it_has_on_disk() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let body = HintMessage::Deliver {
         epoch: fixture.config().epoch,
-        key: place,
+        key: record_key,
         record: fixture.record(&key, "kept"),
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     let receipts = |fixture: &mut Fixture| {
         fixture.take(|message| match message {
@@ -240,9 +244,9 @@ fn the_owner_confirms_what_it_has_on_disk() {
 #[test]
 fn a_reader_gets_all_hints_of_a_key() {
     let key = Fixture::new(5).key(false);
-    let (mut fixture, owner) = keeper(&key);
-    let place = fixture.place(&key);
-    let body = HintMessage::Ask { key: place };
+    let (mut fixture, owner) = hint_holder(&key);
+    let record_key = fixture.record_key(&key);
+    let body = HintMessage::Ask { key: record_key };
     fixture.hear(3, Message::Hint { id: RpcId(1), body });
     let told = fixture.take(|message| match message {
         Message::Hint {
@@ -261,19 +265,19 @@ fn a_reader_gets_all_hints_of_a_key() {
 fn without_disk_space_a_node_keeps_only_deletes_for_others() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
-    fixture.node.handle_surroundings(Surroundings {
+    fixture.node.handle_host_status(HostStatus {
         disk_low: true,
-        ..Surroundings::default()
+        ..HostStatus::default()
     });
     for (value, expected) in [(Some("value"), 0), (None, 1)] {
-        let place = fixture.place(&key);
+        let record_key = fixture.record_key(&key);
         let version = put(None, &mut minter(9), 9, &[], value);
         let body = HintMessage::Store {
             epoch: fixture.config().epoch,
-            record: record(&place, version),
-            key: place,
+            record: record(&record_key, version),
+            key: record_key,
             owner: node(3),
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
         };
         fixture.hear(2, Message::Hint { id: RpcId(1), body });
         assert_eq!(held(&fixture), expected);
@@ -296,5 +300,5 @@ fn a_node_that_has_left_the_ring_is_not_clean_while_it_keeps_a_hint() {
         reports.iter().any(|(_, clean)| *clean)
     };
     assert!(says_clean(Fixture::new(5)));
-    assert!(!says_clean(keeper(&Fixture::new(5).key(false)).0));
+    assert!(!says_clean(hint_holder(&Fixture::new(5).key(false)).0));
 }

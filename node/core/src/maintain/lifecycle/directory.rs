@@ -1,7 +1,7 @@
 //! The state of this node's data directory: its registration with the members, the quarantine of
 //! its records, and its rebuild.
 //!
-//! The sibling modules `registration`, `readiness`, `generations`, `quarantine` and `salvage` act on
+//! The sibling modules `registration`, `readiness`, `gc_epochs`, `quarantine` and `salvage` act on
 //! this state. The rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
 
 use std::{collections::BTreeSet, time::Duration};
@@ -28,8 +28,8 @@ pub(crate) struct Directory {
     pub(super) registration: Registration,
     pub(super) quarantine: Quarantine,
     pub(super) salvage: Salvage,
-    /// The epoch of a cluster configuration that is being written to disk, if adopting it will
-    /// raise all of this node's write generations (the fencing tokens of tombstone GC).
+    /// The epoch of a cluster configuration that is being written to disk, if adopting it will raise all of
+    /// this node's GC epochs.
     pub(super) raising: Option<RingEpoch>,
     pub(crate) rebuild: Rebuild,
 }
@@ -72,12 +72,15 @@ impl Directory {
     }
 
     /// Returns the next timeout of the registration or the quarantine.
-    pub(crate) fn wakes(&self, replica: &Replica, now: Instant) -> Instant {
-        let wakes = self.registration.wakes().min(self.quarantine.wakes());
+    pub(crate) fn next_timeout(&self, replica: &Replica, now: Instant) -> Instant {
+        let next_timeout = self
+            .registration
+            .next_timeout()
+            .min(self.quarantine.next_timeout());
         if self.has_to_count(replica) {
-            now.min(wakes)
+            now.min(next_timeout)
         } else {
-            wakes
+            next_timeout
         }
     }
 }
@@ -149,7 +152,7 @@ impl Registration {
         }
     }
 
-    pub(crate) const fn wakes(&self) -> Instant {
+    pub(crate) const fn next_timeout(&self) -> Instant {
         self.next
     }
 
@@ -227,7 +230,7 @@ impl Quarantine {
     }
 
     /// When to retry a quarantine write that the full disk has refused; otherwise far in the future.
-    pub(crate) const fn wakes(&self) -> Instant {
+    pub(crate) const fn next_timeout(&self) -> Instant {
         self.next
     }
 
@@ -237,7 +240,7 @@ impl Quarantine {
         self.run.as_ref().map(|(why, _)| quarantine::begin(*why))
     }
 
-    /// Notes that the start of the quarantine is on disk.
+    /// Records that the start of the quarantine is on disk.
     pub(crate) fn is_written(&mut self) {
         if let Some((_, step @ QuarantineStep::Beginning)) = &mut self.run {
             *step = QuarantineStep::AwaitingJobs;
@@ -323,14 +326,19 @@ pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes) -> bool 
     let decoded = Quarantined::parse(key).and_then(|Quarantined { key, .. }| {
         let (_, record) = quarantine::unwrap(value)?;
         let decode = |bytes| format::decode(&key, bytes).ok();
-        Some((decode(&record)?.container, decode(replica)?))
+        Some((decode(&record)?.version_set, decode(replica)?))
     });
     decoded.is_some_and(|(quarantined, replica)| {
-        let held = |dot| replica.container.siblings().any(|(known, _)| known == dot);
-        let has_all = match replica.container.counter().zip(quarantined.counter()) {
+        let held = |dot| {
+            replica
+                .version_set
+                .siblings()
+                .any(|(known, _)| known == dot)
+        };
+        let has_all = match replica.version_set.counter().zip(quarantined.counter()) {
             Some((live, old)) => live.includes(old),
             None => {
-                replica.container.clock().dominates(quarantined.clock())
+                replica.version_set.clock().dominates(quarantined.clock())
                     && quarantined.siblings().all(|(dot, _)| held(dot))
             }
         };

@@ -23,8 +23,8 @@ use quorate_wire::{Limit, QuarantineReason};
 use crate::{
     effect::{
         event::Event,
-        notice::News,
-        outbox::{Purpose, Then},
+        notice::InternalEvent,
+        outbox::{Continuation, Purpose},
     },
     maintain::{
         lifecycle::{
@@ -42,7 +42,7 @@ use crate::{
     storage::{
         Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write,
         gap::token_of,
-        generations::META_GENERATIONS_KEY,
+        gc_epochs::META_GC_EPOCHS_KEY,
         identity::state::Lifecycle,
         pieces,
         quarantine::{self, Quarantined},
@@ -76,7 +76,7 @@ impl Directory {
         }
         cx.replica.set_lifecycle(Lifecycle::Quarantining);
         self.rebuild = Rebuild::default();
-        cx.out.tell_first(News::QuarantineBegan);
+        cx.out.emit_first(InternalEvent::QuarantineBegan);
         self.quarantine.beginning()
     }
 
@@ -86,7 +86,8 @@ impl Directory {
         if self.begin_quarantine(cx, why).is_some() {
             self.quarantine.is_written();
         } else {
-            cx.out.persist(vec![quarantine::end()], Then::Nothing);
+            cx.out
+                .persist(vec![quarantine::end()], Continuation::Nothing);
         }
     }
 
@@ -99,12 +100,12 @@ impl Directory {
         // If this node's departure from the ring has a later epoch than this join, the join is
         // being aborted. Keep the records then: they arrived during the join, and may be the only
         // copies of acknowledged writes.
-        let generations = &cx.replica.generations;
-        let was_away = generations.is_away() && generations.left_at() <= cx.cluster.config.epoch;
+        let gc_epochs = &cx.replica.gc_epochs;
+        let was_away = gc_epochs.is_away() && gc_epochs.left_at() <= cx.cluster.config.epoch;
         if comes && was_away && !cx.replica.is_quarantining() {
             let writes = self.begin_quarantine(cx, QuarantineReason::Away);
             cx.out
-                .persist(writes.into_iter().collect(), Then::Quarantine);
+                .persist(writes.into_iter().collect(), Continuation::Quarantine);
             self.update_lifecycle(cx);
         }
     }
@@ -115,7 +116,7 @@ impl Directory {
             self.quarantine.next = cx.now.mono + NEVER;
             if let Some((why, QuarantineStep::Beginning)) = &self.quarantine.run {
                 let begin = quarantine::begin(*why);
-                cx.out.persist(vec![begin], Then::Quarantine);
+                cx.out.persist(vec![begin], Continuation::Quarantine);
             }
             self.read_for_quarantine(cx);
         }
@@ -138,7 +139,8 @@ impl Directory {
         let QuarantineStep::Due(unread) = step else {
             return;
         };
-        let (ticket, table) = (cx.out.ticket(), unread.table);
+        let ticket = cx.out.ticket();
+        let table = unread.table;
         let end = unread.back_from.clone().unwrap_or_default();
         let bounds = Bounds {
             reverse: unread.back_from.is_some(),
@@ -180,10 +182,10 @@ impl Directory {
         self.quarantine.records += kept.count() as u64;
         if then.is_none() {
             // After this last page, no record from an earlier ring membership is left.
-            cx.replica.fallback_shares.clear();
-            let generations = &mut cx.replica.generations;
-            generations.come_back();
-            writes.push(Write::meta(META_GENERATIONS_KEY, generations.to_bytes()));
+            cx.replica.fallback_shards.clear();
+            let gc_epochs = &mut cx.replica.gc_epochs;
+            gc_epochs.clear_away();
+            writes.push(Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()));
             writes.push(quarantine::end());
             writes.push(trees::unseal());
         }
@@ -197,7 +199,7 @@ impl Directory {
         if writes.is_empty() {
             return self.quarantine_written(cx);
         }
-        cx.out.persist(writes, Then::Quarantine);
+        cx.out.persist(writes, Continuation::Quarantine);
     }
 
     /// Continues the quarantine after one of its writes has reached the disk.
@@ -243,7 +245,7 @@ impl Directory {
         cx.replica.set_lifecycle(Lifecycle::Unregistered);
         cx.replica.forget_all(cx.limits);
         self.salvage.count_again();
-        cx.out.tell_first(News::QuarantineEnded);
+        cx.out.emit_first(InternalEvent::QuarantineEnded);
     }
 }
 
@@ -296,7 +298,8 @@ fn quarantine_writes(
 
 /// Returns what is left of a table after a page; `None` if nothing is.
 fn rest_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<Unread> {
-    let (table, start) = (unread.table, unread.start.clone());
+    let table = unread.table;
+    let start = unread.start.clone();
     let last = page
         .iter()
         .flatten()

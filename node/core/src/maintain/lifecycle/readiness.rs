@@ -12,7 +12,7 @@ use crate::{maintain::lifecycle::directory::Directory, runtime::context::Cx};
 
 /// If a majority is up but its copies do not count for reads yet, the node reports ready after this
 /// many times `ready_wait`. It cannot wait for rebuilds of members, which may take much longer.
-const PATIENCE: u32 = 5;
+const TIMEOUT_FACTOR: u32 = 5;
 
 impl Directory {
     /// True if the starting node may report that it is ready: quorum reads can succeed, or its wait
@@ -30,7 +30,7 @@ impl Directory {
         let lacks_majority = waited(wait) && !Self::is_majority(cx, heard, true);
         // The buckets are part of the cluster configuration, so ours must be as new as any member's.
         let knows_buckets = cx.cluster.config.epoch >= registration.newest;
-        (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * PATIENCE)
+        (knows_buckets && (has_quorum || lacks_majority)) || waited(wait * TIMEOUT_FACTOR)
     }
 
     /// True if the members that satisfy `is_one` are a majority of the ring, or of a site that can work

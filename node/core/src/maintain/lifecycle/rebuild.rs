@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, NodeId, Partition, Placement};
 
-use crate::{maintain::sync::pull::Range, replica::OpKey};
+use crate::{maintain::sync::pull::Range, replica::OpHandle};
 
 /// A rebuild divides the token space into at least this many parts; a transfer covers at most one.
 pub(crate) const PARTS_MIN: u32 = 16;
@@ -20,7 +20,7 @@ pub(crate) struct Rebuild {
     pub(crate) of: Option<(u128, Vec<Placement>)>,
     pub(crate) tasks: Vec<Range>,
     pub(crate) done: BTreeSet<usize>,
-    pub(crate) running: BTreeMap<OpKey, usize>,
+    pub(crate) running: BTreeMap<OpHandle, usize>,
     /// Since when this node has waited to propose the configuration that first records the UUIDs of
     /// the initial members' data directories.
     pub(crate) founders_since: Option<Instant>,
@@ -28,7 +28,7 @@ pub(crate) struct Rebuild {
 
 impl Rebuild {
     /// Marks a range transfer as complete. Returns false if the transfer is not part of the rebuild.
-    pub(crate) fn pulled(&mut self, key: OpKey) -> bool {
+    pub(crate) fn pulled(&mut self, key: OpHandle) -> bool {
         let found = self.running.remove(&key);
         self.done.extend(found);
         found.is_some()

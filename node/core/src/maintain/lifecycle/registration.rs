@@ -23,7 +23,7 @@ use quorate_wire::QuarantineReason;
 use rand::RngExt as _;
 
 use crate::{
-    effect::{event::Event, notice::News, outbox::Then},
+    effect::{event::Event, notice::InternalEvent, outbox::Continuation},
     maintain::lifecycle::{
         directory::{Directory, INCARNATION, Registration},
         rebuild::Rebuild,
@@ -36,7 +36,8 @@ use crate::{
             Identity,
             state::Lifecycle,
             table::{
-                Announcement, IncarnationTable, KnownIncarnation, META_INCARNATIONS_KEY, Opinion,
+                Announcement, DirectoryVerdict, IncarnationTable, KnownIncarnation,
+                META_INCARNATIONS_KEY,
             },
         },
     },
@@ -89,7 +90,7 @@ impl Directory {
 
     /// Schedules the next registration timeout soon, as long as the cluster configuration does not
     /// list the UUID of this node's data directory.
-    pub(crate) fn stay_alert(&mut self, cx: &Cx<'_>) {
+    pub(crate) fn schedule_recheck(&mut self, cx: &Cx<'_>) {
         let named = cx.cluster.config.directory(cx.cluster.me);
         if cx.must_rebuild() || named == Some(NodeUuid::ANY) {
             self.register_soon(cx);
@@ -117,7 +118,7 @@ impl Directory {
             let mark = cx.rng.random();
             let identity = cx.replica.next_incarnation(mark);
             cx.out
-                .persist(vec![identity.to_write()], Then::Identity(identity));
+                .persist(vec![identity.to_write()], Continuation::Identity(identity));
         }
     }
 
@@ -207,7 +208,7 @@ impl Directory {
                 META_INCARNATIONS_KEY,
                 self.registration.incarnation_table.to_bytes(),
             );
-            let then = Then::IncarnationTable(version, from, Box::new(answer));
+            let then = Continuation::IncarnationTable(version, from, Box::new(answer));
             cx.out.persist(vec![write], then);
         } else {
             cx.out.send(from, Class::Control, answer);
@@ -277,15 +278,15 @@ impl Directory {
         match opinion {
             // The refusal answers an outdated announcement of ours: the member already knew a newer
             // state of our data directory. Ignore it.
-            Opinion::Refused if (number, mark) != durable.incarnations.newest() => return,
-            Opinion::Refused => {
+            DirectoryVerdict::Refused if (number, mark) != durable.incarnations.newest() => return,
+            DirectoryVerdict::Refused => {
                 return self.refused(
                     cx,
                     "another member knows of a later life of this data directory",
                 );
             }
-            Opinion::Another => self.was_another(cx),
-            Opinion::Welcome => {}
+            DirectoryVerdict::Another => self.on_directory_mismatch(cx),
+            DirectoryVerdict::Welcome => {}
         }
         self.registration.heard.insert(from);
         if counts {
@@ -299,7 +300,7 @@ impl Directory {
     /// Handles a member's report that this node has had another data directory. If the cluster
     /// configuration lists no directory UUID for this node yet, the current directory may be an
     /// empty replacement, so the node is rebuilt.
-    fn was_another(&mut self, cx: &mut Cx<'_>) {
+    fn on_directory_mismatch(&mut self, cx: &mut Cx<'_>) {
         let named = cx.cluster.config.directory(cx.cluster.me);
         if named == Some(NodeUuid::ANY) && !cx.replica.identity().rebuilding {
             self.set_rebuilding(cx, true);
@@ -392,9 +393,10 @@ impl Directory {
             uuid: before.uuid,
             reason,
         });
-        let (apart, uuid) = (cx.rng.random(), cx.rng.random());
+        let apart = cx.rng.random();
+        let uuid = cx.rng.random();
         // No dot may be created under the old uuid any more, and the new one is not on disk yet.
-        cx.replica.mint_apart(NodeUuid::new(apart));
+        cx.replica.mint_under_temporary_uuid(NodeUuid::new(apart));
         let registration = &mut self.registration;
         registration.renaming = true;
         (registration.accepted, registration.accepted_in_site) = (false, false);
@@ -402,7 +404,7 @@ impl Directory {
         registration.heard.clear();
         registration.left = Some(before.uuid);
         let identity = before.renamed(NodeUuid::new(uuid));
-        cx.out.tell_first(News::DirectoryRefused);
+        cx.out.emit_first(InternalEvent::DirectoryRefused);
         self.begin_quarantine(cx, QuarantineReason::Old);
         self.rename(cx, identity);
         self.update_lifecycle(cx);
@@ -411,7 +413,7 @@ impl Directory {
     fn rename(&self, cx: &mut Cx<'_>, identity: Identity) {
         let mut writes = vec![identity.to_write()];
         writes.extend(self.quarantine.beginning());
-        cx.out.persist(writes, Then::Identity(identity));
+        cx.out.persist(writes, Continuation::Identity(identity));
     }
 
     /// Starts using the data directory's identity that was just stored, and announces it to the members.
@@ -448,7 +450,7 @@ impl Directory {
         }
         let identity = cx.replica.set_rebuilding(rebuilding);
         cx.out
-            .persist(vec![identity.to_write()], Then::Identity(identity));
+            .persist(vec![identity.to_write()], Continuation::Identity(identity));
         self.update_lifecycle(cx);
     }
 

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 
 use crate::{
-    effect::outbox::{Purpose, Then},
+    effect::outbox::{Continuation, Purpose},
     maintain::lifecycle::directory::{Comparison, Directory, PageUse},
     message::{
         Class, Message, RpcId,
@@ -61,7 +61,8 @@ impl Directory {
             return self.discarded(cx, from, id, 0);
         }
         let count = writes.len() as u64;
-        cx.out.persist(writes, Then::Discarded(from, id, count));
+        cx.out
+            .persist(writes, Continuation::Discarded(from, id, count));
     }
 
     /// Tells the requesting peer how many quarantined records this node has deleted.
@@ -219,7 +220,7 @@ impl Directory {
             })
             .collect();
         if !writes.is_empty() {
-            cx.out.persist(writes, Then::Nothing);
+            cx.out.persist(writes, Continuation::Nothing);
         }
         self.counted(cx, comparison.count, comparison.bytes, comparison.next);
     }

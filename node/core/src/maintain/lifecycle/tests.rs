@@ -13,8 +13,9 @@ use crate::{
         gc::{GcMessage, GcReadiness},
         ring::{Item, RingMessage},
     },
+    model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, OWN, node},
-    storage::identity::{state::Lifecycle, table::Opinion},
+    storage::identity::{state::Lifecycle, table::DirectoryVerdict},
 };
 
 /// A registered node that has stored a key.
@@ -39,7 +40,7 @@ fn register(fixture: &mut Fixture, from: usize, counts: bool) {
         uuid: uuid(fixture),
         number,
         mark,
-        opinion: Opinion::Welcome,
+        opinion: DirectoryVerdict::Welcome,
         epoch: RingEpoch::FIRST,
         counts,
     });
@@ -108,7 +109,7 @@ fn an_unregistered_node_does_not_vote() {
 
 #[test]
 fn a_directory_that_is_refused_gets_another_name() {
-    let fixture = Fixture::with(3, Some(Opinion::Refused));
+    let fixture = Fixture::with(3, Some(DirectoryVerdict::Refused));
     let identity = fixture.node.shared.replica.identity();
     assert_ne!(identity.uuid, OWN);
     assert!(!fixture.may_acknowledge(), "its records are old");
@@ -142,7 +143,7 @@ fn a_node_that_may_hold_old_records_stands_against_garbage_collection() {
 #[test]
 fn a_refused_directory_begins_again_and_keeps_its_records_in_quarantine() {
     let (mut fixture, key) = with_record();
-    fixture.opinion = Some(Opinion::Refused);
+    fixture.opinion = Some(DirectoryVerdict::Refused);
     fixture.pass(2_500);
     assert_ne!(uuid(&fixture), OWN);
     assert!(
@@ -160,7 +161,7 @@ fn a_copy_of_the_directory_in_another_process_is_noticed() {
         uuid: OWN,
         number,
         mark: mark + 1,
-        opinion: Opinion::Welcome,
+        opinion: DirectoryVerdict::Welcome,
         epoch: RingEpoch::FIRST,
         counts: true,
     });
@@ -171,7 +172,7 @@ fn a_copy_of_the_directory_in_another_process_is_noticed() {
 #[test]
 fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
     let (mut fixture, key) = with_record();
-    fixture.opinion = Some(Opinion::Refused);
+    fixture.opinion = Some(DirectoryVerdict::Refused);
     fixture.hold_disk();
     fixture.pass(2_500);
     assert!(
@@ -186,7 +187,7 @@ fn a_quarantine_that_was_interrupted_goes_on_after_a_restart() {
 #[test]
 fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
     let (mut fixture, key) = with_record();
-    fixture.opinion = Some(Opinion::Refused);
+    fixture.opinion = Some(DirectoryVerdict::Refused);
     fixture.hold_disk();
     let put = fixture.put(&key, |write| {
         write.w = Some(1);
@@ -204,14 +205,14 @@ fn a_write_on_its_way_to_the_disk_does_not_count_after_a_quarantine() {
 #[test]
 fn during_a_quarantine_no_record_is_sent() {
     let (mut fixture, key) = with_record();
-    fixture.opinion = Some(Opinion::Refused);
+    fixture.opinion = Some(DirectoryVerdict::Refused);
     fixture.hold_disk();
     fixture.pass(2_500);
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: fixture.config().epoch,
-        key: place,
+        key: record_key,
         full_max: None,
         known: None,
     };
@@ -259,7 +260,8 @@ fn a_node_that_hears_from_nobody_answers_reads_of_one_copy() {
     let early = fixture.get(&key, 1);
     assert!(fixture.reply(early).is_none(), "its directory may be old");
     fixture.pass(1_000);
-    let (one, two) = (fixture.get(&key, 1), fixture.get(&key, 2));
+    let one = fixture.get(&key, 1);
+    let two = fixture.get(&key, 2);
     fixture.got(one);
     assert!(fixture.reply(two).is_none());
 }
@@ -268,11 +270,11 @@ fn a_node_that_hears_from_nobody_answers_reads_of_one_copy() {
 fn a_lost_directory_is_refilled_before_it_counts() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let item = Item {
-        key: place,
+        key: record_key,
         record: fixture.record(&key, "kept"),
-        generation: u64::MAX,
+        gc_epoch: GcEpoch::new(u64::MAX),
     };
     fixture.adopt(&naming(&fixture.config(), NodeUuid::new(99)));
     let suspending = fixture.config().suspending(&[node(1)], "lost".to_owned());
@@ -296,7 +298,10 @@ fn a_refused_directory_never_gets_its_uuid_back() {
     let mut fixture = Fixture::with(3, None);
     let (number, mark) = fixture.node.shared.replica.identity().incarnations.newest();
     fixture.hold_disk();
-    for (from, opinion) in [(2, Opinion::Refused), (3, Opinion::Another)] {
+    for (from, opinion) in [
+        (2, DirectoryVerdict::Refused),
+        (3, DirectoryVerdict::Another),
+    ] {
         fixture.hear(
             from,
             Message::Announced(AnnounceAnswer {
@@ -317,7 +322,7 @@ fn a_refused_directory_never_gets_its_uuid_back() {
 fn a_refused_directory_gets_its_new_uuid_once_the_disk_has_room() {
     let mut fixture = Fixture::with(3, None);
     fixture.is_disk_full = true;
-    fixture.opinion = Some(Opinion::Refused);
+    fixture.opinion = Some(DirectoryVerdict::Refused);
     fixture.pass(2_500);
     assert_eq!(fixture.node.shared.replica.identity().uuid, OWN);
     fixture.is_disk_full = false;

@@ -22,7 +22,7 @@ use crate::{
             voting::VotersUp,
         },
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::Operations,
@@ -80,11 +80,12 @@ impl RingChange {
         &self,
         cx: &Cx<'_>,
         directory: &Directory,
-        key: OpKey,
+        key: OpHandle,
         name: &str,
         change: &BucketChange,
     ) -> Result<(ClusterConfig, Outcome), ErrorBody> {
-        let (me, ring) = (cx.cluster.me, &cx.cluster.ring);
+        let me = cx.cluster.me;
+        let ring = &cx.cluster.ring;
         let limit = ring.replicas_limit();
         let mut next = catalogue_for(cx, next_epoch(cx));
         let info = match change {

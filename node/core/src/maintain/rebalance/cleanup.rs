@@ -11,19 +11,19 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_ring::{NodeId, Phase, Token};
 
-use super::progress::REST;
+use super::progress::IDLE_INTERVAL;
 use crate::{
-    effect::outbox::{Purpose, Then},
+    effect::outbox::{Continuation, Purpose},
     maintain::{
         rebalance::{change::RingChange, transfers::Cleanup},
         sync::{pull::scan_page, push::PushOp},
     },
     model::key::successor,
-    replica::{Caller, Job, Location, OpKey},
+    replica::{Caller, Job, Location, OpHandle},
     runtime::{context::Cx, operation::Operations},
     storage::{
         RecordKey, Table, Ticket, Unreadable, Write, format,
-        generations::{Generations, slot_of},
+        gc_epochs::{GcEpochs, slot_of},
         index,
         ring::META_CLEAN_KEY,
     },
@@ -34,7 +34,7 @@ const PUSHES_MAX: usize = 64;
 
 impl RingChange {
     /// Handles the end of one record's delivery to its owners, and continues the cleanup.
-    pub(crate) fn pushed(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, key: OpKey) {
+    pub(crate) fn pushed(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, key: OpHandle) {
         if let Some(cleanup) = &mut self.rebalance.cleanup {
             cleanup.pushes.remove(&key);
         }
@@ -48,10 +48,11 @@ impl RingChange {
         }
         let now = cx.now.mono;
         let stray = |copy: &Location| !copy.is_hint() && !cx.cluster.belongs_here(&copy.key);
-        let strays = operations.strays(cx.cluster.me) || cx.replica.in_work().any(stray);
+        let may_store_unowned =
+            operations.may_store_unowned(cx.cluster.me) || cx.replica.active_locations().any(stray);
         let cleanup = self.rebalance.cleanup.get_or_insert(Cleanup {
             ticket: None,
-            generations: Generations::default(),
+            gc_epochs: GcEpochs::default(),
             table: Table::Objects,
             next: Some(Bytes::from_static(&[0])),
             found: 0,
@@ -62,7 +63,7 @@ impl RingChange {
         if cleanup.ticket.is_some() || !cleanup.pushes.is_empty() || now < cleanup.again {
             return;
         }
-        cleanup.overtook |= strays;
+        cleanup.overtook |= may_store_unowned;
         let has_no_records = cleanup.next.is_none() && cleanup.found == 0;
         if has_no_records && cleanup.table == Table::Objects && !cx.cluster.indexed().is_empty() {
             (cleanup.table, cleanup.next) = (Table::Index, Some(Bytes::new()));
@@ -70,7 +71,7 @@ impl RingChange {
         if let Some(next) = cleanup.next.take() {
             let ticket = scan_page(cx, Purpose::Cleanup, cleanup.table, next, Bytes::new());
             if let Some(cleanup) = &mut self.rebalance.cleanup {
-                cleanup.generations = cx.replica.generations.clone();
+                cleanup.gc_epochs = cx.replica.gc_epochs.clone();
                 cleanup.ticket = Some(ticket);
             }
             return;
@@ -78,7 +79,7 @@ impl RingChange {
         let found = cleanup.found;
         (cleanup.table, cleanup.next) = (Table::Objects, Some(Bytes::from_static(&[0])));
         cleanup.found = 0;
-        cleanup.again = now + REST;
+        cleanup.again = now + IDLE_INTERVAL;
         // The scan is repeated if it found records of other owners, or if an operation from before
         // the ring change could still store one here.
         let overtook = std::mem::take(&mut cleanup.overtook);
@@ -87,7 +88,7 @@ impl RingChange {
             self.rebalance.cleanup = None;
             let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
             let write = Write::meta(META_CLEAN_KEY, epoch);
-            cx.out.persist(vec![write], Then::Nothing);
+            cx.out.persist(vec![write], Continuation::Nothing);
             self.next_beat = now;
         }
     }
@@ -107,51 +108,53 @@ impl RingChange {
             return;
         };
         cleanup.ticket = None;
-        let (generations, table) = (cleanup.generations.clone(), cleanup.table);
+        let gc_epochs = cleanup.gc_epochs.clone();
+        let table = cleanup.table;
         let Ok(page) = page else {
             // The store cannot read this range, so the node cannot claim to be free of other owners' records.
             cleanup.found += 1;
-            cleanup.again = now + REST;
+            cleanup.again = now + IDLE_INTERVAL;
             return;
         };
-        let mut strays = Vec::new();
+        let mut may_store_unowned = Vec::new();
         let mut next = None;
         for (store_key, record) in &page {
-            if strays.len() >= PUSHES_MAX {
+            if may_store_unowned.len() >= PUSHES_MAX {
                 next = Some(store_key.clone());
                 break;
             }
-            let (address, bytes) = if table == Table::Index {
+            let (record_key, bytes) = if table == Table::Index {
                 (index::record_of(store_key), store_key)
             } else {
                 (RecordKey::parse(store_key), record)
             };
-            strays.extend(address.and_then(|address| stray(cx, address, bytes)));
+            may_store_unowned
+                .extend(record_key.and_then(|record_key| stray(cx, record_key, bytes)));
         }
         if next.is_none() && more {
             next = page.last().map(|(key, _)| successor(key));
         }
         let mut pushes = BTreeSet::new();
-        let found = strays.len();
-        for (address, owners, record) in strays {
+        let found = may_store_unowned.len();
+        for (record_key, owners, record) in may_store_unowned {
             if table == Table::Index {
-                cx.submit_for(Caller::Nobody, &address, Job::Unindex(record));
+                cx.submit_for(Caller::Nobody, &record_key, Job::Unindex(record));
                 continue;
             }
-            if format::decode(&address, &record).is_err() {
-                cx.submit_for(Caller::Nobody, &address, Job::Drop(record));
+            if format::decode(&record_key, &record).is_err() {
+                cx.submit_for(Caller::Nobody, &record_key, Job::Drop(record));
                 continue;
             }
             // Tombstones in this key range may have been collected while this node was out of the
             // ring, so the record could bring a deleted value back.
-            if cx.replica.generations.is_refused(slot_of(address.token)) {
+            if cx.replica.gc_epochs.is_refused(slot_of(record_key.token)) {
                 let job = cx.quarantine(record);
-                cx.submit_for(Caller::Nobody, &address, job);
+                cx.submit_for(Caller::Nobody, &record_key, job);
                 continue;
             }
             let key = cx.out.op_key();
-            let generation = generations.of(slot_of(address.token));
-            let op = PushOp::start(cx, key, address, owners, record, generation);
+            let gc_epoch = gc_epochs.of(slot_of(record_key.token));
+            let op = PushOp::start(cx, key, record_key, owners, record, gc_epoch);
             operations.run(key, op);
             pushes.insert(key);
         }
@@ -167,14 +170,17 @@ impl RingChange {
 /// Returns a key with its owners and its stored record or entry, if this node is not one of the owners.
 fn stray(
     cx: &Cx<'_>,
-    address: RecordKey,
+    record_key: RecordKey,
     record: &Bytes,
 ) -> Option<(RecordKey, Vec<NodeId>, Bytes)> {
-    let placement = cx.cluster.catalogue.placement(address.bucket)?;
-    let owners = cx.cluster.ring.owners(Token::new(address.token), placement);
+    let placement = cx.cluster.catalogue.placement(record_key.bucket)?;
+    let owners = cx
+        .cluster
+        .ring
+        .owners(Token::new(record_key.token), placement);
     if owners.contains(&cx.cluster.me) {
         return None;
     }
 
-    Some((address, owners.to_vec(), record.clone()))
+    Some((record_key, owners.to_vec(), record.clone()))
 }

@@ -18,10 +18,10 @@ use crate::{
     cluster::takes_part,
     effect::{
         event::{Event, Mark},
-        outbox::Then,
+        outbox::Continuation,
     },
     maintain::{
-        lifecycle::{directory::Directory, generations::leaving},
+        lifecycle::{directory::Directory, gc_epochs::leaving},
         rebalance::{
             change::{RingChange, STASH_MAX},
             paxos::Acceptor,
@@ -206,7 +206,8 @@ impl RingChange {
         let Ok(config) = ClusterConfig::from_bytes(bytes) else {
             return;
         };
-        let (theirs, ours) = (config.epoch, cx.cluster.config.epoch);
+        let theirs = config.epoch;
+        let ours = cx.cluster.config.epoch;
         if ours < theirs {
             if self.refused.len() < STASH_MAX {
                 self.refused.push((from, id));
@@ -254,8 +255,8 @@ impl RingChange {
             Write::meta(META_CONFIG_KEY, config.to_bytes().into()),
         ];
         writes.extend(leaving(cx, &config));
-        writes.extend(directory.given_up(cx, &config));
-        cx.out.persist(writes, Then::Adopt(config));
+        writes.extend(directory.declared_lost(cx, &config));
+        cx.out.persist(writes, Continuation::Adopt(config));
     }
 
     /// Resets the votes, reports and transfers of the previous epoch, after a new configuration has
@@ -288,7 +289,7 @@ impl RingChange {
         self.rebalance = Rebalance::new(&config, me, None);
         // A node that held no data and stays outside the ring has no records to hand over or delete.
         if stays_out && was_clean {
-            self.rebalance.stay_clean();
+            self.rebalance.skip_cleanup();
         }
         if self.staged.base() < config.epoch {
             let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
@@ -331,10 +332,10 @@ impl RingChange {
         cx: &mut Cx<'_>,
         node: NodeId,
         id: RpcId,
-        address: &RecordKey,
+        record_key: &RecordKey,
     ) -> bool {
         !self.fenced.is_empty()
             && self.was_waiting(node, id)
-            && cx.cluster.config.fences(Token::new(address.token))
+            && cx.cluster.config.fences(Token::new(record_key.token))
     }
 }

@@ -22,7 +22,7 @@ use quorate_wire::{
 use crate::{
     cluster::takes_part,
     message::{RpcId, ring::RingMessage},
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation},
@@ -67,7 +67,7 @@ enum ChangeState {
 
 #[derive(Debug)]
 pub(crate) struct DefineOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     definition: Definition,
     deadline: Instant,
@@ -76,7 +76,7 @@ pub(crate) struct DefineOp {
 
 impl DefineOp {
     pub(crate) const fn new(
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         definition: Definition,
         deadline: Instant,
@@ -99,7 +99,7 @@ impl DefineOp {
         }
     }
 
-    /// Notes that this node has proposed `config` to carry out this change.
+    /// Records that this node has proposed `config` to carry out this change.
     pub(crate) fn proposed(&mut self, config: ClusterConfig, outcome: Outcome) {
         let config = Box::new(config);
         self.state = ChangeState::Proposed { config, outcome };

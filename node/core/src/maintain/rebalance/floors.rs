@@ -14,7 +14,7 @@ use crate::{cluster::buckets::Catalogue, runtime::context::Cx};
 pub(super) fn catalogue_for(cx: &Cx<'_>, epoch: RingEpoch) -> Catalogue {
     let mut catalogue = cx.cluster.catalogue.clone();
     // The id of a data directory is random.
-    catalogue.incarnate(xxh3_64(&cx.replica.identity().uuid.get().to_le_bytes()));
+    catalogue.ensure_incarnation(xxh3_64(&cx.replica.identity().uuid.get().to_le_bytes()));
     // A forced change cannot wait until a majority has confirmed the time.
     catalogue.advance(epoch, cx.guessed_time_ms());
     catalogue

@@ -14,9 +14,9 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::floors::after_loss;
 use crate::{
     cluster::{Cluster, takes_part},
-    effect::outbox::{Outbox, Then},
+    effect::outbox::{Continuation, Outbox},
     maintain::{
-        lifecycle::{directory::Directory, generations},
+        lifecycle::{directory::Directory, gc_epochs},
         rebalance::change::RingChange,
     },
     message::{
@@ -28,19 +28,19 @@ use crate::{
 };
 
 /// How often members report their progress to each other during a change.
-const BEAT: Duration = Duration::from_millis(200);
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often one peer, in turn, gets this node's progress report while no ring change runs.
-pub(super) const REST: Duration = Duration::from_secs(1);
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl RingChange {
     /// Returns the next timeout of the cleanup, the current proposal or the progress report.
-    pub(crate) fn wakes(&self) -> Instant {
+    pub(crate) fn next_timeout(&self) -> Instant {
         let cleanup = self.rebalance.cleanup.as_ref();
         let cleanup =
             cleanup.filter(|cleanup| cleanup.ticket.is_none() && cleanup.pushes.is_empty());
-        let wakes = cleanup.map(|cleanup| cleanup.again);
-        let wakes = wakes.into_iter().chain(self.voting_wakes());
-        wakes.fold(self.next_beat, Instant::min)
+        let next_timeout = cleanup.map(|cleanup| cleanup.again);
+        let next_timeout = next_timeout.into_iter().chain(self.next_voting_timeout());
+        next_timeout.fold(self.next_beat, Instant::min)
     }
 
     /// Runs the timers of voting, registration, quarantine and progress reports that are due.
@@ -54,17 +54,17 @@ impl RingChange {
         directory.quarantine_timeout(cx);
         if directory.registration_timeout(cx) {
             self.drive_rebuild(cx, operations, directory);
-            directory.stay_alert(cx);
+            directory.schedule_recheck(cx);
         }
         if self.next_beat <= cx.now.mono {
             self.beat(cx);
         }
-        self.carry_on(cx, operations, directory);
+        self.start_due_work(cx, operations, directory);
     }
 
     /// Starts the transfers, the cleanup, the rebuild or the next step of a ring change, wherever
     /// their conditions hold.
-    pub(crate) fn carry_on(
+    pub(crate) fn start_due_work(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -76,7 +76,7 @@ impl RingChange {
         }
         self.start_pulls(cx, operations);
         self.cleanup(cx, operations);
-        self.come_back(cx);
+        self.clear_away(cx);
         self.advance(cx, directory);
         self.drive_rebuild(cx, operations, directory);
         self.refill.drive(cx, operations);
@@ -87,8 +87,8 @@ impl RingChange {
         let outside = !takes_part(&cluster.config, cluster.me);
         // A node outside the ring reports that it holds no data only once it has delivered its
         // hints, and has recorded on disk that it is empty.
-        let coming = |then: &Then| matches!(then, Then::CameBack(_));
-        let is_away = replica.generations.is_away() || out.is_writing(coming);
+        let coming = |then: &Continuation| matches!(then, Continuation::CameBack(_));
+        let is_away = replica.gc_epochs.is_away() || out.is_writing(coming);
         let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
         let rebalance = &self.rebalance;
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
@@ -99,8 +99,8 @@ impl RingChange {
             done: count(rebalance.done.len()),
             total: count(rebalance.tasks.len()),
             bytes: rebalance.bytes,
-            disk_bytes: cluster.surroundings.disk_bytes,
-            disk_free: cluster.surroundings.disk_free,
+            disk_bytes: cluster.host_status.disk_bytes,
+            disk_free: cluster.host_status.disk_free,
             clean: rebalance.clean && !waits,
             draining: cluster.is_draining(),
         }
@@ -117,7 +117,7 @@ impl RingChange {
         let progress = self.progress(cx.cluster, cx.replica, cx.out);
         let news = self.rebalance.is_news(progress.clean, cx.now.mono);
         let busy = cx.cluster.config.phase != Phase::Stable || news;
-        self.next_beat = cx.now.mono + if busy { BEAT } else { REST };
+        self.next_beat = cx.now.mono + if busy { REPORT_INTERVAL } else { IDLE_INTERVAL };
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
         peers.retain(|node| *node != cx.cluster.me);
@@ -146,7 +146,7 @@ impl RingChange {
     }
 
     /// Reports this node's progress to all others at once.
-    pub(crate) fn tell_all(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn broadcast_progress(&mut self, cx: &mut Cx<'_>) {
         let progress = self.progress(cx.cluster, cx.replica, cx.out);
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
@@ -176,14 +176,14 @@ impl RingChange {
             cx.send_ring(from, RpcId(0), RingMessage::Staged(bytes.into()));
         }
         if cx.cluster.knows(from) {
-            self.note_pending(cx, from, progress.clean);
+            self.record_pending(cx, from, progress.clean);
             if self.reports.insert(from, progress).is_none() {
                 // The peer may have adopted this configuration only after our last progress report,
                 // so report again.
                 self.tell(cx, from);
             }
         }
-        self.carry_on(cx, operations, directory);
+        self.start_due_work(cx, operations, directory);
     }
 
     /// Proposes the next phase of the ring change once every member has completed the current one.
@@ -257,11 +257,11 @@ impl RingChange {
 
     /// Records on disk that this node is empty, if it has left the ring and handed over all its records and
     /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
-    pub(crate) fn come_back(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn clear_away(&mut self, cx: &mut Cx<'_>) {
         let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
         let holds = !self.rebalance.is_clean() || keeps_hints_outside(cx);
-        if outside && cx.replica.generations.is_away() && !holds {
-            generations::come_back(cx);
+        if outside && cx.replica.gc_epochs.is_away() && !holds {
+            gc_epochs::clear_away(cx);
         }
     }
 
@@ -284,7 +284,7 @@ impl RingChange {
 
     /// Handles the report of a node outside the ring on whether it is empty. An empty node stays
     /// empty: it merges nothing before it rejoins the ring.
-    pub(crate) fn note_pending(&mut self, cx: &mut Cx<'_>, node: NodeId, clean: bool) {
+    pub(crate) fn record_pending(&mut self, cx: &mut Cx<'_>, node: NodeId, clean: bool) {
         if takes_part(&cx.cluster.config, node) {
             return;
         }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_ring::{NodeId, Phase};
 
 use crate::{
-    effect::outbox::{Purpose, Then},
+    effect::outbox::{Continuation, Purpose},
     maintain::{
         lifecycle::directory::Directory,
         rebalance::{change::RingChange, transfers::Serving},
@@ -25,11 +25,12 @@ use crate::{
         RpcId,
         ring::{Item, PullRequest, RingMessage},
     },
-    replica::{Caller, Job, OpKey},
+    model::gc_epoch::GcEpoch,
+    replica::{Caller, Job, OpHandle},
     runtime::{context::Cx, operation::Operations},
     storage::{
         RecordKey, Ticket, Unreadable, Write, format,
-        generations::{Generations, slot_of},
+        gc_epochs::{GcEpochs, slot_of},
         ring::META_PULLED_KEY,
     },
 };
@@ -74,7 +75,7 @@ impl RingChange {
         cx: &mut Cx<'_>,
         operations: &mut Operations,
         directory: &mut Directory,
-        key: OpKey,
+        key: OpHandle,
     ) {
         if self.refill.pulled(key) {
             return self.refill.drive(cx, operations);
@@ -90,7 +91,7 @@ impl RingChange {
                 rebalance.saved = rebalance.done.len();
                 let bytes = rebalance.pulled_bytes(cx.replica.identity().uuid);
                 let write = Write::meta(META_PULLED_KEY, bytes);
-                cx.out.persist(vec![write], Then::Nothing);
+                cx.out.persist(vec![write], Continuation::Nothing);
             }
             if complete {
                 self.next_beat = cx.now.mono;
@@ -121,14 +122,15 @@ impl RingChange {
         }
         if self.rebalance.serving.len() >= cx.limits.scans_max {
             let error = Some("limit scans is reached".to_owned());
-            let (items, next) = (Vec::new(), Bytes::new());
+            let items = Vec::new();
+            let next = Bytes::new();
             let page = RingMessage::Page {
                 after,
                 items,
                 next,
                 error,
                 share: 0,
-                generations: Vec::new(),
+                gc_epochs: Vec::new(),
             };
             return cx.send_ring(from, id, page);
         }
@@ -139,7 +141,7 @@ impl RingChange {
             after,
             slots: slot_of(first)..=slot_of(last),
             held: held.into_iter().collect(),
-            generations: cx.replica.generations.clone(),
+            gc_epochs: cx.replica.gc_epochs.clone(),
         };
         self.rebalance.serving.insert(ticket, serving);
     }
@@ -170,11 +172,12 @@ fn send_page(
         after,
         slots,
         held,
-        generations,
+        gc_epochs,
     } = serving;
     let mut hasher = Hasher::new(&cx.cluster.context_key, cx.cluster.me);
     let mut items = Vec::new();
-    let (mut next, mut error) = (Bytes::new(), None);
+    let mut next = Bytes::new();
+    let mut error = None;
     match page {
         Err(unreadable) => error = Some(unreadable.reason),
         Ok(page) => {
@@ -186,9 +189,9 @@ fn send_page(
                     continue;
                 }
                 // The range has all buckets, also those that must not leave this site.
-                let item = readable(cx, &store_key, record, &generations);
+                let item = readable(cx, &store_key, record, &gc_epochs);
                 items.extend(item.filter(|item| {
-                    !cx.cluster.is_abroad(to) || cx.cluster.belongs_to(to, &item.key)
+                    !cx.cluster.is_in_remote_site(to) || cx.cluster.belongs_to(to, &item.key)
                 }));
             }
         }
@@ -199,9 +202,9 @@ fn send_page(
         next,
         error,
         share: cx.governor.lend(),
-        generations: slots
-            .map(|slot| (slot, generations.of(slot)))
-            .filter(|(_, generation)| *generation != 0)
+        gc_epochs: slots
+            .map(|slot| (slot, gc_epochs.of(slot)))
+            .filter(|(_, gc_epoch)| *gc_epoch != GcEpoch::ZERO)
             .collect(),
     };
     let message = crate::message::Message::Ring { id, message: page };
@@ -214,18 +217,18 @@ fn readable(
     cx: &mut Cx<'_>,
     store_key: &Bytes,
     record: Bytes,
-    generations: &Generations,
+    gc_epochs: &GcEpochs,
 ) -> Option<Item> {
     let key = RecordKey::parse(store_key)?;
     if format::decode(&key, &record).is_err() {
         cx.submit_for(Caller::Nobody, &key, Job::Read);
         return None;
     }
-    let generation = generations.of(slot_of(key.token));
+    let gc_epoch = gc_epochs.of(slot_of(key.token));
     Some(Item {
         key,
         record,
-        generation,
+        gc_epoch,
     })
 }
 

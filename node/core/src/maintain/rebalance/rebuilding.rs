@@ -76,7 +76,8 @@ impl RingChange {
     /// Proposes a configuration that lists this node's data directory as valid, without a rebuild:
     /// this node is the only voting member, so no other copies exist.
     fn claim_directory(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
-        let (node, uuid) = (cx.cluster.me, cx.replica.identity().uuid);
+        let node = cx.cluster.me;
+        let uuid = cx.replica.identity().uuid;
         if self.proposing.is_none() {
             let words = "the only member is named".to_owned();
             let mut next = config.naming(&[Voter { node, uuid }], words);
@@ -152,7 +153,8 @@ impl RingChange {
         let rebuild = &directory.rebuild;
         if rebuild.done.len() == rebuild.tasks.len() {
             if self.proposing.is_none() && self.rebalance.is_clean() {
-                let (node, uuid) = (cx.cluster.me, cx.replica.identity().uuid);
+                let node = cx.cluster.me;
+                let uuid = cx.replica.identity().uuid;
                 let words = format!("{} has been rebuilt", cx.cluster.name(node));
                 self.propose_alone(cx, &config.naming(&[Voter { node, uuid }], words));
             }

@@ -13,12 +13,12 @@
 use quorate_ring::{NodeId, Phase, RingEpoch};
 
 use crate::{
-    effect::{event::Event, outbox::Then},
+    effect::{event::Event, outbox::Continuation},
     maintain::{
         lifecycle::rebuild,
         sync::pull::{PullOp, Range},
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::Cx,
         operation::{Flow, Operations},
@@ -33,7 +33,7 @@ pub(crate) struct Refill {
     of: Option<(RingEpoch, Vec<Gap>)>,
     /// The transfers that are not complete.
     tasks: Vec<Range>,
-    running: Option<(OpKey, Range)>,
+    running: Option<(OpHandle, Range)>,
     /// The unreachable owner that the last `RefillWaits` event named.
     waits_for: Option<NodeId>,
     /// The id of the first store command issued after the last transfer. Scans with lower ids may
@@ -93,7 +93,7 @@ impl Refill {
     }
 
     /// Marks a range transfer as complete. Returns false if the transfer is not part of this refill.
-    pub(crate) fn pulled(&mut self, key: OpKey) -> bool {
+    pub(crate) fn pulled(&mut self, key: OpHandle) -> bool {
         let Some((_, range)) = self.running.take_if(|(running, _)| *running == key) else {
             return false;
         };
@@ -122,11 +122,14 @@ fn tasks(cx: &Cx<'_>) -> Vec<Range> {
 /// disk is full, the next call of `drive` tries again. The lost block may have held entries of indexes, so a
 /// later process must not take them for built.
 fn close(cx: &mut Cx<'_>) {
-    if !cx.out.is_writing(|then| matches!(then, Then::Refilled(_))) {
+    if !cx
+        .out
+        .is_writing(|then| matches!(then, Continuation::Refilled(_)))
+    {
         for gap in &cx.cluster.gaps {
             cx.out.persist(
                 vec![gap.close(), index::forget_built()],
-                Then::Refilled(*gap),
+                Continuation::Refilled(*gap),
             );
         }
     }

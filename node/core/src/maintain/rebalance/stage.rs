@@ -13,7 +13,7 @@ use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
 
 use crate::{
     message::{Class, Message, RpcId, ring::RingMessage},
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation},
@@ -22,7 +22,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(crate) struct StageOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     answer: RingStatus,
     staged: Bytes,
@@ -35,7 +35,7 @@ pub(crate) struct StageOp {
 impl StageOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         staged: Bytes,
         answer: RingStatus,

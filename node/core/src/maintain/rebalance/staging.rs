@@ -26,7 +26,7 @@ use super::warnings::PlanWarnings;
 use crate::{
     effect::{
         event::Event,
-        outbox::{StagedWaiter, Then},
+        outbox::{Continuation, StagedWaiter},
     },
     maintain::{
         lifecycle::directory::Directory,
@@ -57,7 +57,7 @@ fn under_way(cx: &Cx<'_>) -> ErrorBody {
 
 /// True if a change may be part of giving up lost nodes, which an operator may do during another change. The
 /// last member of a site can be removed only after the buckets have left that site.
-fn gives_up(cx: &Cx<'_>, change: &StagedChange) -> bool {
+fn declares_lost(cx: &Cx<'_>, change: &StagedChange) -> bool {
     let ring = &cx.cluster.ring;
     let is_down = |site| {
         ring.members_in(site)
@@ -111,11 +111,11 @@ impl RingChange {
         match &request.action {
             RingRequest::Stage(change) => {
                 self.stage(cx, change)?;
-                self.share_staged(cx, operations, origin, deadline);
+                self.broadcast_staged(cx, operations, origin, deadline);
             }
             RingRequest::Unstage => {
                 self.staged.clear(cx.cluster.me);
-                self.share_staged(cx, operations, origin, deadline);
+                self.broadcast_staged(cx, operations, origin, deadline);
             }
             RingRequest::Plan => {
                 let plan = self.plan_reply(cx, &self.plan_ring(cx)?);
@@ -141,13 +141,15 @@ impl RingChange {
     /// Adds an operator's change to the staged ring changes. On an error, stages no part of it.
     fn stage(&mut self, cx: &Cx<'_>, change: &StagedChange) -> Result<(), ErrorBody> {
         let changes = resolve(cx, change)?;
-        if cx.cluster.config.phase != Phase::Stable && !gives_up(cx, change) {
+        if cx.cluster.config.phase != Phase::Stable && !declares_lost(cx, change) {
             return Err(under_way(cx));
         }
-        let (mut next, mut without_dead) = (self.staged.clone(), self.staged.clone());
+        let mut next = self.staged.clone();
+        let mut without_dead = self.staged.clone();
         // Committing will abort a running ring change that is still moving data. Stage the removal
         // of the members that it declared dead again, so that they stay removed.
-        let (config, old) = (&cx.cluster.config, &cx.cluster.ring);
+        let config = &cx.cluster.config;
+        let old = &cx.cluster.ring;
         for member in config.dead.iter().filter_map(|node| old.member(*node)) {
             next.stage(cx.cluster.me, Change::Remove(member.name.clone()));
         }
@@ -167,7 +169,7 @@ impl RingChange {
         Ok(())
     }
 
-    fn share_staged(
+    fn broadcast_staged(
         &mut self,
         cx: &mut Cx<'_>,
         operations: &mut Operations,
@@ -251,7 +253,7 @@ impl RingChange {
         let mut catalogue = catalogue_for(cx, epoch);
         catalogue.regroup(&plan.old, &plan.buckets);
         if request.force.is_some() {
-            catalogue.note_force(epoch);
+            catalogue.record_force(epoch);
         }
         let is_loss = request.force.is_some() || !plan.dead.is_empty();
         if is_loss {
@@ -505,7 +507,7 @@ impl RingChange {
 
     fn store_staged(&self, cx: &mut Cx<'_>, waiter: StagedWaiter) {
         let write = Write::meta(META_STAGED_KEY, self.staged.to_bytes().into());
-        cx.out.persist(vec![write], Then::Staged(waiter));
+        cx.out.persist(vec![write], Continuation::Staged(waiter));
     }
 }
 

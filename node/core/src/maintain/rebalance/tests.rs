@@ -183,7 +183,8 @@ fn a_proposal_names_the_directory_of_a_leaving_member() {
     );
     let digest = plan(&mut fixture);
     commit(&mut fixture, &digest);
-    let (epoch, ballot) = (next(&fixture), prepared(&mut fixture));
+    let epoch = next(&fixture);
+    let ballot = prepared(&mut fixture);
     for from in [2, 3] {
         let vote = Vote::Promise(None);
         let voted = RingMessage::Voted {
@@ -339,10 +340,9 @@ fn a_second_rebuild_counts_although_the_end_of_the_first_was_missed() {
     };
     let second = lost(&first.naming(&[rebuilt], "rebuilt".to_owned()));
     fixture.adopt(&second);
-    // The member lost its data again, so the node must raise its write generation (the fencing
-    // token of tombstone GC) to the new epoch.
-    let generation = fixture.node.shared.replica.generations.of(0);
-    assert_eq!(generation >> 32, second.epoch.get());
+    // The member lost its data again, so the node must raise its GC epoch to the new epoch.
+    let gc_epoch = fixture.node.shared.replica.gc_epochs.of(0);
+    assert_eq!(gc_epoch.ring_epoch(), second.epoch);
 }
 
 #[test]

@@ -16,8 +16,8 @@ use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Partition, Phase, Placement,
 use crate::{
     maintain::sync::pull::{Range, must_pull},
     message::RpcId,
-    replica::OpKey,
-    storage::{Table, Ticket, generations::Generations, identity::Identity},
+    replica::OpHandle,
+    storage::{Table, Ticket, gc_epochs::GcEpochs, identity::Identity},
 };
 
 /// How long this node keeps sending its progress to all members after it has finished a ring
@@ -29,20 +29,20 @@ pub(crate) struct Serving {
     pub(crate) to: NodeId,
     pub(crate) id: RpcId,
     pub(crate) after: Bytes,
-    /// The slots (each 1/256 of the key space) that the requested token range overlaps.
+    /// The slots that the requested token range overlaps.
     pub(crate) slots: RangeInclusive<u8>,
     /// Hashes of records that the new owner already holds.
     pub(crate) held: BTreeSet<u64>,
-    /// This node's write generations (the fencing tokens of tombstone GC) when the page was requested.
-    pub(crate) generations: Generations,
+    /// This node's GC epochs when the page was requested.
+    pub(crate) gc_epochs: GcEpochs,
 }
 
 #[derive(Debug)]
 pub(crate) struct Cleanup {
     /// The ticket of the store scan that is reading the cleanup's current page.
     pub(crate) ticket: Option<Ticket>,
-    /// This node's write generations (the fencing tokens of tombstone GC) when it began to read the page.
-    pub(crate) generations: Generations,
+    /// This node's GC epochs when it began to read the page.
+    pub(crate) gc_epochs: GcEpochs,
     /// The table that is being read: the records, and then the entries of indexes.
     pub(crate) table: Table,
     /// Where the next page begins; none after the last one.
@@ -51,7 +51,7 @@ pub(crate) struct Cleanup {
     /// True if an operation could store a record of another owner here during this scan, so that
     /// the scan must be repeated.
     pub(crate) overtook: bool,
-    pub(crate) pushes: BTreeSet<OpKey>,
+    pub(crate) pushes: BTreeSet<OpHandle>,
     pub(crate) again: Instant,
 }
 
@@ -62,7 +62,7 @@ pub(crate) struct Rebalance {
     pub(crate) tasks: Vec<Range>,
     pub(crate) done: BTreeSet<usize>,
     pub(crate) saved: usize,
-    pub(crate) running: BTreeMap<OpKey, usize>,
+    pub(crate) running: BTreeMap<OpHandle, usize>,
     pub(crate) bytes: u64,
     pub(crate) serving: BTreeMap<Ticket, Serving>,
     pub(crate) clean: bool,
@@ -136,7 +136,7 @@ impl Rebalance {
     }
 
     /// Skips the cleanup: this node is still outside the ring, and is known to be empty.
-    pub(crate) const fn stay_clean(&mut self) {
+    pub(crate) const fn skip_cleanup(&mut self) {
         self.clean = true;
         self.said_clean = true;
     }

@@ -16,7 +16,7 @@ use quorate_ring::{ClusterConfig, NodeId, NodeUuid, RingEpoch};
 use quorate_wire::{ErrorBody, ErrorCode, Response};
 
 use crate::{
-    effect::outbox::Then,
+    effect::outbox::Continuation,
     maintain::{
         lifecycle::directory::Directory,
         rebalance::{
@@ -41,15 +41,15 @@ const AGAIN: Duration = Duration::from_millis(200);
 /// How long a voter waits for its accepted configuration to be chosen before proposing it itself.
 const ORPHANED: Duration = Duration::from_secs(3);
 /// The timeout of a configuration proposal for which no client waits.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// The longest pause of a beaten proposer. It leaves time for further ballots within `PATIENCE`.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest pause of a beaten proposer. It leaves time for further ballots within `TIMEOUT`.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Returns the bound of a beaten proposer's random pause. A ballot needs two undisturbed round trips, and
 /// each voter may be a rival. Between sites, `AGAIN` alone would let them beat each other for ever.
 fn backoff(cx: &Cx<'_>) -> Duration {
     let voters = cx.cluster.config.voters.iter().map(|voter| voter.node);
-    let remote = voters.filter(|node| cx.cluster.is_abroad(*node));
+    let remote = voters.filter(|node| cx.cluster.is_in_remote_site(*node));
     let round_trips: Duration = remote.map(|node| cx.cluster.gossip.round_trip(node)).sum();
     (AGAIN + round_trips * 3).min(BACKOFF_MAX)
 }
@@ -98,7 +98,7 @@ impl RingChange {
 
     /// Proposes a configuration for which no client waits.
     pub(crate) fn propose_alone(&mut self, cx: &mut Cx<'_>, config: &ClusterConfig) {
-        let until = cx.now.mono + PATIENCE;
+        let until = cx.now.mono + TIMEOUT;
         self.propose(cx, config, None, until);
     }
 
@@ -111,11 +111,11 @@ impl RingChange {
         self.round = self.round.max(ballot.round);
         proposing.beaten = false;
         proposing.again = cx.now.mono + pause;
-        self.say_again(cx);
+        self.resend_ballot(cx);
     }
 
     /// Sends the ballot's current Paxos message to the voters that have not answered it.
-    fn say_again(&mut self, cx: &mut Cx<'_>) {
+    fn resend_ballot(&mut self, cx: &mut Cx<'_>) {
         let Some(proposing) = &self.proposing else {
             return;
         };
@@ -197,7 +197,7 @@ impl RingChange {
         }
         match proposing.proposer.vote(from, ballot, vote) {
             Turn::Wait => {}
-            Turn::Propose(..) => self.say_again(cx),
+            Turn::Propose(..) => self.resend_ballot(cx),
             Turn::Beaten => {
                 proposing.beaten = true;
                 let backoff = backoff(cx);
@@ -273,7 +273,7 @@ impl RingChange {
                     if let Some(proposing) = &mut self.proposing {
                         proposing.again = now + pause;
                     }
-                    self.say_again(cx);
+                    self.resend_ballot(cx);
                 }
             }
             return;
@@ -294,7 +294,7 @@ impl RingChange {
         }
     }
 
-    pub(crate) fn voting_wakes(&self) -> Option<Instant> {
+    pub(crate) fn next_voting_timeout(&self) -> Option<Instant> {
         let proposing = self.proposing.as_ref();
         proposing.map(|proposing| proposing.again.min(proposing.deadline))
     }
@@ -352,7 +352,7 @@ impl RingChange {
             };
             let write = Write::meta(META_ACCEPTOR_KEY, acceptor.to_bytes());
             cx.out
-                .persist(vec![write], Then::Send(to, Box::new(answer)));
+                .persist(vec![write], Continuation::Send(to, Box::new(answer)));
         }
     }
 }

@@ -182,7 +182,8 @@ impl PlanWarnings<'_> {
             .filter(|(node, bytes)| free(node) != 0 && free(node) < bytes + bytes / 4);
         tight
             .map(|(node, bytes)| {
-                let (name, has) = ((self.name)(node), free(&node) >> 20);
+                let name = (self.name)(node);
+                let has = free(&node) >> 20;
                 let gets = bytes >> 20;
                 format!("{name} gets about {gets} MiB and has {has} MiB free: give it less weight")
             })
@@ -202,7 +203,8 @@ impl PlanWarnings<'_> {
     /// Warns about buckets that were created with few replicas. They do not grow with the ring.
     fn few_replicas(&self) -> Option<String> {
         let count = |ring: &Ring| ring.members().len();
-        let (old, new) = (count(self.old), count(&self.plan.ring));
+        let old = count(self.old);
+        let new = count(&self.plan.ring);
         let is_small = |bucket: &&BucketInfo| usize::from(bucket.n) < new.min(REPLICAS.into());
         let small = self.buckets.iter().filter(is_small);
         let named = small.map(|bucket| format!("{} (n={})", bucket.name, bucket.n));
@@ -238,7 +240,8 @@ impl PlanWarnings<'_> {
             });
             let short = short.count();
             if short != 0 {
-                let (what, name) = (needs_w(bucket), &bucket.name);
+                let what = needs_w(bucket);
+                let name = &bucket.name;
                 warnings.push(format!(
                     "{what} of bucket {name} fail in {short} partitions while data moves: they \
                      need w={w} of the old and of the new owners"

@@ -11,6 +11,7 @@ use quorate_ring::NodeId;
 use crate::{
     effect::event::Event,
     message::{Message, ReplicaState, RpcId, Verdict},
+    model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, node},
 };
 
@@ -37,13 +38,13 @@ fn damaged() -> (Fixture, String) {
 
 /// Delivers another node's request for the record of `key`.
 fn read(fixture: &mut Fixture, key: &str) {
-    let place = fixture.place(key);
+    let record_key = fixture.record_key(key);
     fixture.hear(
         2,
         Message::Fetch {
             id: RpcId(1),
             epoch: fixture.config().epoch,
-            key: place,
+            key: record_key,
             full_max: Some(4_096),
             known: None,
         },
@@ -65,7 +66,7 @@ fn answer(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaStat
         state,
         suspect: false,
         digest: false,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
         accepted: false,
     };
     fixture.answer(from, fetched);
@@ -90,7 +91,7 @@ fn a_damaged_record_is_recovered_from_all_other_replicas() {
     answer(&mut fixture, asked[1], ReplicaState::Absent);
     let recovered = fixture.stored(&key).expect("it is readable again");
     assert!(!recovered.suspect);
-    assert_eq!(recovered.container.siblings().len(), 1);
+    assert_eq!(recovered.version_set.siblings().len(), 1);
 }
 
 #[test]
@@ -117,14 +118,14 @@ fn a_record_is_not_recovered_without_a_replica() {
 fn a_copy_over_a_damaged_record_does_not_count() {
     let (mut fixture, key) = damaged();
     answers(&mut fixture);
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let record = fixture.record(&key, "newer");
     let copy = Message::Replicate {
         id: RpcId(2),
         epoch: fixture.config().epoch,
-        key: place,
+        key: record_key,
         record,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     fixture.hear(3, copy);
     let verdicts = fixture.take(|message| match message {

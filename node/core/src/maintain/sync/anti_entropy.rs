@@ -42,7 +42,7 @@ use crate::{
     cluster::Cluster,
     effect::{
         event::Event,
-        outbox::{Purpose, Then},
+        outbox::{Continuation, Purpose},
     },
     maintain::{
         expiry::Expiry,
@@ -51,7 +51,7 @@ use crate::{
     message::{
         RpcId,
         maintenance::ScrubProgress,
-        sync::{KeyRange, Portions, TreeMessage, TreeReadiness},
+        sync::{BatchLimits, KeyRange, TreeMessage, TreeReadiness},
     },
     replica::{Caller, Done, Job, RecordChange, Refusal},
     runtime::{context::Cx, governor::Work, resend::Resend},
@@ -74,7 +74,7 @@ const RETRY_MAX: Duration = Duration::from_secs(512);
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 /// A walk reads a whole leaf on both nodes, and a busy leaf nearly always differs. So the leaf is then left
 /// alone for this many times as long as the reading took.
-const REST_FACTOR: u32 = 20;
+const BACKOFF_FACTOR: u32 = 20;
 
 /// The state of anti-entropy with one peer, for the buckets with one replica count (placement).
 #[derive(Debug)]
@@ -83,14 +83,14 @@ struct Pair {
     /// The pause after a failed comparison.
     after_failure: Resend,
     agreed: Option<Instant>,
-    generation: u64,
+    repair_seq: u64,
     behind: u64,
     moved_keys: u64,
     moved_bytes: u64,
     trouble: &'static str,
     /// The wide leaves that were walked a moment ago, and until when they are left alone. They all rest
     /// equally long, so that one session compares them all again.
-    resting: Option<(BTreeSet<u32>, Instant)>,
+    backed_off: Option<(BTreeSet<u32>, Instant)>,
 }
 
 /// Anti-entropy with Merkle trees.
@@ -104,7 +104,7 @@ pub(crate) struct AntiEntropy {
     next_task: u64,
     next_tick: Instant,
     /// The background scan of the local store pauses until this instant.
-    scan_rests: Instant,
+    scan_paused_until: Instant,
     /// When the background scan requested its current page from the store.
     scan_begun: Instant,
     /// When this node next writes the Merkle leaf hashes that are outdated on disk.
@@ -116,7 +116,7 @@ pub(crate) struct AntiEntropy {
     /// Number of records of dropped buckets that this pass of the background scan has found.
     removed: u64,
     /// How many times operators have requested anti-entropy with all peers.
-    generation: u64,
+    repair_seq: u64,
     /// The number of keys known to differ from a peer. Also the peer whose last successful
     /// comparison is the oldest, and the time of that comparison.
     behind: (u64, Option<(NodeId, Instant)>),
@@ -133,13 +133,13 @@ impl AntiEntropy {
             answers: BTreeMap::new(),
             next_task: 0,
             next_tick: now,
-            scan_rests: now,
+            scan_paused_until: now,
             scan_begun: now,
             next_save: now,
             scrub: Scrub::new(now),
             expiry: Expiry::default(),
             removed: 0,
-            generation: 0,
+            repair_seq: 0,
             behind: (0, None),
         }
     }
@@ -167,12 +167,12 @@ impl AntiEntropy {
                 next: cx.now.mono + cx.jitter(Duration::from_secs(1)),
                 after_failure: Resend::new(RETRY_MIN).at_most(RETRY_MAX),
                 agreed: None,
-                generation: 0,
+                repair_seq: 0,
                 behind: 0,
                 moved_keys: 0,
                 moved_bytes: 0,
                 trouble: "",
-                resting: None,
+                backed_off: None,
             });
             self.pairs.insert(key, pair);
         }
@@ -193,7 +193,7 @@ impl AntiEntropy {
         self.forest.learn(&cx.cluster.catalogue);
         self.save(cx);
         if self.expiry.take_expired(cx) {
-            self.scrub.hasten();
+            self.scrub.expedite();
         }
         let started = cx.cluster.started;
         let led = self
@@ -219,7 +219,7 @@ impl AntiEntropy {
         due.sort_unstable();
         for (_, pair) in due {
             let is_alike = |session: &&Session| {
-                cx.cluster.is_abroad(session.peer) == cx.cluster.is_abroad(pair.0)
+                cx.cluster.is_in_remote_site(session.peer) == cx.cluster.is_in_remote_site(pair.0)
             };
             if self.sessions.values().filter(is_alike).count() >= SESSIONS_MAX {
                 continue;
@@ -229,16 +229,16 @@ impl AntiEntropy {
             let state = self
                 .pairs
                 .get_mut(&pair)
-                .filter(|state| state.generation == self.generation);
-            let resting = state.map(|state| {
-                state.resting.take_if(|(_, until)| *until <= now);
+                .filter(|state| state.repair_seq == self.repair_seq);
+            let backed_off = state.map(|state| {
+                state.backed_off.take_if(|(_, until)| *until <= now);
                 state
-                    .resting
+                    .backed_off
                     .clone()
                     .map(|(leaves, _)| leaves)
                     .unwrap_or_default()
             });
-            let session = Session::new(cx, id, pair, self.generation, resting);
+            let session = Session::new(cx, id, pair, self.repair_seq, backed_off);
             self.sessions.insert(id, session);
             self.advance(cx, id);
         }
@@ -255,7 +255,7 @@ impl AntiEntropy {
             self.next_save = now + SAVE_PAUSE;
         }
         if !writes.is_empty() {
-            cx.out.persist(writes, Then::Saved);
+            cx.out.persist(writes, Continuation::Saved);
         }
     }
 
@@ -263,7 +263,7 @@ impl AntiEntropy {
     fn scan(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if self.forest.is_loading() {
-            if self.scan_rests <= now
+            if self.scan_paused_until <= now
                 && let Some(command) = self.forest.load(cx.out.ticket())
             {
                 self.scan_begun = now;
@@ -271,8 +271,8 @@ impl AntiEntropy {
             }
             return;
         }
-        let audit = self.scrub.is_due(now) && self.expiry.wakes(now).is_none();
-        if now < self.scan_rests || (!self.forest.has_work() && !audit) {
+        let audit = self.scrub.is_due(now) && self.expiry.next_timeout(now).is_none();
+        if now < self.scan_paused_until || (!self.forest.has_work() && !audit) {
             return;
         }
         if self.forest.is_scanning() {
@@ -325,9 +325,11 @@ impl AntiEntropy {
         };
         let tally = session.tally;
         if !session.walked.is_empty() {
-            let (leaves, until) = pair.resting.get_or_insert_with(|| (BTreeSet::new(), now));
+            let (leaves, until) = pair
+                .backed_off
+                .get_or_insert_with(|| (BTreeSet::new(), now));
             leaves.extend(&session.walked);
-            *until = now.max(*until) + session.read_for * REST_FACTOR;
+            *until = now.max(*until) + session.read_for * BACKOFF_FACTOR;
         }
         pair.moved_keys += tally.moved_keys;
         pair.moved_bytes += tally.moved_bytes;
@@ -345,9 +347,9 @@ impl AntiEntropy {
             pair.after_failure.reset();
             pair.behind = 0;
             pair.agreed = Some(session.begun);
-            pair.generation = session.generation;
+            pair.repair_seq = session.repair_seq;
             pair.next = now + interval * 3 / 4 + jitter;
-            if cx.cluster.is_abroad(session.peer) {
+            if cx.cluster.is_in_remote_site(session.peer) {
                 let ms_ago =
                     u64::try_from(now.since(session.begun).as_millis()).unwrap_or(u64::MAX);
                 answer::send(
@@ -361,7 +363,7 @@ impl AntiEntropy {
                 );
             }
         }
-        if session.generation < self.generation {
+        if session.repair_seq < self.repair_seq {
             pair.next = now + RETRY_MIN / 4;
         }
         cx.out.event(Event::Compared {
@@ -393,7 +395,7 @@ impl AntiEntropy {
                 ..
             } => {
                 let wanted = Wanted::Keys(
-                    cx.limits.chunk_records * layout::portions(cx.cluster, from).chunks_listed,
+                    cx.limits.chunk_records * layout::batch_limits(cx.cluster, from).chunks_listed,
                 );
                 PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
             }
@@ -404,13 +406,13 @@ impl AntiEntropy {
                 ends,
             } => {
                 let until = ends.last().cloned().flatten();
-                let (range, wanted) = (
-                    KeyRange { after, until },
-                    Wanted::Sums(ends, cx.limits.chunk_records),
-                );
+                let range = KeyRange { after, until };
+                let wanted = Wanted::Sums(ends, cx.limits.chunk_records);
                 PendingAnswer::leaves(cx, &trees, (from, id), placement, leaves, range, wanted)
             }
-            TreeMessage::Pull { places } => Some(PendingAnswer::pull(cx, from, id, task, places)),
+            TreeMessage::Pull { record_keys } => {
+                Some(PendingAnswer::pull(cx, from, id, task, record_keys))
+            }
             TreeMessage::Push { records } => Some(PendingAnswer::push(cx, from, id, task, records)),
             TreeMessage::Ask { .. }
             | TreeMessage::Sums { .. }
@@ -432,7 +434,8 @@ impl AntiEntropy {
         if self.answers.get(&task).is_some_and(PendingAnswer::finished)
             && let Some(answer) = self.answers.remove(&task)
         {
-            let (to, rpc) = (answer.from, answer.rpc);
+            let to = answer.from;
+            let rpc = answer.rpc;
             answer::send(cx, to, rpc, answer.into_message());
         }
     }
@@ -447,7 +450,7 @@ impl AntiEntropy {
         else {
             return;
         };
-        for leaf in doubtful.iter().take(Portions::NEAR.leaves) {
+        for leaf in doubtful.iter().take(BatchLimits::NEAR.leaves) {
             self.forest.doubt((*leaf).min(LEAVES - 1));
         }
         let readiness = if *epoch != cx.cluster.ring.epoch() {
@@ -482,13 +485,14 @@ impl AntiEntropy {
         items: ScanResult<'_>,
         more: bool,
     ) {
-        let (replica, catalogue) = (&cx.replica, &cx.cluster.catalogue);
+        let replica = &cx.replica;
+        let catalogue = &cx.cluster.catalogue;
         let progress = self.forest.scanned(ticket, items, more, replica, catalogue);
         for (store_key, _) in items.iter().flatten() {
             if let Some(key) =
                 RecordKey::parse(store_key).filter(|key| !catalogue.is_dropped(key.bucket))
             {
-                cx.replica.occupancy.note(&key);
+                cx.replica.occupancy.insert(&key);
                 self.scrub.count(cx, &key);
             }
         }
@@ -505,10 +509,10 @@ impl AntiEntropy {
         self.scrub.step(cx, recovering);
         self.expiry.found(cx, progress.mortal);
         self.removed += progress.dropped.len() as u64;
-        for address in progress.dropped {
+        for record_key in progress.dropped {
             // The result is ignored: if the replica refuses the job, the next scan finds the record
             // again.
-            cx.submit_for(Caller::Nobody, &address, Job::Remove);
+            cx.submit_for(Caller::Nobody, &record_key, Job::Remove);
         }
         if progress.round && self.removed > 0 {
             let records = std::mem::take(&mut self.removed);
@@ -531,11 +535,11 @@ impl AntiEntropy {
         }
         let now = cx.now.mono;
         let took = now.since(self.scan_begun).max(Duration::from_millis(1));
-        let rest = cx.governor.rest_of(Work::Scrub, took);
-        self.scan_rests = now + rest;
+        let pause = cx.governor.pause_for(Work::Scrub, took);
+        self.scan_paused_until = now + pause;
         if !self.forest.has_work() {
             let per_second = cx.limits.scrub_bytes_per_second;
-            self.scan_rests = now + rest.max(self.scrub.pace(bytes, per_second));
+            self.scan_paused_until = now + pause.max(self.scrub.pace(bytes, per_second));
         }
         if progress.round {
             self.scrub.round(cx);
@@ -561,7 +565,7 @@ impl AntiEntropy {
 
     /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
     /// unreadable or suspect.
-    pub(crate) fn doubted(&mut self, token: u64) {
+    pub(crate) fn invalidate_leaf_of(&mut self, token: u64) {
         self.forest.doubt(leaf_of(token));
     }
 
@@ -610,25 +614,25 @@ impl AntiEntropy {
     }
 
     /// Handles the result of a replica job that anti-entropy has submitted.
-    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, address: &RecordKey, done: Done) {
+    pub(crate) fn done(&mut self, cx: &mut Cx<'_>, task: u64, record_key: &RecordKey, done: Done) {
         if task == LOOK_TASK {
-            return self.scrub.looked(cx, address, &done);
+            return self.scrub.looked(cx, record_key, &done);
         }
         if matches!(done, Done::Refused(Refusal::EqualDotsDiffer)) {
             let session = self.sessions.get(&task).map(|session| session.peer);
             let from = session.or_else(|| self.answers.get(&task).map(|answer| answer.from));
             cx.out.event(Event::EqualDotsDiffer {
-                key: address.clone(),
+                key: record_key.clone(),
                 from: from.unwrap_or(cx.cluster.me),
             });
         }
-        let generation = cx.replica.generation(address.token);
+        let gc_epoch = cx.replica.gc_epoch(record_key.token);
         if let Some(answer) = self.answers.get_mut(&task) {
-            answer.done(address, done, generation);
+            answer.done(record_key, done, gc_epoch);
             self.send_finished(cx, task);
         } else {
             self.with_session(cx, task, |session, _, _| {
-                session.done(address, done, generation);
+                session.done(record_key, done, gc_epoch);
                 SessionStatus::Going
             });
         }
@@ -650,7 +654,7 @@ impl AntiEntropy {
             // Pause as long as this page took, so that loading the stored leaf hashes gets half of the time
             // however busy the node is. Peers cannot compare with this node until the hashes are loaded.
             let now = cx.now.mono;
-            self.scan_rests = now + now.since(self.scan_begun);
+            self.scan_paused_until = now + now.since(self.scan_begun);
             return;
         }
         if self.forest.is_waiting_for(ticket) {
@@ -667,7 +671,8 @@ impl AntiEntropy {
                 Some(true) => {
                     let task = *task;
                     if let Some(answer) = self.answers.remove(&task) {
-                        let (to, rpc) = (answer.from, answer.rpc);
+                        let to = answer.from;
+                        let rpc = answer.rpc;
                         answer::send(cx, to, rpc, answer.into_message());
                     }
                     return;
@@ -720,18 +725,18 @@ impl AntiEntropy {
 
     /// When `timeout` should be called next.
     pub(crate) fn poll_timeout(&self) -> Instant {
-        let expiry = self.expiry.wakes(self.next_tick);
-        let wakes = self.sessions.values().filter_map(Session::wake).min();
-        let mut next = wakes.map_or(self.next_tick, |wake| wake.min(self.next_tick));
+        let expiry = self.expiry.next_timeout(self.next_tick);
+        let next_timeout = self.sessions.values().filter_map(Session::wake).min();
+        let mut next = next_timeout.map_or(self.next_tick, |wake| wake.min(self.next_tick));
         if !self.forest.is_scanning() {
             let scan = if self.forest.has_work() {
-                self.scan_rests
+                self.scan_paused_until
             } else if let Some(expiry) = expiry {
                 expiry
             } else {
                 self.scrub
-                    .wakes()
-                    .map_or(self.next_tick, |at| at.max(self.scan_rests))
+                    .next_timeout()
+                    .map_or(self.next_tick, |at| at.max(self.scan_paused_until))
             };
             next = next.min(scan);
         }
@@ -743,10 +748,10 @@ impl AntiEntropy {
     pub(crate) fn scrub(&mut self, cx: &Cx<'_>, begin: bool) -> ScrubProgress {
         let now = cx.now.mono;
         if begin {
-            if self.scrub.wish(now) {
+            if self.scrub.request_pass(now) {
                 self.forest.rewind();
             }
-            self.scan_rests = now;
+            self.scan_paused_until = now;
         }
         self.scrub.progress(now, self.forest.reached_millionths())
     }
@@ -771,10 +776,10 @@ impl AntiEntropy {
         self.behind
     }
 
-    /// True once the scrub (a scan of all records) that was requested under the number `wish` has
+    /// True once the scrub (a scan of all records) that was requested under the number `request_pass` has
     /// finished, and the expired values that it found are removed.
-    pub(crate) fn has_scrubbed(&self, wish: u64) -> bool {
-        self.scrub.has_fulfilled(wish) && self.expiry.wakes(self.next_tick).is_none()
+    pub(crate) fn has_scrubbed(&self, request_pass: u64) -> bool {
+        self.scrub.has_fulfilled(request_pass) && self.expiry.next_timeout(self.next_tick).is_none()
     }
 
     /// When the last scrub, a scan of all records for damage, ended.

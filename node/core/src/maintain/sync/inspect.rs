@@ -175,14 +175,14 @@ fn answer(
 }
 
 fn see((store_key, value): &(Bytes, Bytes), hasher: &mut Hasher) -> Option<Seen> {
-    let place = RecordKey::parse(store_key)?;
-    let held = Held::decode(&place, value);
+    let record_key = RecordKey::parse(store_key)?;
+    let held = Held::decode(&record_key, value);
     let suspect = matches!(&held, Held::Present(stored) if stored.record.suspect);
     let hash = held
-        .container()
-        .map(|container| hasher.state(&place, container));
+        .version_set()
+        .map(|version_set| hasher.state(&record_key, version_set));
     Some(Seen {
-        place,
+        record_key,
         hash,
         suspect,
     })

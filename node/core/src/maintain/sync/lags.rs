@@ -1,7 +1,8 @@
 //! Remembers when this node last agreed with its partners in each other site, also over a restart.
 //!
-//! The comparisons keep that in memory only. Without this, a node that restarts during a cut could not say
-//! what the loss of a site would cost. What is stored may be older than the truth, so it stays a bound.
+//! The comparisons keep that in memory only. Without this, a node that restarts during a network partition
+//! could not say what the loss of a site would cost. What is stored may be older than the truth, so it stays
+//! a bound.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,7 +12,7 @@ use quorate_wire::SiteLag;
 
 use super::anti_entropy::AntiEntropy;
 use crate::{
-    effect::outbox::Then,
+    effect::outbox::Continuation,
     runtime::context::Cx,
     storage::{Write, fact::Format, ring::META_AGREED_KEY},
 };
@@ -72,7 +73,9 @@ impl SiteLags {
         self.agreed_ms = agreed_ms;
         let bytes = rmp_serde::to_vec(&self.agreed_ms).expect("names and numbers can be encoded");
         let value = FORMAT.encode(|out| out.extend(bytes));
-        cx.out
-            .persist(vec![Write::meta(META_AGREED_KEY, value)], Then::Nothing);
+        cx.out.persist(
+            vec![Write::meta(META_AGREED_KEY, value)],
+            Continuation::Nothing,
+        );
     }
 }

@@ -9,7 +9,7 @@
 //! have no clients yet, and would pull as fast as it can. If members are far apart, more
 //! transfers run at the same time, and each pauses longer, so that the load stays the same.
 //!
-//! The new owner also adopts the write generations of the source. They are all that is left of
+//! The new owner also adopts the GC epochs of the source. They are all that is left of
 //! collected keys: the versions of a strong key that is created again begin above them.
 
 use std::{collections::VecDeque, time::Duration};
@@ -21,7 +21,7 @@ use quorate_ring::{ClusterConfig, NodeId, Placement, Ring, Token};
 use crate::{
     effect::{
         event::{Event, Mark},
-        notice::{News, Notice},
+        notice::{InternalEvent, Notice},
         outbox::Purpose,
     },
     maintain::sync::merkle::hash::Hasher,
@@ -30,7 +30,8 @@ use crate::{
         gc::GcMessage,
         ring::{Item, PullRequest, RingMessage},
     },
-    replica::{Caller, Done, Job, Merge, OpKey, Refusal},
+    model::gc_epoch::GcEpoch,
+    replica::{Caller, Done, Job, Merge, OpHandle, Refusal},
     runtime::{
         context::Cx,
         governor::{SHARE_ALL, Work},
@@ -41,7 +42,7 @@ use crate::{
 
 /// The pause after a transferred page grows with the time that the page took. At most this much of that
 /// time counts.
-const REST_MAX: Duration = Duration::from_millis(100);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Maximum number of records that are merged at once.
 const MERGES_MAX: usize = 8;
 /// Maximum number of records in a page.
@@ -87,17 +88,16 @@ enum PullStep {
     /// A page is being merged. Contains the start of the next page.
     Merging(Bytes),
     /// This node pauses before it requests the next page.
-    Resting,
+    Paused,
     /// All pages are merged. The transfer ends after a pause, which delays the next transfer.
     Ending,
-    /// This node is storing the source's write generations: the counters that fence off records from
-    /// before a tombstone collection.
+    /// This node is storing the source's GC epochs.
     Adopting,
 }
 
 #[derive(Debug)]
 pub(crate) struct PullOp {
-    key: OpKey,
+    key: OpHandle,
     range: Range,
     after: Bytes,
     step: PullStep,
@@ -105,9 +105,8 @@ pub(crate) struct PullOp {
     held: Vec<u64>,
     /// Records of the page that are not being merged yet.
     items: VecDeque<Item>,
-    /// The source's write generations: for each token range (slot), a counter that tombstone collection
-    /// raises.
-    generations: Vec<(u8, u64)>,
+    /// The source's GC epochs.
+    gc_epochs: Vec<(u8, GcEpoch)>,
     outstanding: usize,
     refused: bool,
     /// How many records are merged at once. It halves after a refused page: with a limit of the replica below
@@ -122,7 +121,7 @@ pub(crate) struct PullOp {
 }
 
 impl PullOp {
-    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, range: Range) -> Self {
+    pub(crate) fn start(cx: &mut Cx<'_>, key: OpHandle, range: Range) -> Self {
         let now = cx.now.mono;
         let mut op = Self {
             key,
@@ -131,7 +130,7 @@ impl PullOp {
             step: PullStep::Comparing,
             held: Vec::new(),
             items: VecDeque::new(),
-            generations: Vec::new(),
+            gc_epochs: Vec::new(),
             outstanding: 0,
             refused: false,
             window: MERGES_MAX,
@@ -202,11 +201,11 @@ impl PullOp {
             self.refused = true;
             return;
         };
-        if item.generation < cx.replica.generation(item.key.token) {
-            cx.tell_behind(self.range.source, item.key.token);
+        if item.gc_epoch < cx.replica.gc_epoch(item.key.token) {
+            cx.send_gc_epoch(self.range.source, item.key.token);
         }
 
-        let job = Job::Merge(Merge::of(decoded, item.record, item.generation));
+        let job = Job::Merge(Merge::of(decoded, item.record, item.gc_epoch));
         self.outstanding += 1;
         cx.submit_for(Caller::Op(self.key), &item.key, job);
     }
@@ -220,61 +219,60 @@ impl PullOp {
         }
         if self.refused {
             self.window = self.window.div_ceil(2);
-            self.rest(cx, REST_MAX * 5);
+            self.pause(cx, PAUSE_MAX * 5);
             return self.wait();
         }
         let next = next.clone();
         let travel = cx.cluster.gossip.round_trip(self.range.source);
         let took = cx.now.mono.since(self.sent).saturating_sub(travel);
-        let rest = if self.empty {
+        let pause = if self.empty {
             Duration::ZERO
         } else {
             let share = self.lent.min(cx.governor.share()) / u32::from(overlap(cx));
-            let rest = cx
+            let pause = cx
                 .governor
-                .rest_with(Work::Transfer, took.min(REST_MAX), share);
-            rest.saturating_sub(travel)
+                .pause_with(Work::Transfer, took.min(PAUSE_MAX), share);
+            pause.saturating_sub(travel)
         };
         if !next.is_empty() {
             self.after = next;
-            self.rest(cx, rest);
+            self.pause(cx, pause);
             return self.wait();
         }
-        if rest.is_zero() {
+        if pause.is_zero() {
             return self.end(cx);
         }
-        self.rest(cx, rest);
+        self.pause(cx, pause);
         self.step = PullStep::Ending;
         self.wait()
     }
 
-    /// Ends the transfer, once this node has stored the source's write generations (the counters that
-    /// fence off records from before a tombstone collection).
+    /// Ends the transfer, once this node has stored the source's GC epochs.
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.is_behind(cx) {
-            for &(slot, generation) in &self.generations {
-                let body = GcMessage::Behind { slot, generation };
+            for &(slot, gc_epoch) in &self.gc_epochs {
+                let body = GcMessage::Behind { slot, gc_epoch };
                 cx.out.send(
                     cx.cluster.me,
                     Class::Bulk,
                     Message::Gc { id: RpcId(0), body },
                 );
             }
-            self.rest(cx, REST_MAX * 5);
+            self.pause(cx, PAUSE_MAX * 5);
             self.step = PullStep::Adopting;
             return self.wait();
         }
-        cx.out.tell(News::Pulled(self.key));
+        cx.out.emit(InternalEvent::Pulled(self.key));
         Flow::Over
     }
 
     fn is_behind(&self, cx: &Cx<'_>) -> bool {
-        let mut theirs = self.generations.iter();
-        theirs.any(|(slot, generation)| cx.replica.generations.of(*slot) < *generation)
+        let mut theirs = self.gc_epochs.iter();
+        theirs.any(|(slot, gc_epoch)| cx.replica.gc_epochs.of(*slot) < *gc_epoch)
     }
 
-    fn rest(&mut self, cx: &Cx<'_>, pause: Duration) {
-        self.step = PullStep::Resting;
+    fn pause(&mut self, cx: &Cx<'_>, pause: Duration) {
+        self.step = PullStep::Paused;
         self.again = cx.now.mono + pause;
     }
 }
@@ -303,7 +301,7 @@ impl Operation for PullOp {
             // Request the page again only if the refusal is temporary. A record that can never be
             // merged has already been reported.
             Notice::Local(Done::Refused(refusal)) => {
-                let again = matches!(refusal, Refusal::Limit(_) | Refusal::OldGeneration);
+                let again = matches!(refusal, Refusal::Limit(_) | Refusal::StaleGcEpoch);
                 self.refused |= again;
             }
             Notice::Page(page) if self.step == PullStep::Comparing => {
@@ -340,7 +338,7 @@ impl Operation for PullOp {
             next,
             error,
             share,
-            generations,
+            gc_epochs,
         } = answer
         else {
             return self.wait();
@@ -349,7 +347,7 @@ impl Operation for PullOp {
             return self.wait();
         }
         if error.is_some() {
-            self.rest(cx, REST_MAX * 5);
+            self.pause(cx, PAUSE_MAX * 5);
             return self.wait();
         }
         // A source in another site may have read a full page, and left all of it out.
@@ -367,8 +365,8 @@ impl Operation for PullOp {
             cx.out.event(Event::Reached(Mark::PageMergedInParts));
         }
         self.items = items.into();
-        self.generations = generations;
-        cx.out.tell(News::Received(bytes));
+        self.gc_epochs = gc_epochs;
+        cx.out.emit(InternalEvent::Received(bytes));
         self.merge_some(cx);
         self.check(cx)
     }
@@ -378,7 +376,7 @@ impl Operation for PullOp {
             match self.step {
                 PullStep::Ending | PullStep::Adopting => return self.end(cx),
                 PullStep::Asking => self.ask(cx),
-                PullStep::Comparing | PullStep::Resting => self.compare(cx),
+                PullStep::Comparing | PullStep::Paused => self.compare(cx),
                 PullStep::Merging(_) => {}
             }
         }
@@ -451,7 +449,9 @@ pub(crate) fn must_pull(
 
 /// True if this node takes a pulled record. With `again`, it has lost its data and takes all that it owns.
 fn gains(cx: &Cx<'_>, token: u64, placement: Placement, again: bool) -> bool {
-    let (config, token, me) = (&cx.cluster.config, Token::new(token), cx.cluster.me);
+    let config = &cx.cluster.config;
+    let token = Token::new(token);
+    let me = cx.cluster.me;
     if again {
         config.ring.owners(token, placement).contains(&me)
     } else {

@@ -12,9 +12,10 @@ use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use crate::{
-    effect::notice::{News, Notice},
+    effect::notice::{InternalEvent, Notice},
     message::{Class, RpcId, Verdict},
-    replica::{Job, OpKey},
+    model::gc_epoch::GcEpoch,
+    replica::{Job, OpHandle},
     runtime::{
         context::Cx,
         operation::{Flow, Operation, Spawned},
@@ -24,15 +25,15 @@ use crate::{
 };
 
 /// How long the cleanup after a ring change tries to deliver one record to its owners.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct PushOp {
-    key: OpKey,
-    address: RecordKey,
+    key: OpHandle,
+    record_key: RecordKey,
     record: Bytes,
-    /// The write generation (a counter that tombstone collection raises) when the record was read.
-    generation: u64,
+    /// The GC epoch when the record was read.
+    gc_epoch: GcEpoch,
     silent: BTreeSet<NodeId>,
     dropping: bool,
     resend: Resend,
@@ -42,21 +43,21 @@ pub(crate) struct PushOp {
 impl PushOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
-        address: RecordKey,
+        key: OpHandle,
+        record_key: RecordKey,
         owners: Vec<NodeId>,
         record: Bytes,
-        generation: u64,
+        gc_epoch: GcEpoch,
     ) -> Self {
         let mut op = Self {
             key,
-            address,
+            record_key,
             record,
-            generation,
+            gc_epoch,
             silent: owners.into_iter().collect(),
             dropping: false,
             resend: Resend::new(cx.limits.replica_limit_max / 4),
-            deadline: cx.now.mono + PATIENCE,
+            deadline: cx.now.mono + TIMEOUT,
         };
         op.send(cx);
         op.resend.start(cx.now.mono);
@@ -68,15 +69,15 @@ impl PushOp {
             let id = RpcId(self.key.0);
             let message = cx
                 .cluster
-                .replicate(&self.address, id, &self.record, self.generation);
+                .replicate(&self.record_key, id, &self.record, self.gc_epoch);
             cx.out.send(*node, Class::Bulk, message);
         }
     }
 
     fn end(&self, cx: &mut Cx<'_>) -> Flow {
         // The deletion may still wait for the disk, and this node may own the key again by then.
-        cx.replica.withdraw(&self.address, self.key);
-        cx.out.tell(News::Pushed(self.key));
+        cx.replica.withdraw(&self.record_key, self.key);
+        cx.out.emit(InternalEvent::Pushed(self.key));
         Flow::Over
     }
 }
@@ -116,7 +117,7 @@ impl Operation for PushOp {
             Verdict::Failed(_) => return self.end(cx),
             // The record was read before a tombstone collection, so the owner will refuse every resend.
             // Give up; the next cleanup pass reads the record again.
-            Verdict::Overloaded(Limit::WriteGeneration) if !self.dropping => {
+            Verdict::Overloaded(Limit::GcEpoch) if !self.dropping => {
                 return self.end(cx);
             }
             Verdict::Stored | Verdict::Overloaded(_) => return self.wait(),
@@ -125,7 +126,7 @@ impl Operation for PushOp {
             self.dropping = true;
             // The replica deletes its record only if it still equals the record that the owners received.
             let job = Job::Drop(self.record.clone());
-            cx.submit(self.key, &self.address, job);
+            cx.submit(self.key, &self.record_key, job);
         }
         self.wait()
     }

@@ -39,7 +39,7 @@ const MANY_ITEMS: u64 = 1_000_000;
 #[derive(Debug, Default)]
 struct Pass {
     /// Operators' scrub requests are numbered. This is the number of the latest one that this pass fulfils.
-    wish: u64,
+    request_pass: u64,
     records: u64,
     bytes: u64,
     damaged: u64,
@@ -65,7 +65,7 @@ pub(crate) struct Scrub {
     from: Instant,
     /// Damaged records that have not been read again yet.
     due: VecDeque<RecordKey>,
-    rests: Instant,
+    paused_until: Instant,
     looking: usize,
 }
 
@@ -79,14 +79,14 @@ impl Scrub {
             last: None,
             from: now,
             due: VecDeque::new(),
-            rests: now,
+            paused_until: now,
             looking: 0,
         }
     }
 
     /// Records an operator's request for a complete pass. Returns true if the current pass has to
     /// restart. A pass that serves an earlier request continues, and another one follows it.
-    pub(crate) fn wish(&mut self, now: Instant) -> bool {
+    pub(crate) fn request_pass(&mut self, now: Instant) -> bool {
         self.wished += 1;
         self.from = now;
         if self.is_hurried() {
@@ -96,13 +96,13 @@ impl Scrub {
     }
 
     /// True if a complete scan of all records has fulfilled the operator's scrub request with the
-    /// number `wish`.
-    pub(crate) const fn has_fulfilled(&self, wish: u64) -> bool {
-        self.fulfilled >= wish
+    /// number `request_pass`.
+    pub(crate) const fn has_fulfilled(&self, request_pass: u64) -> bool {
+        self.fulfilled >= request_pass
     }
 
     /// Shortens the pause before the next pass, because expired values wait for removal.
-    pub(crate) fn hasten(&mut self) {
+    pub(crate) fn expedite(&mut self) {
         if let Some(pass) = &mut self.pass {
             pass.has_missed = true;
         } else if let Some(ended) = self.ended() {
@@ -111,7 +111,7 @@ impl Scrub {
     }
 
     fn is_hurried(&self) -> bool {
-        let hurried = |pass: &Pass| self.fulfilled < pass.wish;
+        let hurried = |pass: &Pass| self.fulfilled < pass.request_pass;
         self.pass.as_ref().is_some_and(hurried)
     }
 
@@ -129,18 +129,18 @@ impl Scrub {
     }
 
     /// When the scrub's next step is due; None while it rereads damaged records.
-    pub(crate) fn wakes(&self) -> Option<Instant> {
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
         if !self.due.is_empty() {
-            return Some(self.rests);
+            return Some(self.paused_until);
         }
         (self.looking == 0).then_some(self.from)
     }
 
-    /// Notes that the scan has requested a page, and starts a pass if none is running.
+    /// Records that the scan has requested a page, and starts a pass if none is running.
     pub(crate) fn begin(&mut self) {
-        let wish = self.wished;
+        let request_pass = self.wished;
         self.pass.get_or_insert_with(|| Pass {
-            wish,
+            request_pass,
             ..Pass::default()
         });
     }
@@ -186,7 +186,7 @@ impl Scrub {
         Duration::from_micros(micros).max(PAGE_STEP)
     }
 
-    /// Notes that the scan has read all records. The pass ends once the damaged ones have been
+    /// Records that the scan has read all records. The pass ends once the damaged ones have been
     /// reread.
     pub(crate) fn round(&mut self, cx: &mut Cx<'_>) {
         if let Some(pass) = &mut self.pass {
@@ -203,24 +203,24 @@ impl Scrub {
     /// Rereads a few damaged records, if that is due. `recovering` is the number of recoveries in
     /// progress.
     pub(crate) fn step(&mut self, cx: &mut Cx<'_>, recovering: usize) {
-        if self.due.is_empty() || cx.now.mono < self.rests {
+        if self.due.is_empty() || cx.now.mono < self.paused_until {
             return;
         }
-        self.rests = cx.now.mono + LOOK_AGAIN;
+        self.paused_until = cx.now.mono + LOOK_AGAIN;
         while self.looking < LOOKS_MAX
             && recovering + self.looking < cx.limits.recoveries_max
-            && let Some(address) = self.due.pop_front()
+            && let Some(record_key) = self.due.pop_front()
         {
             self.looking += 1;
-            cx.submit_for(Caller::Tree(LOOK_TASK), &address, Job::ReadDurable);
+            cx.submit_for(Caller::Tree(LOOK_TASK), &record_key, Job::ReadDurable);
         }
     }
 
     /// Handles the result of rereading a damaged record.
-    pub(crate) fn looked(&mut self, cx: &mut Cx<'_>, address: &RecordKey, done: &Done) {
+    pub(crate) fn looked(&mut self, cx: &mut Cx<'_>, record_key: &RecordKey, done: &Done) {
         self.looking = self.looking.saturating_sub(1);
         if matches!(done, Done::Refused(Refusal::Limit(_))) {
-            self.due.push_back(address.clone());
+            self.due.push_back(record_key.clone());
         }
         self.close(cx);
     }
@@ -232,7 +232,7 @@ impl Scrub {
         let Some(pass) = self.pass.take_if(|pass| pass.read) else {
             return;
         };
-        self.fulfilled = pass.wish;
+        self.fulfilled = pass.request_pass;
         self.passes += 1;
         cx.out.event(Event::Scrubbed {
             records: pass.records,
@@ -242,7 +242,7 @@ impl Scrub {
         let has_missed = pass.has_missed;
         self.last = Some((pass, cx.now.mono));
         if has_missed {
-            self.hasten();
+            self.expedite();
         }
         if self.fulfilled < self.wished {
             self.from = cx.now.mono;
@@ -283,13 +283,13 @@ mod tests {
     use super::*;
     use crate::{
         effect::api::Output,
-        node::fixture::{address, shared},
+        node::fixture::{record_key, shared},
     };
 
     #[test]
     fn a_scan_that_builds_the_tree_does_not_postpone_a_requested_pass() {
         let mut scrub = Scrub::new(Instant::START);
-        scrub.wish(Instant::START);
+        scrub.request_pass(Instant::START);
         scrub.round(&mut shared(3).cx());
         assert!(scrub.is_due(Instant::START));
     }
@@ -301,11 +301,11 @@ mod tests {
             let mut scrub = Scrub::new(Instant::START);
             scrub.begin();
             if during {
-                scrub.hasten();
+                scrub.expedite();
             }
             scrub.round(&mut shared.cx());
             if after {
-                scrub.hasten();
+                scrub.expedite();
             }
             let soon = shared.cluster.now.mono + EXPIRY_PAUSE;
             assert_eq!(scrub.is_due(soon), during || after);
@@ -314,14 +314,15 @@ mod tests {
 
     #[test]
     fn a_pass_warns_once_of_a_large_collection() {
-        let (mut shared, mut scrub) = (shared(3), Scrub::new(Instant::START));
+        let mut shared = shared(3);
+        let mut scrub = Scrub::new(Instant::START);
         scrub.begin();
         for (name, items, warnings) in [
             ("a", MANY_ITEMS - 1, 0),
             ("b", 1, 0),
             ("c", MANY_ITEMS + 1, 1),
         ] {
-            let key = address(&shared.cluster, name);
+            let key = record_key(&shared.cluster, name);
             (0..items).for_each(|_| scrub.count(&mut shared.cx(), &key));
             let outputs = std::iter::from_fn(|| shared.out.poll_output());
             assert_eq!(
@@ -337,7 +338,7 @@ mod tests {
     fn a_pass_is_not_over_while_damage_waits_to_be_read_again() {
         for is_damaged in [false, true] {
             let mut shared = shared(3);
-            let damaged = is_damaged.then(|| address(&shared.cluster, "cart"));
+            let damaged = is_damaged.then(|| record_key(&shared.cluster, "cart"));
             let mut scrub = Scrub::new(Instant::START);
             scrub.begin();
             scrub.page(1, 100, damaged.into_iter().collect());

@@ -12,9 +12,12 @@ use crate::{
     effect::event::Event,
     message::{
         Message, ReplicaState, RpcId,
-        sync::{Differing, Holds, LeafKey, Portions, TreeMessage, TreeReadiness},
+        sync::{BatchLimits, Differing, LeafKey, RecordSummary, TreeMessage, TreeReadiness},
     },
-    model::versions::tests::sample::{minter, put},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::tests::sample::{minter, put},
+    },
     node::fixture::{Fixture, node},
     storage::{
         RecordKey,
@@ -32,7 +35,7 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, TreeMessage))> {
 /// Plays peer `n2` in a Merkle tree comparison; `n2` holds only the key `has`. Returns the first `Pull`
 /// or `Push` that the node sends.
 fn compare(fixture: &mut Fixture, has: Option<&LeafKey>, blind: bool) -> (RpcId, TreeMessage) {
-    let leaf = has.map(|entry| leaf_of(entry.place.token));
+    let leaf = has.map(|entry| leaf_of(entry.record_key.token));
     let sum = |prefix: Prefix| {
         let span = prefix.span();
         u64::from(leaf.is_some_and(|leaf| (span.first..span.end).contains(&leaf)))
@@ -73,7 +76,7 @@ fn a_replica_that_lacks_a_record_is_sent_it() {
     fixture.written(put);
     let (_, moves) = compare(&mut fixture, None, false);
     let record = fixture.raw("cart").expect("it is stored");
-    let records = vec![(fixture.place("cart"), record, 0)];
+    let records = vec![(fixture.record_key("cart"), record, GcEpoch::ZERO)];
     assert_eq!(moves, TreeMessage::Push { records });
 }
 
@@ -82,8 +85,8 @@ fn a_replica_that_cannot_list_a_key_is_asked_for_it() {
     let mut fixture = Fixture::new(3);
     fixture.put("cart", |write| write.w = Some(1));
     let (_, moves) = compare(&mut fixture, None, true);
-    let places = vec![fixture.place("cart")];
-    assert_eq!(moves, TreeMessage::Pull { places });
+    let record_keys = vec![fixture.record_key("cart")];
+    assert_eq!(moves, TreeMessage::Pull { record_keys });
 }
 
 #[test]
@@ -95,7 +98,7 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
         let (id, moves) = compare(&mut fixture, None, true);
         let body = match moves {
             TreeMessage::Pull { .. } => TreeMessage::Pulled {
-                records: vec![(fixture.place("cart"), record.clone(), 0)],
+                records: vec![(fixture.record_key("cart"), record.clone(), GcEpoch::ZERO)],
             },
             _ => TreeMessage::Pushed { failed: 0 },
         };
@@ -115,12 +118,17 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
 #[test]
 fn a_record_that_is_larger_than_a_parcel_travels_alone() {
     let mut fixture = Fixture::new(3);
-    let record = fixture.record("cart", &"x".repeat(Portions::NEAR.parcel_bytes));
+    let record = fixture.record("cart", &"x".repeat(BatchLimits::NEAR.batch_bytes));
     fixture.plant("cart", record.clone());
-    let places = vec![fixture.place("cart")];
-    let (id, body) = (RpcId(7), TreeMessage::Pull { places });
+    let record_keys = vec![fixture.record_key("cart")];
+    let id = RpcId(7);
+    let body = TreeMessage::Pull { record_keys };
     fixture.hear(2, Message::Tree { id, body });
-    let records = vec![(fixture.place("cart"), ReplicaState::Present(record), 0)];
+    let records = vec![(
+        fixture.record_key("cart"),
+        ReplicaState::Present(record),
+        GcEpoch::ZERO,
+    )];
     let answer = (node(2), (id, TreeMessage::Pulled { records }));
     assert!(questions(&mut fixture).contains(&answer));
 }
@@ -130,22 +138,22 @@ fn what_another_replica_has_is_merged_and_does_not_replace_anything() {
     let mut fixture = Fixture::new(3);
     let written = fixture.put("cart", |write| write.w = Some(1));
     fixture.written(written);
-    let place: RecordKey = fixture.place("cart");
+    let record_key: RecordKey = fixture.record_key("cart");
     let theirs = put(None, &mut minter(9), 9, &[], Some("theirs"));
     let clock = theirs.clock().clone();
     let entry = LeafKey {
-        place: place.clone(),
-        holds: Holds::Record { clock, hash: 1 },
+        record_key: record_key.clone(),
+        holds: RecordSummary::Record { clock, hash: 1 },
     };
     let (id, moves) = compare(&mut fixture, Some(&entry), false);
-    let places = vec![place.clone()];
-    assert_eq!(moves, TreeMessage::Pull { places });
+    let record_keys = vec![record_key.clone()];
+    assert_eq!(moves, TreeMessage::Pull { record_keys });
     let record = ReplicaState::Present(fixture.record("cart", "theirs"));
-    let records = vec![(place, record, 0)];
+    let records = vec![(record_key, record, GcEpoch::ZERO)];
     let body = TreeMessage::Pulled { records };
     fixture.hear(2, Message::Tree { id, body });
     let merged = fixture.stored("cart").expect("it is stored");
-    assert_eq!(merged.container.siblings().len(), 2);
+    assert_eq!(merged.version_set.siblings().len(), 2);
 }
 
 #[test]
@@ -176,6 +184,6 @@ fn an_expired_value_leaves_a_tombstone_when_no_clock_shows_it_any_more() {
         fixture.node.scrub(true);
         fixture.pass(2_000);
         let record = fixture.stored("session").expect("its dot is still needed");
-        assert_eq!(record.container.is_all_tombstones(), expected);
+        assert_eq!(record.version_set.is_all_tombstones(), expected);
     }
 }

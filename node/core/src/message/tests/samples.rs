@@ -22,17 +22,20 @@ use crate::{
         sync::*,
         *,
     },
-    model::versions::{
-        Actor, Clock, Dot, Stamp,
-        counter::{Base, End},
-        strong::Round,
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{
+            Actor, Clock, Dot, Stamp,
+            counter::{Base, End},
+            strong::Round,
+        },
     },
     storage::{
         RecordKey,
         feed::{LogPosition, LoggedName},
         identity::{
             Incarnations,
-            table::{Announcement, KnownIncarnation, Opinion},
+            table::{Announcement, DirectoryVerdict, KnownIncarnation},
         },
         trie::Prefix,
     },
@@ -86,7 +89,8 @@ pub(super) fn samples() -> Vec<Message> {
 
 /// The messages of queries, of walks over wide leaves, and of folds.
 fn data() -> Vec<Message> {
-    let (step, epoch) = (2, RingEpoch::FIRST);
+    let step = 2;
+    let epoch = RingEpoch::FIRST;
     let ask = |source| {
         QueryMessage::Ask(RowsRequest {
             step,
@@ -107,7 +111,7 @@ fn data() -> Vec<Message> {
     };
     let rows = |rows, end| QueryMessage::Rows(RowsAnswer { step, rows, end });
     let queries = [
-        ask(RowSource::Items(place())),
+        ask(RowSource::Items(record_key())),
         ask(RowSource::Index(7)),
         rows(vec![row, Row::default()], RowsEnd::Stopped),
         rows(Vec::new(), RowsEnd::Over),
@@ -120,7 +124,7 @@ fn data() -> Vec<Message> {
             placement: Placement::new(3),
             leaves: vec![4],
             after: None,
-            ends: vec![Some(place()), None],
+            ends: vec![Some(record_key()), None],
         },
         TreeMessage::Chunks { sums: vec![6] },
     ];
@@ -130,7 +134,7 @@ fn data() -> Vec<Message> {
         ..Base::default()
     };
     let candidates = vec![Candidate {
-        place: place(),
+        record_key: record_key(),
         digest: 6,
         goal: Goal::Fold(Box::new(base)),
     }];
@@ -157,18 +161,19 @@ fn feeds() -> [Message; 7] {
         first: 2,
         last: 3,
     };
-    let (position, name) = (LogPosition(4, 5), LoggedName(place(), 6));
+    let position = LogPosition(4, 5);
+    let name = LoggedName(record_key(), 6);
     let bodies = [
-        FeedMessage::Listen(interest),
-        FeedMessage::Listening,
-        FeedMessage::Rang,
+        FeedMessage::Watch(interest),
+        FeedMessage::Watching,
+        FeedMessage::Notify,
         FeedMessage::Ask(LogRequest {
             epoch: RingEpoch::FIRST,
             interest,
             after: Some(position),
             listing: Some(KEY),
             limit: 9,
-            listens: true,
+            watches: true,
         }),
         FeedMessage::Log(LogAnswer {
             directory: 7,
@@ -230,7 +235,7 @@ fn digest() -> [Message; 2] {
         state: ReplicaState::Present(RECORD),
         suspect: false,
         digest: true,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
         accepted: false,
     };
     [ask, answer]
@@ -256,14 +261,14 @@ fn hot() -> Vec<Message> {
             epoch: RingEpoch::FIRST,
             key: key(1),
             record: RECORD,
-            generation: 7,
+            gc_epoch: GcEpoch::new(7),
         })),
         Message::Replicate {
             id: ID,
             epoch: RingEpoch::FIRST,
             key: key(u64::MAX),
             record: RECORD,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
         },
         Message::Fetch {
             id: ID,
@@ -279,7 +284,7 @@ fn hot() -> Vec<Message> {
         suspect: state == ReplicaState::Absent,
         state,
         digest: false,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
         accepted: false,
     }));
     all
@@ -303,7 +308,7 @@ fn savings() -> [Message; 3] {
             state: ReplicaState::Known,
             suspect: false,
             digest: false,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
             accepted: false,
         },
     ]
@@ -327,7 +332,7 @@ fn rare() -> Vec<Message> {
             budget: Duration::from_millis(4_999),
             write: write(),
             is_fallback: false,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
         }),
         Message::Forwarded {
             id: ID,
@@ -394,7 +399,8 @@ fn gossip() -> Vec<Message> {
 
 fn greetings() -> Vec<Message> {
     let incarnations = Incarnations::default().and(0x11).and(0x22);
-    let (uuid, boot) = (NodeUuid::new(0xabcd), 2);
+    let uuid = NodeUuid::new(0xabcd);
+    let boot = 2;
     let who = Announcement {
         uuid,
         boot,
@@ -415,7 +421,7 @@ fn greetings() -> Vec<Message> {
             uuid,
             number: 2,
             mark: 0x22,
-            opinion: Opinion::Refused,
+            opinion: DirectoryVerdict::Refused,
             epoch: RingEpoch::new(4),
             counts: false,
         }),
@@ -423,25 +429,25 @@ fn greetings() -> Vec<Message> {
             uuid,
             number: 3,
             mark: 0x33,
-            opinion: Opinion::Welcome,
+            opinion: DirectoryVerdict::Welcome,
             epoch: RingEpoch::new(5),
             counts: true,
         }),
     ]
 }
 
-const fn empty_page(error: Option<String>, generations: Vec<(u8, u64)>) -> RingMessage {
+const fn empty_page(error: Option<String>, gc_epochs: Vec<(u8, GcEpoch)>) -> RingMessage {
     RingMessage::Page {
         after: Bytes::new(),
         items: Vec::new(),
         next: Bytes::new(),
         error,
         share: 0,
-        generations,
+        gc_epochs,
     }
 }
 
-pub(super) fn place() -> RecordKey {
+pub(super) fn record_key() -> RecordKey {
     RecordKey {
         token: u64::MAX,
         bucket: BucketId(1),
@@ -455,7 +461,7 @@ fn report() -> PairReport {
         placement: Placement::new(3),
         root: 4,
         leads: true,
-        generation: 5,
+        repair_seq: 5,
         agreed_ms_ago: Some(6),
         behind_keys: 7,
         moved_keys: 8,
@@ -466,17 +472,18 @@ fn report() -> PairReport {
 
 fn gc() -> Vec<Message> {
     let epoch = RingEpoch::FIRST;
-    let place = RecordKey {
+    let record_key = RecordKey {
         token: u64::MAX,
         bucket: BucketId(1),
         key: Bytes::from_static(b"key"),
     };
     let candidate = |goal| Candidate {
-        place: place.clone(),
+        record_key: record_key.clone(),
         digest: 1 << 64 | 2,
         goal,
     };
-    let (slot, generation) = (255, 1 << 32);
+    let slot = 255;
+    let gc_epoch = GcEpoch::new(1 << 32);
     let bodies = [
         GcMessage::Vote {
             again: false,
@@ -486,13 +493,13 @@ fn gc() -> Vec<Message> {
         },
         GcMessage::Voted {
             readiness: GcReadiness::Good,
-            generation,
+            gc_epoch,
             agreed: vec![true, false],
         },
         GcMessage::Fence {
             epoch,
             slot,
-            generation,
+            gc_epoch,
         },
         GcMessage::Fenced {
             readiness: GcReadiness::Hints,
@@ -500,11 +507,11 @@ fn gc() -> Vec<Message> {
         GcMessage::Commit {
             epoch,
             slot,
-            generation,
+            gc_epoch,
             candidates: vec![candidate(Goal::Collect)],
         },
         GcMessage::Committed { done: 1 },
-        GcMessage::Behind { slot, generation },
+        GcMessage::Behind { slot, gc_epoch },
     ];
     let id = ID;
     bodies.map(|body| Message::Gc { id, body }).to_vec()
@@ -513,7 +520,8 @@ fn gc() -> Vec<Message> {
 fn hint() -> Vec<Message> {
     let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
     let epoch = RingEpoch::new(1);
-    let (uuid, owner) = (NodeUuid::new(0xabcd), NodeId::new(2));
+    let uuid = NodeUuid::new(0xabcd);
+    let owner = NodeId::new(2);
     let mut clock = Clock::new();
     let actor = Actor { uuid, epoch: 3 };
     clock.insert(Dot { actor, n: 5 });
@@ -530,13 +538,13 @@ fn hint() -> Vec<Message> {
             key: key.clone(),
             owner,
             record: RECORD,
-            generation: 9,
+            gc_epoch: GcEpoch::new(9),
         },
         HintMessage::Deliver {
             epoch,
             key: key.clone(),
             record: RECORD,
-            generation: 9,
+            gc_epoch: GcEpoch::new(9),
         },
         HintMessage::Delivered {
             verdict: Verdict::Durable,
@@ -550,7 +558,7 @@ fn hint() -> Vec<Message> {
         HintMessage::Held {
             complete: true,
             hints: vec![(owner, RECORD)],
-            generation: 9,
+            gc_epoch: GcEpoch::new(9),
         },
         HintMessage::Count,
         HintMessage::Counted {
@@ -565,7 +573,7 @@ fn hint() -> Vec<Message> {
 
 fn maintenance() -> Vec<Message> {
     let seen = |hash, suspect| Seen {
-        place: RecordKey {
+        record_key: RecordKey {
             token: u64::MAX,
             bucket: BucketId(1),
             key: Bytes::from_static(b"key"),
@@ -654,10 +662,10 @@ fn ring() -> Vec<Message> {
         clean: true,
         draining: false,
     };
-    let item = |generation| Item {
+    let item = |gc_epoch| Item {
         key: RecordKey::new(u64::MAX, BucketId(1), "key".into()),
         record: Bytes::from_static(b"\x00record"),
-        generation,
+        gc_epoch,
     };
     let messages = [
         RingMessage::Prepare {
@@ -697,11 +705,11 @@ fn ring() -> Vec<Message> {
         }),
         RingMessage::Page {
             after: VALUE,
-            items: vec![item(0), item(9)],
+            items: vec![item(GcEpoch::ZERO), item(GcEpoch::new(9))],
             next: Bytes::from_static(b"next"),
             error: None,
             share: 500,
-            generations: Vec::new(),
+            gc_epochs: Vec::new(),
         },
         empty_page(Some("no".to_owned()), Vec::new()),
         RingMessage::Pull(PullRequest {
@@ -711,7 +719,7 @@ fn ring() -> Vec<Message> {
             after: Bytes::new(),
             held: vec![1, u64::MAX],
         }),
-        empty_page(None, vec![(3, 9)]),
+        empty_page(None, vec![(3, GcEpoch::new(9))]),
     ];
     let id = ID;
     messages
@@ -739,13 +747,13 @@ fn strong() -> Vec<Message> {
         },
         StrongMessage::Promised {
             record: record.clone(),
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
         },
         StrongMessage::Accept {
             epoch,
             key,
             record,
-            generation: 1 << 32,
+            gc_epoch: GcEpoch::new(1 << 32),
         },
         StrongMessage::Accepted { round, n: 4 },
         StrongMessage::Refused { promised: round },
@@ -762,7 +770,7 @@ fn sync() -> Vec<Message> {
     clock.insert(Dot { actor, n: 5 });
     let epoch = RingEpoch::FIRST;
     let entry = |holds| LeafKey {
-        place: place(),
+        record_key: record_key(),
         holds,
     };
     let bodies = [
@@ -784,30 +792,30 @@ fn sync() -> Vec<Message> {
             placement: Placement::new(3),
             leaves: vec![4],
             range: KeyRange {
-                after: Some(place()),
+                after: Some(record_key()),
                 until: None,
             },
         },
         TreeMessage::Leaves {
             entries: vec![
-                entry(Holds::Record { clock, hash: 6 }),
-                entry(Holds::Unreadable),
+                entry(RecordSummary::Record { clock, hash: 6 }),
+                entry(RecordSummary::Unreadable),
             ],
             more: true,
             blind: false,
         },
         TreeMessage::Pull {
-            places: vec![place()],
+            record_keys: vec![record_key()],
         },
         TreeMessage::Pulled {
             records: vec![
-                (place(), ReplicaState::Present(RECORD), 0),
-                (place(), ReplicaState::Absent, 0),
-                (place(), ReplicaState::Unreadable, 0),
+                (record_key(), ReplicaState::Present(RECORD), GcEpoch::ZERO),
+                (record_key(), ReplicaState::Absent, GcEpoch::ZERO),
+                (record_key(), ReplicaState::Unreadable, GcEpoch::ZERO),
             ],
         },
         TreeMessage::Push {
-            records: vec![(place(), RECORD, 0)],
+            records: vec![(record_key(), RECORD, GcEpoch::ZERO)],
         },
         TreeMessage::Pushed { failed: 1 },
         TreeMessage::AskRoots { compare: true },
@@ -818,7 +826,7 @@ fn sync() -> Vec<Message> {
         TreeMessage::Roots {
             ready: true,
             hints: 1,
-            generation: 2,
+            repair_seq: 2,
             pairs: vec![report()],
         },
         TreeMessage::Leaves {

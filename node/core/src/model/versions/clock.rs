@@ -98,8 +98,10 @@ impl Clock {
             return false;
         }
         let mut joined = Vec::with_capacity(self.entries.len() + other.entries.len());
-        let (mut ours, mut theirs) = (self.entries.iter(), other.entries.iter());
-        let (mut left, mut right) = (ours.next(), theirs.next());
+        let mut ours = self.entries.iter();
+        let mut theirs = other.entries.iter();
+        let mut left = ours.next();
+        let mut right = theirs.next();
         while let (Some(a), Some(b)) = (left, right) {
             match a.0.cmp(&b.0) {
                 Ordering::Less => {

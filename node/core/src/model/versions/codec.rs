@@ -203,7 +203,8 @@ mod tests {
     #[test]
     fn short_varints_are_read_as_long_ones_are() {
         for bytes in (0..=u16::MAX).map(u16::to_le_bytes) {
-            let (mut short, mut long) = (Reader::new(&bytes), Reader::new(&bytes));
+            let mut short = Reader::new(&bytes);
+            let mut long = Reader::new(&bytes);
             assert_eq!(short.varint(), long.long_varint());
             assert_eq!(short.rest, long.rest);
         }

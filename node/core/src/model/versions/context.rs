@@ -41,7 +41,7 @@ pub struct Context {
     pub seen: Vec<OpId>,
     /// In last-write-wins buckets: the highest timestamp that the writer was shown.
     pub stamp: Option<Stamp>,
-    /// In counter buckets: the state of each share that the writer was shown.
+    /// In counter buckets: the state of each shard that the writer was shown.
     pub counter: Option<Box<Seen>>,
     /// A hash of the values that the reader was shown; zero if there were none. A waiter compares it, since
     /// values expire without a change of the clock. Writes ignore it.
@@ -138,7 +138,7 @@ impl ContextKey {
                 out.put_u64_le(round.epoch);
                 out.put_u64_le(round.number);
             }
-            for (_, mark) in &counter.shares {
+            for (_, mark) in &counter.shards {
                 codec::put_signed(&mut out, mark.total);
             }
         }
@@ -235,14 +235,15 @@ fn read_counter(reader: &mut Reader<'_>, clock: &Clock) -> Result<Seen, Malforme
         let number = u64::from_le_bytes(reader.array()?);
         Ok(FoldRound { epoch, number })
     };
-    let (voted, base) = (round()?, round()?);
+    let voted = round()?;
+    let base = round()?;
     // The first entry of the clock belongs to the base.
-    let shares = clock.iter().skip(1).map(|(actor, n)| {
+    let shards = clock.iter().skip(1).map(|(actor, n)| {
         let total = reader.signed()?;
         Ok((actor, Mark { n, total }))
     });
     Ok(Seen {
-        shares: shares.collect::<Result<_, _>>()?,
+        shards: shards.collect::<Result<_, _>>()?,
         voted,
         base,
     })

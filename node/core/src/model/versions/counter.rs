@@ -1,23 +1,24 @@
-//! Counters: integers that count on both sides of a cut, count a retry once, and can be deleted.
+//! Counters: integers that count on both sides of a network partition, count a retry once, and can be
+//! deleted.
 //!
 //! | part | content | merge |
 //! |---|---|---|
-//! | [`Share`] of an actor | its count of dots `n`, total, [`End`] and last increments | higher `n` |
+//! | [`Shard`] of an actor | its count of dots `n`, total, [`End`] and last increments | higher `n` |
 //! | [`Mark`] of a share | the `n` and total that a delete saw | higher `n` |
-//! | [`Note`] of an operation | the dots under which it was applied | union |
+//! | [`Duplicate`] of an operation | the dots under which it was applied | union |
 //! | [`Base`] | for each end, the sum of the shares and notes that were folded | higher round |
 //! | `voted`, `wiped`, `deleted_ms`, `expired` | two rounds and two times | maximum |
 //!
 //! ```text
-//! value   = (base if wiped < base.round) + Σ (share.total − mark.total) − Σ surplus of the notes
+//! value   = (base if wiped < base.round) + Σ (shard.total − mark.total) − Σ surplus of the duplicates
 //! surplus = amount × (its dots above their marks − (1 if that is all of its dots))
 //! ```
 //!
 //! Each term has an end, and counts only while that is after `expired`.
 //!
-//! Only its actor changes a share, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). A
-//! duplicate is never taken out of a share: its note subtracts it. Sums wrap at 64 bits. No rule assumes a
-//! quorum.
+//! Only its actor changes a shard, so this is a PN-counter (Shapiro, Preguiça, Baquero, Zawirski). An
+//! increment that was applied twice is never taken out of a shard: its [`Duplicate`] subtracts it. Sums wrap
+//! at 64 bits. No rule assumes a quorum.
 //!
 //! Not decided here: when an actor ends ([`super::rules`]), and how owners agree on a fold (`gc`).
 
@@ -42,12 +43,12 @@ use super::{
     writers::{self, DatedOp, Retention, WRITERS_MAX},
 };
 
-/// No increment adds a note to a counter that has this many.
-pub const NOTES_MAX: usize = 2_048;
-/// A share lists at most this many increments besides its writer table, those in progress included. Further
+/// No increment adds a duplicate to a counter that has this many.
+pub const DUPLICATES_MAX: usize = 2_048;
+/// A shard lists at most this many increments besides its writer table, those in progress included. Further
 /// ones are refused.
 const LISTED_MAX: usize = 1_024;
-/// A counter with more shares than this has smaller writer tables, so that its record stays bounded.
+/// A counter with more shards than this has smaller writer tables, so that its record stays bounded.
 const FULL_TABLES_MAX: usize = 4;
 
 /// Names one attempt to fold. No two attempts have the same round, and later ones have higher rounds.
@@ -68,7 +69,7 @@ pub struct Increment {
     pub amount: i64,
 }
 
-/// An increment in the list of a share.
+/// An increment in the list of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Listed {
     /// The counter of its dot.
@@ -88,7 +89,7 @@ impl Listed {
     }
 }
 
-/// The state of a share at one of its dots.
+/// The state of a shard at one of its dots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mark {
     /// The counter of the dot.
@@ -99,7 +100,7 @@ pub struct Mark {
 
 /// What one actor has counted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Share {
+pub struct Shard {
     /// The newest state. A delete takes a dot too, but adds nothing.
     pub now: Mark,
     /// The newest state that a delete has seen, or that belongs to an earlier window.
@@ -112,8 +113,8 @@ pub struct Share {
     pub forgotten_ms: u64,
 }
 
-impl Share {
-    /// True if some increment of this share is not deleted.
+impl Shard {
+    /// True if some increment of this shard is not deleted.
     fn is_live(&self) -> bool {
         self.listed
             .last()
@@ -171,16 +172,17 @@ impl Share {
 
 /// Where an increment was applied, if that may be more than once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Note {
+pub struct Duplicate {
     /// The newest time among its copies, in unix milliseconds.
     pub at_ms: u64,
     /// The dots of its copies.
     pub dots: BTreeSet<Dot>,
 }
 
-impl Note {
+impl Duplicate {
     fn of(actor: Actor, listed: &Listed) -> Self {
-        let (n, at_ms) = (listed.n, listed.at_ms);
+        let n = listed.n;
+        let at_ms = listed.at_ms;
         let dots = BTreeSet::from([Dot { actor, n }]);
         Self { at_ms, dots }
     }
@@ -194,8 +196,8 @@ impl Note {
 /// What a reader has seen of a counter. A delete removes exactly this.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// The state of each share, ascending by actor.
-    pub shares: Vec<(Actor, Mark)>,
+    /// The state of each shard, ascending by actor.
+    pub shards: Vec<(Actor, Mark)>,
     /// The last round of folding that was voted on.
     pub voted: FoldRound,
     /// The round of the base.
@@ -222,9 +224,9 @@ pub enum Uncounted {
     Reused,
     /// The retry is so old that the first attempt may have been forgotten.
     TooOld,
-    /// The counter has its maximum of notes.
+    /// The counter has its maximum of duplicates.
     Full,
-    /// Too many increments of this share are in progress.
+    /// Too many increments of this shard are in progress.
     Busy,
     /// The context of the delete has seen more than this state.
     Behind,
@@ -236,9 +238,9 @@ pub enum Uncounted {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counter {
     /// What each actor has counted.
-    pub shares: BTreeMap<Actor, Share>,
+    pub shards: BTreeMap<Actor, Shard>,
     /// The increments that were, or may be, applied twice. All are newer than the base.
-    pub notes: BTreeMap<Increment, Note>,
+    pub duplicates: BTreeMap<Increment, Duplicate>,
     /// What was folded.
     pub base: Base,
     /// The last round of folding on which an owner has voted.
@@ -258,18 +260,18 @@ impl Counter {
         self.windows().into_values().reduce(i64::wrapping_add)
     }
 
-    /// True if `actor` has a share, or its data directory has fewer than `shares_max`. The shares of
+    /// True if `actor` has a shard, or its data directory has fewer than `shards_max`. The shards of
     /// other nodes do not count, so they never stop this one.
     #[must_use]
-    pub fn has_room_for(&self, actor: Actor, shares_max: usize) -> bool {
-        let own = self.shares.keys().filter(|other| other.uuid == actor.uuid);
-        self.shares.contains_key(&actor) || own.count() < shares_max
+    pub fn has_room_for(&self, actor: Actor, shards_max: usize) -> bool {
+        let own = self.shards.keys().filter(|other| other.uuid == actor.uuid);
+        self.shards.contains_key(&actor) || own.count() < shards_max
     }
 
     /// Returns the newest time of an increment or delete, in unix milliseconds.
     #[must_use]
     pub fn touched_ms(&self) -> u64 {
-        let times = self.shares.values().map(Share::touched_ms);
+        let times = self.shards.values().map(Shard::touched_ms);
         times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
     }
 
@@ -281,23 +283,23 @@ impl Counter {
         merged == *self
     }
 
-    /// True if the share of `actor` may soon need more notes than the counter has room for.
-    pub fn lacks_notes_for(&self, actor: Actor, answer: impl Fn(Dot) -> Answer) -> bool {
-        let room = NOTES_MAX.saturating_sub(self.notes.len());
-        let share = self
-            .shares
+    /// True if the shard of `actor` may soon need more duplicates than the counter has room for.
+    pub fn lacks_duplicates_for(&self, actor: Actor, answer: impl Fn(Dot) -> Answer) -> bool {
+        let room = DUPLICATES_MAX.saturating_sub(self.duplicates.len());
+        let shard = self
+            .shards
             .get(&actor)
-            .filter(|share| room < share.listed.len());
+            .filter(|shard| room < shard.listed.len());
         let is_missing = |listed: &&Listed| answer(Dot { actor, n: listed.n }) == Answer::Missing;
-        share.is_some_and(|share| room < share.listed.iter().filter(is_missing).count())
+        shard.is_some_and(|shard| room < shard.listed.iter().filter(is_missing).count())
     }
 
     /// Merges the state of another replica into this one.
     pub fn merge(&mut self, other: &Self) {
-        // Both states have linked their own lists and notes. Only what is new here needs that again.
+        // Both states have linked their own lists and duplicates. Only what is new here needs that again.
         let mut news = BTreeSet::new();
-        for (actor, theirs) in &other.shares {
-            let ours = self.shares.entry(*actor).or_default();
+        for (actor, theirs) in &other.shards {
+            let ours = self.shards.entry(*actor).or_default();
             let deleted = ours.deleted.max(theirs.deleted);
             if ours.now.n < theirs.now.n {
                 let listed = theirs.listed.iter().filter(|listed| ours.now.n < listed.n);
@@ -306,9 +308,9 @@ impl Counter {
             }
             ours.deleted = deleted;
         }
-        for (increment, theirs) in &other.notes {
-            if self.notes.get(increment) != Some(theirs) {
-                self.notes.entry(*increment).or_default().join(theirs);
+        for (increment, theirs) in &other.duplicates {
+            if self.duplicates.get(increment) != Some(theirs) {
+                self.duplicates.entry(*increment).or_default().join(theirs);
                 news.insert(*increment);
             }
         }
@@ -316,22 +318,23 @@ impl Counter {
             self.base = other.base.clone();
         }
         for actor in &self.base.names {
-            self.shares.remove(actor);
+            self.shards.remove(actor);
         }
         self.link(&news);
-        self.notes.retain(|_, note| self.base.upto_ms < note.at_ms);
+        self.duplicates
+            .retain(|_, duplicate| self.base.upto_ms < duplicate.at_ms);
         self.voted = self.voted.max(other.voted);
         self.wiped = self.wiped.max(other.wiped);
         self.deleted_ms = self.deleted_ms.max(other.deleted_ms);
         self.expired = self.expired.max(other.expired);
     }
 
-    /// Adds each listed copy of these increments to its note. Two copies without a note get one.
+    /// Adds each listed copy of these increments to its duplicate. Two copies without a duplicate get one.
     fn link(&mut self, increments: &BTreeSet<Increment>) {
         let mut copies = Vec::new();
-        for (actor, share) in self.shares.iter().filter(|_| !increments.is_empty()) {
-            // The note of an older copy is folded, and would subtract it a second time.
-            let listed = share
+        for (actor, shard) in self.shards.iter().filter(|_| !increments.is_empty()) {
+            // The duplicate of an older copy is folded, and would subtract it a second time.
+            let listed = shard
                 .listed
                 .iter()
                 .filter(|listed| self.base.upto_ms < listed.at_ms);
@@ -341,31 +344,31 @@ impl Counter {
         copies.sort_unstable_by_key(|(listed, _)| listed.increment);
         for copies in copies.chunk_by(|(a, _), (b, _)| a.increment == b.increment) {
             let increment = copies[0].0.increment;
-            if copies.len() > 1 || self.notes.contains_key(&increment) {
-                let note = self.notes.entry(increment).or_default();
+            if copies.len() > 1 || self.duplicates.contains_key(&increment) {
+                let duplicate = self.duplicates.entry(increment).or_default();
                 for (listed, actor) in copies {
-                    note.join(&Note::of(*actor, listed));
+                    duplicate.join(&Duplicate::of(*actor, listed));
                 }
             }
         }
     }
 
-    /// Returns the amount that an operation has added, if the counter lists or notes it.
+    /// Returns the amount that an operation has added, if the counter lists or has it among its duplicates.
     #[must_use]
     pub fn amount_of(&self, op: OpHash) -> Option<i64> {
-        let listed = self.shares.values().flat_map(|share| share.listed.iter());
+        let listed = self.shards.values().flat_map(|shard| shard.listed.iter());
         let mut known = listed
             .map(|listed| &listed.increment)
-            .chain(self.notes.keys());
+            .chain(self.duplicates.keys());
         known.find(|known| known.op == op).map(|known| known.amount)
     }
 
-    /// True if an increment that is neither listed nor noted may have been applied nevertheless. It was
+    /// True if an increment that is neither listed nor a duplicate may have been applied nevertheless. It was
     /// not sent before `at_ms`.
     #[must_use]
     pub fn may_have_forgotten(&self, op: OpHash, at_ms: u64) -> bool {
-        let forgotten = self.shares.values().map(|share| share.forgotten_ms);
-        let mut listed = self.shares.values().flat_map(|share| share.listed.iter());
+        let forgotten = self.shards.values().map(|shard| shard.forgotten_ms);
+        let mut listed = self.shards.values().flat_map(|shard| shard.listed.iter());
         at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
             || listed.any(|listed| listed.dated().stands_for(DatedOp { at_ms, op }))
     }
@@ -391,7 +394,7 @@ impl Counter {
         }
     }
 
-    /// Applies an increment under the next dot of `actor`. The share then lists its last `listed`
+    /// Applies an increment under the next dot of `actor`. The shard then lists its last `listed`
     /// increments, its writer table, and the older ones whose `answer` is still open.
     ///
     /// # Errors
@@ -405,11 +408,11 @@ impl Counter {
         listed: usize,
         answer: impl Fn(Dot) -> Answer,
     ) -> Result<Dot, Uncounted> {
-        let notes_before = self.notes.len();
+        let duplicates_before = self.duplicates.len();
         let dot = self.next_dot(actor);
-        let room = WRITERS_MAX.min(WRITERS_MAX * FULL_TABLES_MAX / self.shares.len());
-        let share = self.shares.entry(actor).or_default();
-        share.now.total = share.now.total.wrapping_add(increment.amount);
+        let room = WRITERS_MAX.min(WRITERS_MAX * FULL_TABLES_MAX / self.shards.len());
+        let shard = self.shards.entry(actor).or_default();
+        shard.now.total = shard.now.total.wrapping_add(increment.amount);
         let n = dot.n;
         let new = Listed {
             n,
@@ -417,32 +420,32 @@ impl Counter {
             at_ms,
         };
         let mut noted = Vec::from_iter(is_resent.then_some(new));
-        noted.extend(share.list(new, listed, room, |n| answer(Dot { actor, n }))?);
+        noted.extend(shard.list(new, listed, room, |n| answer(Dot { actor, n }))?);
         for listed in noted
             .iter()
             .filter(|listed| self.base.upto_ms < listed.at_ms)
         {
-            let note = self.notes.entry(listed.increment).or_default();
-            note.join(&Note::of(actor, listed));
+            let duplicate = self.duplicates.entry(listed.increment).or_default();
+            duplicate.join(&Duplicate::of(actor, listed));
         }
-        let has_room = self.notes.len() <= NOTES_MAX.max(notes_before);
+        let has_room = self.duplicates.len() <= DUPLICATES_MAX.max(duplicates_before);
         has_room.then_some(dot).ok_or(Uncounted::Full)
     }
 
     /// Takes the next dot of an actor, and adds nothing.
     pub fn next_dot(&mut self, actor: Actor) -> Dot {
-        let share = self.shares.entry(actor).or_default();
-        share.now.n += 1;
-        let n = share.now.n;
+        let shard = self.shards.entry(actor).or_default();
+        shard.now.n += 1;
+        let n = shard.now.n;
         Dot { actor, n }
     }
 
     /// Returns what a reader of this state sees.
     #[must_use]
     pub fn seen(&self) -> Seen {
-        let shares = self.shares.iter();
+        let shards = self.shards.iter();
         Seen {
-            shares: shares.map(|(actor, share)| (*actor, share.now)).collect(),
+            shards: shards.map(|(actor, shard)| (*actor, shard.now)).collect(),
             voted: self.voted,
             base: self.base.round,
         }
@@ -458,12 +461,12 @@ impl Counter {
             return Err(Uncounted::Outdated);
         }
         let holds = |(actor, mark): &(Actor, Mark)| {
-            let share = self.shares.get(actor);
-            self.base.names.contains(actor) || share.is_some_and(|share| mark.n <= share.now.n)
+            let shard = self.shards.get(actor);
+            self.base.names.contains(actor) || shard.is_some_and(|shard| mark.n <= shard.now.n)
         };
         let covers = seen.voted == self.voted
             && seen.base <= self.base.round
-            && seen.shares.iter().all(holds);
+            && seen.shards.iter().all(holds);
         if !covers {
             return Err(Uncounted::Behind);
         }
@@ -472,9 +475,9 @@ impl Counter {
     }
 
     fn remove(&mut self, seen: &Seen) {
-        for (actor, mark) in &seen.shares {
-            if let Some(share) = self.shares.get_mut(actor) {
-                share.deleted = share.deleted.max(*mark);
+        for (actor, mark) in &seen.shards {
+            if let Some(shard) = self.shards.get_mut(actor) {
+                shard.deleted = shard.deleted.max(*mark);
             }
         }
         // A reader who saw the vote saw all that its round folds, even before the commit.

@@ -10,13 +10,13 @@ use bytes::{BufMut as _, BytesMut};
 use quorate_wire::Version;
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
-use super::{codec, container::Container};
+use super::{codec, version_set::VersionSet};
 
 /// Hashes versions and clock. Equal states have equal digests.
-pub(crate) fn digest(container: &Container) -> u128 {
+pub(crate) fn digest(version_set: &VersionSet) -> u128 {
     let mut out = BytesMut::with_capacity(256);
-    codec::put_clock(&mut out, container.clock());
-    for (dot, sibling) in container.siblings() {
+    codec::put_clock(&mut out, version_set.clock());
+    for (dot, sibling) in version_set.siblings() {
         out.put_u128_le(dot.actor.uuid.get());
         out.put_u64_le(dot.actor.epoch);
         out.put_u64_le(dot.n);

@@ -1,9 +1,9 @@
-//! Changes a container on a replica, in the only two ways there are: by a write that the replica
+//! Changes a version set on a replica, in the only two ways there are: by a write that the replica
 //! coordinates, and by a state that it receives.
 //!
 //! Both start a new epoch (a new actor) when [`rules`] require it. The epoch comes from a *lease*: a
 //! range of numbers already reserved on disk. The functions themselves store nothing. The caller may
-//! send the returned container to other replicas at once, but must acknowledge only after it is on disk.
+//! send the returned version set to other replicas at once, but must acknowledge only after it is on disk.
 //! `Rule::Restart` covers a crash in between.
 
 use bytes::Bytes;
@@ -12,11 +12,11 @@ use quorate_wire::ContentType;
 
 use super::{
     clock::Clock,
-    container::{Container, EqualDotsDiffer, Sibling},
     context::Context,
     dot::{Actor, Dot, OpId, short_hash},
     rules::{self, Rule},
     stamp::Stamp,
+    version_set::{EqualDotsDiffer, Sibling, VersionSet},
 };
 
 /// How many actor epochs a node reserves with one durable write. An epoch makes a version-vector id of
@@ -164,7 +164,8 @@ pub struct VersionWrite {
     /// The write's timestamp, in last-write-wins buckets. On a first attempt, the coordinator may raise
     /// it above the versions that the write replaces.
     pub stamp: Option<Stamp>,
-    /// True if another attempt is likely. The write then keeps its timestamp, and a counter notes it.
+    /// True if another attempt is likely. The write then keeps its timestamp, and a counter has it among its
+    /// duplicates.
     pub repeated: bool,
     /// Current time in unix milliseconds. Used for expiry, and to forget old operation ids.
     pub now_ms: u64,
@@ -172,7 +173,7 @@ pub struct VersionWrite {
 
 impl VersionWrite {
     /// True if `local`, which does not know this write, may have applied and forgotten it.
-    pub(crate) fn may_be_forgotten(&self, local: &Container) -> bool {
+    pub(crate) fn may_be_forgotten(&self, local: &VersionSet) -> bool {
         let sent_ms = self.sent_ms;
         sent_ms.is_some_and(|sent_ms| local.may_have_forgotten(self.op, sent_ms))
     }
@@ -186,7 +187,7 @@ pub enum Coordinated {
         /// The dot of the new version.
         dot: Dot,
         /// The new state of the key, to be stored and replicated.
-        container: Container,
+        version_set: VersionSet,
         /// Why the node took a new version-vector id (actor) for this write. None if it kept its previous id.
         rule: Option<Rule>,
     },
@@ -205,11 +206,11 @@ pub enum Coordinated {
 /// unreadable.
 #[must_use]
 pub fn coordinate(
-    local: Option<&Container>,
+    local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
 ) -> Coordinated {
-    let clock = local.map(Container::clock);
+    let clock = local.map(VersionSet::clock);
     let rule = rules::coordinating(minter.uuid, minter.boot_epoch, clock, &write.context.clock);
     coordinate_under(rule, local, minter, write)
 }
@@ -219,7 +220,7 @@ pub fn coordinate(
 #[must_use]
 pub fn coordinate_under(
     rule: Option<Rule>,
-    local: Option<&Container>,
+    local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
 ) -> Coordinated {
@@ -243,21 +244,21 @@ pub fn coordinate_under(
         Ok(fresh) => fresh,
         Err(LeaseExhausted) => return Coordinated::LeaseExhausted,
     };
-    let mut container = local.cloned().unwrap_or_default();
+    let mut version_set = local.cloned().unwrap_or_default();
     // The last-write-wins timestamp must be above everything that the writer has read. A first attempt
     // must also be above all local versions. A retry keeps its timestamp: a higher one could replace a
     // version that superseded the first attempt.
     let before = if write.repeated {
         write.context.stamp
     } else {
-        container.stamp().max(write.context.stamp)
+        version_set.stamp().max(write.context.stamp)
     };
     let least = before.map(Stamp::next);
     let stamp = write
         .stamp
         .map(|stamp| least.map_or(stamp, |least| least.max(stamp)));
-    container.discard(&write.context, write.written_at_ms, write.now_ms);
-    let dot = fresh.unwrap_or_else(|| next(container.clock(), minter.uuid));
+    version_set.discard(&write.context, write.written_at_ms, write.now_ms);
+    let dot = fresh.unwrap_or_else(|| next(version_set.clock(), minter.uuid));
     let sibling = Sibling {
         value: write.value,
         content_type: write.content_type,
@@ -268,13 +269,13 @@ pub fn coordinate_under(
         expires_at_ms: write.expires_at_ms,
     };
     if let Some(stamp) = stamp {
-        container.add_latest(dot, sibling, stamp);
+        version_set.add_latest(dot, sibling, stamp);
     } else {
-        container.add(dot, sibling);
+        version_set.add(dot, sibling);
     }
     Coordinated::Minted {
         dot,
-        container,
+        version_set,
         rule,
     }
 }
@@ -291,7 +292,7 @@ fn next(clock: &Clock, uuid: NodeUuid) -> Dot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Received {
     /// The merged state of the key.
-    pub container: Container,
+    pub version_set: VersionSet,
     /// True if the merged state differs from the previous local state, and must be stored.
     pub changed: bool,
     /// True if the merged state is identical to the received state.
@@ -321,11 +322,11 @@ pub enum ReceiveError {
 /// If one dot names two different versions, or if a new epoch is required and the lease is
 /// exhausted.
 pub fn receive(
-    local: Option<&Container>,
-    incoming: Container,
+    local: Option<&VersionSet>,
+    incoming: VersionSet,
     minter: &mut Minter,
 ) -> Result<Received, ReceiveError> {
-    let clock = local.map(Container::clock);
+    let clock = local.map(VersionSet::clock);
     let rule = rules::receiving(minter.uuid, clock, incoming.clock());
     receive_under(rule, local, incoming, minter)
 }
@@ -338,28 +339,28 @@ pub fn receive(
 /// If one dot names two different versions, or if a new epoch is required and the lease is exhausted.
 pub fn receive_under(
     rule: Option<Rule>,
-    local: Option<&Container>,
-    incoming: Container,
+    local: Option<&VersionSet>,
+    incoming: VersionSet,
     minter: &mut Minter,
 ) -> Result<Received, ReceiveError> {
     // Merge the local state into the received one, which is usually newer and then needs no change.
-    let mut container = incoming;
+    let mut version_set = incoming;
     let as_sent = match local {
-        Some(local) => !container.sync(local)?,
+        Some(local) => !version_set.sync(local)?,
         None => true,
     };
     let mut changed = match local {
-        Some(local) => container != *local,
-        None => !container.clock().is_empty(),
+        Some(local) => version_set != *local,
+        None => !version_set.clock().is_empty(),
     };
     if rule.is_some() {
         // Take the new version-vector id (actor) now: add its first dot to the clock, without a
         // version. This node's next write to the key continues under that id.
-        container.cover(minter.fresh()?);
+        version_set.cover(minter.fresh()?);
         changed = true;
     }
     Ok(Received {
-        container,
+        version_set,
         changed,
         as_sent: as_sent && rule.is_none(),
         rule3: rule.is_some(),

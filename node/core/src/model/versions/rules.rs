@@ -23,7 +23,7 @@ pub enum Rule {
     Absent = 1,
     /// The key is present, but its local state may lack writes that this node has coordinated: the
     /// client's context shows later ones, or the local clock shows none.
-    Amnesia = 2,
+    LostWrites = 2,
     /// Another replica's state has writes that this node coordinated, but that its own state lacks.
     Received = 3,
 }
@@ -71,7 +71,7 @@ pub fn coordinating(
     if restart(ours, boot_epoch) {
         Some(Rule::Restart)
     } else if amnesia(ours, context.highest(uuid)) {
-        Some(Rule::Amnesia)
+        Some(Rule::LostWrites)
     } else {
         None
     }

@@ -8,7 +8,7 @@ use quorate_ring::NodeId;
 
 use crate::{
     cluster::hybrid_clock::META_BOUND_KEY,
-    effect::{api::Output, event::Event, outbox::Then},
+    effect::{api::Output, event::Event, outbox::Continuation},
     message::{Class, RpcId},
     runtime::context::Cx,
     storage::{Command, Table},
@@ -23,7 +23,7 @@ impl Cx<'_> {
     }
 
     /// Records the wall clock in a peer's heartbeat answer, unless the answer was delayed.
-    pub(crate) fn hear_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
+    pub(crate) fn observe_clock(&mut self, from: NodeId, id: RpcId, wall_ms: u64) {
         if !self.cluster.heartbeats.is_fresh(id, self.now.mono) {
             return;
         }
@@ -41,7 +41,8 @@ impl Cx<'_> {
         let others = members.filter(|node| *node != self.cluster.me);
         self.clock.expect(others.clone().collect());
         let is_alone_enough = self.cluster.is_majority_of_site(|_| true);
-        let in_site = others.filter(|node| is_alone_enough && !self.cluster.is_abroad(*node));
+        let in_site =
+            others.filter(|node| is_alone_enough && !self.cluster.is_in_remote_site(*node));
         self.clock.expect_in_site(in_site.collect());
     }
 
@@ -75,7 +76,7 @@ impl Cx<'_> {
                 background: false,
             }));
         } else if let Some(write) = self.clock.extend(self.now, self.out.next_ticket()) {
-            self.out.persist(vec![write], Then::Stamps);
+            self.out.persist(vec![write], Continuation::Stamps);
         }
     }
 }

@@ -85,7 +85,7 @@ pub(super) struct RequestLatency {
     window: Counts,
     /// Latencies observed while all background jobs paused, collected until there are enough for a
     /// measurement.
-    rested: Counts,
+    paused: Counts,
     /// The latest measurements: 99th percentiles in microseconds, the newest last.
     percentiles: VecDeque<u64>,
     usual_us: Option<u64>,
@@ -101,7 +101,7 @@ impl RequestLatency {
     pub(super) const fn new() -> Self {
         Self {
             window: Counts::NONE,
-            rested: Counts::NONE,
+            paused: Counts::NONE,
             percentiles: VecDeque::new(),
             usual_us: None,
             seen: 0,
@@ -115,19 +115,19 @@ impl RequestLatency {
         self.window.add(us);
     }
 
-    /// Ends a measurement window, and returns true if it had requests. `rested` is true if all
+    /// Ends a measurement window, and returns true if it had requests. `paused` is true if all
     /// background jobs paused during it; only then is the usual latency updated. `travel` is the
     /// longest time that a request may spend on the network.
-    pub(super) fn close(&mut self, rested: bool, travel: Duration) -> bool {
+    pub(super) fn close(&mut self, paused: bool, travel: Duration) -> bool {
         let travel_us = u64::try_from(travel.as_micros()).unwrap_or(u64::MAX);
         let slow = u64::from(self.window.from(self.limit_us(travel_us)));
         let count = u64::from(self.window.all);
         self.seen = self.seen * (MEMORY - 1) / MEMORY + count * MEMORY;
         self.slow = self.slow * (MEMORY - 1) / MEMORY + slow * MEMORY;
         self.disturbed = count < slow * MAY_BE_SLOW;
-        if rested && count > 0 {
-            self.rested.add_all(&self.window);
-            if self.rested.all >= USUAL_REQUESTS {
+        if paused && count > 0 {
+            self.paused.add_all(&self.window);
+            if self.paused.all >= USUAL_REQUESTS {
                 self.learn();
             }
         }
@@ -136,8 +136,8 @@ impl RequestLatency {
     }
 
     fn learn(&mut self) {
-        let rested = std::mem::replace(&mut self.rested, Counts::NONE);
-        self.percentiles.push_back(rested.p99_us());
+        let paused = std::mem::replace(&mut self.paused, Counts::NONE);
+        self.percentiles.push_back(paused.p99_us());
         if self.percentiles.len() > USUAL_WINDOWS {
             self.percentiles.pop_front();
         }
@@ -186,7 +186,8 @@ fn begin_us(bucket: usize) -> u64 {
     let Some(before) = bucket.checked_sub(1) else {
         return 0;
     };
-    let (octave, part) = (before / PER_OCTAVE, before % PER_OCTAVE);
+    let octave = before / PER_OCTAVE;
+    let part = before % PER_OCTAVE;
     (BUCKET_FIRST_US / PER_OCTAVE as u64 * (PER_OCTAVE + part) as u64) << octave
 }
 
@@ -200,12 +201,12 @@ mod tests {
 
     /// Simulates `windows` measurement windows of 100 requests each; `slow` of them take 50 ms, the
     /// others 4 ms.
-    fn windows(latency: &mut RequestLatency, windows: u32, slow: u32, rested: bool) {
+    fn windows(latency: &mut RequestLatency, windows: u32, slow: u32, paused: bool) {
         for _ in 0..windows {
             for request in 0..100 {
                 latency.observe(if request < slow { ms(50) } else { ms(4) });
             }
-            assert!(latency.close(rested, Duration::ZERO));
+            assert!(latency.close(paused, Duration::ZERO));
         }
     }
 

@@ -60,7 +60,7 @@ pub(crate) struct Survey<Q: Question> {
 
 impl<Q: Question> Survey<Q> {
     /// Starts a survey by sending the message to all these nodes. The message's id must be the survey's
-    /// `OpKey`.
+    /// `OpHandle`.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
         question: Q,

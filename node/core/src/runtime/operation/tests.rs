@@ -13,7 +13,7 @@ const MS: Duration = Duration::from_millis(1);
 struct Counter {
     wake: Instant,
     round: u8,
-    wakes: u32,
+    next_timeout: u32,
     answers: u32,
     answers_max: u32,
 }
@@ -32,7 +32,7 @@ impl Operation for Counter {
     }
 
     fn timeout(&mut self, _: &mut Cx<'_>) -> Flow {
-        self.wakes += 1;
+        self.next_timeout += 1;
         self.wait()
     }
 
@@ -41,7 +41,7 @@ impl Operation for Counter {
     }
 }
 
-const KEY: OpKey = OpKey(5);
+const KEY: OpHandle = OpHandle(5);
 
 /// Starts a `Counter` operation that times out after 10 ms, and ends with its second answer.
 fn running() -> (Shared, Operations) {
@@ -51,7 +51,7 @@ fn running() -> (Shared, Operations) {
         Counter {
             wake: Instant::START + 10 * MS,
             round: 1,
-            wakes: 0,
+            next_timeout: 0,
             answers: 0,
             answers_max: 2,
         },
@@ -62,7 +62,10 @@ fn running() -> (Shared, Operations) {
 fn at(shared: &mut Shared, operations: &mut Operations, time: Duration) -> u32 {
     shared.cluster.now.mono = Instant::START + time;
     operations.timeout(&mut shared.cx());
-    operations.get::<Counter>(KEY).expect("it runs").wakes
+    operations
+        .get::<Counter>(KEY)
+        .expect("it runs")
+        .next_timeout
 }
 
 fn answer(shared: &mut Shared, operations: &mut Operations, round: u8) {
@@ -73,7 +76,7 @@ fn answer(shared: &mut Shared, operations: &mut Operations, round: u8) {
 #[test]
 fn an_operation_is_woken_when_it_wants_and_not_before() {
     let (mut shared, mut operations) = running();
-    assert_eq!(operations.wakes(), Some(Instant::START + 10 * MS));
+    assert_eq!(operations.next_timeout(), Some(Instant::START + 10 * MS));
     assert_eq!(at(&mut shared, &mut operations, 9 * MS), 0);
     assert_eq!(at(&mut shared, &mut operations, 10 * MS), 1);
 }
@@ -82,7 +85,7 @@ fn an_operation_is_woken_when_it_wants_and_not_before() {
 fn an_operation_that_wants_to_be_woken_in_the_past_does_not_spin() {
     let (mut shared, mut operations) = running();
     assert_eq!(at(&mut shared, &mut operations, 20 * MS), 1);
-    assert_eq!(operations.wakes(), Some(Instant::START + 21 * MS));
+    assert_eq!(operations.next_timeout(), Some(Instant::START + 21 * MS));
     assert_eq!(at(&mut shared, &mut operations, 20 * MS), 1);
 }
 
@@ -102,7 +105,7 @@ fn an_operation_that_is_over_is_neither_answered_nor_woken() {
         answer(&mut shared, &mut operations, 1);
     }
     assert!(!operations.contains(KEY));
-    assert_eq!(operations.wakes(), None);
+    assert_eq!(operations.next_timeout(), None);
 }
 
 #[test]

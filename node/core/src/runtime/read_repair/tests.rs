@@ -13,43 +13,47 @@ use super::RepairRecord;
 use crate::{
     effect::notice::{Notice, Repaired},
     message::{Message, RpcId, Verdict},
-    model::versions::{
-        Container,
-        tests::sample::{minter, put},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{
+            VersionSet,
+            tests::sample::{minter, put},
+        },
     },
-    node::fixture::{address, node, sent, settled, shared},
-    replica::OpKey,
+    node::fixture::{node, record_key, sent, settled, shared},
+    replica::OpHandle,
     runtime::context::Shared,
     storage::{
         RecordKey,
         format::{self, Record},
-        generations::slot_of,
+        gc_epochs::slot_of,
     },
 };
 
 /// Returns a key's state with one version, which the replica with the number `by` has coordinated.
-fn version(by: u8) -> Container {
+fn version(by: u8) -> VersionSet {
     put(None, &mut minter(by), u128::from(by), &[], Some("value"))
 }
 
-/// Starts a read repair that sends `container` to node `n2`, for the waiting read `waiter`.
-fn repair(shared: &mut Shared, container: &Container, waiter: u64) -> RecordKey {
-    let address = address(&shared.cluster, "cart");
-    let record = Record::of(container.clone());
-    let bytes = format::encode(&address, &record);
+/// Starts a read repair that sends `version_set` to node `n2`, for the waiting read `waiter`.
+fn repair(shared: &mut Shared, version_set: &VersionSet, waiter: u64) -> RecordKey {
+    let record_key = record_key(&shared.cluster, "cart");
+    let record = Record::of(version_set.clone());
+    let bytes = format::encode(&record_key, &record);
     let record = RepairRecord {
-        address: &address,
-        merged: container,
+        record_key: &record_key,
+        merged: version_set,
         bytes: &bytes,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
-    let waiter = Some(OpKey(waiter));
-    let patience = shared.cx().patience(node(2));
-    let (cluster, out) = (&shared.cluster, &mut shared.out);
+    let waiter = Some(OpHandle(waiter));
+    let rpc_timeout = shared.cx().rpc_timeout(node(2));
+    let cluster = &shared.cluster;
+    let out = &mut shared.out;
     shared
         .repairs
-        .start(cluster, out, node(2), record, waiter, patience);
-    address
+        .start(cluster, out, node(2), record, waiter, rpc_timeout);
+    record_key
 }
 
 /// Takes the read repairs that were sent: each message's id, and how many versions it carries.
@@ -61,7 +65,7 @@ fn repairs(shared: &mut Shared) -> Vec<(RpcId, usize)> {
         } => {
             assert_eq!(to, node(2));
             let record = format::decode(&key, &record).expect("it is intact");
-            Some((id, record.container.siblings().len()))
+            Some((id, record.version_set.siblings().len()))
         }
         _ => None,
     });
@@ -84,9 +88,9 @@ fn answer(shared: &mut Shared, id: RpcId, verdict: &Verdict) -> bool {
     repairs.answered(out, node(2), id, verdict)
 }
 
-fn pass(shared: &mut Shared, patiences: u32) {
-    let patience = shared.cx().patience(node(2));
-    shared.cluster.now.mono = shared.cluster.now.mono + patience * patiences;
+fn pass(shared: &mut Shared, timeouts: u32) {
+    let rpc_timeout = shared.cx().rpc_timeout(node(2));
+    shared.cluster.now.mono = shared.cluster.now.mono + rpc_timeout * timeouts;
 }
 
 #[test]
@@ -120,7 +124,7 @@ fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
     repair(&mut shared, &version(8), 1);
     repair(&mut shared, &version(8), 2);
     let sent = repairs(&mut shared);
-    shared.repairs.stop_waiting(OpKey(1));
+    shared.repairs.stop_waiting(OpHandle(1));
     assert!(answer(&mut shared, sent[0].0, &Verdict::Durable));
     assert_eq!(told(&mut shared), [(2, true)]);
 }
@@ -139,8 +143,8 @@ fn a_lost_repair_is_repeated_for_the_next_reader() {
 fn a_repair_without_an_answer_fails_in_the_end() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
-    for (patiences, expected) in [(7, &[][..]), (1, &[(1, false)])] {
-        pass(&mut shared, patiences);
+    for (timeouts, expected) in [(7, &[][..]), (1, &[(1, false)])] {
+        pass(&mut shared, timeouts);
         let now = shared.cluster.now.mono;
         let Shared { repairs, out, .. } = &mut shared;
         repairs.expire(out, now);
@@ -166,13 +170,13 @@ fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
     let without = settled(&shared.cluster.config, &[1, 3]);
     shared.cluster.adopt(&Arc::new(without));
     pass(&mut shared, 1);
-    let patience = shared.cx().patience(node(2));
+    let rpc_timeout = shared.cx().rpc_timeout(node(2));
     let known = shared.repairs.resend(
         &shared.cluster,
         &mut shared.out,
         node(2),
         sent[0].0,
-        patience,
+        rpc_timeout,
     );
     assert!(known);
     assert_eq!(
@@ -186,9 +190,9 @@ fn a_node_that_has_lost_the_key_is_not_sent_its_record_again() {
 #[test]
 fn a_record_from_before_a_collection_is_not_sent_again() {
     let mut shared = shared(3);
-    let address = repair(&mut shared, &version(8), 1);
+    let record_key = repair(&mut shared, &version(8), 1);
     let old = repairs(&mut shared);
-    shared.repairs.forget(slot_of(address.token));
+    shared.repairs.forget(slot_of(record_key.token));
     repair(&mut shared, &version(8), 2);
     let new = repairs(&mut shared);
     assert_ne!(new[0].0, old[0].0, "its reader has read it again");
@@ -211,8 +215,8 @@ fn every_reader_hears_of_its_repair() {
     let mut minter = minter(8);
     let other = put(None, &mut minter, 8, &[], Some("other"));
     let other = put(Some(&other), &mut minter, 9, &[], Some("more"));
-    for (reader, container) in [(1, &one), (2, &other)] {
-        repair(&mut shared, container, reader);
+    for (reader, version_set) in [(1, &one), (2, &other)] {
+        repair(&mut shared, version_set, reader);
     }
     for (from, message) in sent(&mut shared.out) {
         if let Message::Replicate { id, .. } = message {

@@ -13,8 +13,8 @@ use quorate_wire::{
 use crate::{
     effect::notice::Notice,
     message::{Class, Message, ReplicaState, RpcId, hint::HintMessage},
-    model::versions::{Container, strong::Round},
-    replica::{Done, Held, Job, OpKey},
+    model::versions::{VersionSet, strong::Round},
+    replica::{Done, Held, Job, OpHandle},
     runtime::{
         context::{Cx, Origin},
         operation::{FetchAnswer, Flow, Operation, Spawned},
@@ -29,7 +29,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct ExplainOp {
     origin: Origin,
-    address: RecordKey,
+    record_key: RecordKey,
     partition: Partition,
     replicas: Vec<NodeId>,
     reports: BTreeMap<NodeId, ReplicaReport>,
@@ -42,23 +42,23 @@ pub(crate) struct ExplainOp {
 impl ExplainOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
-        address: RecordKey,
+        record_key: RecordKey,
         deadline: Instant,
     ) -> Self {
-        let replicas = cx.cluster.owners(&address);
-        let token = quorate_ring::Token::new(address.token);
+        let replicas = cx.cluster.owners(&record_key);
+        let token = quorate_ring::Token::new(record_key.token);
         let partition = cx.cluster.ring.partitions().of(token);
         for node in replicas.clone() {
             if node == cx.cluster.me {
-                cx.submit(key, &address, Job::Read);
+                cx.submit(key, &record_key, Job::Read);
                 continue;
             }
             let message = Message::Fetch {
                 id: RpcId(key.0),
                 epoch: cx.cluster.ring.epoch(),
-                key: address.clone(),
+                key: record_key.clone(),
                 // Ask for no values: the report shows only the versions.
                 full_max: Some(0),
                 known: None,
@@ -69,7 +69,7 @@ impl ExplainOp {
         let others: Vec<NodeId> = members.map(|member| member.id).collect();
         for node in &others {
             let body = HintMessage::Ask {
-                key: address.clone(),
+                key: record_key.clone(),
             };
             let id = RpcId(key.0);
             cx.out.send(*node, Class::Data, Message::Hint { id, body });
@@ -77,7 +77,7 @@ impl ExplainOp {
         let deadline = deadline.min(cx.now.mono + cx.limits.status_wait);
         Self {
             origin,
-            address,
+            record_key,
             partition,
             replicas,
             reports: BTreeMap::new(),
@@ -108,11 +108,11 @@ impl ExplainOp {
             let found = self.reports.remove(node);
             replicas.push(found.unwrap_or_else(|| report(cx, *node, CopyState::Silent, None)));
         }
-        let placement = cx.cluster.catalogue.placement(self.address.bucket);
+        let placement = cx.cluster.catalogue.placement(self.record_key.bucket);
         let placement = placement.unwrap_or(Placement::ALL);
         let fallbacks = cx.cluster.ring.fallbacks(self.partition, placement);
         let reply = Explanation {
-            token: self.address.token,
+            token: self.record_key.token,
             partition: self.partition.0,
             replicas,
             fallbacks: fallbacks.map(|node| cx.cluster.name(node)).collect(),
@@ -161,12 +161,12 @@ impl Operation for ExplainOp {
             && self.others.contains(&from)
         {
             let kept = hints.iter().filter_map(|(owner, bytes)| {
-                let record = format::decode(&self.address, bytes);
+                let record = format::decode(&self.record_key, bytes);
                 record.ok().map(|record| HintReport {
                     holder: cx.cluster.name(from),
                     owner: cx.cluster.name(*owner),
-                    versions: shown(Some(&record.container)),
-                    clock: clock(Some(&record.container)),
+                    versions: shown(Some(&record.version_set)),
+                    clock: clock(Some(&record.version_set)),
                 })
             });
             let kept = kept.collect();
@@ -182,7 +182,7 @@ impl Operation for ExplainOp {
             ReplicaState::Known | ReplicaState::Unreadable => {
                 report(cx, from, CopyState::Unreadable, None)
             }
-            ReplicaState::Present(bytes) => match format::decode(&self.address, &bytes) {
+            ReplicaState::Present(bytes) => match format::decode(&self.record_key, &bytes) {
                 Ok(record) => report(cx, from, CopyState::Present, Some(&record)),
                 Err(_) => report(cx, from, CopyState::Unreadable, None),
             },
@@ -200,21 +200,22 @@ impl Operation for ExplainOp {
 
 fn report(cx: &Cx<'_>, node: NodeId, state: CopyState, record: Option<&Record>) -> ReplicaReport {
     let suspect = record.is_some_and(|record| record.suspect);
-    let container = record.map(|record| &record.container);
+    let version_set = record.map(|record| &record.version_set);
     ReplicaReport {
         node: cx.cluster.name(node),
         state: if suspect { CopyState::Suspect } else { state },
-        versions: shown(container),
-        clock: clock(container),
+        versions: shown(version_set),
+        clock: clock(version_set),
         agreement: record.and_then(|record| agreement(cx, record)),
     }
 }
 
 fn agreement(cx: &Cx<'_>, record: &Record) -> Option<AgreementReport> {
-    let (container, vote) = (&record.container, record.vote?);
+    let version_set = &record.version_set;
+    let vote = record.vote?;
     Some(AgreementReport {
-        version: container.strong()?.version,
-        round: round(cx, container.ballot()?.round),
+        version: version_set.strong()?.version,
+        round: round(cx, version_set.ballot()?.round),
         accepted: vote.accepted,
         promised: round(cx, vote.promised),
     })
@@ -233,16 +234,16 @@ fn round(cx: &Cx<'_>, round: Round) -> RoundReport {
     }
 }
 
-fn shown(container: Option<&Container>) -> Vec<Version> {
-    let versions = container.into_iter().flat_map(Container::siblings);
-    let is_counter = container.and_then(Container::counter).is_some();
+fn shown(version_set: Option<&VersionSet>) -> Vec<Version> {
+    let versions = version_set.into_iter().flat_map(VersionSet::siblings);
+    let is_counter = version_set.and_then(VersionSet::counter).is_some();
     versions
         .map(|(dot, sibling)| version(dot, sibling, is_counter))
         .collect()
 }
 
-fn clock(container: Option<&Container>) -> Vec<(String, u64)> {
-    let clock = container.into_iter().flat_map(|c| c.clock().iter());
+fn clock(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
+    let clock = version_set.into_iter().flat_map(|c| c.clock().iter());
     // The base of a counter has an entry that belongs to no node.
     let clock = clock.filter(|(actor, _)| actor.uuid != quorate_ring::NodeUuid::ANY);
     clock.map(|(actor, n)| (actor.to_string(), n)).collect()

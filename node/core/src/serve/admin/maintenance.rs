@@ -23,7 +23,7 @@ use crate::{
         Message, RpcId,
         maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, ScrubProgress},
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{
@@ -81,7 +81,8 @@ pub(crate) fn begin(
             operations.run(key, OneNode { origin }.ask(cx, key, node, body, deadline));
         }
         MaintenanceRequest::Drain { node, on } => {
-            let (node, body) = (known_node(cx, &node)?, MaintenanceMessage::Drain { on });
+            let node = known_node(cx, &node)?;
+            let body = MaintenanceMessage::Drain { on };
             let deadline = cx.now.mono + cx.limits.status_wait;
             operations.run(key, OneNode { origin }.ask(cx, key, node, body, deadline));
         }
@@ -110,7 +111,7 @@ struct Scrubs {
 
 impl Scrubs {
     /// Asks all members for the progress of their scrubs (scans for disk damage). `begin` starts a new scrub.
-    fn survey(cx: &mut Cx<'_>, key: OpKey, origin: Origin, begin: bool) -> Survey<Self> {
+    fn survey(cx: &mut Cx<'_>, key: OpHandle, origin: Origin, begin: bool) -> Survey<Self> {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
         let members = members.collect();
         let message = Message::Maintenance {
@@ -161,7 +162,7 @@ impl OneNode {
     fn ask(
         self,
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         node: NodeId,
         body: MaintenanceMessage,
         deadline: Instant,

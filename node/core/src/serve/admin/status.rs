@@ -9,7 +9,7 @@ use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
 use crate::{
     cluster::Cluster,
     message::{Message, RpcId},
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::survey::{Question, Survey},
@@ -25,7 +25,7 @@ pub(crate) struct AllStatus {
 impl AllStatus {
     pub(crate) fn survey(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         asked: Vec<NodeId>,
         deadline: Instant,

@@ -14,13 +14,14 @@ use quorate_wire::{
 };
 
 use crate::{
-    effect::api::Surroundings,
+    effect::api::HostStatus,
     message::{
         ForwardRequest, Message, Principal, Role, RpcId, gc::GcMessage,
         maintenance::MaintenanceMessage, ring::RingMessage,
     },
-    node::fixture::{Fixture, address, node},
-    storage::generations::slot_of,
+    model::gc_epoch::GcEpoch,
+    node::fixture::{Fixture, node, record_key},
+    storage::gc_epochs::slot_of,
 };
 
 /// Counts the `Fetch` messages that the node has sent to find out whether a write was applied.
@@ -37,9 +38,8 @@ fn forwards(fixture: &mut Fixture) -> usize {
     forwards.len()
 }
 
-/// Delivers a put as if another node had forwarded it. `generation` is that node's write generation, a
-/// counter that tombstone collection raises.
-fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
+/// Delivers a put as if another node had forwarded it. `gc_epoch` is that node's GC epoch.
+fn forward_to_replica(fixture: &mut Fixture, key: &str, gc_epoch: GcEpoch) {
     let write = WriteRequest {
         bucket: "default".to_owned(),
         key: Bytes::copy_from_slice(key.as_bytes()),
@@ -65,7 +65,7 @@ fn hand_on(fixture: &mut Fixture, key: &str, generation: u64) {
             budget: Duration::from_secs(5),
             write,
             is_fallback: false,
-            generation,
+            gc_epoch,
         }),
     );
 }
@@ -138,7 +138,7 @@ fn a_retry_does_not_make_a_value_live_longer() {
     });
     fixture.written(put);
     let record = fixture.stored("session").expect("it is stored");
-    let expires = record.container.expires_at_ms().expect("it expires");
+    let expires = record.version_set.expires_at_ms().expect("it expires");
     assert!(expires <= sent_ms + 60_001);
 }
 
@@ -163,9 +163,9 @@ fn a_node_that_knows_no_other_clock_takes_only_values_that_do_not_expire() {
 fn without_disk_space_a_value_is_handed_on_and_a_delete_is_not() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    fixture.node.handle_surroundings(Surroundings {
+    fixture.node.handle_host_status(HostStatus {
         disk_low: true,
-        ..Surroundings::default()
+        ..HostStatus::default()
     });
     fixture.put(&key, |_| {});
     assert_eq!((forwards(&mut fixture), fixture.copies().len()), (1, 0));
@@ -192,11 +192,12 @@ fn a_refusal_names_the_limit_that_was_met() {
 fn a_drained_node_serves_other_nodes_and_no_clients() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    let (id, body) = (RpcId(1), MaintenanceMessage::Drain { on: true });
+    let id = RpcId(1);
+    let body = MaintenanceMessage::Drain { on: true };
     fixture.hear(2, Message::Maintenance { id, body });
     let get = fixture.get(&key, 1);
     assert_eq!(fixture.code(get), "overloaded");
-    hand_on(&mut fixture, &key, 0);
+    forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     assert_eq!(fixture.copies().len(), 2, "it coordinates for another node");
     let status = fixture.ask(Request::Ring);
     assert!(matches!(fixture.reply(status), Some(Response::Ring(_))));
@@ -206,8 +207,8 @@ fn a_drained_node_serves_other_nodes_and_no_clients() {
 fn a_write_that_the_network_delivers_twice_is_executed_once() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    hand_on(&mut fixture, &key, 0);
-    hand_on(&mut fixture, &key, 0);
+    forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
+    forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     assert_eq!(fixture.copies().len(), 2);
 }
 
@@ -215,7 +216,7 @@ fn a_write_that_the_network_delivers_twice_is_executed_once() {
 fn only_a_replica_coordinates_a_write_that_was_handed_on() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(false);
-    hand_on(&mut fixture, &key, 0);
+    forward_to_replica(&mut fixture, &key, GcEpoch::ZERO);
     assert_eq!(stale(&mut fixture), 1, "the two nodes have different rings");
     assert_eq!((forwards(&mut fixture), fixture.copies().len()), (0, 0));
 }
@@ -224,19 +225,24 @@ fn only_a_replica_coordinates_a_write_that_was_handed_on() {
 fn a_write_from_before_a_collection_is_sent_back() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    let slot = slot_of(address(&fixture.node.shared.cluster, &key).token);
-    fixture.node.shared.replica.generations.raise(slot, 5);
-    hand_on(&mut fixture, &key, 4);
+    let slot = slot_of(record_key(&fixture.node.shared.cluster, &key).token);
+    fixture
+        .node
+        .shared
+        .replica
+        .gc_epochs
+        .raise(slot, GcEpoch::new(5));
+    forward_to_replica(&mut fixture, &key, GcEpoch::new(4));
     assert_eq!((stale(&mut fixture), fixture.copies().len()), (1, 0));
     let told = fixture.take(|message| match message {
         Message::Gc {
-            body: GcMessage::Behind { generation, .. },
+            body: GcMessage::Behind { gc_epoch, .. },
             ..
-        } => Some(*generation),
+        } => Some(*gc_epoch),
         _ => None,
     });
     assert_eq!(told.len(), 1, "its sender learns the generation");
-    assert_eq!(told[0].1, 5);
+    assert_eq!(told[0].1, GcEpoch::new(5));
 }
 
 /// Returns an operation id: a version 7 UUID with the timestamp `time_ms`.

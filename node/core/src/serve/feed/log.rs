@@ -11,7 +11,7 @@ use quorate_gossip::Instant;
 
 use crate::{
     cluster::Cluster,
-    effect::outbox::{Purpose, Then},
+    effect::outbox::{Continuation, Purpose},
     model::key::{past_prefix, successor},
     runtime::context::Cx,
     storage::{
@@ -104,7 +104,7 @@ impl Logs {
         logs
     }
 
-    /// Notes that the buckets have changed.
+    /// Records that the buckets have changed.
     pub(crate) fn adopted(&mut self, cluster: &Cluster) {
         let kept_ms = feeds_here(cluster);
         if kept_ms
@@ -130,12 +130,13 @@ impl Logs {
         else {
             return;
         };
-        let digest = state_digest(key, new.container());
+        let digest = state_digest(key, new.version_set());
         // A full disk may refuse any of the earlier writes, together with its entry.
-        if digest == 0 || earlier.all(|held| state_digest(key, held.container()) == digest) {
+        if digest == 0 || earlier.all(|held| state_digest(key, held.version_set()) == digest) {
             return;
         }
-        let (position, now_ms) = (LogPosition(self.head.0, ticket.0), cx.guessed_time_ms());
+        let position = LogPosition(self.head.0, ticket.0);
+        let now_ms = cx.guessed_time_ms();
         let entry = feed::entry(position, now_ms, key, digest);
         let extent = self.extents.entry(key.bucket).or_default();
         extent.add(entry.bytes(), now_ms);
@@ -143,7 +144,7 @@ impl Logs {
         writes.push(entry);
     }
 
-    /// Notes that the store has completed or refused a write of the replica.
+    /// Records that the store has completed or refused a write of the replica.
     pub(crate) const fn ended(&mut self, ticket: Ticket) {
         self.head.1 = ticket.0;
     }
@@ -183,7 +184,7 @@ impl Logs {
         self.has_unstored_floors |= !self.kept_ms.is_empty();
     }
 
-    /// Notes that the node has no records any more. So each log is complete from its beginning.
+    /// Records that the node has no records any more. So each log is complete from its beginning.
     pub(crate) fn begin_anew(&mut self, cx: &mut Cx<'_>) {
         if !std::mem::take(&mut self.floors).is_empty() {
             self.persist(cx, Vec::new(), LogWork::StoringFloors);
@@ -197,7 +198,7 @@ impl Logs {
         (extents.map(|extent| extent.bytes).sum(), oldest_ms)
     }
 
-    pub(crate) fn wakes(&self) -> Option<Instant> {
+    pub(crate) fn next_timeout(&self) -> Option<Instant> {
         let has_work =
             self.uncounted.is_some() || self.has_unstored_floors || self.extent().1.is_some();
         (has_work && self.open.is_none()).then_some(self.next)
@@ -205,7 +206,7 @@ impl Logs {
 
     /// Counts the entries of earlier processes, or looks at a log that is too old or too large.
     pub(crate) fn timeout(&mut self, cx: &mut Cx<'_>) {
-        if self.wakes().is_none_or(|at| cx.now.mono < at) {
+        if self.next_timeout().is_none_or(|at| cx.now.mono < at) {
             return;
         }
         self.next = cx.now.mono + TRIM_PAUSE;
@@ -254,10 +255,8 @@ impl Logs {
     }
 
     fn scan(&mut self, cx: &mut Cx<'_>, from: Bytes, end: Bytes, work: LogWork) {
-        let (ticket, bounds) = (
-            cx.out.ticket(),
-            Bounds::new(from, end, PAGE_ITEMS, PAGE_BYTES),
-        );
+        let ticket = cx.out.ticket();
+        let bounds = Bounds::new(from, end, PAGE_ITEMS, PAGE_BYTES);
         self.open = Some((ticket, work));
         cx.out.scan(
             Purpose::Trim,
@@ -273,7 +272,7 @@ impl Logs {
     fn persist(&mut self, cx: &mut Cx<'_>, mut writes: Vec<Write>, work: LogWork) {
         (self.open, self.has_unstored_floors) = (Some((cx.out.next_ticket(), work)), false);
         writes.push(feed::store_floors(&self.floors));
-        cx.out.persist(writes, Then::Trimmed);
+        cx.out.persist(writes, Continuation::Trimmed);
     }
 
     /// Handles a page of entries.
@@ -321,7 +320,10 @@ impl Logs {
         page: &[(Bytes, Bytes)],
         ends_at: Option<LogPosition>,
     ) {
-        let (mut writes, mut bytes, mut last, mut kept_ms) = (Vec::new(), 0, None, None);
+        let mut writes = Vec::new();
+        let mut bytes = 0;
+        let mut last = None;
+        let mut kept_ms = None;
         let excess = self.excess(cx);
         for (key, value) in page {
             let at_ms = LogEntry::parse(key, value).map_or(0, |entry| entry.at_ms);

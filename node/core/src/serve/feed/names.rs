@@ -16,7 +16,7 @@ use crate::{
 pub(super) struct WantedName {
     pub(super) key: RecordKey,
     /// The nodes that have named it. The read must include their states.
-    pub(super) ringers: Nodes,
+    pub(super) notifiers: Nodes,
     /// True once the page has the result.
     pub(super) is_read: bool,
 }
@@ -26,7 +26,7 @@ pub(super) struct WantedName {
 pub(super) struct Names {
     /// In the order in which they are read.
     pub(super) wanted: Vec<WantedName>,
-    places: BTreeMap<RecordKey, usize>,
+    positions: BTreeMap<RecordKey, usize>,
 }
 
 impl Names {
@@ -61,16 +61,19 @@ impl Names {
     }
 
     fn add(&mut self, node: NodeId, key: &RecordKey) {
-        let at = *self.places.entry(key.clone()).or_insert(self.wanted.len());
+        let at = *self
+            .positions
+            .entry(key.clone())
+            .or_insert(self.wanted.len());
         if at == self.wanted.len() {
             self.wanted.push(WantedName {
                 key: key.clone(),
-                ringers: Nodes::new(),
+                notifiers: Nodes::new(),
                 is_read: false,
             });
         }
-        let ringers = &mut self.wanted[at].ringers;
-        ringers.extend((!ringers.contains(&node)).then_some(node));
+        let notifiers = &mut self.wanted[at].notifiers;
+        notifiers.extend((!notifiers.contains(&node)).then_some(node));
     }
 
     /// Moves a log up to its first name that the consumer has not got. True if the log is at its head.
@@ -81,9 +84,10 @@ impl Names {
         handed: &BTreeSet<u64>,
     ) -> bool {
         let is_passed = |LoggedName(key, digest): &LoggedName| {
-            let wanted = self.places.get(key).map(|at| &self.wanted[*at]);
+            let wanted = self.positions.get(key).map(|at| &self.wanted[*at]);
             handed.contains(digest)
-                || wanted.is_some_and(|wanted| wanted.is_read && wanted.ringers.contains(&log.node))
+                || wanted
+                    .is_some_and(|wanted| wanted.is_read && wanted.notifiers.contains(&log.node))
         };
         let passed = answer
             .entries

@@ -2,7 +2,7 @@
 //!
 //! A *round* asks every member for its next names, reads them, and moves the cursor past those that it has
 //! read. If a read fails, only the logs that name it stay behind. A round that finds nothing for the consumer
-//! is followed by another, at once or when a member rings.
+//! is followed by another, at once or when a member notifies the operation.
 //!
 //! A page that is stalled and has nothing for the consumer fails, so that the consumer asks another node.
 
@@ -31,7 +31,7 @@ use crate::{
         feed::{FeedMessage, LogAnswer, LogRequest},
     },
     model::quorum::Quorum,
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation, Spawned},
@@ -61,14 +61,14 @@ enum PageStep {
         open: usize,
         until: Instant,
     },
-    /// The operation waits for a ring, until this instant.
-    Resting(Instant),
+    /// The operation waits for a notification, until this instant.
+    Paused(Instant),
 }
 
 /// One page of a feed, coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct FeedOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     request: FeedRequest,
     bucket: Bucket,
@@ -87,7 +87,7 @@ pub(crate) struct FeedOp {
     names: Names,
     /// The number of this round's first read. Answers to earlier ones are ignored.
     first_read: usize,
-    has_rung: bool,
+    is_notified: bool,
     page: FeedReply,
     page_bytes: usize,
     /// The end of the waiting for changes.
@@ -103,7 +103,7 @@ pub(super) fn end_of_waiting(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -> In
 
 /// Takes a permit to be awake. Without one, the operation is queued for a [`Notice::Due`], and the error is
 /// the last instant at which that leaves it time to read.
-pub(super) fn wake_up(cx: &mut Cx<'_>, key: OpKey, deadline: Instant) -> Result<(), Instant> {
+pub(super) fn wake_up(cx: &mut Cx<'_>, key: OpHandle, deadline: Instant) -> Result<(), Instant> {
     let now = cx.now.mono;
     if cx.wakeups.acquire(key, now, cx.limits.awake_max) {
         return Ok(());
@@ -133,7 +133,7 @@ impl FeedOp {
     /// Starts a page. Fails if the request is invalid, or its cursor can no longer be followed.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         request: FeedRequest,
     ) -> Result<Self, ErrorBody> {
@@ -144,10 +144,8 @@ impl FeedOp {
         }
         let bucket = with_feed(cx, &request.bucket)?;
         let cursor = FeedCursor::of(cx.cluster, &bucket, &request)?;
-        let (is_first, deadline) = (
-            request.cursor.is_empty(),
-            cx.cluster.deadline(request.timeout_ms),
-        );
+        let is_first = request.cursor.is_empty();
+        let deadline = cx.cluster.deadline(request.timeout_ms);
         let digests = request.digests.iter().chain(&cursor.digests).copied();
         let mut op = Self {
             key,
@@ -162,12 +160,12 @@ impl FeedOp {
             quorums: Arc::default(),
             round: 0,
             round_began: cx.now.mono,
-            step: PageStep::Resting(deadline),
+            step: PageStep::Paused(deadline),
             resend: Resend::new(cx.limits.replica_limit_min),
             answers: BTreeMap::new(),
             names: Names::default(),
             first_read: 0,
-            has_rung: false,
+            is_notified: false,
             page: FeedReply::default(),
             page_bytes: 0,
             deadline,
@@ -183,7 +181,8 @@ impl FeedOp {
             self.cursor = FeedCursor::of(cx.cluster, &self.bucket, &self.request)?;
         }
         self.cursor.update(cx.cluster, &self.bucket)?;
-        let (ring, interest) = (&cx.cluster.ring, self.cursor.interest);
+        let ring = &cx.cluster.ring;
+        let interest = self.cursor.interest;
         let [first, last] =
             [interest.first, interest.last].map(|token| ring.partitions().of(Token::new(token)).0);
         self.quorums = cx.majorities.of(cx.cluster, &self.bucket, first, last);
@@ -193,7 +192,7 @@ impl FeedOp {
 
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
         self.round = self.round.wrapping_add(1);
-        self.has_rung = false;
+        self.is_notified = false;
         self.first_read += std::mem::take(&mut self.names).wanted.len();
         self.answers.clear();
         if let Err(until) = wake_up(cx, self.key, self.deadline) {
@@ -203,7 +202,7 @@ impl FeedOp {
         let now = cx.now.mono;
         self.round_began = now;
         self.step = PageStep::Asking(now + self.step_time(cx));
-        self.resend = Resend::new(self.patience(cx));
+        self.resend = Resend::new(self.rpc_timeout(cx));
         self.resend.start(now);
         self.ask(cx);
     }
@@ -214,11 +213,11 @@ impl FeedOp {
 
     /// Returns how long the slowest member that is still to answer may take. A round that waited less would
     /// never follow the log of a distant member.
-    fn patience(&self, cx: &Cx<'_>) -> Duration {
+    fn rpc_timeout(&self, cx: &Cx<'_>) -> Duration {
         let members = self.cursor.logs.iter().map(|log| log.node);
         members
             .filter(|node| !self.answers.contains_key(node) && cx.cluster.reaches(*node))
-            .map(|node| cx.patience(node))
+            .map(|node| cx.rpc_timeout(node))
             .max()
             .unwrap_or(cx.limits.replica_limit_min)
             .max(cx.limits.replica_limit_min)
@@ -234,7 +233,7 @@ impl FeedOp {
                 after: log.after,
                 listing: log.listing.clone(),
                 limit: self.request.limit,
-                listens: cx.now.mono < self.until,
+                watches: cx.now.mono < self.until,
             });
             if cx.cluster.reaches(log.node) {
                 cx.out.send(
@@ -264,9 +263,13 @@ impl FeedOp {
             &self.step,
             self.cursor.logs.iter().find(|log| log.node == from),
         ) else {
-            // A log that was too late for this round may have news for the next.
-            let has_news = !answer.entries.is_empty() && !self.answers.contains_key(&from);
-            return if has_news { self.rang(cx) } else { self.wait() };
+            // A log that was too late for this round may have changes for the next.
+            let has_changes = !answer.entries.is_empty() && !self.answers.contains_key(&from);
+            return if has_changes {
+                self.notified(cx)
+            } else {
+                self.wait()
+            };
         };
         if log.directory.is_some_and(|known| known != answer.directory) {
             return self.wait();
@@ -280,7 +283,8 @@ impl FeedOp {
                 )),
             );
         }
-        let (now, until) = (cx.now.mono, *until);
+        let now = cx.now.mono;
+        let until = *until;
         self.answers.entry(from).or_insert(answer);
         let has_answered = |node| self.answers.contains_key(&node);
         if self
@@ -293,8 +297,9 @@ impl FeedOp {
         }
         // A log that misses the first round may cost a resync later, so that round waits longer.
         if !self.is_first && self.is_majority(has_answered) {
-            self.step =
-                PageStep::Asking(until.min(now + now.since(self.round_began) + self.patience(cx)));
+            self.step = PageStep::Asking(
+                until.min(now + now.since(self.round_began) + self.rpc_timeout(cx)),
+            );
         }
         self.wait()
     }
@@ -337,7 +342,7 @@ impl FeedOp {
                 cx,
                 origin,
                 wanted.key.clone(),
-                wanted.ringers.clone(),
+                wanted.notifiers.clone(),
                 deadline,
             ) {
                 spawn.push(read);
@@ -366,7 +371,8 @@ impl FeedOp {
         };
         *open -= 1;
         if let Response::Got(got) = answer {
-            let (wanted, digest) = (&mut self.names.wanted[at], got.digest);
+            let wanted = &mut self.names.wanted[at];
+            let digest = got.digest;
             let (key, sort) = wanted.key.parts();
             let change = FoundItem {
                 key,
@@ -389,7 +395,8 @@ impl FeedOp {
 
     /// Moves the cursor. Then answers, or goes on until there is something to tell.
     fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let (mut at_head, mut has_moved) = (BTreeSet::new(), false);
+        let mut at_head = BTreeSet::new();
+        let mut has_moved = false;
         for log in &mut self.cursor.logs {
             let Some(answer) = self.answers.get(&log.node) else {
                 continue;
@@ -438,26 +445,24 @@ impl FeedOp {
         {
             return self.end(cx);
         }
-        if has_moved || self.has_rung && self.page.current && now < self.until {
+        if has_moved || self.is_notified && self.page.current && now < self.until {
             self.begin_round(cx);
         } else if self.page.current && at_head.len() == self.answers.len() {
-            self.rest(cx, self.until);
+            self.pause(cx, self.until);
         } else {
-            self.rest(cx, now + STALLED.min(self.deadline.since(now) / 2));
+            self.pause(cx, now + STALLED.min(self.deadline.since(now) / 2));
         }
         self.wait()
     }
 
-    fn rest(&mut self, cx: &mut Cx<'_>, until: Instant) {
+    fn pause(&mut self, cx: &mut Cx<'_>, until: Instant) {
         cx.wakeups.release(self.key);
-        self.step = PageStep::Resting(until);
+        self.step = PageStep::Paused(until);
     }
 
-    fn rang(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.has_rung = true;
-        if matches!(self.step, PageStep::Resting(_))
-            && self.page.current
-            && cx.now.mono < self.until
+    fn notified(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.is_notified = true;
+        if matches!(self.step, PageStep::Paused(_)) && self.page.current && cx.now.mono < self.until
         {
             self.begin_round(cx);
         }
@@ -506,7 +511,7 @@ impl Operation for FeedOp {
         Flow::Until(match self.step {
             PageStep::Asking(until) => until.min(self.resend.due()),
             PageStep::Reading { .. } => self.deadline,
-            PageStep::Queued(until) | PageStep::Resting(until) => until,
+            PageStep::Queued(until) | PageStep::Paused(until) => until,
         })
     }
 
@@ -521,7 +526,7 @@ impl Operation for FeedOp {
         {
             match answer {
                 FeedMessage::Log(answer) => self.take_log(cx, from, answer, spawn),
-                FeedMessage::Rang => self.rang(cx),
+                FeedMessage::Notify => self.notified(cx),
                 FeedMessage::Gone => {
                     let why = format!(
                         "the log of {} has lost entries that the cursor had not passed",
@@ -529,9 +534,9 @@ impl Operation for FeedOp {
                     );
                     self.fail(cx, resync(&why))
                 }
-                FeedMessage::Listen(_)
+                FeedMessage::Watch(_)
                 | FeedMessage::Renew(_)
-                | FeedMessage::Listening
+                | FeedMessage::Watching
                 | FeedMessage::Ask(_) => self.wait(),
             }
         } else if matches!(self.step, PageStep::Asking(until) if until <= cx.now.mono) {
@@ -548,14 +553,14 @@ impl Operation for FeedOp {
                 let error = queued_too_long(cx);
                 return self.fail(cx, error);
             }
-            _ if self.deadline <= now => return self.give_up(cx),
+            _ if self.deadline <= now => return self.on_cancel(cx),
             PageStep::Asking(until) if until <= now => cx.out.notify(self.key, Notice::Due),
             PageStep::Asking(_) => {
                 self.resend.back_off(now);
                 self.ask(cx);
             }
-            PageStep::Resting(_) if self.until <= now => return self.end(cx),
-            PageStep::Resting(_) => self.begin_round(cx),
+            PageStep::Paused(_) if self.until <= now => return self.end(cx),
+            PageStep::Paused(_) => self.begin_round(cx),
             PageStep::Reading { .. } => {}
         }
         self.wait()
@@ -565,7 +570,7 @@ impl Operation for FeedOp {
         Some(self.origin)
     }
 
-    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         let message = "the page of the feed was not complete in time; try again";
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
-use super::{cursor::directory_hash, listeners::Listeners, log::Logs};
+use super::{cursor::directory_hash, log::Logs, watchers::Watchers};
 use crate::{
     effect::{notice::Notice, outbox::Purpose},
     message::{
@@ -13,7 +13,7 @@ use crate::{
         feed::{FeedMessage, Interest, LogAnswer, LogRequest},
     },
     model::key::successor,
-    replica::OpKey,
+    replica::OpHandle,
     runtime::context::Cx,
     serve::KEYS_PAGE_MAX,
     storage::{
@@ -40,7 +40,7 @@ struct LogRead {
 #[derive(Debug)]
 pub(crate) struct Feeds {
     pub(crate) logs: Logs,
-    pub(crate) listeners: Listeners,
+    pub(crate) watchers: Watchers,
     reads: BTreeMap<Ticket, LogRead>,
 }
 
@@ -48,7 +48,7 @@ impl Feeds {
     pub(crate) fn new(logs: Logs) -> Self {
         Self {
             logs,
-            listeners: Listeners::default(),
+            watchers: Watchers::default(),
             reads: BTreeMap::new(),
         }
     }
@@ -61,25 +61,25 @@ impl Feeds {
     /// Handles a request, or passes an answer to its operation.
     pub(crate) fn message(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, body: FeedMessage) {
         match body {
-            FeedMessage::Listen(interest) => {
-                if self.listeners.add(cx, from, id, interest) {
-                    send(cx, from, id, FeedMessage::Listening);
+            FeedMessage::Watch(interest) => {
+                if self.watchers.add(cx, from, id, interest) {
+                    send(cx, from, id, FeedMessage::Watching);
                 }
             }
             FeedMessage::Renew(interest) => {
-                let answer = if self.listeners.renew(cx.now.mono, from, id, interest) {
-                    FeedMessage::Listening
+                let answer = if self.watchers.renew(cx.now.mono, from, id, interest) {
+                    FeedMessage::Watching
                 } else {
-                    FeedMessage::Rang
+                    FeedMessage::Notify
                 };
                 send(cx, from, id, answer);
             }
             FeedMessage::Ask(request) => self.begin(cx, from, id, request),
-            FeedMessage::Listening
-            | FeedMessage::Rang
+            FeedMessage::Watching
+            | FeedMessage::Notify
             | FeedMessage::Log(_)
             | FeedMessage::Gone => {
-                let (key, round) = OpKey::of(id);
+                let (key, round) = OpHandle::of(id);
                 cx.out.notify(key, Notice::Feed(from, round, body));
             }
         }
@@ -105,8 +105,8 @@ impl Feeds {
         else {
             return;
         };
-        if request.listens {
-            self.listeners.add(cx, from, id, request.interest);
+        if request.watches {
+            self.watchers.add(cx, from, id, request.interest);
         }
         let answer = LogAnswer {
             directory: directory_hash(cx.replica.identity().uuid),
@@ -189,7 +189,8 @@ impl Feeds {
         if read.request.epoch != cx.cluster.config.epoch {
             return cx.refuse_stale(read.from, read.id);
         }
-        let (interest, answer) = (read.request.interest, &mut read.answer);
+        let interest = read.request.interest;
+        let answer = &mut read.answer;
         if !cx.replica.counts() || read.is_listing && has_gap(cx, interest) {
             return;
         }
@@ -209,8 +210,10 @@ impl Feeds {
         }
         for (key, value) in page {
             if let Some(key) = RecordKey::parse(key).filter(|key| key.bucket == interest.bucket) {
-                let digest =
-                    state_digest(&key, cx.replica.decoded(&(&key).into(), value).container());
+                let digest = state_digest(
+                    &key,
+                    cx.replica.decoded(&(&key).into(), value).version_set(),
+                );
                 answer.listed.push(LoggedName(key.detached(), digest));
             }
         }

@@ -1,11 +1,11 @@
 //! Waits until a key, or a page of items, differs from what the caller has seen.
 //!
-//! Listen, then read: the owners are asked to ring at their next change. Once a majority has confirmed that,
-//! the read cannot miss an acknowledged write without a ring. The waiter begins again at each ring, at a new
-//! epoch, and when a value expires.
+//! Watch, then read: the owners are asked to notify the waiter of their next change. Once a majority has
+//! confirmed that, the read cannot miss an acknowledged write without a notification. The waiter begins again
+//! at each notification, at a new epoch, and when a value expires.
 //!
-//! A long wait renews its listeners every few seconds, which needs no read. An owner that has lost the
-//! listener, or whose ring was lost, answers the renewal with a ring.
+//! A long wait renews its watchers every few seconds, which needs no read. An owner that has lost the
+//! watcher, or whose notification was lost, answers the renewal with a notification.
 //!
 //! With a small R, reads also succeed on a node that is cut off. Its waiters end with `unavailable` and not
 //! with "unchanged", so that their callers ask another node.
@@ -22,8 +22,8 @@ use quorate_wire::{
 };
 
 use super::{
-    listeners::RENEWAL_INTERVAL,
     page::{end_of_waiting, queued_too_long, wake_up},
+    watchers::RENEWAL_INTERVAL,
 };
 use crate::{
     effect::notice::Notice,
@@ -35,7 +35,7 @@ use crate::{
         quorum::{Nodes, Threshold},
         versions::{BadContext, Context, Stamp},
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation, Spawned},
@@ -48,8 +48,8 @@ use crate::{
     storage::RecordKey,
 };
 
-/// The longest pause between two reads. The items of a key share their listeners, so a busy collection rings
-/// all the time.
+/// The longest pause between two reads. The items of a key share their watchers, so a busy collection
+/// notifies them all the time.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The longest wait of one request. The next request reads again, and so finds what no owner has announced.
 const LONG_WAIT_MS_MAX: u32 = 60_000;
@@ -61,7 +61,7 @@ enum WaitStep {
     /// The waiter waits for a permit, until this instant.
     Queued(Instant),
     /// The waiter collects confirmations until this instant, and then reads anyway.
-    Listening(Instant),
+    Watching(Instant),
     Reading,
     /// The waiter begins again at this instant.
     Sleeping(Instant),
@@ -70,15 +70,15 @@ enum WaitStep {
 /// A client's request that waits on this node.
 #[derive(Debug)]
 pub(crate) struct WaitOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     watched: Watched,
-    address: RecordKey,
+    record_key: RecordKey,
     /// What the caller has seen of a key. `None` if that was in an earlier bucket or cluster.
     known: Option<Context>,
     round: u8,
     confirmed: Nodes,
-    has_rung: bool,
+    is_notified: bool,
     /// The next round does not begin before this instant.
     earliest: Instant,
     step: WaitStep,
@@ -88,7 +88,7 @@ pub(crate) struct WaitOp {
     examined: u32,
     /// After this instant, that read does not go on behind a short page.
     enough: Instant,
-    /// When the listeners are renewed, if the waiter sleeps then.
+    /// When the watchers are renewed, if the waiter sleeps then.
     renewal: Instant,
     until: Instant,
     /// The part of the request's timeout that is not for waiting.
@@ -101,11 +101,11 @@ impl WaitOp {
     /// Starts to wait. Fails if the request is invalid.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         request: WaitRequest,
     ) -> Result<Self, ErrorBody> {
-        let (address, unless) = match &request.watched {
+        let (record_key, unless) = match &request.watched {
             Watched::Key { get, unless } => (
                 locate(cx, &get.bucket, &get.key, &get.sort)?.1,
                 unless.as_ref(),
@@ -121,12 +121,12 @@ impl WaitOp {
         };
         let cluster = cx.cluster;
         let is_foreign = |sealed| {
-            cluster.context_key.open(cluster.id, &address, sealed) == Err(BadContext::NotOurs)
+            cluster.context_key.open(cluster.id, &record_key, sealed) == Err(BadContext::NotOurs)
         };
         let known = match unless {
             // An error would stop the caller for good. It gets the present state, and a good context.
             Some(sealed) if is_foreign(sealed) => None,
-            Some(sealed) => Some(open(cx, &address, sealed)?),
+            Some(sealed) => Some(open(cx, &record_key, sealed)?),
             None => Some(Context::default()),
         };
         let deadline = cx.cluster.deadline(request.timeout_ms);
@@ -144,11 +144,11 @@ impl WaitOp {
             until,
             read_time: read_time.min(deadline.since(until)),
             watched: request.watched,
-            address,
+            record_key,
             known,
             round: 0,
             confirmed: Nodes::new(),
-            has_rung: false,
+            is_notified: false,
             earliest: cx.now.mono,
             step: WaitStep::Reading,
             waits: request.wait_ms > 0,
@@ -156,11 +156,11 @@ impl WaitOp {
             enough: deadline,
             deadline,
         };
-        op.listen(cx);
+        op.watch(cx);
         Ok(op)
     }
 
-    fn listen(&mut self, cx: &mut Cx<'_>) {
+    fn watch(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         self.deadline = self.until.min(now + RENEWAL_INTERVAL) + self.read_time;
         if self.waits
@@ -169,40 +169,40 @@ impl WaitOp {
             self.step = WaitStep::Queued(until);
             return;
         }
-        (self.round, self.has_rung) = (self.round.wrapping_add(1), false);
-        // The first rings are those of one write, at each of its owners.
+        (self.round, self.is_notified) = (self.round.wrapping_add(1), false);
+        // The first notifications are those of one write, at each of its owners.
         self.earliest =
             now + PAUSE_MAX.min(Duration::from_millis(self.round.saturating_sub(4).into()) * 10);
-        let owners = cx.by_speed(&cx.cluster.near_owners(&self.address));
-        let patience = owners
+        let owners = cx.by_speed(&cx.cluster.near_owners(&self.record_key));
+        let rpc_timeout = owners
             .iter()
-            .map(|node| cx.patience(*node))
+            .map(|node| cx.rpc_timeout(*node))
             .max()
             .unwrap_or_default();
-        self.step = WaitStep::Listening(now + patience.min(self.deadline.since(now) / 4));
-        self.ask(cx, owners, FeedMessage::Listen);
+        self.step = WaitStep::Watching(now + rpc_timeout.min(self.deadline.since(now) / 4));
+        self.ask(cx, owners, FeedMessage::Watch);
     }
 
-    /// Goes on sleeping without a read, if the owners can be relied on to ring.
+    /// Goes on sleeping without a read, if the owners can be relied on to notify the waiter.
     fn renew(&mut self, cx: &mut Cx<'_>, wake: Instant) -> Flow {
         let now = cx.now.mono;
         if cx.cluster.drained.or(cx.cluster.stopping).is_some() || self.is_cut_off(cx) {
             self.until = now;
             return self.sleep(cx, now);
         }
-        let majority = cx.cluster.quorum(&self.address, Threshold::Majority);
+        let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
         let is_heard = majority.is_met(|node| self.confirmed.contains(&node));
-        // Nobody rings for a change in another site, or for a step of the clock towards an expiry.
+        // No notification comes for a change in another site, or for a step of the clock towards an expiry.
         let is_remote = matches!(&self.watched, Watched::Key { get, .. } if get.sites.is_some());
         if !is_heard || is_remote || wake < self.until {
             return self.sleep(cx, now);
         }
-        let owners = cx.by_speed(&cx.cluster.near_owners(&self.address));
+        let owners = cx.by_speed(&cx.cluster.near_owners(&self.record_key));
         self.ask(cx, owners, FeedMessage::Renew);
         self.wait()
     }
 
-    /// Asks the owners to listen, or to go on with it, and plans the next renewal.
+    /// Asks the owners to watch, or to go on with it, and plans the next renewal.
     fn ask(
         &mut self,
         cx: &mut Cx<'_>,
@@ -218,9 +218,9 @@ impl WaitOp {
             self.until
         };
         let interest = Interest {
-            bucket: self.address.bucket,
-            first: self.address.token,
-            last: self.address.token,
+            bucket: self.record_key.bucket,
+            first: self.record_key.token,
+            last: self.record_key.token,
         };
         for node in owners {
             let body = request(interest);
@@ -237,10 +237,10 @@ impl WaitOp {
 
     fn confirm(&mut self, cx: &mut Cx<'_>, from: NodeId, spawn: &mut Spawned) -> Flow {
         self.confirmed.push(from);
-        if !matches!(self.step, WaitStep::Listening(_)) {
+        if !matches!(self.step, WaitStep::Watching(_)) {
             return self.wait();
         }
-        let majority = cx.cluster.quorum(&self.address, Threshold::Majority);
+        let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
         let has_confirmed = |node| self.confirmed.contains(&node);
         let is_enough = majority.is_met(has_confirmed)
             || majority
@@ -254,7 +254,7 @@ impl WaitOp {
     }
 
     fn read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
-        if !matches!(self.step, WaitStep::Listening(_)) {
+        if !matches!(self.step, WaitStep::Watching(_)) {
             return self.wait();
         }
         self.step = WaitStep::Reading;
@@ -307,7 +307,7 @@ impl WaitOp {
                 let context = got
                     .context
                     .as_ref()
-                    .map(|sealed| open(cx, &self.address, sealed));
+                    .map(|sealed| open(cx, &self.record_key, sealed));
                 context.transpose().ok()?.unwrap_or_default().shown == known.shown
             }
         };
@@ -341,7 +341,7 @@ impl WaitOp {
             expires_at_ms.map(|at_ms| at_ms.saturating_sub(cx.guessed_time_ms()).saturating_add(1));
         let left =
             Duration::from_millis(left_ms.unwrap_or(u64::MAX)).min(self.until.since(cx.now.mono));
-        let wake = if self.has_rung {
+        let wake = if self.is_notified {
             self.earliest
         } else {
             self.earliest.max(cx.now.mono + left)
@@ -356,7 +356,7 @@ impl WaitOp {
                 let message = format!(
                     "{} reaches too few replicas of key {} to hear of its changes. {}",
                     cx.cluster.name(cx.cluster.me),
-                    self.address,
+                    self.record_key,
                     cx.cluster.advice()
                 );
                 let error = ErrorBody::new(ErrorCode::Unavailable, message);
@@ -367,7 +367,7 @@ impl WaitOp {
         cx.wakeups.release(self.key);
         self.step = WaitStep::Sleeping(wake.min(self.until));
         if wake <= cx.now.mono {
-            self.listen(cx);
+            self.watch(cx);
         }
         self.wait()
     }
@@ -379,15 +379,15 @@ impl WaitOp {
         } else {
             Threshold::Majority
         };
-        let quorum = cx.cluster.quorum(&self.address, needed);
+        let quorum = cx.cluster.quorum(&self.record_key, needed);
         !quorum.is_met(|node| cx.cluster.reaches(node))
     }
 
-    fn rang(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.has_rung = true;
+    fn notified(&mut self, cx: &mut Cx<'_>) -> Flow {
+        self.is_notified = true;
         match self.step {
             WaitStep::Sleeping(_) => self.sleep(cx, self.earliest),
-            WaitStep::Queued(_) | WaitStep::Listening(_) | WaitStep::Reading => self.wait(),
+            WaitStep::Queued(_) | WaitStep::Watching(_) | WaitStep::Reading => self.wait(),
         }
     }
 
@@ -401,7 +401,7 @@ impl WaitOp {
 impl Operation for WaitOp {
     fn wait(&self) -> Flow {
         Flow::Until(match self.step {
-            WaitStep::Queued(at) | WaitStep::Listening(at) => at,
+            WaitStep::Queued(at) | WaitStep::Watching(at) => at,
             WaitStep::Sleeping(at) => at.min(self.renewal),
             // The read answers by the deadline, and its error says more.
             WaitStep::Reading => self.deadline + PAUSE_MAX,
@@ -415,13 +415,13 @@ impl Operation for WaitOp {
             }
             self.take_answer(cx, *answer)
         } else if let Notice::Feed(from, round, answer) = notice {
-            match (round == self.round, answer == FeedMessage::Rang) {
-                (true, true) => self.rang(cx),
+            match (round == self.round, answer == FeedMessage::Notify) {
+                (true, true) => self.notified(cx),
                 (true, false) => self.confirm(cx, from, spawn),
                 (false, _) => self.wait(),
             }
         } else if matches!(self.step, WaitStep::Queued(_)) {
-            self.listen(cx);
+            self.watch(cx);
             self.wait()
         } else {
             self.read(cx, spawn)
@@ -434,8 +434,8 @@ impl Operation for WaitOp {
                 let error = queued_too_long(cx);
                 return self.end(cx, Response::Error(error));
             }
-            WaitStep::Listening(_) => cx.out.notify(self.key, Notice::Due),
-            WaitStep::Reading => return self.give_up(cx),
+            WaitStep::Watching(_) => cx.out.notify(self.key, Notice::Due),
+            WaitStep::Reading => return self.on_cancel(cx),
             WaitStep::Sleeping(wake) if cx.now.mono < wake => return self.renew(cx, wake),
             WaitStep::Sleeping(wake) => return self.sleep(cx, wake),
         }
@@ -446,7 +446,7 @@ impl Operation for WaitOp {
         Some(self.origin)
     }
 
-    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         let message = "given up by whoever asked for it";
         self.end(
             cx,
@@ -455,6 +455,6 @@ impl Operation for WaitOp {
     }
 
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.rang(cx)
+        self.notified(cx)
     }
 }

@@ -32,17 +32,18 @@ use crate::{
     },
     message::{Class, Message, RpcId, hint::HintMessage},
     model::{
-        quorum::{Nodes, Quorum, StandIns, Threshold},
-        versions::{Actor, Clock, Container},
+        gc_epoch::GcEpoch,
+        quorum::{FallbackReads, Nodes, Quorum, Threshold},
+        versions::{Actor, Clock, VersionSet},
     },
-    replica::{DamageId, Done, Held, Job, OpKey, Stored},
+    replica::{DamageId, Done, Held, Job, OpHandle, Stored},
     runtime::{
         context::{Cx, Origin},
         operation::{FetchAnswer, Flow, Operation, Spawned},
     },
     serve::version,
     storage::{
-        RecordKey, feed::state_digest, format::Record, generations::slot_of,
+        RecordKey, feed::state_digest, format::Record, gc_epochs::slot_of,
         identity::state::Lifecycle,
     },
 };
@@ -57,10 +58,10 @@ pub(crate) enum ReadFor {
         seen: Clock,
         /// For a feed: the nodes whose logs have named the key, owners or not. The answer must include their
         /// states. Empty for all other reads.
-        ringers: Nodes,
+        notifiers: Nodes,
     },
     /// Another operation of this node waits for the result.
-    Inner(OpKey),
+    Inner(OpHandle),
     /// This node recovers its own record, which is unreadable or suspect (it may lack versions).
     /// The read asks all other replicas for their records, and the fallbacks for their hints.
     Recovery,
@@ -89,11 +90,11 @@ enum FetchedCopy {
 
 impl FetchedCopy {
     /// Returns the versions and clock of the fetched record. Large values may have been left out.
-    fn outline(&self) -> Option<&Container> {
+    fn outline(&self) -> Option<&VersionSet> {
         match self {
             Self::Nothing => None,
-            Self::Full(stored) => Some(&stored.record.container),
-            Self::Digest(record) => Some(&record.container),
+            Self::Full(stored) => Some(&stored.record.version_set),
+            Self::Digest(record) => Some(&record.version_set),
         }
     }
 }
@@ -130,7 +131,7 @@ enum ReadPhase {
     Gathering,
     /// The read waits until enough replicas have stored its result.
     Repairing {
-        merged: Container,
+        merged: VersionSet,
         holders: BTreeSet<NodeId>,
         /// Replicas that refused the repair, and why.
         refusals: BTreeMap<NodeId, String>,
@@ -140,9 +141,9 @@ enum ReadPhase {
 /// A read of a key that is not strong, coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct ReadOp {
-    key: OpKey,
+    key: OpHandle,
     reader: ReadFor,
-    address: RecordKey,
+    record_key: RecordKey,
     rules: ReadRules,
     quorum: Quorum,
     /// The replicas that must hold the result of a majority read, so that every later one asks at least one
@@ -168,8 +169,8 @@ pub(crate) struct ReadOp {
     /// Identifies the damage of the local record, if that damage was known before the read asked
     /// the other replicas.
     damage: Option<DamageId>,
-    /// This node's write generation (a counter that tombstone collection raises) when the read began.
-    generation: u64,
+    /// This node's GC epoch when the read began.
+    gc_epoch: GcEpoch,
     /// How many read repairs of the local record this read has submitted that are not stored yet. A
     /// refused repair stays counted, because the refusal does not say which repair it concerns. Too
     /// high a count only causes extra repairs.
@@ -184,11 +185,11 @@ impl ReadOp {
     /// others, or not all of them are within reach.
     pub(crate) fn recovery(
         cx: &mut Cx<'_>,
-        key: OpKey,
-        address: RecordKey,
+        key: OpHandle,
+        record_key: RecordKey,
         deadline: Instant,
     ) -> Option<Self> {
-        if cx.cluster.owners(&address).len() < 2 {
+        if cx.cluster.owners(&record_key).len() < 2 {
             return None;
         }
         let rules = ReadRules {
@@ -200,27 +201,27 @@ impl ReadOp {
             sloppy: false,
             trusts_absence: true,
         };
-        Self::start(cx, key, ReadFor::Recovery, address, rules, deadline).ok()
+        Self::start(cx, key, ReadFor::Recovery, record_key, rules, deadline).ok()
     }
 
     /// Starts a read. Fails if too few nodes are within reach.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         reader: ReadFor,
-        address: RecordKey,
+        record_key: RecordKey,
         rules: ReadRules,
         deadline: Instant,
     ) -> Result<Self, ErrorBody> {
-        let generation = cx.replica.generation(address.token);
+        let gc_epoch = cx.replica.gc_epoch(record_key.token);
         let mut op = Self {
             key,
             reader,
             quorum: cx
                 .cluster
-                .quorum_for(&address, rules.threshold, rules.scope),
+                .quorum_for(&record_key, rules.threshold, rules.scope),
             spread: Quorum::all_of([]),
-            address,
+            record_key,
             rules,
             fallbacks: Vec::new(),
             asked: BTreeMap::new(),
@@ -232,17 +233,20 @@ impl ReadOp {
             deadline,
             own_suspect: false,
             damage: None,
-            generation,
+            gc_epoch,
             own_repairs: 0,
             outdated_repairs: 0,
         };
-        op.damage = cx.replica.damage(&op.address);
+        op.damage = cx.replica.damage(&op.record_key);
         op.own_suspect = op.is_recovery();
-        op.known = cx.replica.known(&op.address).filter(|_| !op.is_recovery());
+        op.known = cx
+            .replica
+            .known(&op.record_key)
+            .filter(|_| !op.is_recovery());
         cx.peers.hedging.read();
         if !op.ask_first(cx) {
             return Err(cx.cluster.unavailable(
-                op.address.bucket,
+                op.record_key.bucket,
                 "r",
                 op.quorum.needed(),
                 op.quorum.owners(),
@@ -263,7 +267,7 @@ impl ReadOp {
             if !self.rules.sloppy
                 || !self
                     .quorum
-                    .is_met_with(reaches, StandIns::Spare(&fallbacks))
+                    .is_met_with(reaches, FallbackReads::Spare(&fallbacks))
             {
                 return false;
             }
@@ -271,10 +275,10 @@ impl ReadOp {
         }
         self.spread = self.spread_now(cx);
         let mut order = cx.by_speed(self.quorum.owners());
-        order.sort_by_key(|node| !self.ringers().contains(node));
+        order.sort_by_key(|node| !self.notifiers().contains(node));
         let mut order = self.quorum.first_enough(order);
         let others: Nodes = self
-            .ringers()
+            .notifiers()
             .iter()
             .filter(|node| !order.contains(node))
             .copied()
@@ -309,9 +313,9 @@ impl ReadOp {
         }
     }
 
-    fn ringers(&self) -> &[NodeId] {
+    fn notifiers(&self) -> &[NodeId] {
         match &self.reader {
-            ReadFor::Client { ringers, .. } => ringers,
+            ReadFor::Client { notifiers, .. } => notifiers,
             ReadFor::Inner(_) | ReadFor::Recovery => &[],
         }
     }
@@ -321,7 +325,7 @@ impl ReadOp {
     fn spread_now(&self, cx: &Cx<'_>) -> Quorum {
         let joint = cx
             .cluster
-            .joint_quorum(&self.address, Threshold::Half, self.rules.scope);
+            .joint_quorum(&self.record_key, Threshold::Half, self.rules.scope);
         let is_wanted = matches!(self.reader, ReadFor::Client { .. })
             && (!self.rules.sloppy
                 || !joint.is_joint()
@@ -339,26 +343,26 @@ impl ReadOp {
         let hedge = self.hedge_at(cx, node);
         let waiting = FetchState::Waiting { sent, full, hedge };
         self.asked.insert(node, waiting);
-        self.late = sent + cx.patience(node);
+        self.late = sent + cx.rpc_timeout(node);
         self.wake = hedge
             .map_or(self.late, |at| at.min(self.late))
             .min(self.wake);
         if self.fallbacks.contains(&node) {
             let body = HintMessage::Ask {
-                key: self.address.clone(),
+                key: self.record_key.clone(),
             };
             let id = RpcId(self.key.0);
             return cx.out.send(node, Class::Data, Message::Hint { id, body });
         }
         if node == cx.cluster.me {
-            cx.submit(self.key, &self.address, Job::Read);
+            cx.submit(self.key, &self.record_key, Job::Read);
             return;
         }
         cx.peers.asks(node, sent);
         let message = Message::Fetch {
             id: RpcId(self.key.0),
             epoch: cx.cluster.ring.epoch(),
-            key: self.address.clone(),
+            key: self.record_key.clone(),
             full_max: (!full).then_some(cx.limits.full_max),
             known: self.known.as_deref().map(Stored::fingerprint),
         };
@@ -444,30 +448,30 @@ impl ReadOp {
             }
             return self.wait();
         }
-        if let Some(ringer) = self
-            .ringers()
+        if let Some(notifier) = self
+            .notifiers()
             .iter()
             .find(|node| !self.has_answered(**node))
         {
-            let has_failed = matches!(self.asked.get(ringer), Some(FetchState::Failed));
-            return if has_failed || !cx.cluster.reaches(*ringer) {
+            let has_failed = matches!(self.asked.get(notifier), Some(FetchState::Failed));
+            return if has_failed || !cx.cluster.reaches(*notifier) {
                 self.short(cx)
             } else {
                 self.wait()
             };
         }
-        if let Some(flow) = self.look_further(cx) {
+        if let Some(flow) = self.ensure_session_covered(cx) {
             return flow;
         }
         if let Some(agreed) = self.agreed().filter(|_| !self.spread.is_joint()) {
-            return self.end(cx, Ok(&agreed.record.container));
+            return self.end(cx, Ok(&agreed.record.version_set));
         }
         match self.gather(cx) {
             Ok(Some(merged)) => self.repair_stale(cx, merged),
             Ok(None) => self.wait(),
             Err(_) => {
                 cx.out.event(Event::EqualDotsDiffer {
-                    key: self.address.clone(),
+                    key: self.record_key.clone(),
                     from: cx.cluster.me,
                 });
                 let message = "replicas hold different values under one dot";
@@ -491,9 +495,10 @@ impl ReadOp {
     ///
     /// Once all replicas have answered, two gaps are harmless: no replica knows the key, because
     /// its tombstone was collected; or the missing clock entries were compacted or folded away.
-    fn look_further(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
+    fn ensure_session_covered(&mut self, cx: &mut Cx<'_>) -> Option<Flow> {
         let seen = self.seen().filter(|seen| !seen.is_empty())?.clone();
-        let (mut found, mut is_folded) = (Clock::new(), false);
+        let mut found = Clock::new();
+        let mut is_folded = false;
         let known = self.asked.values().filter_map(FetchState::known);
         for outline in known.filter_map(FetchedCopy::outline) {
             found.join(outline.clock());
@@ -505,7 +510,7 @@ impl ReadOp {
             return None;
         }
         while self.ask_another(cx) {}
-        let owners = cx.cluster.owners(&self.address);
+        let owners = cx.cluster.owners(&self.record_key);
         for node in cx.by_speed(&owners) {
             if !self.asked.contains_key(&node) {
                 self.ask(cx, node, !self.has_full());
@@ -526,14 +531,14 @@ impl ReadOp {
     }
 
     fn stale(&self, cx: &mut Cx<'_>) -> Flow {
-        let owners = Quorum::all_of(cx.cluster.owners(&self.address));
+        let owners = Quorum::all_of(cx.cluster.owners(&self.record_key));
         let silent = owners.missing(|node| self.has_answered(node));
         let message = format!(
             "{} of {} replicas of key {} answered, and none has all that this session has seen \
              (no answer from: {}). Try again when they are back",
             self.counted(),
             owners.owners().len(),
-            &self.address,
+            &self.record_key,
             cx.cluster.names(silent).join(", "),
         );
         self.end(cx, Err(ErrorBody::new(ErrorCode::Stale, message)))
@@ -545,14 +550,14 @@ impl ReadOp {
 
     /// Discards all answers, and starts the read again.
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.generation = cx.replica.generation(self.address.token);
+        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
         cx.repairs.stop_waiting(self.key);
         self.outdated_repairs = self.own_repairs;
         self.asked.clear();
         self.phase = ReadPhase::Gathering;
         self.own_suspect = self.is_recovery();
-        self.damage = cx.replica.damage(&self.address);
+        self.damage = cx.replica.damage(&self.record_key);
         if !self.ask_first(cx) {
             return self.short(cx);
         }
@@ -579,18 +584,18 @@ impl ReadOp {
              Try again, or ask for fewer with a lower r",
             self.replicas_answered(),
             self.quorum.owners().len(),
-            &self.address,
+            &self.record_key,
             self.quorum.needed(),
             cx.cluster.names(others).join(", "),
         );
         self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
     }
 
-    fn end(&self, cx: &mut Cx<'_>, mut result: Result<&Container, ErrorBody>) -> Flow {
+    fn end(&self, cx: &mut Cx<'_>, mut result: Result<&VersionSet, ErrorBody>) -> Flow {
         // Hints may have held values that are all deleted or expired after the merge. Fallbacks
         // alone cannot prove that the key has no value.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
-        let is_empty = |merged: &&Container| merged.live_values(now_ms).next().is_none();
+        let is_empty = |merged: &&VersionSet| merged.live_values(now_ms).next().is_none();
         if self.needs_a_value() && result.as_ref().is_ok_and(is_empty) {
             result = Err(self.cannot_know(cx));
         }
@@ -598,7 +603,7 @@ impl ReadOp {
             ReadFor::Recovery => {}
             ReadFor::Inner(parent) => {
                 let outcome = match result {
-                    Ok(container) => ReadOutcome::Quorum(container.clone(), self.generation),
+                    Ok(version_set) => ReadOutcome::Quorum(version_set.clone(), self.gc_epoch),
                     Err(error) => ReadOutcome::Failed(error),
                 };
                 cx.out.notify(*parent, Notice::Read(outcome));
@@ -611,25 +616,25 @@ impl ReadOp {
         Flow::Over
     }
 
-    fn reply(&self, cx: &Cx<'_>, merged: &Container) -> Result<GetReply, ErrorBody> {
+    fn reply(&self, cx: &Cx<'_>, merged: &VersionSet) -> Result<GetReply, ErrorBody> {
         // No clock hides a value from a feed. Its removal is a change of its own.
-        let now_ms = if self.ringers().is_empty() {
+        let now_ms = if self.notifiers().is_empty() {
             cx.time_for(merged).ok_or_else(no_time)?
         } else {
             0
         };
         Ok(GetReply {
-            digest: feed_digest(self.ringers(), &self.address, merged),
+            digest: feed_digest(self.notifiers(), &self.record_key, merged),
             asked: u8::try_from(self.asked.len()).unwrap_or(u8::MAX),
             answered: u8::try_from(self.counted()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallbacks_answered()).unwrap_or(u8::MAX),
-            ..got_at(cx, &self.address, merged, now_ms)
+            ..got_at(cx, &self.record_key, merged, now_ms)
         })
     }
 }
 
 /// Returns what a client sees of a state that is not strong.
-pub(crate) fn got(cx: &Cx<'_>, key: &RecordKey, state: &Container) -> Result<GetReply, ErrorBody> {
+pub(crate) fn got(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet) -> Result<GetReply, ErrorBody> {
     Ok(got_at(
         cx,
         key,
@@ -639,14 +644,18 @@ pub(crate) fn got(cx: &Cx<'_>, key: &RecordKey, state: &Container) -> Result<Get
 }
 
 /// Returns the digest of a state, if it has one and was read for a feed.
-pub(crate) fn feed_digest(ringers: &[NodeId], key: &RecordKey, state: &Container) -> Option<u64> {
-    ringers
+pub(crate) fn feed_digest(
+    notifiers: &[NodeId],
+    key: &RecordKey,
+    state: &VersionSet,
+) -> Option<u64> {
+    notifiers
         .first()
         .map(|_| state_digest(key, Some(state)))
         .filter(|digest| *digest != 0)
 }
 
-fn got_at(cx: &Cx<'_>, key: &RecordKey, state: &Container, now_ms: u64) -> GetReply {
+fn got_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetReply {
     let state = state.at(now_ms);
     let live = state.shown_values(now_ms);
     let cluster = cx.cluster;
@@ -739,17 +748,17 @@ impl Operation for ReadOp {
     }
 
     /// Handles the client's cancellation.
-    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
-        cx.replica.withdraw(&self.address, self.key);
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
+        cx.replica.withdraw(&self.record_key, self.key);
         let message = "given up by whoever asked for it";
         self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
     }
 
     /// Restarts the read after a ring change, if the owners differ or a repair is under way.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let quorum = cx
-            .cluster
-            .quorum_for(&self.address, self.rules.threshold, self.rules.scope);
+        let quorum =
+            cx.cluster
+                .quorum_for(&self.record_key, self.rules.threshold, self.rules.scope);
         if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
             self.spread = self.spread_now(cx);
             return self.wait();
@@ -760,7 +769,7 @@ impl Operation for ReadOp {
 
     /// Restarts the read if its key lies in `slot`, a token range in which tombstones were just collected.
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
-        if slot_of(self.address.token) == slot {
+        if slot_of(self.record_key.token) == slot {
             self.restart(cx)
         } else {
             self.wait()

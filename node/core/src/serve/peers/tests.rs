@@ -12,9 +12,12 @@ use crate::cluster::buckets::tests::ring_for;
 use crate::{
     effect::event::Event,
     message::{BucketId, Message, ReplicaState, RpcId, Verdict, gc::GcMessage},
-    model::versions::tests::sample::{minter, put},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::tests::sample::{minter, put},
+    },
     node::fixture::{Fixture, node, record},
-    storage::{RecordKey, generations::slot_of, identity::table::Opinion},
+    storage::{RecordKey, gc_epochs::slot_of, identity::table::DirectoryVerdict},
 };
 
 /// Delivers a record from another node, and returns this node's verdict, if it answers.
@@ -24,16 +27,16 @@ fn copy(
     record: Bytes,
     bucket: Option<BucketId>,
 ) -> Option<Verdict> {
-    let place = fixture.place(key);
+    let record_key = fixture.record_key(key);
     let copy = Message::Replicate {
         id: RpcId(1),
         epoch: fixture.config().epoch,
         key: RecordKey {
-            bucket: bucket.unwrap_or(place.bucket),
-            ..place
+            bucket: bucket.unwrap_or(record_key.bucket),
+            ..record_key
         },
         record,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     fixture.hear(2, copy);
     verdict(fixture)
@@ -50,11 +53,11 @@ fn verdict(fixture: &mut Fixture) -> Option<Verdict> {
 /// Delivers another node's read. Returns the record's state, whether it is marked as suspect, and
 /// whether it is a digest.
 fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaState, bool, bool) {
-    let place = fixture.place(key);
+    let record_key = fixture.record_key(key);
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: fixture.config().epoch,
-        key: place,
+        key: record_key,
         full_max,
         known: None,
     };
@@ -99,7 +102,8 @@ fn a_copy_that_arrives_damaged_is_not_stored() {
 fn two_values_under_one_dot_are_kept_apart() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
-    let (one, other) = (fixture.record(&key, "one"), fixture.record(&key, "other"));
+    let one = fixture.record(&key, "one");
+    let other = fixture.record(&key, "other");
     copy(&mut fixture, &key, one.clone(), None);
     let verdict = copy(&mut fixture, &key, other, None);
     assert!(matches!(verdict, Some(Verdict::Failed(_))));
@@ -122,8 +126,13 @@ fn a_copy_from_before_a_collection_is_refused() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record = fixture.record(&key, "collected");
-    let slot = slot_of(fixture.place(&key).token);
-    fixture.node.shared.replica.generations.raise(slot, 5);
+    let slot = slot_of(fixture.record_key(&key).token);
+    fixture
+        .node
+        .shared
+        .replica
+        .gc_epochs
+        .raise(slot, GcEpoch::new(5));
     let verdict = copy(&mut fixture, &key, record, None);
     assert!(
         matches!(verdict, Some(Verdict::Overloaded(_))),
@@ -135,12 +144,16 @@ fn a_copy_from_before_a_collection_is_refused() {
     );
     let told = fixture.take(|message| match message {
         Message::Gc {
-            body: GcMessage::Behind { generation, .. },
+            body: GcMessage::Behind { gc_epoch, .. },
             ..
-        } => Some(*generation),
+        } => Some(*gc_epoch),
         _ => None,
     });
-    assert_eq!(told, [(node(2), 5)], "the sender reads its record again");
+    assert_eq!(
+        told,
+        [(node(2), GcEpoch::new(5))],
+        "the sender reads its record again"
+    );
 }
 
 #[test]
@@ -158,7 +171,7 @@ fn a_late_copy_does_not_bring_a_dropped_bucket_back() {
     let record = record(
         &RecordKey {
             bucket,
-            ..fixture.place(&key)
+            ..fixture.record_key(&key)
         },
         version,
     );
@@ -184,7 +197,7 @@ fn a_digest_leaves_large_values_out() {
 
 #[test]
 fn while_a_node_is_rebuilt_what_it_has_does_not_count() {
-    let mut fixture = Fixture::with(3, Some(Opinion::Refused));
+    let mut fixture = Fixture::with(3, Some(DirectoryVerdict::Refused));
     let key = fixture.key(true);
     let (state, suspect, _) = fetch(&mut fixture, &key, None);
     assert_eq!((state, suspect), (ReplicaState::Absent, true));

@@ -8,13 +8,14 @@ use crate::{cluster::hybrid_clock, replica::Refusal, runtime::context::Cx};
 impl WriteOp {
     /// Returns the error for a deadline that passed after the version was created.
     pub(super) fn late(&self, cx: &Cx<'_>) -> ErrorBody {
-        let key = &self.write.address;
+        let key = &self.write.record_key;
         let troubles = self.waiting.iter().map(|(node, copy)| {
             let why = copy.limit.map_or("silent", Limit::as_str);
             format!("{}: {why}", cx.cluster.name(*node))
         });
         let troubles = troubles.collect::<Vec<_>>().join(", ");
-        let (count, w) = (self.stored.len() + self.hinted.len(), self.quorum.needed());
+        let count = self.stored.len() + self.hinted.len();
+        let w = self.quorum.needed();
         let lack = if count < w {
             let all = self.quorum.owners().len();
             format!("{count} of {all} replicas of key {key} confirmed in time, w={w} needed")
@@ -34,7 +35,7 @@ impl WriteOp {
 
     /// Returns the error for a deadline that passed before a version was created.
     pub(super) fn not_begun(&self) -> ErrorBody {
-        let key = &self.write.address;
+        let key = &self.write.record_key;
         let message = match self.phase {
             WritePhase::Asking(_) => format!("too few replicas of key {key} answered in time"),
             WritePhase::Minting(_) | WritePhase::Replicating { .. } => {
@@ -47,7 +48,7 @@ impl WriteOp {
 
     /// Returns the error for a version that the local replica refused to create.
     pub(super) fn refused(&self, refusal: &Refusal) -> ErrorBody {
-        let key = &self.write.address;
+        let key = &self.write.record_key;
         let (code, message) = match refusal {
             Refusal::Limit(limit) => {
                 let message = hybrid_clock::explain(*limit).map_or_else(
@@ -128,7 +129,7 @@ impl WriteOp {
                      delete with that context"
                 ),
             ),
-            Refusal::Unreadable | Refusal::OldGeneration | Refusal::BaseMissing => (
+            Refusal::Unreadable | Refusal::StaleGcEpoch | Refusal::BaseMissing => (
                 ErrorCode::Unavailable,
                 format!("the coordinator's copy of key {key} is damaged and not repaired yet"),
             ),

@@ -17,7 +17,10 @@ use crate::{
     cluster::takes_part,
     effect::event::Event,
     message::{Message, RpcId, hint::HintMessage},
-    model::quorum::{Nodes, Quorum, StandIns},
+    model::{
+        gc_epoch::GcEpoch,
+        quorum::{FallbackReads, Nodes, Quorum},
+    },
     runtime::context::Cx,
     serve::validate::EventualWrite,
     storage::RecordKey,
@@ -34,43 +37,43 @@ pub(super) fn check_reach(
     let voters: Nodes = quorum.voters().collect();
     let mut fallbacks: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     if write.sloppy && !quorum.is_met(reaches) {
-        for node in cx.cluster.fallbacks_in_reach(&write.address, &voters) {
+        for node in cx.cluster.fallbacks_in_reach(&write.record_key, &voters) {
             fallbacks
                 .entry(cx.cluster.site_of(node))
                 .or_default()
                 .push(node);
         }
     }
-    let stand_ins = |owners: &[NodeId]| {
+    let usable_fallbacks = |owners: &[NodeId]| {
         let spare = owners
             .first()
             .and_then(|owner| fallbacks.get(cx.cluster.site_of(*owner)));
-        spare.map_or(StandIns::NONE, |spare| StandIns::Spare(spare))
+        spare.map_or(FallbackReads::NONE, |spare| FallbackReads::Spare(spare))
     };
-    let Some(short) = quorum.shortfall_by(reaches, stand_ins) else {
+    let Some(short) = quorum.shortfall_by(reaches, usable_fallbacks) else {
         return Ok(());
     };
     let option = if short.of_primaries { "pw" } else { "w" };
     Err(cx
         .cluster
-        .unavailable(write.address.bucket, option, short.needed, short.owners))
+        .unavailable(write.record_key.bucket, option, short.needed, short.owners))
 }
 
 /// Returns the message that asks a fallback to keep a record for `owner`.
 pub(super) fn store_hint(
     cx: &Cx<'_>,
-    address: &RecordKey,
+    record_key: &RecordKey,
     id: RpcId,
     owner: NodeId,
     record: &Bytes,
-    generation: u64,
+    gc_epoch: GcEpoch,
 ) -> Message {
     let body = HintMessage::Store {
         epoch: cx.cluster.ring.epoch(),
-        key: address.clone(),
+        key: record_key.clone(),
         owner,
         record: record.clone(),
-        generation,
+        gc_epoch,
     };
     Message::Hint { id, body }
 }
@@ -85,7 +88,9 @@ impl WriteOp {
 
     /// Asks the next free fallback to store a hint for this replica.
     fn use_fallback(&mut self, cx: &mut Cx<'_>, owner: NodeId) {
-        let fallbacks = cx.cluster.fallbacks_in_reach(&self.write.address, &[owner]);
+        let fallbacks = cx
+            .cluster
+            .fallbacks_in_reach(&self.write.record_key, &[owner]);
         let free = |node: &NodeId| !self.fallbacks.contains_key(node) && *node != cx.cluster.me;
         if let Some(holder) = fallbacks.into_iter().find(free) {
             self.ask_fallback(cx, holder, owner);
@@ -110,11 +115,11 @@ impl WriteOp {
     }
 
     /// Asks fallbacks in place of nodes that have been silent for too long.
-    pub(super) fn give_up_the_silent(&mut self, cx: &mut Cx<'_>) {
+    pub(super) fn time_out_silent(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         let mut silent = Vec::new();
         for (node, copy) in &mut self.waiting {
-            if copy.given_up.take_if(|at| *at <= now).is_some() {
+            if copy.fallback_at.take_if(|at| *at <= now).is_some() {
                 silent.push(*node);
             }
         }
@@ -148,7 +153,7 @@ impl WriteOp {
         let awaited: Vec<NodeId> = self
             .waiting
             .iter()
-            .filter(|(_, copy)| copy.given_up.is_some())
+            .filter(|(_, copy)| copy.fallback_at.is_some())
             .map(|(node, _)| *self.fallbacks.get(node).unwrap_or(node))
             .collect();
         let lacking = self.waiting.iter().find(|(node, copy)| {
@@ -182,7 +187,8 @@ impl WriteOp {
         self.fallbacks.retain(useful);
         let fallbacks = &self.fallbacks;
         self.hinted.retain(|node| fallbacks.contains_key(node));
-        let (stored, hinted) = (&self.stored, &self.hinted);
+        let stored = &self.stored;
+        let hinted = &self.hinted;
         self.durable
             .retain(|node| stored.contains(node) || hinted.contains(node));
     }
@@ -201,7 +207,10 @@ impl WriteOp {
     /// True if the copies and hints that were acknowledged so far meet `quorum`.
     pub(super) fn has_reached(&self, quorum: &Quorum) -> bool {
         let kept: Nodes = self.kept().collect();
-        quorum.is_met_with(|node| self.stored.contains(&node), StandIns::For(&kept))
+        quorum.is_met_with(
+            |node| self.stored.contains(&node),
+            FallbackReads::For(&kept),
+        )
     }
 
     /// Returns all nodes that have stored the write, as a record or as a hint.

@@ -21,13 +21,13 @@ use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, Update, WriteRequest};
 
 use crate::{
     message::{Class, ForwardRequest, Message, Principal, RpcId},
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation},
     },
     serve::put::timing::LATE_MS,
-    storage::{RecordKey, generations::slot_of},
+    storage::{RecordKey, gc_epochs::slot_of},
 };
 
 /// The pause before the next attempt, after a node has refused one because the rings differed.
@@ -61,7 +61,7 @@ enum Fallbacks {
 /// The nodes that may coordinate a write.
 #[derive(Debug)]
 pub(crate) struct Coordinators {
-    address: RecordKey,
+    record_key: RecordKey,
     owners: Vec<NodeId>,
     fallbacks: Fallbacks,
     /// True if the key is strongly consistent. The owner that was its last Paxos proposer is then asked
@@ -73,10 +73,10 @@ pub(crate) struct Coordinators {
 
 impl Coordinators {
     /// Returns the owners of a key that is not strong, and its fallbacks if `sloppy`.
-    pub(crate) fn eventual(cx: &Cx<'_>, address: RecordKey, sloppy: bool) -> Self {
+    pub(crate) fn eventual(cx: &Cx<'_>, record_key: RecordKey, sloppy: bool) -> Self {
         Self {
-            owners: cx.cluster.near_owners(&address),
-            address,
+            owners: cx.cluster.near_owners(&record_key),
+            record_key,
             fallbacks: if sloppy {
                 Fallbacks::InReach
             } else {
@@ -88,18 +88,18 @@ impl Coordinators {
     }
 
     /// Returns the owners of a key for which this node was asked as a fallback, and then this node.
-    pub(crate) fn before_this_fallback(cx: &Cx<'_>, address: RecordKey) -> Self {
+    pub(crate) fn before_this_fallback(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
             fallbacks: Fallbacks::ThisNode,
-            ..Self::eventual(cx, address, false)
+            ..Self::eventual(cx, record_key, false)
         }
     }
 
     /// Returns the owners of a strong key.
-    pub(crate) fn strong(cx: &Cx<'_>, address: RecordKey) -> Self {
+    pub(crate) fn strong(cx: &Cx<'_>, record_key: RecordKey) -> Self {
         Self {
             is_strong: true,
-            ..Self::eventual(cx, address, false)
+            ..Self::eventual(cx, record_key, false)
         }
     }
 
@@ -119,7 +119,7 @@ impl Coordinators {
 /// Asks one coordinator after the other, until one of them answers the write.
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     principal: Principal,
     write: WriteRequest,
@@ -140,7 +140,7 @@ pub(crate) struct ForwardOp {
 impl ForwardOp {
     /// Returns an operation that has asked no node yet.
     pub(crate) fn new(
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         write: ClientWrite,
         coordinators: Coordinators,
@@ -167,27 +167,27 @@ impl ForwardOp {
         if self.next(cx) {
             return Ok(self);
         }
-        let is_full = cx.cluster.surroundings.disk_low && self.write.value.is_some();
+        let is_full = cx.cluster.host_status.disk_low && self.write.value.is_some();
         if is_full && self.coordinators.owners == [cx.cluster.me] {
             let message = "the disk of the only replica is full; nothing was applied";
             return Err(ErrorBody::overloaded(Limit::DiskFull, message));
         }
         let Coordinators {
-            address, owners, ..
+            record_key, owners, ..
         } = &self.coordinators;
-        Err(cx.cluster.unavailable(address.bucket, "w", 1, owners))
+        Err(cx.cluster.unavailable(record_key.bucket, "w", 1, owners))
     }
 
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
     /// attempt's result must be sent. The caller then executes the write itself; no message is sent.
     pub(crate) fn attempt_here(&mut self, cx: &Cx<'_>) -> Option<Origin> {
         let node = self.choose(cx).filter(|node| *node == cx.cluster.me)?;
-        let rpc = self.note_attempt(cx, node);
+        let rpc = self.record_attempt(cx, node);
         Some(Origin::Peer { node, rpc })
     }
 
     /// Records an attempt at `node`, and returns the RPC id that the node's answer will carry.
-    fn note_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
+    fn record_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
         self.write.retry |= !self.tried.is_empty();
         self.write.resent |= !self.tried.is_empty();
         let round = self.round;
@@ -202,18 +202,18 @@ impl ForwardOp {
         let Some(node) = self.choose(cx) else {
             return false;
         };
-        let id = self.note_attempt(cx, node);
+        let id = self.record_attempt(cx, node);
         let message = Message::Forward(ForwardRequest {
             id,
             principal: self.principal.clone(),
             budget: self.deadline.since(cx.now.mono),
-            bucket: self.coordinators.address.bucket,
+            bucket: self.coordinators.record_key.bucket,
             write: self.write.clone(),
             is_fallback: !self.coordinators.owners.contains(&node),
-            generation: cx
+            gc_epoch: cx
                 .replica
-                .generations
-                .of_requests(slot_of(self.coordinators.address.token)),
+                .gc_epochs
+                .of_requests(slot_of(self.coordinators.record_key.token)),
         });
         cx.out.send(node, Class::Data, message);
         true
@@ -221,7 +221,7 @@ impl ForwardOp {
 
     /// Returns the node to ask next: the fastest of those that were asked least often.
     fn choose(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let has_room = !cx.cluster.surroundings.disk_low || self.write.value.is_none();
+        let has_room = !cx.cluster.host_status.disk_low || self.write.value.is_none();
         let may =
             |node: &NodeId| !self.refused.contains(node) && (has_room || *node != cx.cluster.me);
         let replicas = &self.coordinators.owners;
@@ -246,7 +246,7 @@ impl ForwardOp {
         {
             order.extend(
                 cx.cluster
-                    .fallbacks_in_reach(&self.coordinators.address, replicas),
+                    .fallbacks_in_reach(&self.coordinators.record_key, replicas),
             );
             order.retain(|node| may(node));
         }
@@ -260,9 +260,9 @@ impl ForwardOp {
     /// other lose Paxos rounds. So the last known proposer comes first, then this node, and then
     /// the preference list of its site.
     fn rank(&self, cx: &Cx<'_>, node: NodeId) -> (bool, bool, bool, Option<usize>) {
-        let last = cx.replica.last_proposer(&self.coordinators.address);
+        let last = cx.replica.last_proposer(&self.coordinators.record_key);
         let named = last.is_some_and(|last| cx.cluster.config.directory(node) == Some(last.uuid));
-        let place = self
+        let position = self
             .coordinators
             .owners
             .iter()
@@ -270,15 +270,15 @@ impl ForwardOp {
         (
             !named,
             node != cx.cluster.me,
-            cx.cluster.is_abroad(node),
-            place,
+            cx.cluster.is_in_remote_site(node),
+            position,
         )
     }
 
     /// True if an owner of a strong key may have refused because it has switched to a ring in which it is no
     /// owner. This node will then soon know the new owners.
     fn may_have_switched(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        let next_owners = cx.cluster.others(&self.coordinators.address);
+        let next_owners = cx.cluster.others(&self.coordinators.record_key);
         self.coordinators.is_strong
             && self.refused.last() == Some(&node)
             && cx.cluster.config.phase == Phase::Moving
@@ -298,23 +298,23 @@ impl ForwardOp {
     /// nodes may be silent at once, so each gets only a part of the remaining time. Once all have
     /// been asked, the intervals grow.
     fn time_for(&self, cx: &Cx<'_>, node: NodeId) -> Duration {
-        let mut patience = cx.patience(node) * 4 + Duration::from_millis(50);
+        let mut rpc_timeout = cx.rpc_timeout(node) * 4 + Duration::from_millis(50);
         let share = self.deadline.since(cx.now.mono) / TURNS;
         if self.coordinators.is_strong {
             // A Paxos proposer may have to wait for competing proposers, so give it more time. The
             // minimum exceeds `LATE_MS`: if the first request arrives after the second was sent, it is
             // then old enough to be treated as a retry.
             let least = Duration::from_millis(LATE_MS) * 2;
-            patience = (patience * 2).min(share).max(least);
+            rpc_timeout = (rpc_timeout * 2).min(share).max(least);
         }
         if self.times(node) > 1 {
             let turns = u32::try_from(self.tried.len()).unwrap_or(u32::MAX);
-            return patience.saturating_mul(turns);
+            return rpc_timeout.saturating_mul(turns);
         }
         if self.coordinators.is_strong {
-            return patience;
+            return rpc_timeout;
         }
-        patience.min(share.max(cx.limits.replica_limit_min))
+        rpc_timeout.min(share.max(cx.limits.replica_limit_min))
     }
 
     /// Turns one coordinator's refusal into `unknown_outcome`, because another may have applied the
@@ -331,7 +331,7 @@ impl ForwardOp {
         if says_all && error.limit != Some(Limit::FutureDate) {
             return error;
         }
-        let key = &self.coordinators.address;
+        let key = &self.coordinators.record_key;
         let message = format!(
             "{} coordinators were asked to write key {key}, and one said: {error}. Another may \
              have applied it. Retry with the same operation id",
@@ -344,7 +344,7 @@ impl ForwardOp {
     /// strong read, the error is `unavailable`.
     fn unknown(&self, message: String) -> ErrorBody {
         if matches!(self.write.update, Update::Read | Update::Expire) {
-            let key = &self.coordinators.address;
+            let key = &self.coordinators.record_key;
             let message = format!("the replicas of key {key} have not agreed in time; try again");
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
@@ -368,7 +368,7 @@ impl Operation for ForwardOp {
     }
 
     fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) -> Flow {
-        let question = (OpKey::of(id).1, from);
+        let question = (OpHandle::of(id).1, from);
         if self.tried.contains(&question) {
             // The node did not execute the write, because by its own ring it is not a replica of the key.
             self.tried.retain(|tried| *tried != question);
@@ -384,7 +384,7 @@ impl Operation for ForwardOp {
         id: RpcId,
         mut response: Response,
     ) -> Flow {
-        let question = (OpKey::of(id).1, from);
+        let question = (OpHandle::of(id).1, from);
         if !self.tried.contains(&question) {
             return self.wait();
         }
@@ -456,10 +456,10 @@ impl Operation for ForwardOp {
         if self.deadline <= now {
             let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
             let names = cx.cluster.names(tried).join(", ");
-            let key = &self.coordinators.address;
+            let key = &self.coordinators.record_key;
             // The coordinator has the same deadline, so its own error cannot arrive in time. If this
             // node's disk is full, name that in the message as a possible cause.
-            let full = if cx.cluster.surroundings.disk_low {
+            let full = if cx.cluster.host_status.disk_low {
                 format!(" ({}: disk_full)", cx.cluster.name(cx.cluster.me))
             } else {
                 String::new()
@@ -486,10 +486,10 @@ impl Operation for ForwardOp {
     /// Looks up the owners again after a ring change.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
-            let address = cx
+            let record_key = cx
                 .cluster
                 .record_key(&bucket, &self.write.key, &self.write.sort);
-            self.coordinators.owners = cx.cluster.near_owners(&address);
+            self.coordinators.owners = cx.cluster.near_owners(&record_key);
         }
         if self.tried.is_empty() || self.held_back.is_some() {
             self.again = cx.now.mono;

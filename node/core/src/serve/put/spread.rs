@@ -22,17 +22,17 @@ impl WriteOp {
         let cluster = cx.cluster;
         let mut owners: Nodes = self.quorum.voters().collect();
         if cluster.has_several_sites() {
-            owners = cluster.holders(&self.write.address).into();
+            owners = cluster.holders(&self.write.record_key).into();
         }
         owners.retain(|node| *node != cluster.me && !self.stored.contains(node));
-        let mut abroad: BTreeMap<&str, Nodes> = BTreeMap::new();
+        let mut remote: BTreeMap<&str, Nodes> = BTreeMap::new();
         for node in owners {
             let is_needed = self.quorum.has_voter(node);
             if is_needed {
                 self.expect(cx, node);
             }
-            if cluster.is_abroad(node) {
-                abroad.entry(cluster.site_of(node)).or_default().push(node);
+            if cluster.is_in_remote_site(node) {
+                remote.entry(cluster.site_of(node)).or_default().push(node);
             } else {
                 // Send the record even to an owner that seems out of reach, because it may be back. Its
                 // fallback is asked at once, so the write loses no time.
@@ -42,7 +42,7 @@ impl WriteOp {
                 self.is_away(cx, node);
             }
         }
-        for owners in abroad.into_values() {
+        for owners in remote.into_values() {
             self.relay(cx, owners, delta);
         }
     }
@@ -60,16 +60,16 @@ impl WriteOp {
             onward: owners.into_vec(),
             id: self.key.rpc(self.round),
             epoch: cx.cluster.ring.epoch(),
-            key: self.write.address.clone(),
+            key: self.write.record_key.clone(),
             record: delta.unwrap_or(&sent.0).clone(),
-            generation: sent.1,
+            gc_epoch: sent.1,
         }));
         cx.out.send(relay, Class::Data, message);
     }
 
     /// Starts to wait for one node's copy, with timers for resending and for a fallback.
     pub(super) fn expect(&mut self, cx: &Cx<'_>, node: NodeId) {
-        let wait = cx.patience(node);
+        let wait = cx.rpc_timeout(node);
         let sent = cx.now.mono;
         // Wait for this node for at most a quarter of the remaining time, to leave time for a fallback node.
         let share = self.deadline.since(sent) / 4;
@@ -78,7 +78,7 @@ impl WriteOp {
         let copy = PendingCopy {
             sent,
             resend,
-            given_up: self.write.sloppy.then_some(sent + wait.min(share)),
+            fallback_at: self.write.sloppy.then_some(sent + wait.min(share)),
             after_refusal: Resend::new(AFTER_REFUSAL).at_most(AFTER_REFUSAL_MAX),
             limit: None,
         };
@@ -94,13 +94,14 @@ impl WriteOp {
         let WritePhase::Replicating { sent, .. } = &self.phase else {
             return;
         };
-        let ((bytes, generation), address) = (sent, &self.write.address);
+        let (bytes, gc_epoch) = sent;
+        let record_key = &self.write.record_key;
         let id = self.key.rpc(self.round);
         let message = match self.fallbacks.get(&node) {
             None => cx
                 .cluster
-                .replicate(address, id, delta.unwrap_or(bytes), *generation),
-            Some(owner) => fallback::store_hint(cx, address, id, *owner, bytes, *generation),
+                .replicate(record_key, id, delta.unwrap_or(bytes), *gc_epoch),
+            Some(owner) => fallback::store_hint(cx, record_key, id, *owner, bytes, *gc_epoch),
         };
         cx.out.send(node, Class::Data, message);
     }

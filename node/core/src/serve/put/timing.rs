@@ -106,7 +106,7 @@ impl Timing {
         })
     }
 
-    /// Notes the write's date in the request, so that each node to which it is forwarded sees the same.
+    /// Records the write's date in the request, so that each node to which it is forwarded sees the same.
     /// A node that does not know the cluster's time leaves that to the next one.
     pub(crate) fn date(&self, cx: &Cx<'_>, request: &mut WriteRequest) {
         if cx.cluster_time_ms().is_some() && self.sent_ms.is_some() {
@@ -115,8 +115,8 @@ impl Timing {
         }
     }
 
-    /// Notes that the write has waited so long that another coordinator may have applied it.
-    pub(crate) const fn note_delay(&mut self) {
+    /// Records that the write has waited so long that another coordinator may have applied it.
+    pub(crate) const fn record_delay(&mut self) {
         self.retry = true;
         self.keeps_stamp = true;
     }

@@ -22,9 +22,9 @@ use crate::{
     message::{BucketId, Class, Message, RpcId, ScanRequest, ScannedKey},
     model::{
         quorum::{Quorum, Threshold},
-        versions::{Container, listed_digest},
+        versions::{VersionSet, listed_digest},
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation},
@@ -44,14 +44,14 @@ struct ScanAnswer {
 /// The merged answers for one key.
 #[derive(Debug, Default)]
 struct MergedKey {
-    container: Container,
+    version_set: VersionSet,
     /// The replicas whose copy is unreadable or suspect (may lack versions).
     damaged: Vec<NodeId>,
 }
 
 #[derive(Debug)]
 pub(crate) struct ScanOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     bucket: Bucket,
     r: Option<u8>,
@@ -126,7 +126,7 @@ pub(crate) fn parse_cursor(
 impl ScanOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         listing: ScanArguments,
         deadline: Instant,
@@ -247,7 +247,7 @@ impl ScanOp {
                     Ok(record) => {
                         // Merging fails only if equal dots have different values, and these records
                         // carry no values.
-                        let _ = merged.container.sync(&record.container);
+                        let _ = merged.version_set.sync(&record.version_set);
                         merged.damaged.extend(record.suspect.then_some(*node));
                     }
                     Err(_) => merged.damaged.push(*node),
@@ -301,9 +301,9 @@ impl ScanOp {
     fn item(&self, cx: &Cx<'_>, key: &RecordKey, merged: &MergedKey) -> Option<KeyItem> {
         let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
         let is_sound = |node| self.answers.contains_key(&node) && !merged.damaged.contains(&node);
-        let now_ms = cx.time_for(&merged.container);
+        let now_ms = cx.time_for(&merged.version_set);
         let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
-        let state = merged.container.at(now_ms.unwrap_or(0));
+        let state = merged.version_set.at(now_ms.unwrap_or(0));
         let mut live = state.shown_values(now_ms.unwrap_or(0)).peekable();
         let (key, sort) = key.parts();
         (live.peek().is_some() || !is_sure).then(|| KeyItem {

@@ -229,11 +229,11 @@ impl LocalScan {
             return;
         }
         let record = format::decode(&key, value).map(|record| {
-            let container = record.container.without_values();
+            let version_set = record.version_set.without_values();
             format::encode(
                 &key,
                 &Record {
-                    container,
+                    version_set,
                     ..record
                 },
             )

@@ -35,8 +35,10 @@ impl Interval {
         read: impl Fn(&Bytes) -> Result<Bytes, ErrorBody>,
     ) -> Result<Self, ErrorBody> {
         let read = |bound: &Option<Bytes>| bound.as_ref().map(&read).transpose();
-        let (eq, prefix) = (read(&range.eq)?, read(&range.prefix)?);
-        let (from, to) = (read(&range.from)?, read(&range.to)?);
+        let eq = read(&range.eq)?;
+        let prefix = read(&range.prefix)?;
+        let from = read(&range.from)?;
+        let to = read(&range.to)?;
         if to.is_some() && from > to {
             return Err(invalid(
                 "from lies after to; from is the lower bound in both directions",
@@ -111,7 +113,8 @@ impl Plan {
                 (RowSource::Index(index.id), Some(index), wanted)
             }
         };
-        let (prefix, mut rules) = (source.prefix(), get::rules(cx, &bucket, request.r, None)?);
+        let prefix = source.prefix();
+        let mut rules = get::rules(cx, &bucket, request.r, None)?;
         // Fallbacks have only recent writes, so their answers say nothing about a range.
         rules.sloppy = false;
         let left = store_keys(&source, &wanted);
@@ -171,7 +174,8 @@ impl Plan {
 
     /// Takes a place, and all that comes before it, out of the range that is left.
     pub(super) fn pass(&mut self, place: &[u8]) {
-        let (key, (start, end)) = (self.store_key(place), &mut self.left);
+        let key = self.store_key(place);
+        let (start, end) = &mut self.left;
         if self.reverse {
             *end = key.min(end.clone());
         } else {

@@ -29,7 +29,7 @@ use crate::{
         quorum::{Nodes, Quorum},
         versions::{Clock, listed_digest},
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation, Spawned},
@@ -59,7 +59,7 @@ struct Candidate {
 /// One page of a query, coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct QueryOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     plan: Plan,
     /// The number of the current step, and how many rows it asks for.
@@ -96,7 +96,7 @@ impl QueryOp {
     /// Starts a query. Fails if it is invalid, or too few owners are within reach.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         request: &QueryRequest,
         deadline: Instant,
@@ -131,7 +131,7 @@ impl QueryOp {
     /// Starts to fill up a page of a collection that [is short](is_short), from its cursor on.
     pub(crate) fn resume(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         request: &QueryRequest,
         short: QueryReply,
@@ -159,8 +159,8 @@ impl QueryOp {
         if let (RowSource::Items(_), Some(quorum)) = (&self.plan.source, self.quorums.first()) {
             first = quorum.first_enough(first);
         }
-        let patience = first.iter().map(|node| cx.patience(*node)).max();
-        self.resend = Resend::new(patience.unwrap_or(cx.limits.replica_limit_min));
+        let rpc_timeout = first.iter().map(|node| cx.rpc_timeout(*node)).max();
+        self.resend = Resend::new(rpc_timeout.unwrap_or(cx.limits.replica_limit_min));
         self.resend.start(cx.now.mono);
         for (at, node) in first.into_iter().enumerate() {
             self.ask(cx, node, at == 0);
@@ -169,7 +169,8 @@ impl QueryOp {
     }
 
     fn quorums_now(&self, cx: &Cx<'_>) -> BTreeSet<Quorum> {
-        let (ring, threshold) = (&cx.cluster.ring, self.plan.rules.threshold);
+        let ring = &cx.cluster.ring;
+        let threshold = self.plan.rules.threshold;
         match &self.plan.source {
             RowSource::Items(key) if self.plan.bucket.is_strong() => {
                 [strong::majorities(cx, key)].into()
@@ -343,7 +344,7 @@ impl QueryOp {
             return Some(GetReply::default());
         }
         let (full, _) = copies.iter().find(|(row, _)| !row.record.is_empty())?;
-        let state = format::decode(key, &full.record).ok()?.container;
+        let state = format::decode(key, &full.record).ok()?.version_set;
         if !self.plan.bucket.is_strong() {
             return plain::got(cx, key, &state).ok();
         }
@@ -448,7 +449,8 @@ impl QueryOp {
                 number,
                 bytes: 0,
             };
-            let (record, rules) = (candidate.record.clone(), (self.plan.rules, Clock::new()));
+            let record = candidate.record.clone();
+            let rules = (self.plan.rules, Clock::new());
             match get::start(cx, origin, record, rules, self.deadline) {
                 Ok(read) => spawn.push(read),
                 Err(error) => cx.reply(origin, Response::Error(error)),
@@ -509,7 +511,8 @@ impl QueryOp {
 
     /// Returns the error for a step that has too few answers.
     fn unanswered(&self, cx: &Cx<'_>) -> ErrorBody {
-        let (mut troubles, mut is_building) = (Vec::new(), false);
+        let mut troubles = Vec::new();
+        let mut is_building = false;
         for node in self.voters().into_iter().filter(|node| !self.counts(*node)) {
             let why = match self.end_of(node) {
                 Some(RowsEnd::Refused(why)) => why,
@@ -521,7 +524,8 @@ impl QueryOp {
             is_building |= self.end_of(node) == Some(&RowsEnd::Building);
             troubles.push(format!("{}: {why}", cx.cluster.name(node)));
         }
-        let (bucket, troubles) = (&self.plan.bucket.info.name, troubles.join(", "));
+        let bucket = &self.plan.bucket.info.name;
+        let troubles = troubles.join(", ");
         if let Some(index) = self.plan.index.as_ref().filter(|_| is_building) {
             let name = &index.name;
             let message = format!(
@@ -634,7 +638,7 @@ impl Operation for QueryOp {
         Some(self.origin)
     }
 
-    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         let message = "given up by whoever asked for it";
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }

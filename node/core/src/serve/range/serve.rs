@@ -13,7 +13,7 @@ use crate::{
         query::{QueryMessage, Row, RowSource, RowsAnswer, RowsEnd, RowsRequest},
     },
     model::versions::digest,
-    replica::{Caller, Job, OpKey},
+    replica::{Caller, Job, OpHandle},
     runtime::context::Cx,
     storage::{Bounds, Command, RecordKey, Table, Ticket, Unreadable, index},
 };
@@ -43,7 +43,7 @@ impl RowScans {
     ) {
         match body {
             QueryMessage::Ask(request) => self.start(cx, indexes, from, id, request),
-            QueryMessage::Rows(answer) => cx.out.notify(OpKey(id.0), Notice::Rows(from, answer)),
+            QueryMessage::Rows(answer) => cx.out.notify(OpHandle(id.0), Notice::Rows(from, answer)),
             QueryMessage::Stale { entries } => {
                 // The next query finds again what is left, so this work need not take much room.
                 for entry in entries
@@ -182,7 +182,7 @@ fn row(cx: &Cx<'_>, request: &RowsRequest, store_key: &Bytes, skip: usize, value
         return row;
     }
     let proves = !held.is_suspect() && (!is_strong || cx.has_accepted(&key, &held));
-    if let Some(state) = held.container().filter(|_| proves) {
+    if let Some(state) = held.version_set().filter(|_| proves) {
         row.digest = Some(u64::try_from(digest(state) >> 64).expect("half of 128 bits"));
         row.is_deleted = state.live_values(0).next().is_none();
         if request.values && !row.is_deleted {

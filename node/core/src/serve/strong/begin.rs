@@ -21,7 +21,7 @@ use crate::{
     cluster::{buckets::Bucket, hybrid_clock::no_time},
     message::RpcId,
     model::{quorum::Nodes, versions::strong::apply},
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Operation, Operations},
@@ -36,18 +36,18 @@ use crate::{
 /// The time limit of a Paxos proposal that this node starts without a client's request.
 const SETTLING: Duration = Duration::from_secs(5);
 
-/// Starts a client's read, and returns its operation. The result is not older than the `ringers`' states.
+/// Starts a client's read, and returns its operation. The result is not older than the `notifiers`' states.
 pub(crate) fn read(
     cx: &mut Cx<'_>,
     origin: Origin,
     bucket: Bucket,
-    address: RecordKey,
-    ringers: Nodes,
+    record_key: RecordKey,
+    notifiers: Nodes,
     deadline: Instant,
-) -> Result<(OpKey, Box<dyn Operation>), ErrorBody> {
-    check_reach(cx, &address)?;
+) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+    check_reach(cx, &record_key)?;
     let key = cx.out.op_key();
-    let op = StrongReadOp::start(cx, key, origin, bucket, address, ringers, deadline);
+    let op = StrongReadOp::start(cx, key, origin, bucket, record_key, notifiers, deadline);
     Ok((key, Box::new(op)))
 }
 
@@ -62,7 +62,10 @@ pub(crate) fn write(
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
     if let Origin::Peer { node, rpc } = origin
-        && !cx.cluster.owners(&write.address).contains(&cx.cluster.me)
+        && !cx
+            .cluster
+            .owners(&write.record_key)
+            .contains(&cx.cluster.me)
     {
         // The two nodes have different rings. The refusal makes the node with the older ring learn
         // the newer ring.
@@ -70,12 +73,12 @@ pub(crate) fn write(
         return Ok(());
     }
     // If this node reaches too few owners, the error makes a forwarding node ask another owner.
-    check_reach(cx, &write.address)?;
+    check_reach(cx, &write.record_key)?;
     if let Origin::Peer { .. } = origin {
         return propose(cx, operations, origin, write, deadline);
     }
     let key = cx.out.op_key();
-    let owners = Coordinators::strong(cx, write.address.clone());
+    let owners = Coordinators::strong(cx, write.record_key.clone());
     let mut failover = ForwardOp::new(key, origin, original, owners, deadline);
     let Some(attempt) = failover.attempt_here(cx) else {
         operations.run(key, failover.start(cx)?);
@@ -100,7 +103,7 @@ fn propose(
     if write.lacks_time {
         return Err(no_time());
     }
-    if !cx.may_vote(&write.address) {
+    if !cx.may_vote(&write.record_key) {
         let message = format!(
             "{} does not vote yet: after a start, a majority of all members must accept it, and after a \
              lost disk it must be rebuilt. Nothing was applied; see `quorate cluster status`",
@@ -112,12 +115,12 @@ fn propose(
         &write.command.update,
         apply::Update::Set(Some(_)) | apply::Update::Append(_)
     );
-    if adds_data && cx.cluster.surroundings.disk_low {
+    if adds_data && cx.cluster.host_status.disk_low {
         let message = "the disk of the coordinator is full; nothing was applied";
         return Err(ErrorBody::overloaded(Limit::DiskFull, message));
     }
     let pending = PendingWrite::new(origin, write.command, deadline);
-    if let Some(key) = operations.proposer(&write.address)
+    if let Some(key) = operations.proposer(&write.record_key)
         && let Some(op) = operations.get::<ProposeOp>(key)
     {
         op.join(pending);
@@ -126,26 +129,27 @@ fn propose(
         return Ok(());
     }
     let key = cx.out.op_key();
-    let op = ProposeOp::start(cx, key, write.address, pending);
+    let op = ProposeOp::start(cx, key, write.record_key, pending);
     operations.run(key, op);
     Ok(())
 }
 
 /// Makes an owner run Paxos again on a key's current state, without a client's request. That deletes an
 /// expired value, and completes a Paxos round that its proposer has abandoned.
-pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, address: &RecordKey) {
-    let Some(bucket) = cx.cluster.catalogue.strong(address.bucket) else {
+pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, record_key: &RecordKey) {
+    let Some(bucket) = cx.cluster.catalogue.strong(record_key.bucket) else {
         return;
     };
-    let mut write = internal_write(&bucket, address, Update::Read, None);
+    let mut write = internal_write(&bucket, record_key, Update::Read, None);
     write.request.issued_ms = cx.cluster_time_ms().unwrap_or(0);
     // The reply goes to RPC id 0, which no operation has, so it is dropped.
     let origin = Origin::Peer {
         node: cx.cluster.me,
         rpc: RpcId(0),
     };
-    let (key, deadline) = (cx.out.op_key(), cx.now.mono + SETTLING);
-    let owners = Coordinators::strong(cx, address.clone());
+    let key = cx.out.op_key();
+    let deadline = cx.now.mono + SETTLING;
+    let owners = Coordinators::strong(cx, record_key.clone());
     if let Ok(op) = ForwardOp::new(key, origin, write, owners, deadline).start(cx) {
         operations.run(key, op);
     }

@@ -16,7 +16,7 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
-use super::{got, majorities, note, seal};
+use super::{got, majorities, report_step, seal};
 use crate::{
     cluster::hybrid_clock,
     effect::{
@@ -25,23 +25,24 @@ use crate::{
     },
     message::{Class, Message, RpcId, strong::StrongMessage},
     model::{
+        gc_epoch::GcEpoch,
         quorum::Quorum,
         versions::{
-            Container,
+            VersionSet,
             strong::{
                 Ballot, OpOutcome, OpRefusal, Round,
                 apply::{Anchor, OpAnswer, StrongCommand, marks},
             },
         },
     },
-    replica::{Agreed, Done, Job, OpKey, Proposal, Refusal, Stored, Voted},
+    replica::{Agreed, Done, Job, OpHandle, Proposal, Refusal, Stored, Voted},
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation, Spawned},
         resend::Resend,
     },
     serve::version,
-    storage::{RecordKey, format, generations::slot_of},
+    storage::{RecordKey, format, gc_epochs::slot_of},
 };
 
 /// After losing a Paxos round, the proposer pauses for a random time up to this limit, which
@@ -72,7 +73,7 @@ impl PendingWrite {
         }
     }
 
-    /// Notes which earlier operations the key's record remembered when this write arrived. A record
+    /// Records which earlier operations the key's record remembered when this write arrived. A record
     /// forgets operations oldest first. So while it remembers one of these, it would also remember this
     /// write, had it been applied.
     fn arrived_after(&mut self, known: &Arc<[u64]>) {
@@ -90,7 +91,7 @@ enum ProposalPhase {
     Preparing {
         round: Round,
         promised: BTreeSet<NodeId>,
-        newest: Container,
+        newest: VersionSet,
     },
     /// Phase 2 of Paxos: the proposer waits until a quorum has accepted the new state.
     Accepting {
@@ -100,14 +101,14 @@ enum ProposalPhase {
         accepted: BTreeSet<NodeId>,
     },
     /// The proposer pauses after losing a Paxos round.
-    Resting,
+    Backoff,
 }
 
 /// This node's proposer for one strong key.
 #[derive(Debug)]
 pub(crate) struct ProposeOp {
-    key: OpKey,
-    address: RecordKey,
+    key: OpHandle,
+    record_key: RecordKey,
     /// The quorum that must accept a proposed state. During a ring change it spans both rings, but
     /// phase 1 needs promises only in the ring that serves reads.
     quorum: Quorum,
@@ -122,8 +123,8 @@ pub(crate) struct ProposeOp {
     after_loss: Resend,
     /// True if the writes that the local replica applies follow a phase 1 that has asked other sites.
     has_far_promises: bool,
-    /// The write generation (a counter that tombstone collection raises) when the key's state was read.
-    generation: u64,
+    /// The GC epoch when the key's state was read.
+    gc_epoch: GcEpoch,
     /// A counter in the id of every message; not the Paxos round. It rises with each phase, so that
     /// answers to earlier phases do not count.
     round: u8,
@@ -133,22 +134,22 @@ pub(crate) struct ProposeOp {
 impl ProposeOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
-        address: RecordKey,
+        key: OpHandle,
+        record_key: RecordKey,
         write: PendingWrite,
     ) -> Self {
         let mut op = Self {
             key,
-            quorum: majorities(cx, &address),
-            address,
+            quorum: majorities(cx, &record_key),
+            record_key,
             waiting: vec![write],
-            phase: ProposalPhase::Resting,
+            phase: ProposalPhase::Backoff,
             refused: BTreeSet::new(),
             known: None,
             above: None,
             after_loss: Resend::new(PAUSE).at_most(PAUSE_MAX),
             has_far_promises: false,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
             round: 0,
             resend: Resend::new(Duration::ZERO),
         };
@@ -166,41 +167,41 @@ impl ProposeOp {
 
     /// Asks the local replica to apply all waiting writes. After phase 1, they apply to the newest state
     /// among the promises, given in `prepared`. Otherwise they apply to the replica's own state.
-    fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, Container, u64)>) {
-        let is_abroad = |node| cx.cluster.is_abroad(node);
-        self.has_far_promises = prepared.is_some() && self.quorum.voters().any(is_abroad);
+    fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, VersionSet, GcEpoch)>) {
+        let is_in_remote_site = |node| cx.cluster.is_in_remote_site(node);
+        self.has_far_promises = prepared.is_some() && self.quorum.voters().any(is_in_remote_site);
         let writes = std::mem::take(&mut self.waiting);
         let proposal = Proposal {
             commands: writes.iter().map(|write| write.command.clone()).collect(),
             prepared,
-            epoch_min: cx.cluster.config.oldest(Token::new(self.address.token)),
+            epoch_min: cx.cluster.config.oldest(Token::new(self.record_key.token)),
             above: self.above,
-            version_floor: cx.cluster.catalogue.version_floor(self.address.bucket),
+            version_floor: cx.cluster.catalogue.version_floor(self.record_key.bucket),
             now_ms: cx.guessed_time_ms(),
             is_time_confirmed: cx.cluster_time_ms().is_some(),
         };
-        self.generation = cx.replica.generation(self.address.token);
+        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         let deadlines = writes.iter().map(|write| write.deadline);
         self.resend
             .set_due(deadlines.fold(cx.now.mono + cx.limits.timeout_max, Instant::min));
         self.phase = ProposalPhase::Applying(writes);
-        cx.submit(self.key, &self.address, Job::Propose(Box::new(proposal)));
+        cx.submit(self.key, &self.record_key, Job::Propose(Box::new(proposal)));
     }
 
     /// Starts phase 1: asks all owners to promise a Paxos round higher than `above`.
     fn prepare(&mut self, cx: &mut Cx<'_>, above: Round) -> Flow {
         let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) else {
-            return self.rest(cx);
+            return self.start_backoff(cx);
         };
-        self.generation = cx.replica.generation(self.address.token);
+        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         self.phase = ProposalPhase::Preparing {
             round,
             promised: BTreeSet::new(),
-            newest: Container::new(),
+            newest: VersionSet::new(),
         };
         self.next_phase(cx);
-        note(cx, AgreementStep::Prepared);
-        cx.submit(self.key, &self.address, Job::Promise(round));
+        report_step(cx, AgreementStep::Prepared);
+        cx.submit(self.key, &self.record_key, Job::Promise(round));
         self.send(cx, None);
         self.wait()
     }
@@ -213,8 +214,8 @@ impl ProposeOp {
             .quorum
             .voters()
             .filter(|node| cx.cluster.reaches(*node));
-        let patience = reached.map(|node| cx.patience(node)).max();
-        self.resend = Resend::new(patience.unwrap_or(cx.limits.replica_limit_max) * 2);
+        let rpc_timeout = reached.map(|node| cx.rpc_timeout(node)).max();
+        self.resend = Resend::new(rpc_timeout.unwrap_or(cx.limits.replica_limit_max) * 2);
         self.resend.start(cx.now.mono);
     }
 
@@ -224,7 +225,7 @@ impl ProposeOp {
         let (answered, is_promise) = match &self.phase {
             ProposalPhase::Preparing { promised, .. } => (promised, true),
             ProposalPhase::Accepting { accepted, .. } => (accepted, false),
-            ProposalPhase::Applying(_) | ProposalPhase::Resting => return,
+            ProposalPhase::Applying(_) | ProposalPhase::Backoff => return,
         };
         let me = cx.cluster.me;
         let missing: Vec<NodeId> = self
@@ -246,7 +247,7 @@ impl ProposeOp {
 
     fn question(&self, cx: &Cx<'_>, delta: Option<&Bytes>) -> Option<StrongMessage> {
         let epoch = cx.cluster.ring.epoch();
-        let key = self.address.clone();
+        let key = self.record_key.clone();
         match &self.phase {
             ProposalPhase::Preparing { round, .. } => Some(StrongMessage::Prepare {
                 epoch,
@@ -257,9 +258,9 @@ impl ProposeOp {
                 epoch,
                 key,
                 record: delta.unwrap_or(&stored.bytes).clone(),
-                generation: self.generation,
+                gc_epoch: self.gc_epoch,
             }),
-            ProposalPhase::Applying(_) | ProposalPhase::Resting => None,
+            ProposalPhase::Applying(_) | ProposalPhase::Backoff => None,
         }
     }
 
@@ -273,7 +274,7 @@ impl ProposeOp {
                 Voted::Promised(stored),
             ) => {
                 promised.insert(from);
-                newest.sync(&stored.record.container).ok();
+                newest.sync(&stored.record.version_set).ok();
             }
             (
                 ProposalPhase::Accepting {
@@ -313,10 +314,10 @@ impl ProposeOp {
                 // The proposer's own promise is required. Later writes skip phase 1 only while its
                 // record holds that promise.
                 if promised.contains(&me) && quorum.is_met(|node| promised.contains(&node)) {
-                    let prepared = (*round, std::mem::take(newest), self.generation);
+                    let prepared = (*round, std::mem::take(newest), self.gc_epoch);
                     self.apply(cx, Some(prepared));
                 } else if is_lost(me) || !quorum.can_be_met(is_lost) {
-                    return self.rest(cx);
+                    return self.start_backoff(cx);
                 }
             }
             ProposalPhase::Accepting { accepted, .. } => {
@@ -324,17 +325,17 @@ impl ProposeOp {
                     return self.agreed(cx);
                 }
                 if !self.quorum.can_be_met(is_lost) {
-                    return self.rest(cx);
+                    return self.start_backoff(cx);
                 }
             }
-            ProposalPhase::Applying(_) | ProposalPhase::Resting => {}
+            ProposalPhase::Applying(_) | ProposalPhase::Backoff => {}
         }
         self.wait()
     }
 
     /// Answers the writes of a state that a quorum has accepted, and proposes the waiting ones.
     fn agreed(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let phase = std::mem::replace(&mut self.phase, ProposalPhase::Resting);
+        let phase = std::mem::replace(&mut self.phase, ProposalPhase::Backoff);
         if let ProposalPhase::Accepting {
             writes,
             stored,
@@ -342,14 +343,14 @@ impl ProposeOp {
             ..
         } = phase
         {
-            let state = &stored.record.container;
+            let state = &stored.record.version_set;
             self.known = Some(marks(state));
             for (write, answer) in writes {
                 let response = self.response(cx, &write.command, answer, state, &accepted);
                 cx.reply(write.origin, response);
             }
         }
-        note(cx, AgreementStep::Agreed);
+        report_step(cx, AgreementStep::Agreed);
         self.after_loss.reset();
         self.proceed(cx)
     }
@@ -364,15 +365,15 @@ impl ProposeOp {
     }
 
     /// Gives up the current Paxos round. Its writes are proposed again after a random pause.
-    fn rest(&mut self, cx: &mut Cx<'_>) -> Flow {
-        note(cx, AgreementStep::Lost);
+    fn start_backoff(&mut self, cx: &mut Cx<'_>) -> Flow {
+        report_step(cx, AgreementStep::Lost);
         self.take_back();
         // The winner needs a round trip to finish. A shorter pause would only make both lose.
-        let abroad = self
+        let remote = self
             .quorum
             .voters()
-            .filter(|node| cx.cluster.is_abroad(*node));
-        let travel = abroad
+            .filter(|node| cx.cluster.is_in_remote_site(*node));
+        let travel = remote
             .map(|node| cx.cluster.gossip.round_trip(node))
             .max()
             .unwrap_or_default();
@@ -383,7 +384,7 @@ impl ProposeOp {
 
     /// Puts the writes of the current proposal back in front of the waiting ones.
     fn take_back(&mut self) {
-        let phase = std::mem::replace(&mut self.phase, ProposalPhase::Resting);
+        let phase = std::mem::replace(&mut self.phase, ProposalPhase::Backoff);
         let mut writes = match phase {
             ProposalPhase::Applying(writes) => writes,
             ProposalPhase::Accepting { writes, .. } => {
@@ -395,7 +396,7 @@ impl ProposeOp {
                 }
                 writes
             }
-            ProposalPhase::Preparing { .. } | ProposalPhase::Resting => return,
+            ProposalPhase::Preparing { .. } | ProposalPhase::Backoff => return,
         };
         writes.append(&mut self.waiting);
         self.waiting = writes;
@@ -409,7 +410,7 @@ impl ProposeOp {
         match &mut self.phase {
             ProposalPhase::Applying(_)
             | ProposalPhase::Preparing { .. }
-            | ProposalPhase::Resting => {}
+            | ProposalPhase::Backoff => {}
             ProposalPhase::Accepting { writes, .. } => {
                 let over = writes.extract_if(.., |(write, _)| write.deadline <= now);
                 late.extend(over.map(|(write, _)| PendingWrite {
@@ -425,11 +426,11 @@ impl ProposeOp {
     }
 
     fn late(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
-        let key = &self.address;
+        let key = &self.record_key;
         let answered = match &self.phase {
             ProposalPhase::Preparing { promised, .. } => promised.clone(),
             ProposalPhase::Accepting { accepted, .. } => accepted.clone(),
-            ProposalPhase::Applying(_) | ProposalPhase::Resting => BTreeSet::new(),
+            ProposalPhase::Applying(_) | ProposalPhase::Backoff => BTreeSet::new(),
         };
         let silent = self.quorum.missing(|node| answered.contains(&node));
         let silent = cx.cluster.names(silent).join(", ");
@@ -452,16 +453,16 @@ impl ProposeOp {
         cx: &Cx<'_>,
         command: &StrongCommand,
         answer: OpAnswer,
-        state: &Container,
+        state: &VersionSet,
         accepted: &BTreeSet<NodeId>,
     ) -> Response {
-        let shown = self.address.to_string();
+        let shown = self.record_key.to_string();
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
         let (number, counted) = match answer {
             OpAnswer::Read => {
                 let asked = self.quorum.voters().count();
 
-                return Response::Got(got(cx, &self.address, state, asked, accepted.len()));
+                return Response::Got(got(cx, &self.record_key, state, asked, accepted.len()));
             }
             OpAnswer::Done(OpOutcome::Applied { version, number }) => (version, number),
             OpAnswer::Done(OpOutcome::Refused(why)) => {
@@ -493,7 +494,7 @@ impl ProposeOp {
             .is_some_and(|strong| strong.version == number);
         let live = state.siblings().filter(|_| is_last);
         Response::Written(WriteReply {
-            context: seal(cx, &self.address, number),
+            context: seal(cx, &self.record_key, number),
             siblings: live.map(|(dot, s)| version(dot, s, false)).collect(),
             durable_on: cx.cluster.names(accepted.iter().copied()),
             stored_on: cx.cluster.names(accepted.iter().copied()),
@@ -546,7 +547,7 @@ impl Operation for ProposeOp {
             ProposalPhase::Accepting { writes, .. } => &writes[..],
             ProposalPhase::Applying(_)
             | ProposalPhase::Preparing { .. }
-            | ProposalPhase::Resting => &[],
+            | ProposalPhase::Backoff => &[],
         };
         let deadlines = writes
             .iter()
@@ -556,7 +557,7 @@ impl Operation for ProposeOp {
     }
 
     fn proposes(&self) -> Option<&RecordKey> {
-        Some(&self.address)
+        Some(&self.record_key)
     }
 
     fn on_stale(&mut self, cx: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
@@ -572,13 +573,13 @@ impl Operation for ProposeOp {
 
     fn on_strong(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: StrongMessage) -> Flow {
         let voted = match answer {
-            StrongMessage::Promised { record, generation } => {
-                if generation < cx.replica.generation(self.address.token) {
-                    cx.tell_behind(from, self.address.token);
+            StrongMessage::Promised { record, gc_epoch } => {
+                if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
+                    cx.send_gc_epoch(from, self.record_key.token);
                     return self.wait();
                 }
 
-                match format::decode(&self.address, &record) {
+                match format::decode(&self.record_key, &record) {
                     Ok(decoded) => Voted::Promised(Arc::new(Stored::new(decoded, record))),
                     Err(_) => return self.wait(),
                 }
@@ -608,7 +609,7 @@ impl Operation for ProposeOp {
                 }
                 self.known = Some(known);
                 let writes = writes.into_iter().zip(answers).collect();
-                let Some(ballot) = stored.record.container.ballot() else {
+                let Some(ballot) = stored.record.version_set.ballot() else {
                     return self.wait();
                 };
                 self.phase = ProposalPhase::Accepting {
@@ -630,7 +631,7 @@ impl Operation for ProposeOp {
                 if self.has_far_promises {
                     // A neighbour has outbid this node while the promises travelled. If both began again at
                     // once, each would always do that to the other.
-                    return self.rest(cx);
+                    return self.start_backoff(cx);
                 }
                 self.prepare(cx, above)
             }
@@ -643,14 +644,14 @@ impl Operation for ProposeOp {
                     (Voted::Accepted(_) | Voted::Refused(_), _) => true,
                     (Voted::Promised(_), _) => false,
                 };
-                if is_current && cx.may_vote(&self.address) {
+                if is_current && cx.may_vote(&self.record_key) {
                     return self.voted(cx, me, &voted);
                 }
                 self.wait()
             }
             // Tombstones were collected after the promises were given, so the promised states may
             // be outdated.
-            Notice::Local(Done::Refused(Refusal::OldGeneration)) => {
+            Notice::Local(Done::Refused(Refusal::StaleGcEpoch)) => {
                 self.take_back();
                 self.proceed(cx)
             }
@@ -670,7 +671,7 @@ impl Operation for ProposeOp {
     fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         if matches!(self.phase, ProposalPhase::Applying(_))
             && self.resend.is_due(cx.now.mono)
-            && cx.replica.withdraw(&self.address, self.key)
+            && cx.replica.withdraw(&self.record_key, self.key)
         {
             // The disk has not read the record by the first deadline. The other writes are proposed again.
             self.take_back();
@@ -679,19 +680,19 @@ impl Operation for ProposeOp {
         let is_idle = match &self.phase {
             ProposalPhase::Accepting { writes, .. } => writes.is_empty(),
             ProposalPhase::Applying(_) => false,
-            ProposalPhase::Preparing { .. } | ProposalPhase::Resting => true,
+            ProposalPhase::Preparing { .. } | ProposalPhase::Backoff => true,
         };
         if is_idle && self.waiting.is_empty() {
             return Flow::Over;
         }
         if self.resend.is_due(cx.now.mono) {
-            if let ProposalPhase::Resting = self.phase {
+            if let ProposalPhase::Backoff = self.phase {
                 return self.proceed(cx);
             }
             if !self.refused.is_empty() && !matches!(self.phase, ProposalPhase::Applying(_)) {
                 // An owner has refused this Paxos round, and those that could still complete a quorum
                 // have not answered. Give up the round.
-                return self.rest(cx);
+                return self.start_backoff(cx);
             }
             self.resend.back_off(cx.now.mono);
             self.send(cx, None);
@@ -701,12 +702,12 @@ impl Operation for ProposeOp {
 
     /// Starts over with the new owners, because a ring change may have ended the Paxos round.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.quorum = majorities(cx, &self.address);
+        self.quorum = majorities(cx, &self.record_key);
         self.restart(cx)
     }
 
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
-        if slot_of(self.address.token) == slot {
+        if slot_of(self.record_key.token) == slot {
             self.restart(cx)
         } else {
             self.wait()
@@ -730,7 +731,7 @@ impl ProposeOp {
             return self.wait();
         }
         self.take_back();
-        if self.quorum.owners().contains(&cx.cluster.me) && cx.may_vote(&self.address) {
+        if self.quorum.owners().contains(&cx.cluster.me) && cx.may_vote(&self.record_key) {
             return self.proceed(cx);
         }
         self.give_back(cx, "this node has no part in the key any more")
@@ -754,7 +755,7 @@ impl ProposeOp {
         for write in std::mem::take(&mut self.waiting) {
             let name = cx.cluster.name(cx.cluster.me);
             let error = if write.sent {
-                let key = &self.address;
+                let key = &self.record_key;
                 let message = format!(
                     "{name} cannot finish the write of key {key}: {why}. It may have been applied. \
                      Retry with the same operation id"

@@ -15,16 +15,17 @@ use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Response, Update};
 
-use super::{got, internal_write, majorities, note};
+use super::{got, internal_write, majorities, report_step};
 use crate::{
     cluster::buckets::Bucket,
     effect::{event::AgreementStep, notice::Notice},
     message::{Class, Message, ReplicaState, RpcId, strong::StrongMessage},
     model::{
+        gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum},
-        versions::{Container, strong::Ballot},
+        versions::{VersionSet, strong::Ballot},
     },
-    replica::{Done, Held, Job, OpKey, Stored},
+    replica::{Done, Held, Job, OpHandle, Stored},
     runtime::{
         context::{Cx, Origin},
         operation::{FetchAnswer, Flow, Operation, Spawned},
@@ -34,7 +35,7 @@ use crate::{
         get::plain::feed_digest,
         put::forward::{Coordinators, ForwardOp},
     },
-    storage::{RecordKey, format, generations::slot_of},
+    storage::{RecordKey, format, gc_epochs::slot_of},
 };
 
 /// The answer of one owner.
@@ -52,23 +53,23 @@ struct OwnerState {
 /// A linearizable read of a strong key.
 #[derive(Debug)]
 pub(crate) struct StrongReadOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     bucket: Bucket,
-    address: RecordKey,
+    record_key: RecordKey,
     quorum: Quorum,
     /// For a feed: the nodes whose logs have named the key. No ballot below theirs is the answer.
-    ringers: Nodes,
+    notifiers: Nodes,
     /// When each node was last asked.
     asked: BTreeMap<NodeId, Instant>,
     /// Nodes that were asked before this instant, and are still silent, have had their time.
-    patient_since: Instant,
+    waiting_since: Instant,
     known: BTreeMap<NodeId, OwnerState>,
     /// A record that owners need not send, because this node has it.
     cached: Option<Arc<Stored>>,
     /// The state that the owners are asked to accept, and the owners that have accepted it.
     repairing: Option<(Arc<Stored>, BTreeSet<NodeId>)>,
-    generation: u64,
+    gc_epoch: GcEpoch,
     round: u8,
     resend: Resend,
     deadline: Instant,
@@ -80,26 +81,26 @@ pub(crate) struct StrongReadOp {
 impl StrongReadOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         bucket: Bucket,
-        address: RecordKey,
-        ringers: Nodes,
+        record_key: RecordKey,
+        notifiers: Nodes,
         deadline: Instant,
     ) -> Self {
         let mut op = Self {
             key,
             origin,
-            quorum: majorities(cx, &address),
-            cached: cx.replica.known(&address),
+            quorum: majorities(cx, &record_key),
+            cached: cx.replica.known(&record_key),
             bucket,
-            address,
-            ringers,
+            record_key,
+            notifiers,
             asked: BTreeMap::new(),
-            patient_since: cx.now.mono,
+            waiting_since: cx.now.mono,
             known: BTreeMap::new(),
             repairing: None,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
             round: 0,
             resend: Resend::new(Duration::ZERO),
             deadline,
@@ -111,7 +112,7 @@ impl StrongReadOp {
 
     /// Asks a majority of the owners, and during a ring change all of them.
     fn ask_first(&mut self, cx: &mut Cx<'_>) {
-        self.generation = cx.replica.generation(self.address.token);
+        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         self.round = self.round.wrapping_add(1);
         self.asked.clear();
         self.known.clear();
@@ -124,8 +125,8 @@ impl StrongReadOp {
         } else {
             self.quorum.first_enough(cx.by_speed(self.quorum.owners()))
         };
-        first.retain(|node| !self.ringers.contains(node));
-        first.extend_from_slice(&self.ringers);
+        first.retain(|node| !self.notifiers.contains(node));
+        first.extend_from_slice(&self.notifiers);
         let usual = first.iter().map(|node| cx.peers.usual(*node, cx.limits));
         let pause = usual.max().unwrap_or(cx.limits.hedge_min);
         self.resend = Resend::new(pause).at_least(cx.limits.replica_limit_min);
@@ -138,10 +139,10 @@ impl StrongReadOp {
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         self.asked.insert(node, cx.now.mono);
         if node == cx.cluster.me {
-            return cx.submit(self.key, &self.address, Job::Read);
+            return cx.submit(self.key, &self.record_key, Job::Read);
         }
         cx.peers.asks(node, cx.now.mono);
-        let key = self.address.clone();
+        let key = self.record_key.clone();
         let message = Message::Fetch {
             id: self.key.rpc(self.round),
             epoch: cx.cluster.ring.epoch(),
@@ -173,11 +174,11 @@ impl StrongReadOp {
         // Look for any ballot that a quorum has accepted, newest first. It need not be the highest one:
         // a higher ballot had no quorum when the read began, so the read need not show it.
         let ballots: BTreeSet<Option<Ballot>> = self.known.values().map(|k| k.ballot).collect();
-        let of_ringers = self
-            .ringers
+        let of_notifiers = self
+            .notifiers
             .iter()
             .map(|node| self.known.get(node).map(|known| known.ballot));
-        let Some(least) = of_ringers
+        let Some(least) = of_notifiers
             .into_iter()
             .try_fold(None, |least, ballot| Some(ballot?.max(least)))
         else {
@@ -186,7 +187,7 @@ impl StrongReadOp {
         for ballot in ballots.into_iter().rev().filter(|ballot| least <= *ballot) {
             let repaired = |node: &NodeId| match &self.repairing {
                 Some((stored, accepted)) => {
-                    stored.record.container.ballot() == ballot && accepted.contains(node)
+                    stored.record.version_set.ballot() == ballot && accepted.contains(node)
                 }
                 None => false,
             };
@@ -201,7 +202,7 @@ impl StrongReadOp {
         }
         let heard = self.quorum.is_met(|node| self.known.contains_key(&node));
         let is_expected = |(node, sent): (&NodeId, &Instant)| {
-            !self.known.contains_key(node) && self.patient_since <= *sent
+            !self.known.contains_key(node) && self.waiting_since <= *sent
         };
         if heard && !self.asked.iter().any(is_expected) && !self.ask_all(cx) {
             return self.repair(cx, newest);
@@ -226,11 +227,12 @@ impl StrongReadOp {
     }
 
     fn agreed(&mut self, cx: &mut Cx<'_>, ballot: Option<Ballot>) -> Flow {
-        let (asked, answered) = (self.asked.len(), self.known.len());
-        let nothing = Container::new();
+        let asked = self.asked.len();
+        let answered = self.known.len();
+        let nothing = VersionSet::new();
         let state = match self.newest(ballot) {
             _ if ballot.is_none() => &nothing,
-            Some(stored) => &stored.record.container,
+            Some(stored) => &stored.record.version_set,
             None => return self.want_values(cx, ballot),
         };
         let Some(now_ms) = cx.time_for(state) else {
@@ -244,8 +246,8 @@ impl StrongReadOp {
             let version = state.strong().map(|strong| strong.version);
             return self.propose(cx, Update::Expire, version);
         }
-        let mut reply = got(cx, &self.address, state, asked, answered);
-        reply.digest = feed_digest(&self.ringers, &self.address, state);
+        let mut reply = got(cx, &self.record_key, state, asked, answered);
+        reply.digest = feed_digest(&self.notifiers, &self.record_key, state);
         cx.reply(self.origin, Response::Got(reply));
         Flow::Over
     }
@@ -267,16 +269,16 @@ impl StrongReadOp {
 
         let id = self.key.rpc(self.round);
         for node in self.quorum.missing(|node| holders.contains(&node)) {
-            let key = self.address.clone();
+            let key = self.record_key.clone();
             let body = StrongMessage::Accept {
                 epoch: cx.cluster.ring.epoch(),
                 key,
                 record: stored.bytes.clone(),
-                generation: self.generation,
+                gc_epoch: self.gc_epoch,
             };
             cx.out.send(node, Class::Data, Message::Strong { id, body });
         }
-        note(cx, AgreementStep::ReadUnsettled);
+        report_step(cx, AgreementStep::ReadUnsettled);
         self.repairing = Some((stored, holders));
         self.resend.set_due(cx.now.mono + self.resend.pause() * 4);
         self.wait()
@@ -284,9 +286,9 @@ impl StrongReadOp {
 
     /// Asks an owner to propose the state again, and passes on its answer.
     fn propose(&mut self, cx: &mut Cx<'_>, update: Update, version: Option<u64>) -> Flow {
-        let write = internal_write(&self.bucket, &self.address, update, version);
-        let owners = Coordinators::strong(cx, self.address.clone());
-        // The `ForwardOp` shares this read's `OpKey`, so the answers to it arrive at this read.
+        let write = internal_write(&self.bucket, &self.record_key, update, version);
+        let owners = Coordinators::strong(cx, self.record_key.clone());
+        // The `ForwardOp` shares this read's `OpHandle`, so the answers to it arrive at this read.
         match ForwardOp::new(self.key, self.origin, write, owners, self.deadline).start(cx) {
             Ok(forward) => self.forward.insert(forward).wait(),
             Err(error) => {
@@ -314,7 +316,7 @@ impl StrongReadOp {
 
 /// Returns the answer of an owner that has a record.
 fn known(stored: Arc<Stored>, accepted: bool, digest: bool) -> OwnerState {
-    let ballot = stored.record.container.ballot();
+    let ballot = stored.record.version_set.ballot();
     OwnerState {
         ballot,
         accepted,
@@ -376,15 +378,15 @@ impl Operation for StrongReadOp {
         let FetchAnswer {
             state,
             digest,
-            generation,
+            gc_epoch,
             accepted,
             ..
         } = answer;
         if self.forward.is_some() {
             return self.wait();
         }
-        if generation < cx.replica.generation(self.address.token) {
-            cx.tell_behind(from, self.address.token);
+        if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
+            cx.send_gc_epoch(from, self.record_key.token);
             return self.wait();
         }
         if let Some(sent) = self.asked.get(&from) {
@@ -392,7 +394,7 @@ impl Operation for StrongReadOp {
         }
         match state {
             ReplicaState::Absent => self.took(cx, from, nothing(accepted)),
-            ReplicaState::Present(bytes) => match format::decode(&self.address, &bytes) {
+            ReplicaState::Present(bytes) => match format::decode(&self.record_key, &bytes) {
                 Ok(record) => {
                     let stored = Arc::new(Stored::new(record, bytes));
                     self.took(cx, from, known(stored, accepted, digest))
@@ -414,7 +416,7 @@ impl Operation for StrongReadOp {
         if self.forward.is_some() {
             return self.wait();
         }
-        let accepted = cx.has_accepted(&self.address, &held);
+        let accepted = cx.has_accepted(&self.record_key, &held);
         match held {
             Held::Absent => self.took(cx, cx.cluster.me, nothing(accepted)),
             Held::Present(stored) => self.took(cx, cx.cluster.me, known(stored, accepted, false)),
@@ -431,7 +433,7 @@ impl Operation for StrongReadOp {
             let message = format!(
                 "the replicas of key {} have not agreed in time (answered: {}); a majority has to. Try \
                  again",
-                &self.address,
+                &self.record_key,
                 cx.cluster.names(answered).join(", "),
             );
             let error = ErrorBody::new(ErrorCode::Unavailable, message);
@@ -440,7 +442,7 @@ impl Operation for StrongReadOp {
         }
         if self.resend.is_due(cx.now.mono) {
             self.resend.back_off(cx.now.mono);
-            self.patient_since = cx.now.mono;
+            self.waiting_since = cx.now.mono;
             if self.repairing.is_some() {
                 // An owner has not accepted the state in time, so a new Paxos round is needed.
                 return self.propose(cx, Update::Read, None);
@@ -463,7 +465,7 @@ impl Operation for StrongReadOp {
         Some(self.origin)
     }
 
-    fn give_up(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         let message = "given up by whoever asked for it";
         let error = ErrorBody::new(ErrorCode::Unavailable, message);
         cx.reply(self.origin, Response::Error(error));
@@ -474,13 +476,13 @@ impl Operation for StrongReadOp {
         if let Some(forward) = &mut self.forward {
             return forward.replan(cx);
         }
-        self.quorum = majorities(cx, &self.address);
+        self.quorum = majorities(cx, &self.record_key);
         self.ask_first(cx);
         self.wait()
     }
 
     fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
-        if self.forward.is_none() && slot_of(self.address.token) == slot {
+        if self.forward.is_none() && slot_of(self.record_key.token) == slot {
             self.ask_first(cx);
         }
         self.wait()
@@ -497,7 +499,7 @@ impl StrongReadOp {
         match *answer {
             StrongMessage::Accepted { round, n } => {
                 let theirs = Ballot { round, n };
-                if stored.record.container.ballot() != Some(theirs) {
+                if stored.record.version_set.ballot() != Some(theirs) {
                     // A later write has reached this owner, so it will never accept the state.
                     return self.propose(cx, Update::Read, None);
                 }

@@ -12,10 +12,11 @@ use quorate_ring::{NodeId, Phase};
 use crate::{
     message::{Class, Message, strong::StrongMessage},
     model::{
+        gc_epoch::GcEpoch,
         quorum::Quorum,
-        versions::{Container, strong::Round},
+        versions::{VersionSet, strong::Round},
     },
-    replica::{Caller, DamageId, Job, OpKey},
+    replica::{Caller, DamageId, Job, OpHandle},
     runtime::{
         context::Cx,
         operation::{Flow, Operation},
@@ -25,19 +26,19 @@ use crate::{
 };
 
 /// The time limit of one attempt. The next access to the key starts another attempt.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct RecoveryOp {
-    key: OpKey,
-    address: RecordKey,
+    key: OpHandle,
+    record_key: RecordKey,
     damage: DamageId,
     /// All owners except this node.
     others: Quorum,
     round: Round,
     promised: BTreeSet<NodeId>,
-    newest: Container,
-    generation: u64,
+    newest: VersionSet,
+    gc_epoch: GcEpoch,
     rpc: u8,
     resend: Resend,
     deadline: Instant,
@@ -46,27 +47,27 @@ pub(crate) struct RecoveryOp {
 impl RecoveryOp {
     /// Starts a recovery. None if there is no other owner, if one is out of reach, or during a ring
     /// change.
-    pub(crate) fn start(cx: &mut Cx<'_>, key: OpKey, address: RecordKey) -> Option<Self> {
-        let mut others = cx.cluster.owners(&address);
+    pub(crate) fn start(cx: &mut Cx<'_>, key: OpHandle, record_key: RecordKey) -> Option<Self> {
+        let mut others = cx.cluster.owners(&record_key);
         others.retain(|node| *node != cx.cluster.me);
-        let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote(&address);
+        let ready = cx.cluster.config.phase == Phase::Stable && cx.may_vote(&record_key);
         if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.reaches(*node)) {
             return None;
         }
-        let damage = cx.replica.damage(&address)?;
-        let patience = others.iter().map(|node| cx.patience(*node)).max()?;
+        let damage = cx.replica.damage(&record_key)?;
+        let rpc_timeout = others.iter().map(|node| cx.rpc_timeout(*node)).max()?;
         let mut op = Self {
             key,
             damage,
             others: Quorum::all_of(others),
-            round: Round::first(cx.replica.generation(address.token)),
-            address,
+            round: Round::first(cx.replica.gc_epoch(record_key.token).get()),
+            record_key,
             promised: BTreeSet::new(),
-            newest: Container::new(),
-            generation: 0,
+            newest: VersionSet::new(),
+            gc_epoch: GcEpoch::ZERO,
             rpc: 0,
-            resend: Resend::new(patience * 2),
-            deadline: cx.now.mono + PATIENCE,
+            resend: Resend::new(rpc_timeout * 2),
+            deadline: cx.now.mono + TIMEOUT,
         };
         op.prepare(cx, op.round);
         Some(op)
@@ -76,17 +77,17 @@ impl RecoveryOp {
         if let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) {
             self.round = round;
         }
-        self.generation = cx.replica.generation(self.address.token);
+        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         self.rpc = self.rpc.wrapping_add(1);
         self.promised.clear();
-        self.newest = Container::new();
+        self.newest = VersionSet::new();
         self.ask(cx);
     }
 
     fn ask(&mut self, cx: &mut Cx<'_>) {
         self.resend.start(cx.now.mono);
         for node in self.others.missing(|node| self.promised.contains(&node)) {
-            let key = self.address.clone();
+            let key = self.record_key.clone();
             let body = StrongMessage::Prepare {
                 epoch: cx.cluster.ring.epoch(),
                 key,
@@ -105,12 +106,12 @@ impl Operation for RecoveryOp {
 
     fn on_strong(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: StrongMessage) -> Flow {
         match answer {
-            StrongMessage::Promised { record, generation } => {
-                if generation < cx.replica.generation(self.address.token) {
-                    cx.tell_behind(from, self.address.token);
-                } else if let Ok(decoded) = format::decode(&self.address, &record) {
+            StrongMessage::Promised { record, gc_epoch } => {
+                if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
+                    cx.send_gc_epoch(from, self.record_key.token);
+                } else if let Ok(decoded) = format::decode(&self.record_key, &record) {
                     self.promised.insert(from);
-                    self.newest.sync(&decoded.container).ok();
+                    self.newest.sync(&decoded.version_set).ok();
                 }
             }
             StrongMessage::Refused { promised } => self.prepare(cx, promised),
@@ -123,7 +124,7 @@ impl Operation for RecoveryOp {
         }
         let state = std::mem::take(&mut self.newest);
         let job = Job::Recover(self.damage, self.round, state);
-        cx.submit_for(Caller::Nobody, &self.address, job);
+        cx.submit_for(Caller::Nobody, &self.record_key, job);
         Flow::Over
     }
 
@@ -144,7 +145,7 @@ impl Operation for RecoveryOp {
     }
 
     fn refresh(&mut self, _: &mut Cx<'_>, slot: u8) -> Flow {
-        if crate::storage::generations::slot_of(self.address.token) == slot {
+        if crate::storage::gc_epochs::slot_of(self.record_key.token) == slot {
             return Flow::Over;
         }
         self.wait()
@@ -160,7 +161,7 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::node::fixture::{Fixture, address, node, record};
+    use crate::node::fixture::{Fixture, node, record, record_key};
 
     #[test]
     fn a_record_is_recovered_only_when_all_other_owners_have_promised() {
@@ -168,13 +169,14 @@ mod tests {
         fixture.plant("lock", Bytes::from_static(b"rotten"));
         fixture.get("lock", 1);
         let cx = &mut fixture.node.shared.cx();
-        let (key, address) = (cx.out.op_key(), address(cx.cluster, "lock"));
-        let record = record(&address, Container::new());
-        let mut recover = RecoveryOp::start(cx, key, address).expect("the damage is known");
+        let key = cx.out.op_key();
+        let record_key = record_key(cx.cluster, "lock");
+        let record = record(&record_key, VersionSet::new());
+        let mut recover = RecoveryOp::start(cx, key, record_key).expect("the damage is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {
             let body = StrongMessage::Promised {
                 record: record.clone(),
-                generation: 0,
+                gc_epoch: GcEpoch::ZERO,
             };
             assert_eq!(
                 recover.on_strong(cx, node(owner), body) == Flow::Over,

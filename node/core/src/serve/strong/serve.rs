@@ -6,7 +6,7 @@ use quorate_ring::NodeId;
 use crate::{
     effect::event::Event,
     message::{Class, Message, RpcId, strong::StrongMessage},
-    model::versions::strong::Round,
+    model::{gc_epoch::GcEpoch, versions::strong::Round},
     replica::{Agreed, Caller, Done, Job, Refusal, Voted},
     runtime::{context::Cx, operation::Operations},
     storage::{RecordKey, format},
@@ -21,17 +21,17 @@ pub(crate) fn message(
     id: RpcId,
     body: StrongMessage,
 ) {
-    let (address, round, job) = match body {
+    let (record_key, round, job) = match body {
         StrongMessage::Prepare { key, round, .. } => (key, Some(round), Job::Promise(round)),
         StrongMessage::Accept {
             key,
             record,
-            generation,
+            gc_epoch,
             ..
         } => match format::decode_with_base(&key, &record) {
             Ok((decoded, base)) => {
-                let round = decoded.container.ballot().map(|ballot| ballot.round);
-                let job = Job::Accept(decoded.container, base, generation);
+                let round = decoded.version_set.ballot().map(|ballot| ballot.round);
+                let job = Job::Accept(decoded.version_set, base, gc_epoch);
                 (key, round, job)
             }
             Err(_) => return cx.out.event(Event::DamagedMessage { from }),
@@ -43,26 +43,26 @@ pub(crate) fn message(
         }
     };
 
-    let Some(round) = round.filter(|_| cx.may_vote(&address)) else {
+    let Some(round) = round.filter(|_| cx.may_vote(&record_key)) else {
         return;
     };
-    if !cx.is_current(&address, round) {
+    if !cx.is_current(&record_key, round) {
         // A ring change has ended the proposer's Paxos round.
-        let first = Round::first(cx.cluster.ring.epoch().get() << 32);
-        return answer(cx, from, id, Voted::Refused(first), &address);
+        let first = Round::first(GcEpoch::first_in(cx.cluster.ring.epoch()).get());
+        return answer(cx, from, id, Voted::Refused(first), &record_key);
     }
-    cx.submit_for(Caller::Proposer(from, id), &address, job);
+    cx.submit_for(Caller::Proposer(from, id), &record_key, job);
 }
 
 /// Sends this replica's vote to the proposer, once the vote is on disk.
-pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, address: &RecordKey, done: Done) {
+pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, record_key: &RecordKey, done: Done) {
     match done {
-        Done::Strong(Agreed::Voted(voted)) if cx.may_vote(address) => {
-            answer(cx, to, id, voted, address);
+        Done::Strong(Agreed::Voted(voted)) if cx.may_vote(record_key) => {
+            answer(cx, to, id, voted, record_key);
         }
-        Done::Refused(Refusal::OldGeneration) => cx.tell_behind(to, address.token),
+        Done::Refused(Refusal::StaleGcEpoch) => cx.send_gc_epoch(to, record_key.token),
         Done::Refused(Refusal::BaseMissing) => {
-            let key = address.clone();
+            let key = record_key.clone();
             cx.out
                 .send(to, Class::Data, Message::BaseMissing { id, key });
         }
@@ -76,11 +76,11 @@ pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, address: &RecordKey,
     }
 }
 
-fn answer(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, address: &RecordKey) {
+fn answer(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, record_key: &RecordKey) {
     let body = match voted {
         Voted::Promised(stored) => StrongMessage::Promised {
             record: stored.bytes.clone(),
-            generation: cx.replica.generation(address.token),
+            gc_epoch: cx.replica.gc_epoch(record_key.token),
         },
         Voted::Accepted(ballot) => StrongMessage::accepted(ballot),
         Voted::Refused(promised) => StrongMessage::Refused { promised },

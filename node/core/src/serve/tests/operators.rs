@@ -14,6 +14,7 @@ use crate::{
         ScanRequest, ScannedKey,
         maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, Seen},
     },
+    model::gc_epoch::GcEpoch,
     node::fixture::{member, moving},
     serve::KEYS_PAGE_MAX,
     storage::RecordKey,
@@ -54,7 +55,8 @@ fn a_listing_asks_only_some_nodes_of_a_large_cluster_at_a_time() {
 #[test]
 fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
     let mut fixture = Fixture::new(9);
-    let (config, uuid) = (fixture.config(), |_| NodeUuid::ANY);
+    let config = fixture.config();
+    let uuid = |_| NodeUuid::ANY;
     let members = (1..=9).map(member).collect();
     let ring = Ring::founding(members, config.ring.partitions(), 7, 9).unwrap();
     let config = config.moving(ring, Vec::new(), String::new(), uuid);
@@ -81,18 +83,22 @@ fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
 fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
     let mut fixture = Fixture::new(3);
     let mut keys = ["a", "b", "c"];
-    keys.sort_by_key(|key| fixture.place(key).token);
+    keys.sort_by_key(|key| fixture.record_key(key).token);
     // This node has missed the first two keys.
     fixture.plant(keys[2], fixture.record(keys[2], "value"));
     let request = list(&mut fixture, 2);
     for key in &keys[..2] {
-        let (place, record) = (fixture.place(key), fixture.record(key, ""));
+        let record_key = fixture.record_key(key);
+        let record = fixture.record(key, "");
 
         let (from, id) = scans(&mut fixture)[0];
         let scanned = Message::Scanned {
             id,
-            end: Some(place.clone()),
-            items: vec![ScannedKey { key: place, record }],
+            end: Some(record_key.clone()),
+            items: vec![ScannedKey {
+                key: record_key,
+                record,
+            }],
             error: None,
         };
         fixture.answer(from, scanned);
@@ -123,7 +129,7 @@ fn explain_waits_for_the_hints_of_other_members() {
             let body = HintMessage::Held {
                 complete: true,
                 hints: vec![(node(1), fixture.record("cart", "milk"))],
-                generation: 0,
+                gc_epoch: GcEpoch::ZERO,
             };
             fixture.answer(from, Message::Hint { id, body });
         }
@@ -135,7 +141,8 @@ fn explain_waits_for_the_hints_of_other_members() {
 }
 
 fn discard(fixture: &mut Fixture, count: usize) -> u64 {
-    let (node, ids) = ("n1".to_owned(), vec![Bytes::from_static(b"id"); count]);
+    let node = "n1".to_owned();
+    let ids = vec![Bytes::from_static(b"id"); count];
     fixture.ask(MaintenanceRequest::Discard { node, ids }.within(8_000))
 }
 
@@ -184,11 +191,12 @@ fn verify(fixture: &mut Fixture, key: &str, end: fn(u32) -> Bytes) -> Verified {
             _ => None,
         });
         for (from, (id, look)) in asked {
-            let (place, hash) = (fixture.place(key), Some(7));
+            let record_key = fixture.record_key(key);
+            let hash = Some(7);
             let body = MaintenanceMessage::Inspected {
                 look,
                 records: vec![Seen {
-                    place,
+                    record_key,
                     hash,
                     suspect: false,
                 }],
@@ -225,7 +233,7 @@ fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
 #[test]
 fn a_page_of_verify_ends_where_its_shortest_answer_has_ended() {
     let mut fixture = Fixture::new(3);
-    let key = fixture.key_with(|address, _| address.token < 1 << 60);
+    let key = fixture.key_with(|record_key, _| record_key.token < 1 << 60);
     let end = |look: u32| RecordKey::first(u64::MAX >> look).store_key();
     assert_eq!(verify(&mut fixture, &key, end).next, Some(end(3)));
 }

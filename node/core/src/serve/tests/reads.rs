@@ -3,7 +3,10 @@
 use super::*;
 use crate::{
     effect::event::Event,
-    model::versions::{Container, Minter, tests::sample::uuid},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{Minter, VersionSet, tests::sample::uuid},
+    },
 };
 
 /// Returns a replica's answer to a read, with the given `suspect` and `digest` flags.
@@ -13,20 +16,20 @@ fn marked(id: RpcId, state: ReplicaState, suspect: bool, digest: bool) -> Messag
         state,
         suspect,
         digest,
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
         accepted: false,
     }
 }
 
-fn present(fixture: &Fixture, key: &str, container: &Container) -> ReplicaState {
-    ReplicaState::Present(record(&fixture.place(key), container.clone()))
+fn present(fixture: &Fixture, key: &str, version_set: &VersionSet) -> ReplicaState {
+    ReplicaState::Present(record(&fixture.record_key(key), version_set.clone()))
 }
 
 /// Starts a read whose session has seen a clock entry that compaction has since removed from the
 /// key's clock. With `is_damaged`, the last replica's record is damaged.
 fn read_after_compaction(is_damaged: bool) -> (Fixture, u64) {
     let mut fixture = Fixture::new(3);
-    let place = fixture.place("cart");
+    let record_key = fixture.record_key("cart");
     let seen = put(None, &mut minter(9), 1, &[], Some("old")).context();
     let held = put(
         None,
@@ -35,9 +38,9 @@ fn read_after_compaction(is_damaged: bool) -> (Fixture, u64) {
         &[],
         Some("new"),
     );
-    fixture.plant("cart", record(&place, held.clone()));
+    fixture.plant("cart", record(&record_key, held.clone()));
     let cluster = &fixture.node.shared.cluster;
-    let seen = cluster.context_key.seal(cluster.id, &place, &seen);
+    let seen = cluster.context_key.seal(cluster.id, &record_key, &seen);
     let get = fixture.ask(Request::Get(GetRequest {
         bucket: "default".to_owned(),
         key: "cart".into(),
@@ -69,7 +72,7 @@ fn a_session_goes_on_after_a_compaction_only_if_all_replicas_have_answered() {
 fn a_digest_confirms_the_local_record() {
     let mut fixture = Fixture::new(3);
     let held = put(None, &mut minter(9), 1, &[], Some("milk"));
-    fixture.plant("cart", record(&fixture.place("cart"), held.clone()));
+    fixture.plant("cart", record(&fixture.record_key("cart"), held.clone()));
     let get = fixture.get("cart", 2);
     let (from, id) = fetches(&mut fixture)[0];
     let state = present(&fixture, "cart", &held.without_values());
@@ -85,7 +88,7 @@ fn a_get_is_refused_while_other_gets_hold_too_many_large_records() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
     let held = put(None, &mut minter(9), 1, &[], Some(large));
-    fixture.plant("cart", record(&fixture.place("cart"), held.clone()));
+    fixture.plant("cart", record(&fixture.record_key("cart"), held.clone()));
     fixture.node.shared.cluster.limits.request_bytes_max = 1;
     // Both gets are admitted before the size of the record is known.
     fixture.holds_reads = true;
@@ -105,7 +108,7 @@ fn a_flood_of_large_gets_leaves_room_for_other_requests() {
     let mut fixture = Fixture::new(3);
     let large = "x".repeat(10_000).leak();
     let held = put(None, &mut minter(9), 1, &[], Some(large));
-    fixture.plant("cart", record(&fixture.place("cart"), held));
+    fixture.plant("cart", record(&fixture.record_key("cart"), held));
     fixture.node.shared.cluster.limits.request_bytes_max = 100_000;
     let [.., refused] = [(); 20].map(|()| fixture.get("cart", 2));
     assert_eq!(fixture.code(refused), "overloaded");
@@ -127,15 +130,17 @@ fn a_read_begins_again_only_if_its_own_slot_is_collected() {
 
 /// Delivers another node's copy of the key `cart`, or its request to read the key if `record` is None.
 fn about_cart(fixture: &mut Fixture, record: Option<Bytes>) {
-    let (place, epoch) = (fixture.place("cart"), fixture.config().epoch);
-    let (id, key) = (RpcId(1), place);
+    let record_key = fixture.record_key("cart");
+    let epoch = fixture.config().epoch;
+    let id = RpcId(1);
+    let key = record_key;
     let message = match record {
         Some(record) => Message::Replicate {
             id,
             epoch,
             key,
             record,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
         },
         None => Message::Fetch {
             id,
@@ -159,10 +164,10 @@ fn recovering() -> (Fixture, Vec<(NodeId, RpcId)>) {
 
 /// Returns a node whose record of `cart` is suspect because it replaced a damaged record, and that
 /// record's versions.
-fn suspect() -> (Fixture, Container) {
+fn suspect() -> (Fixture, VersionSet) {
     let (mut fixture, _) = recovering();
     let held = put(None, &mut minter(9), 1, &[], Some("milk"));
-    let copy = record(&fixture.place("cart"), held.clone());
+    let copy = record(&fixture.record_key("cart"), held.clone());
     about_cart(&mut fixture, Some(copy));
     fetches(&mut fixture);
     (fixture, held)
@@ -242,8 +247,9 @@ fn a_slow_local_disk_is_not_asked_again() {
 #[test]
 fn a_slow_fallback_does_not_change_when_reads_of_its_own_keys_are_hedged() {
     let mut fixture = Fixture::new(5);
-    let (key, cluster) = (fixture.key(true), &fixture.node.shared.cluster);
-    let fallback = cluster.fallbacks_for(&address(cluster, &key), node(1))[0];
+    let key = fixture.key(true);
+    let cluster = &fixture.node.shared.cluster;
+    let fallback = cluster.fallbacks_for(&record_key(cluster, &key), node(1))[0];
     stop_other_owners(&mut fixture, &key);
     let usual = |fixture: &Fixture| {
         let shared = &fixture.node.shared;

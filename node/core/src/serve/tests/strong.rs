@@ -16,8 +16,9 @@ use crate::{
         strong::StrongMessage,
     },
     model::{
+        gc_epoch::GcEpoch,
         key::successor,
-        versions::{Container, Stamp, digest, strong::Round},
+        versions::{Stamp, VersionSet, digest, strong::Round},
     },
     node::fixture::moving,
     serve::feed::cursor::directory_hash,
@@ -28,9 +29,9 @@ use crate::{
 fn locate(fixture: &Fixture, key: &str) -> (RecordKey, Vec<NodeId>) {
     let cluster = &fixture.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
-    let address = cluster.record_key(&bucket, &Bytes::copy_from_slice(key.as_bytes()), &[]);
-    let owners = cluster.owners(&address);
-    (address, owners)
+    let record_key = cluster.record_key(&bucket, &Bytes::copy_from_slice(key.as_bytes()), &[]);
+    let owners = cluster.owners(&record_key);
+    (record_key, owners)
 }
 
 /// A node, and a strong key of which it is the first owner.
@@ -41,10 +42,10 @@ fn first_owner() -> (Fixture, String) {
     (fixture, key.unwrap())
 }
 
-fn decode(fixture: &Fixture, key: &str, record: &Bytes) -> Container {
+fn decode(fixture: &Fixture, key: &str, record: &Bytes) -> VersionSet {
     format::decode(&locate(fixture, key).0, record)
         .unwrap()
-        .container
+        .version_set
 }
 
 fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongMessage))> {
@@ -65,8 +66,8 @@ fn agree(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
             StrongMessage::accepted(ballot)
         } else {
             StrongMessage::Promised {
-                record: record(&locate(fixture, key).0, Container::new()),
-                generation: 0,
+                record: record(&locate(fixture, key).0, VersionSet::new()),
+                gc_epoch: GcEpoch::ZERO,
             }
         };
         fixture.answer(from, Message::Strong { id, body });
@@ -98,7 +99,8 @@ fn show(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool
     let [(from, id)] = fetches(fixture)[..] else {
         panic!("one owner is asked at a time");
     };
-    let (suspect, generation) = (false, 0);
+    let suspect = false;
+    let gc_epoch = GcEpoch::ZERO;
     fixture.answer(
         from,
         Message::Fetched {
@@ -106,7 +108,7 @@ fn show(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool
             state,
             suspect,
             digest,
-            generation,
+            gc_epoch,
             accepted,
         },
     );
@@ -269,7 +271,7 @@ fn a_tombstone_that_two_owners_do_not_agree_to_is_proposed_again_once() {
     for (from, (id, _)) in gc_messages(&mut fixture) {
         let body = GcMessage::Voted {
             readiness: GcReadiness::Good,
-            generation: 0,
+            gc_epoch: GcEpoch::ZERO,
             agreed: vec![false],
         };
         fixture.answer(from, Message::Gc { id, body });
@@ -286,19 +288,20 @@ fn a_state_from_a_later_epoch_is_not_collected() {
     writer.adopt(&later);
     let value = write(&mut writer, &key, None);
     let (mut fixture, _) = first_owner();
-    let (address, _) = locate(&fixture, &key);
+    let (record_key, _) = locate(&fixture, &key);
     let candidate = Candidate {
-        place: address.clone(),
+        record_key: record_key.clone(),
         digest: digest(&decode(&fixture, &key, &value)),
         goal: Goal::Compact,
     };
-    let (table, key) = (Table::Objects, address.store_key());
+    let table = Table::Objects;
+    let key = record_key.store_key();
     fixture.write(vec![Write::Put { table, key, value }]);
     for expected in [false, true] {
         let body = GcMessage::Vote {
             again: false,
             epoch: fixture.config().epoch,
-            slot: slot_of(address.token),
+            slot: slot_of(record_key.token),
             candidates: vec![candidate.clone()],
         };
         fixture.hear(2, Message::Gc { id: RpcId(1), body });
@@ -317,10 +320,24 @@ fn a_proposal_that_waits_for_a_hanging_read_ends_with_its_deadline() {
         (write.bucket, write.timeout_ms) = ("strong".to_owned(), 1_000);
     });
     assert_eq!(fixture.lose_held(), 1);
-    let address = locate(&fixture, &key).0;
-    assert!(fixture.node.parts.operations.proposer(&address).is_some());
+    let record_key = locate(&fixture, &key).0;
+    assert!(
+        fixture
+            .node
+            .parts
+            .operations
+            .proposer(&record_key)
+            .is_some()
+    );
     fixture.pass(1_100);
-    assert!(fixture.node.parts.operations.proposer(&address).is_none());
+    assert!(
+        fixture
+            .node
+            .parts
+            .operations
+            .proposer(&record_key)
+            .is_none()
+    );
 }
 
 #[test]
@@ -351,13 +368,14 @@ fn repaired() -> ([Fixture; 2], RecordKey) {
         stamp: Stamp::next(round.stamp),
         ..round
     };
-    let (address, _) = locate(&writer, &key);
+    let (record_key, _) = locate(&writer, &key);
     let fixtures = [round, higher].map(|round| {
         let (mut fixture, _) = first_owner();
-        let (id, epoch) = (RpcId(1), fixture.config().epoch);
+        let id = RpcId(1);
+        let epoch = fixture.config().epoch;
         let body = StrongMessage::Prepare {
             epoch,
-            key: address.clone(),
+            key: record_key.clone(),
             round,
         };
         fixture.hear(2, Message::Strong { id, body });
@@ -365,20 +383,20 @@ fn repaired() -> ([Fixture; 2], RecordKey) {
             .node
             .shared
             .cluster
-            .replicate(&address, id, &record, 0);
+            .replicate(&record_key, id, &record, GcEpoch::ZERO);
         fixture.hear(3, copy);
         fixture
     });
-    (fixtures, address)
+    (fixtures, record_key)
 }
 
 #[test]
 fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
-    let (fixtures, address) = repaired();
+    let (fixtures, record_key) = repaired();
     let accepted = fixtures.map(|fixture| {
         let stored = &fixture.table(Table::Objects)[0].1;
-        let stored = format::decode(&address, stored).unwrap();
-        assert!(stored.container.ballot().is_some());
+        let stored = format::decode(&record_key, stored).unwrap();
+        assert!(stored.version_set.ballot().is_some());
         stored.vote.unwrap().accepted
     });
     assert_eq!(accepted, [true, false]);
@@ -387,14 +405,14 @@ fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
 /// A query answers from rows with equal digests. The higher round may still replace a mere copy.
 #[test]
 fn a_row_of_a_query_has_a_digest_only_if_its_state_was_accepted() {
-    let (fixtures, address) = repaired();
+    let (fixtures, record_key) = repaired();
     let proves = fixtures.map(|mut fixture| {
         let body = QueryMessage::Ask(RowsRequest {
             step: 1,
             epoch: fixture.config().epoch,
-            source: RowSource::Items(address.clone()),
-            start: address.store_key(),
-            end: successor(&address.store_key()),
+            source: RowSource::Items(record_key.clone()),
+            start: record_key.store_key(),
+            end: successor(&record_key.store_key()),
             reverse: false,
             limit: 1,
             values: true,
@@ -456,7 +474,7 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
                 state,
                 suspect: false,
                 digest: false,
-                generation: 0,
+                gc_epoch: GcEpoch::ZERO,
                 accepted: true,
             };
             fixture.answer(from, answer);
@@ -483,10 +501,10 @@ fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
         let body = if let StrongMessage::Accept { record, .. } = question {
             StrongMessage::accepted(decode(&fixture, &key, &record).ballot().unwrap())
         } else {
-            let record = record(&locate(&fixture, &key).0, Container::new());
+            let record = record(&locate(&fixture, &key).0, VersionSet::new());
             StrongMessage::Promised {
                 record,
-                generation: 0,
+                gc_epoch: GcEpoch::ZERO,
             }
         };
         fixture.hear(3, Message::Strong { id, body });

@@ -1,7 +1,7 @@
 //! Writes: what counts after a ring change, failed reads before a write, full disks, and events.
 
 use super::*;
-use crate::effect::{api::Surroundings, event::Event};
+use crate::effect::{api::HostStatus, event::Event};
 
 /// Starts a write with W = 3, which one other replica acknowledges. Returns the node and that replica.
 fn two_of_three() -> (Fixture, NodeId) {
@@ -69,8 +69,8 @@ fn a_fallback_that_becomes_a_replica_needs_a_copy_of_its_own() {
 fn a_fallback_that_coordinates_counts_its_hint_under_a_new_configuration() {
     let mut fixture = Fixture::new(7);
     let cluster = &fixture.node.shared.cluster;
-    let key = fixture.key_with(|address, owners| {
-        cluster.fallbacks_for(address, node(1))[0] == node(1) && !owners.contains(&node(2))
+    let key = fixture.key_with(|record_key, owners| {
+        cluster.fallbacks_for(record_key, node(1))[0] == node(1) && !owners.contains(&node(2))
     });
     stop_other_owners(&mut fixture, &key);
     fixture.hold_disk();
@@ -108,9 +108,9 @@ fn a_strict_write_names_the_full_disk_if_no_other_replica_is_up() {
     let mut fixture = Fixture::new(5);
     let key = fixture.key(true);
     stop_other_owners(&mut fixture, &key);
-    fixture.node.handle_surroundings(Surroundings {
+    fixture.node.handle_host_status(HostStatus {
         disk_low: true,
-        ..Surroundings::default()
+        ..HostStatus::default()
     });
     let put = fixture.put(&key, |write| {
         (write.w, write.sloppy) = (Some(1), Some(false));

@@ -1,8 +1,8 @@
 //! The encoding of a counter.
 //!
 //! ```text
-//! shares: actor | newest state | deleted state | end | forgotten time | listed: (n, id, amount, time)
-//! notes:  id | amount | time | dots
+//! shards: actor | newest state | deleted state | end | forgotten time | listed: (n, id, amount, time)
+//! duplicates:  id | amount | time | dots
 //! base:   (end, sum) of each window | actors | time | round
 //! voted | wiped | time of the last delete | latest end that has passed
 //! ```
@@ -15,7 +15,7 @@ use quorate_ring::NodeUuid;
 use crate::model::versions::{
     Actor, Dot, OpHash,
     codec::{Malformed, Reader, put_count, put_signed, put_varint},
-    counter::{Base, Counter, End, FoldRound, Increment, Listed, Mark, Note, Share},
+    counter::{Base, Counter, Duplicate, End, FoldRound, Increment, Listed, Mark, Shard},
 };
 
 const ACTOR_BYTES: usize = 16 + 1;
@@ -23,23 +23,23 @@ const INCREMENT_BYTES: usize = OpHash::BYTES + 1;
 
 /// Estimates the size of the encoding.
 pub(super) fn bytes_likely(counter: &Counter) -> usize {
-    let shares = counter.shares.values();
-    let shares: usize = shares.map(|share| 56 + 16 * share.listed.len()).sum();
-    shares + 40 * counter.notes.len() + 20 * counter.base.names.len() + 40
+    let shards = counter.shards.values();
+    let shards: usize = shards.map(|shard| 56 + 16 * shard.listed.len()).sum();
+    shards + 40 * counter.duplicates.len() + 20 * counter.base.names.len() + 40
 }
 
 pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
-    put_count(out, counter.shares.len());
-    for (actor, share) in &counter.shares {
+    put_count(out, counter.shards.len());
+    for (actor, shard) in &counter.shards {
         put_actor(out, *actor);
-        put_share(out, share);
+        put_shard(out, shard);
     }
-    put_count(out, counter.notes.len());
-    for (increment, note) in &counter.notes {
+    put_count(out, counter.duplicates.len());
+    for (increment, duplicate) in &counter.duplicates {
         put_increment(out, *increment);
-        put_varint(out, note.at_ms);
-        put_count(out, note.dots.len());
-        for dot in &note.dots {
+        put_varint(out, duplicate.at_ms);
+        put_count(out, duplicate.dots.len());
+        for dot in &duplicate.dots {
             put_actor(out, dot.actor);
             put_varint(out, dot.n);
         }
@@ -62,24 +62,24 @@ pub(super) fn put(out: &mut BytesMut, counter: &Counter) {
 }
 
 pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
-    let shares = list(reader, ACTOR_BYTES, |reader| {
-        Ok((actor(reader)?, share(reader)?))
+    let shards = list(reader, ACTOR_BYTES, |reader| {
+        Ok((actor(reader)?, shard(reader)?))
     })?;
-    let notes = list(reader, INCREMENT_BYTES, |reader| {
-        Ok((increment(reader)?, note(reader)?))
+    let duplicates = list(reader, INCREMENT_BYTES, |reader| {
+        Ok((increment(reader)?, duplicate(reader)?))
     })?;
     let sums = list(reader, 2, |reader| Ok((end(reader)?, reader.signed()?)))?;
     let names = list(reader, ACTOR_BYTES, actor)?;
     let upto_ms = reader.varint()?;
-    let is_canonical = shares.is_sorted_by(|a, b| a.0 < b.0)
-        && notes.is_sorted_by(|a, b| a.0 < b.0)
+    let is_canonical = shards.is_sorted_by(|a, b| a.0 < b.0)
+        && duplicates.is_sorted_by(|a, b| a.0 < b.0)
         && sums.is_sorted_by(|a, b| a.0 < b.0);
     if !is_canonical {
         return Err(Malformed);
     }
     Ok(Counter {
-        shares: shares.into_iter().collect(),
-        notes: notes.into_iter().collect(),
+        shards: shards.into_iter().collect(),
+        duplicates: duplicates.into_iter().collect(),
         base: Base {
             round: round(reader)?,
             sums: sums.into_iter().collect(),
@@ -93,16 +93,16 @@ pub(super) fn read(reader: &mut Reader<'_>) -> Result<Counter, Malformed> {
     })
 }
 
-fn put_share(out: &mut BytesMut, share: &Share) {
-    for mark in [share.now, share.deleted] {
+fn put_shard(out: &mut BytesMut, shard: &Shard) {
+    for mark in [shard.now, shard.deleted] {
         put_varint(out, mark.n);
         put_signed(out, mark.total);
     }
-    put_end(out, share.end);
-    put_varint(out, share.forgotten_ms);
-    put_count(out, share.listed.len());
+    put_end(out, shard.end);
+    put_varint(out, shard.forgotten_ms);
+    put_count(out, shard.listed.len());
     let mut before = (0, 0);
-    for listed in share.listed.iter() {
+    for listed in shard.listed.iter() {
         put_varint(out, listed.n - before.0);
         put_increment(out, listed.increment);
         put_signed(out, listed.at_ms.wrapping_sub(before.1).cast_signed());
@@ -110,15 +110,18 @@ fn put_share(out: &mut BytesMut, share: &Share) {
     }
 }
 
-fn share(reader: &mut Reader<'_>) -> Result<Share, Malformed> {
+fn shard(reader: &mut Reader<'_>) -> Result<Shard, Malformed> {
     let mut mark = || {
-        let (n, total) = (reader.varint()?, reader.signed()?);
+        let n = reader.varint()?;
+        let total = reader.signed()?;
         Ok(Mark { n, total })
     };
-    let (now, deleted) = (mark()?, mark()?);
+    let now = mark()?;
+    let deleted = mark()?;
     let end = end(reader)?;
     let forgotten_ms = reader.varint()?;
-    let (mut n, mut at_ms) = (0_u64, 0_u64);
+    let mut n = 0_u64;
+    let mut at_ms = 0_u64;
     let listed = list(reader, INCREMENT_BYTES, |reader| {
         n = n.checked_add(reader.varint()?).ok_or(Malformed)?;
         let increment = increment(reader)?;
@@ -129,27 +132,28 @@ fn share(reader: &mut Reader<'_>) -> Result<Share, Malformed> {
             at_ms,
         })
     })?;
-    let share = Share {
+    let shard = Shard {
         now,
         deleted,
         end,
         listed: listed.into(),
         forgotten_ms,
     };
-    (now.n > 0).then_some(share).ok_or(Malformed)
+    (now.n > 0).then_some(shard).ok_or(Malformed)
 }
 
-fn note(reader: &mut Reader<'_>) -> Result<Note, Malformed> {
+fn duplicate(reader: &mut Reader<'_>) -> Result<Duplicate, Malformed> {
     let at_ms = reader.varint()?;
     let dots = list(reader, ACTOR_BYTES, |reader| {
-        let (actor, n) = (actor(reader)?, reader.varint()?);
+        let actor = actor(reader)?;
+        let n = reader.varint()?;
         Ok(Dot { actor, n })
     })?;
     if dots.is_empty() || !dots.is_sorted_by(|a, b| a < b) {
         return Err(Malformed);
     }
     let dots = dots.into_iter().collect();
-    Ok(Note { at_ms, dots })
+    Ok(Duplicate { at_ms, dots })
 }
 
 /// Reads a count, and then that many items of at least `bytes` each.
@@ -198,6 +202,7 @@ fn increment(reader: &mut Reader<'_>) -> Result<Increment, Malformed> {
 }
 
 fn round(reader: &mut Reader<'_>) -> Result<FoldRound, Malformed> {
-    let (epoch, number) = (reader.varint()?, reader.varint()?);
+    let epoch = reader.varint()?;
+    let number = reader.varint()?;
     Ok(FoldRound { epoch, number })
 }

@@ -113,7 +113,8 @@ pub(super) fn read_strong(reader: &mut Reader<'_>, page: &[u8]) -> Result<Strong
     let mut writers = Arc::default();
     if !page.is_empty() {
         let mut page = Reader::new(page);
-        let (version, sent_ms) = (page.varint()?, page.varint()?);
+        let version = page.varint()?;
+        let sent_ms = page.varint()?;
         ops = read_ops(&mut page, version, sent_ms)?;
         writers = read_ops(&mut page, version, sent_ms)?.into();
         page.end()?;

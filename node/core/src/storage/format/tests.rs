@@ -33,13 +33,13 @@ fn golden() -> Record {
     let first = sample::put(None, &mut sample::minter(1), 1, &[], Some("hello"));
     let mut other = Minter::new(sample::uuid(2), 300, 400);
     let second = sample::put(None, &mut other, 2, &[], None);
-    let mut container = first.clone();
-    container.sync(&second).unwrap();
+    let mut version_set = first.clone();
+    version_set.sync(&second).unwrap();
     let mut next = sample::write(3, Some("replaces hello"));
     next.context = first.context();
     next.expires_at_ms = Some(1_800_000_000_000);
     Record {
-        container: sample::coordinated(Some(&container), &mut sample::minter(1), next),
+        version_set: sample::coordinated(Some(&version_set), &mut sample::minter(1), next),
         suspect: true,
         vote: None,
     }
@@ -47,7 +47,8 @@ fn golden() -> Record {
 
 /// A key with a large sibling and a page of operation ids.
 fn golden_pieces() -> Record {
-    let (mut minter, large) = (sample::minter(1), "l".repeat(SIBLING_PIECE_BYTES));
+    let mut minter = sample::minter(1);
+    let large = "l".repeat(SIBLING_PIECE_BYTES);
     let mut held = sample::put(None, &mut minter, 1, &[], Some("small"));
     for id in 2..36 {
         held = sample::put(Some(&held), &mut minter, id, &[&held], Some("small"));
@@ -58,7 +59,7 @@ fn golden_pieces() -> Record {
 /// A key whose second write has won over the first.
 fn golden_latest() -> Record {
     let mut minter = sample::minter(1);
-    let mut put = |local: Option<&Container>, id| {
+    let mut put = |local: Option<&VersionSet>, id| {
         let mut write = sample::write(id, Some("hello"));
         write.stamp = Some(Stamp::at_ms(sample::NOW_MS));
         sample::coordinated(local, &mut minter, write)
@@ -97,11 +98,11 @@ fn golden_strong() -> Record {
     let ballot = Ballot { round, n: 2 };
     let floor = VersionFloor {
         bucket: 0,
-        generation: 10,
+        gc_epoch: 10,
     };
-    let (container, _) = apply(&Container::new(), ballot, floor, &commands, now_ms);
+    let (version_set, _) = apply(&VersionSet::new(), ballot, floor, &commands, now_ms);
     Record {
-        container: container.expect("the increment changes the key"),
+        version_set: version_set.expect("the increment changes the key"),
         suspect: false,
         vote: Some(KeyVote {
             promised: round,
@@ -195,7 +196,7 @@ fn a_value_is_part_of_the_record_it_was_read_from() {
     let bytes = encode(&KEY, &golden());
     let record = decode(&KEY, &bytes).unwrap();
     let mut values = record
-        .container
+        .version_set
         .siblings()
         .filter_map(|(_, s)| s.value.as_ref());
     let inside = bytes.as_ptr_range();
@@ -248,18 +249,19 @@ fn a_mode_is_refused_without_its_one_version_and_so_is_an_unknown_mode() {
 }
 
 fn record() -> impl Strategy<Value = Record> {
-    let latest = Just(golden_latest().container);
-    let golden = prop_oneof![latest, Just(golden_pieces().container)];
-    let container = prop_oneof![3 => sample::container(), 1 => strong_container(), 1 => golden];
-    (container, any::<bool>()).prop_map(|(container, suspect)| Record {
-        container,
+    let latest = Just(golden_latest().version_set);
+    let golden = prop_oneof![latest, Just(golden_pieces().version_set)];
+    let version_set =
+        prop_oneof![3 => sample::version_set(), 1 => strong_version_set(), 1 => golden];
+    (version_set, any::<bool>()).prop_map(|(version_set, suspect)| Record {
+        version_set,
         suspect,
         vote: None,
     })
 }
 
 /// Any state of a strong key, even if no operations lead to it.
-fn strong_container() -> impl Strategy<Value = Container> {
+fn strong_version_set() -> impl Strategy<Value = VersionSet> {
     let outcome = prop_oneof![
         (any::<u64>(), any::<Option<i64>>())
             .prop_map(|(version, number)| OpOutcome::Applied { version, number }),
@@ -282,7 +284,7 @@ fn strong_container() -> impl Strategy<Value = Container> {
     )
         .prop_map(|(numbers, ops)| {
             let [version, forgot_ms, touched_ms] = numbers;
-            let last = golden_strong().container;
+            let last = golden_strong().version_set;
             let (_, sibling) = last.siblings().next().expect("it has one version");
             let strong = Strong {
                 version,
@@ -292,7 +294,7 @@ fn strong_container() -> impl Strategy<Value = Container> {
                 forgot_ms,
                 touched_ms,
             };
-            Container::of_strong(
+            VersionSet::of_strong(
                 last.ballot().expect("it is strong"),
                 sibling.clone(),
                 strong,
@@ -314,10 +316,10 @@ proptest! {
     #[test]
     fn a_record_keeps_its_values_and_shares_them_with_its_bytes(before in record()) {
         let mut record = before.clone();
-        let bytes = encode_and_share(&KEY, &mut record);
+        let bytes = encode_reusing_buffer(&KEY, &mut record);
         prop_assert_eq!(&bytes, &encode(&KEY, &before));
         prop_assert_eq!(&record, &before);
-        for value in record.container.values_mut().flatten() {
+        for value in record.version_set.values_mut().flatten() {
             prop_assert!(value.is_empty() || bytes.as_ptr_range().contains(&value.as_ptr()));
         }
     }

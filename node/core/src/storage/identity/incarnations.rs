@@ -99,7 +99,8 @@ mod tests {
     #[test]
     fn two_that_were_one_agree_on_what_they_had_in_common() {
         let common = (1..=20).fold(Incarnations::default(), Incarnations::and);
-        let (one, two) = (common.and(100).and(101), common.and(200));
+        let one = common.and(100).and(101);
+        let two = common.and(200);
         assert_eq!(one.include(20, 20), Some(true));
         assert_eq!(two.include(20, 20), Some(true));
         assert_eq!(one.include(21, 200), Some(false));

@@ -65,7 +65,7 @@ pub struct KnownIncarnation {
 
 /// A member's answer to a process that announces its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Opinion {
+pub enum DirectoryVerdict {
     /// The data directory is accepted: it was not rolled back or copied, or it belongs to a new member.
     Welcome,
     /// The data directory is accepted, but the announcing member has had another one before.
@@ -85,9 +85,9 @@ pub(crate) struct IncarnationTable {
 impl IncarnationTable {
     /// Checks whether the data directory that `node` announces was rolled back or copied, and
     /// records it. Returns the verdict, and whether the table has changed.
-    pub(crate) fn hear(&mut self, node: NodeId, who: &Announcement) -> (Opinion, bool) {
+    pub(crate) fn hear(&mut self, node: NodeId, who: &Announcement) -> (DirectoryVerdict, bool) {
         if self.is_of_another(node, who.uuid) || !self.has_room(node) {
-            return (Opinion::Refused, false);
+            return (DirectoryVerdict::Refused, false);
         }
         let known_incarnations = self.known_incarnations.entry(node).or_default();
         let (number, mark) = who.incarnations.newest();
@@ -99,7 +99,7 @@ impl IncarnationTable {
                 // The member's list of data directories is full, so this unknown one could be an old one that
                 // was dropped from the list. Only a boot counter of 1 proves that it is new.
                 if who.boot != 1 {
-                    return (Opinion::Refused, false);
+                    return (DirectoryVerdict::Refused, false);
                 }
                 known_incarnations.remove(0);
             }
@@ -116,13 +116,13 @@ impl IncarnationTable {
         };
         let known = &mut known_incarnations[at];
         if known.cloned {
-            return (Opinion::Refused, false);
+            return (DirectoryVerdict::Refused, false);
         }
         if who.incarnations.include(known.number, known.mark) == Some(false) {
             // The data directory lacks the checkpoint that we know. If it has another checkpoint
             // with that number, two copies of it were in use. Otherwise it was only rolled back.
             known.cloned = known.number <= number;
-            return (Opinion::Refused, known.cloned);
+            return (DirectoryVerdict::Refused, known.cloned);
         }
         let news = (known.number, known.mark) != (number, mark);
         (known.number, known.mark) = (number, mark);
@@ -158,7 +158,7 @@ impl IncarnationTable {
         }
     }
 
-    /// Notes that two copies of a data directory were used. True if the table has changed.
+    /// Records that two copies of a data directory were used. True if the table has changed.
     pub(crate) fn mark_cloned(&mut self, node: NodeId, uuid: NodeUuid) -> bool {
         let known_incarnations = self.known_incarnations.get_mut(&node).into_iter().flatten();
         let mut found = known_incarnations.filter(|known| known.uuid == uuid && !known.cloned);
@@ -246,7 +246,7 @@ impl IncarnationTable {
 /// True if the encoded table knows a later checkpoint (incarnation) of a data directory than the
 /// directory's own encoded `identity` does. Then the directory is a copy, or was rolled back.
 #[must_use]
-pub fn knows_better(incarnation_table: &[u8], identity: &[u8]) -> bool {
+pub fn knows_later_incarnation(incarnation_table: &[u8], identity: &[u8]) -> bool {
     let incarnation_table = IncarnationTable::from_bytes(incarnation_table);
     let Ok(identity) = Identity::stored(identity) else {
         return false;
@@ -263,11 +263,11 @@ pub fn knows_better(incarnation_table: &[u8], identity: &[u8]) -> bool {
 
 const KNOWN_BYTES: usize = 8 + 16 + 8 + 8 + 1;
 
-fn welcome(known_incarnations: &[KnownIncarnation]) -> Opinion {
+fn welcome(known_incarnations: &[KnownIncarnation]) -> DirectoryVerdict {
     if known_incarnations.len() == 1 {
-        Opinion::Welcome
+        DirectoryVerdict::Welcome
     } else {
-        Opinion::Another
+        DirectoryVerdict::Another
     }
 }
 
@@ -297,20 +297,20 @@ mod tests {
         let mut incarnation_table = IncarnationTable::default();
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 1, &[1])),
-            (Opinion::Welcome, true)
+            (DirectoryVerdict::Welcome, true)
         );
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 1, &[1])),
-            (Opinion::Welcome, false)
+            (DirectoryVerdict::Welcome, false)
         );
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 2, &[1, 2])),
-            (Opinion::Welcome, true)
+            (DirectoryVerdict::Welcome, true)
         );
         let later: Vec<u64> = (1..40).collect();
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 9, &later)),
-            (Opinion::Welcome, true)
+            (DirectoryVerdict::Welcome, true)
         );
         assert_eq!(incarnation_table.only(NODE), Some(UUID));
     }
@@ -322,22 +322,22 @@ mod tests {
         // The data directory was rolled back to its second checkpoint, and then started twice.
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 2, &[1, 2])).0,
-            Opinion::Refused
+            DirectoryVerdict::Refused
         );
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 3, &[1, 2, 9])),
-            (Opinion::Refused, true)
+            (DirectoryVerdict::Refused, true)
         );
         assert_eq!(
             incarnation_table
                 .hear(NODE, &who(UUID, 4, &[1, 2, 9, 10]))
                 .0,
-            Opinion::Refused
+            DirectoryVerdict::Refused
         );
         // The copy was detected, so now the original data directory is refused too.
         assert_eq!(
             incarnation_table.hear(NODE, &who(UUID, 3, &[1, 2, 3, 4])).0,
-            Opinion::Refused
+            DirectoryVerdict::Refused
         );
         assert_eq!(incarnation_table.only(NODE), None);
     }
@@ -349,7 +349,7 @@ mod tests {
         let other = NodeUuid::new(8);
         assert_eq!(
             incarnation_table.hear(NODE, &who(other, 1, &[5])),
-            (Opinion::Another, true)
+            (DirectoryVerdict::Another, true)
         );
         assert_eq!(
             (incarnation_table.last(NODE), incarnation_table.only(NODE)),
@@ -359,7 +359,7 @@ mod tests {
             incarnation_table
                 .hear(NodeId::new(3), &who(UUID, 1, &[1]))
                 .0,
-            Opinion::Refused
+            DirectoryVerdict::Refused
         );
     }
 
@@ -372,21 +372,37 @@ mod tests {
                 .hear(NODE, &who(NodeUuid::new(uuid), boot, &marks))
                 .0
         };
-        assert_eq!(hear(&mut incarnation_table, 1, 1), Opinion::Welcome);
+        assert_eq!(
+            hear(&mut incarnation_table, 1, 1),
+            DirectoryVerdict::Welcome
+        );
         let many = DIRECTORIES_MAX as u128;
         for uuid in 2..=many {
-            assert_eq!(hear(&mut incarnation_table, uuid, 2), Opinion::Another);
+            assert_eq!(
+                hear(&mut incarnation_table, uuid, 2),
+                DirectoryVerdict::Another
+            );
         }
         // The table is full, so it refuses an unknown directory that has booted before: it may have
         // dropped it.
-        assert_eq!(hear(&mut incarnation_table, many + 1, 1), Opinion::Another);
-        assert_eq!(hear(&mut incarnation_table, 1, 2), Opinion::Refused);
-        assert_eq!(hear(&mut incarnation_table, many + 1, 2), Opinion::Another);
+        assert_eq!(
+            hear(&mut incarnation_table, many + 1, 1),
+            DirectoryVerdict::Another
+        );
+        assert_eq!(
+            hear(&mut incarnation_table, 1, 2),
+            DirectoryVerdict::Refused
+        );
+        assert_eq!(
+            hear(&mut incarnation_table, many + 1, 2),
+            DirectoryVerdict::Another
+        );
     }
 
     #[test]
     fn what_others_tell_counts_too() {
-        let (mut one, mut two) = (IncarnationTable::default(), IncarnationTable::default());
+        let mut one = IncarnationTable::default();
+        let mut two = IncarnationTable::default();
         one.hear(NODE, &who(UUID, 1, &[1, 2, 3]));
         two.hear(NODE, &who(UUID, 1, &[1, 2]));
         for incarnation in one.known_incarnations() {
@@ -396,7 +412,7 @@ mod tests {
         assert_eq!(two, one);
         assert_eq!(
             two.hear(NODE, &who(UUID, 2, &[1, 2, 9])).0,
-            Opinion::Refused
+            DirectoryVerdict::Refused
         );
     }
 

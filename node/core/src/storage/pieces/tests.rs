@@ -6,7 +6,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    model::versions::{Container, tests::sample},
+    model::versions::{VersionSet, tests::sample},
     storage::{
         BucketId, RecordKey,
         format::{self, CorruptRecord, Record},
@@ -41,7 +41,8 @@ impl Disk {
 
 /// Returns a key's record after each of these writes: the size of the value, and whether it is blind.
 fn history(writes: impl IntoIterator<Item = (usize, bool)>) -> Vec<Bytes> {
-    let (mut minter, mut held) = (sample::minter(1), Container::new());
+    let mut minter = sample::minter(1);
+    let mut held = VersionSet::new();
     let write = |(id, (bytes, is_blind)): (u16, (usize, bool))| {
         let value = " ".repeat(bytes) + &id.to_string();
         let seen = if is_blind { vec![] } else { vec![&held] };
@@ -85,10 +86,12 @@ fn a_write_to_a_busy_key_stores_a_fraction_of_its_ids() {
 
 #[test]
 fn a_lost_or_changed_piece_is_damage() {
-    let (record, mut disk) = (&history([(100_000, true)])[0], Disk::default());
+    let record = &history([(100_000, true)])[0];
+    let mut disk = Disk::default();
     disk.apply(replace(&[], record));
     let key = keys(&KEY.store_key(), record).next().unwrap();
-    let (table, value) = (Table::Pieces, vec![0; 100_000].into());
+    let table = Table::Pieces;
+    let value = vec![0; 100_000].into();
     let key_again = key.clone();
     for write in [
         Write::Put { table, key, value },
@@ -110,7 +113,8 @@ fn a_read_that_a_write_overtakes_returns_the_newer_record() {
     disk.apply(replace(&[], &records[0]));
     let head = disk.get(Table::Objects, &KEY.store_key()).unwrap();
     for new in [Some(&records[1]), None] {
-        let (mut disk, reads) = (disk.clone(), Cell::new(0));
+        let mut disk = disk.clone();
+        let reads = Cell::new(0);
         disk.apply(writes(KEY.store_key(), new, [&records[0][..]].into_iter()));
         let get = |table, key: &[u8]| {
             reads.set(reads.get() + 1);
@@ -136,7 +140,8 @@ proptest! {
         ),
     ) {
         let records = history(steps.iter().map(|(bytes, is_blind, _)| (*bytes, *is_blind)));
-        let (mut disk, mut earlier) = (Disk::default(), vec![&[][..]]);
+        let mut disk = Disk::default();
+        let mut earlier = vec![&[][..]];
         for (record, (_, _, is_refused)) in records.iter().zip(&steps) {
             let batch = writes(KEY.store_key(), Some(record), earlier.iter().copied());
             earlier.push(record);

@@ -96,7 +96,8 @@ impl ClusterMetrics {
             Unit::Seconds,
             agreed.clone(),
         );
-        let (site_lag, site_behind) = (Family::default(), Family::default());
+        let site_lag = Family::default();
+        let site_behind = Family::default();
         registry.register_with_unit(
             "site_lag",
             "Age of the oldest agreed comparison with each other site; at least the uptime if none agreed",
@@ -287,7 +288,8 @@ mod tests {
 
     #[test]
     fn partitions_are_kept_or_on_their_way() {
-        let (old, new) = (NodeId::of_name("n1"), NodeId::of_name("n2"));
+        let old = NodeId::of_name("n1");
+        let new = NodeId::of_name("n2");
         let uuid = |_| NodeUuid::new(1);
         let stable = ClusterConfig::founding(ring(&["n1"], 64));
         assert_eq!(partitions(&stable, old, &[Placement::new(1)]), [64, 0, 0]);

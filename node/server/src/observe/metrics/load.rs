@@ -203,7 +203,8 @@ mod tests {
 
     #[test]
     fn the_reports_of_two_nodes_add_up() {
-        let (fast, slow) = (Load::new(), Load::new());
+        let fast = Load::new();
+        let slow = Load::new();
         let error = |code| Response::Error(ErrorBody::new(code, ""));
         for _ in 0..97 {
             fast.count(Op::Get, &got(), Duration::from_micros(300));

@@ -39,13 +39,15 @@ pub(super) async fn since(
     if bucket.mode == Mode::Counter {
         return None;
     }
-    let (manifest, name) = (chain.newest(), &bucket.name);
+    let manifest = chain.newest();
+    let name = &bucket.name;
     let earlier = manifest
         .part(name)
         .filter(|part| part.unreadable.is_empty() && bucket.feed_ms > 0)?;
     let cursor = Cursor::from_text(earlier.feed.as_ref()?).ok()?;
     let mut feed = client.feed(name).cursor(Some(&cursor)).wait(Duration::ZERO);
-    let (mut changed, mut stalled) = (BTreeSet::new(), 0);
+    let mut changed = BTreeSet::new();
+    let mut stalled = 0;
     let why = loop {
         let page = match tools::feed(&mut feed).await {
             Ok(page) => page,

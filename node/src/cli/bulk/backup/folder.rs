@@ -299,7 +299,8 @@ impl Folder {
     /// Returns the name under which this backup's manifest refers to an earlier backup. If both
     /// have the same parent directory, the name is relative, so that they can be moved together.
     pub(super) fn refer_to(&self, earlier: &Self) -> Result<String, Failure> {
-        let (here, there) = (self.whole()?, earlier.whole()?);
+        let here = self.whole()?;
+        let there = earlier.whole()?;
         let (parent, last) = there.rsplit_once('/').unwrap_or_default();
         let beside = here
             .rsplit_once('/')

@@ -278,7 +278,8 @@ fn index_file(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
 /// Returns a compressed index file, if it also lists as many keys as the manifest says, and no block twice.
 fn intact_index(folder: &Folder, pair: &FilePair) -> Option<Bytes> {
     let index = index_file(folder, pair)?;
-    let (mut left, mut last) = (pair.records, None);
+    let mut left = pair.records;
+    let mut last = None;
     for (at, keys) in blocks(index.clone()) {
         left = left.checked_sub(keys.len() as u64)?;
         if last.replace(at) >= Some(at) {
@@ -343,7 +344,8 @@ fn read<'a>(
 
 /// Reads one block of a damaged file.
 fn salvage(data: &[u8], (at, keys): IndexedBlock) -> Vec<(Name, StoredRecord)> {
-    let (mut block, mut bytes) = (HashMap::new(), 0);
+    let mut block = HashMap::new();
+    let mut bytes = 0;
     for line in lines(
         GzDecoder::new(data.get(at..).unwrap_or_default()),
         RECORD_LINE_BYTES_MAX,

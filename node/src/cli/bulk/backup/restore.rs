@@ -124,7 +124,9 @@ impl RestoreArgs {
             let tally = tally.clone();
             move || Some((tally.done_count(), keys))
         });
-        let (mut sum, mut rows, mut ended) = (BackupTotals::default(), Vec::new(), Ok(()));
+        let mut sum = BackupTotals::default();
+        let mut rows = Vec::new();
+        let mut ended = Ok(());
         for goal in &goals {
             let apply = self.apply(client, retry_for, start, goal).await;
             let restored = match apply {
@@ -223,7 +225,8 @@ impl RestoreArgs {
         part: &BucketBackup,
         bucket: &BucketInfo,
     ) -> Result<(), Failure> {
-        let (name, mode) = (&bucket.name, &bucket.mode);
+        let name = &bucket.name;
+        let mode = &bucket.mode;
         if part.settings.mode != *mode {
             return Err(Failure::usage(format!(
                 "bucket {name} has mode {mode}, and its backup has {}; --as restores it under \
@@ -352,7 +355,8 @@ impl RestoreArgs {
             ..settings.clone()
         };
         let damage = RefCell::new(BackupDamage::default());
-        let (mut writes, mut bytes) = (JoinSet::new(), 0);
+        let mut writes = JoinSet::new();
+        let mut bytes = 0;
         for ((_, key), found) in chain.records(&settings.name, &damage) {
             let record = match found {
                 // A record without siblings marks a key that was deleted before the backup, so there
@@ -374,7 +378,8 @@ impl RestoreArgs {
                 continue;
             };
             bytes += record.bytes();
-            let (apply, tally) = (apply.clone(), tally.clone());
+            let apply = apply.clone();
+            let tally = tally.clone();
             writes.spawn(async move {
                 let outcome = apply.run(&record, &tally).await;
                 tally.done(1);

@@ -122,7 +122,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
             let known = self.earlier.next_if(|(there, _)| *there == place);
             if let Some(record) = records.next_if(|record| record.key == key) {
                 let line = record.to_line();
-                let (hash, outline) = (xxh3_64(&line), Some(outline));
+                let hash = xxh3_64(&line);
+                let outline = Some(outline);
                 if known.is_none_or(|(_, known)| known.hash != hash) {
                     self.add(record.key, KeySummary { hash, outline }, &line)?;
                 }
@@ -158,7 +159,8 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
                     siblings: Vec::new(),
                 };
                 let line = record.to_line();
-                let (hash, outline) = (DELETED, None);
+                let hash = DELETED;
+                let outline = None;
                 self.add(record.key, KeySummary { hash, outline }, &line)?;
             }
         }
@@ -212,14 +214,13 @@ impl<'a, I: Iterator<Item = (KeyPosition, KeySummary)>> BucketWriter<'a, I> {
 
     fn write_files(&mut self) -> Result<(), Failure> {
         self.end_block()?;
-        let (data, index) = (
-            std::mem::take(&mut self.data),
-            std::mem::take(&mut self.index),
-        );
+        let data = std::mem::take(&mut self.data);
+        let index = std::mem::take(&mut self.index);
         let keys = compress(Vec::new(), &index)?;
         let records = std::mem::take(&mut self.records);
         self.bytes = 0;
-        let (folder, tag) = (self.folder, self.tag.clone());
+        let folder = self.folder;
+        let tag = self.tag.clone();
         let part = self.part();
         if records != 0 {
             let mut pair = FilePair {

@@ -584,7 +584,8 @@ mod tests {
 
     #[test]
     fn a_file_that_would_be_read_as_garbage_is_refused() {
-        let (tsv, jsonl) = (LineFormat::Tsv, LineFormat::Jsonl);
+        let tsv = LineFormat::Tsv;
+        let jsonl = LineFormat::Jsonl;
         for (format, text, why) in [
             (tsv, &b"\xff\xfek\0\t\0v\0\n\0"[..], "UTF-16"),
             (tsv, b"\xfe\xff\0k\0\t\0v\0\n", "UTF-16"),

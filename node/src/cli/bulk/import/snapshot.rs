@@ -71,7 +71,9 @@ impl SnapshotFile {
 
     /// Reads the whole snapshot, and fails if it is damaged.
     pub(super) async fn check(&self) -> Result<(), Failure> {
-        let (tally, watched, file) = (Arc::new(BulkTally::default()), self.clone(), self.clone());
+        let tally = Arc::new(BulkTally::default());
+        let watched = self.clone();
+        let file = self.clone();
         let progress =
             ProgressTask::start(tally.clone(), "keys checked", move || watched.progress());
         let checked = in_thread(move || {
@@ -110,7 +112,8 @@ impl SnapshotFile {
         impl Future<Output = Result<LeftOut, Failure>> + use<>,
     ) {
         let (sender, lines) = mpsc::channel(QUEUE);
-        let (is_sorted, value_bytes_max) = (bucket.sorted, bucket.value_bytes_max as usize);
+        let is_sorted = bucket.sorted;
+        let value_bytes_max = bucket.value_bytes_max as usize;
         let target = move || Target {
             database,
             is_sorted,
@@ -132,7 +135,8 @@ impl SnapshotFile {
         sender: &mpsc::Sender<LineResult>,
     ) -> Result<LeftOut, Failure> {
         let mut reader = self.reader()?;
-        let (mut left_out, mut number) = (LeftOut::default(), 0);
+        let mut left_out = LeftOut::default();
+        let mut number = 0;
         while !sender.is_closed()
             && let Some(entry) = reader.next_entry().map_err(unreadable)?
         {

@@ -337,7 +337,8 @@ impl RecordWriter {
                 }
             }};
         }
-        let (bucket, key) = (self.bucket.name.as_str(), &record.key);
+        let bucket = self.bucket.name.as_str();
+        let key = &record.key;
         settled(match record.siblings.first() {
             Some(first) => send!(
                 self.op_id(record),
@@ -383,7 +384,8 @@ pub(crate) fn amount(value: &[u8]) -> Result<i64, ErrorBody> {
 /// after the first sibling has already replaced the key's values.
 pub(crate) fn check_limits(bucket: &BucketInfo, record: &BulkRecord) -> Result<(), Failure> {
     let sizes = record.siblings.iter().map(|sibling| sibling.value.len());
-    let (count, bytes) = (sizes.len(), sizes.clone().sum::<usize>());
+    let count = sizes.len();
+    let bytes = sizes.clone().sum::<usize>();
     let largest = sizes.max().unwrap_or(0);
     let limits = Limits::default();
     let fits = |max: &u32| count <= *max as usize && bytes <= limits.siblings_bytes(*max);

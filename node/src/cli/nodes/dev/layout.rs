@@ -58,7 +58,8 @@ fn site_counts(nodes: &[DevNode]) -> Option<SiteCounts> {
 /// Returns the line of a configuration that delays the packets to other sites.
 fn delay_setting(delay: Option<Duration>) -> String {
     delay.map_or_else(String::new, |delay| {
-        let (ms, file) = (delay.as_millis(), network::SITES_FILE);
+        let ms = delay.as_millis();
+        let file = network::SITES_FILE;
         format!("dev_delay = {{ each_way = \"{ms}ms\", sites_file = \"../{file}\" }}\n")
     })
 }
@@ -126,8 +127,11 @@ impl DevShape {
         let zones = nodes.iter().map(|node| &node.zone);
         let zones = zones.collect::<BTreeSet<_>>().len();
         let sites = site_counts(nodes).filter(|_| self.nodes.is_none());
-        let (nodes, zones) = (u16::try_from(nodes.len()), u16::try_from(zones));
-        let (quic, http, redis) = (first.quic.port(), first.http.port(), first.redis.port());
+        let nodes = u16::try_from(nodes.len());
+        let zones = u16::try_from(zones);
+        let quic = first.quic.port();
+        let http = first.http.port();
+        let redis = first.redis.port();
         Self {
             nodes: self.nodes.or_else(|| nodes.ok()),
             sites: self.sites.clone().or(sites),
@@ -335,7 +339,8 @@ impl DevDirectory {
         let ca = self.dir.join("ca");
         pki::node(&ca, &hosts, &home.join("tls"), &format!("n{number}"), None)?;
         let NodePorts { quic, http, redis } = ports;
-        let (cut, tls) = (network::FILE, texts::TLS);
+        let cut = network::FILE;
+        let tls = texts::TLS;
         let text = format!(
             "name = \"n{number}\"\nlisten = \"127.0.0.1:{quic}\"\n\
              http = \"127.0.0.1:{http}\"\nredis = \"127.0.0.1:{redis}\"\n\

@@ -179,7 +179,8 @@ impl World {
 }
 
 fn histories(count: u64, memory: Memory) -> (u64, u64) {
-    let (mut decided, mut forked) = (0, 0);
+    let mut decided = 0;
+    let mut forked = 0;
     for seed in 0..count {
         let mut world = World::new(seed, memory);
         for _ in 0..240 {

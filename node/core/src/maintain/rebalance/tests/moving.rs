@@ -11,19 +11,20 @@ use crate::{
         Verdict,
         ring::{Item, PullRequest},
     },
+    model::gc_epoch::GcEpoch,
     node::fixture::moving,
-    storage::generations::{Generations, slot_of},
+    storage::gc_epochs::slot_of,
 };
 
 /// Delivers a copy of the key's record that another node has replicated under ring epoch `epoch`.
 fn copy(fixture: &mut Fixture, key: &str, epoch: RingEpoch) {
-    let place = fixture.place(key);
+    let record_key = fixture.record_key(key);
     let copy = Message::Replicate {
         id: RpcId(1),
         epoch,
-        key: place,
+        key: record_key,
         record: fixture.record(key, "value"),
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     fixture.hear(2, copy);
 }
@@ -46,8 +47,8 @@ fn acknowledged(fixture: &mut Fixture) -> Option<bool> {
 
 /// Returns a key that `n1` owns now, and whose owners change under `config` if and only if `moves`.
 fn key(fixture: &Fixture, config: &ClusterConfig, moves: bool) -> String {
-    fixture.key_with(|address, owners| {
-        owners.contains(&node(1)) && config.moved(Token::new(address.token)) == moves
+    fixture.key_with(|record_key, owners| {
+        owners.contains(&node(1)) && config.moved(Token::new(record_key.token)) == moves
     })
 }
 
@@ -91,19 +92,19 @@ fn pulls(fixture: &mut Fixture) -> Vec<(NodeId, Pulled)> {
 fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
     let mut fixture = Fixture::new(5);
     let config = moving(&fixture.config(), &[1, 2, 3, 4]);
-    let key = fixture.key_with(|address, owners| {
-        let token = Token::new(address.token);
+    let key = fixture.key_with(|record_key, owners| {
+        let token = Token::new(record_key.token);
         !owners.contains(&node(1))
             && config
                 .ring
                 .owners(token, Placement::new(3))
                 .contains(&node(1))
     });
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let item = Item {
-        key: place,
+        key: record_key,
         record: fixture.record(&key, "value"),
-        generation: 0,
+        gc_epoch: GcEpoch::ZERO,
     };
     fixture.adopt(&config);
     let mut sent = 0;
@@ -129,7 +130,7 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
                 },
                 error: None,
                 share: 0,
-                generations: Vec::new(),
+                gc_epochs: Vec::new(),
             };
             fixture.answer(from, Message::Ring { id, message });
         }
@@ -144,10 +145,10 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
     let key = fixture.key(true);
     let put = fixture.put(&key, |write| write.w = Some(1));
     fixture.written(put);
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let record = fixture.raw(&key).expect("it is stored");
     let mut hasher = Hasher::new(&fixture.node.shared.cluster.context_key, node(9));
-    let store_key = place.store_key();
+    let store_key = record_key.store_key();
     let hash = hasher.stored(&store_key, &record);
     for (held, expected) in [(vec![hash ^ 1], 1), (vec![hash], 0)] {
         let message = RingMessage::Pull(PullRequest {
@@ -242,10 +243,10 @@ fn a_message_from_a_later_configuration_waits_until_that_is_known() {
 fn former_owner() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
     let config = settled(&fixture.config(), &[1, 2, 3, 4]);
-    let key = fixture.key_with(|address, _| {
+    let key = fixture.key_with(|record_key, _| {
         let owners = config
             .ring
-            .owners(Token::new(address.token), Placement::new(3));
+            .owners(Token::new(record_key.token), Placement::new(3));
         !owners.contains(&node(1))
     });
     let put = fixture.put(&key, |write| write.w = Some(1));
@@ -259,7 +260,7 @@ fn former_owner() -> (Fixture, String) {
 fn a_cleanup_does_not_wait_for_a_record_of_an_old_generation() {
     let (mut fixture, _) = former_owner();
     let (owner, id) = fixture.copies()[0];
-    let verdict = Verdict::Overloaded(Limit::WriteGeneration);
+    let verdict = Verdict::Overloaded(Limit::GcEpoch);
     fixture.answer(owner, Message::Replicated { id, verdict });
     fixture.pass(3_000);
     assert!(
@@ -294,7 +295,7 @@ fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() 
     // Only the read before the deletion hangs.
     assert_eq!(fixture.lose_held(), 1);
     fixture.adopt(&moving(&fixture.config(), &[1, 2, 3]));
-    let token = fixture.place(&key).token;
+    let token = fixture.record_key(&key).token;
     let partitions = fixture.config().ring.partitions();
     let its_first = *partitions.tokens(partitions.of(Token::new(token))).start();
     let mut claimed = Vec::new();
@@ -307,7 +308,7 @@ fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() 
                 items: Vec::new(),
                 error: None,
                 share: 0,
-                generations: Vec::new(),
+                gc_epochs: Vec::new(),
             };
             fixture.answer(from, Message::Ring { id, message });
         }
@@ -357,11 +358,11 @@ fn a_change_can_be_taken_back_until_reads_follow_it() {
     assert_eq!(fixture.code(late), "conflict");
 }
 
-/// The write generations are all that is left of keys whose tombstones were collected.
+/// The GC epochs are all that is left of keys whose tombstones were collected.
 #[test]
 fn a_new_owner_adopts_the_write_generations_of_the_old_ones() {
     let mut fixture = Fixture::new(5);
-    let generation = Generations::next(0, fixture.config().epoch);
+    let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
     let (from, (id, first, _)) = pulls(&mut fixture).remove(0);
     let message = RingMessage::Page {
@@ -370,9 +371,9 @@ fn a_new_owner_adopts_the_write_generations_of_the_old_ones() {
         items: Vec::new(),
         error: None,
         share: 0,
-        generations: vec![(slot_of(first), generation)],
+        gc_epochs: vec![(slot_of(first), gc_epoch)],
     };
     fixture.answer(from, Message::Ring { id, message });
     fixture.pass(1_000);
-    assert_eq!(fixture.node.shared.replica.generation(first), generation);
+    assert_eq!(fixture.node.shared.replica.gc_epoch(first), gc_epoch);
 }

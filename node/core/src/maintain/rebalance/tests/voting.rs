@@ -45,7 +45,8 @@ fn propose(fixture: &Fixture, round: u64, config: &ClusterConfig) -> RingMessage
 
 /// The value that the node proposes after a promise of `n2`.
 fn proposed(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterConfig {
-    let (epoch, ballot) = (next(fixture), prepared(fixture));
+    let epoch = next(fixture);
+    let ballot = prepared(fixture);
     let vote = Vote::Promise(promise);
     tell(
         fixture,
@@ -70,7 +71,8 @@ fn proposed(fixture: &mut Fixture, promise: Option<(Ballot, Bytes)>) -> ClusterC
 fn a_voter_tells_a_rival_what_it_has_accepted() {
     let mut fixture = Fixture::new(3);
     let leave = leave(&fixture);
-    let (first, accept) = (prepare(&fixture, 5), propose(&fixture, 5, &leave));
+    let first = prepare(&fixture, 5);
+    let accept = propose(&fixture, 5, &leave);
     assert_eq!(vote(&mut fixture, 2, first), Some(Vote::Promise(None)));
     assert_eq!(vote(&mut fixture, 2, accept), Some(Vote::Accepted));
     let rival = prepare(&fixture, 6);
@@ -120,7 +122,8 @@ fn a_beaten_proposer_begins_again_above_its_rival() {
     stage(&mut fixture);
     let digest = plan(&mut fixture);
     commit(&mut fixture, &digest);
-    let (epoch, beaten) = (next(&fixture), prepared(&mut fixture));
+    let epoch = next(&fixture);
+    let beaten = prepared(&mut fixture);
     let refused = RingMessage::Voted {
         epoch,
         ballot: beaten,

@@ -7,15 +7,16 @@
 use bytes::Bytes;
 use quorate_ring::{NodeId, Placement};
 
-use super::layout::portions;
+use super::layout::batch_limits;
 use super::trees::Trees;
 use crate::{
     effect::{event::Event, outbox::Purpose},
     maintain::sync::merkle::leaves::{LeafScan, Wanted},
     message::{
         Class, Message, ReplicaState, RpcId,
-        sync::{Branch, Differing, KeyRange, Portions, TreeMessage, TreeReadiness},
+        sync::{BatchLimits, Branch, Differing, KeyRange, TreeMessage, TreeReadiness},
     },
+    model::gc_epoch::GcEpoch,
     replica::{Caller, Done, Held, Job, Merge},
     runtime::context::Cx,
     storage::{RecordKey, ScanResult, Ticket, format},
@@ -39,7 +40,7 @@ enum PendingWork {
         open: usize,
         /// How many more bytes of records the answer may have.
         room: usize,
-        records: Vec<(RecordKey, ReplicaState, u64)>,
+        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
     },
     Push {
         open: usize,
@@ -59,7 +60,7 @@ pub(super) fn sums(
     let sum = |prefix| trie.map_or(0, |trie| trie.sum_within(prefix, domain));
     let differing = branches
         .iter()
-        .take(Portions::FAR.branches)
+        .take(BatchLimits::FAR.branches)
         .filter(|branch| sum(branch.prefix) != branch.sum)
         .map(|branch| Differing {
             prefix: branch.prefix,
@@ -93,9 +94,9 @@ impl PendingAnswer {
             domain.get(at).is_some_and(|span| span.first <= *leaf)
         };
         let mut leaves: Vec<u32> = leaves.into_iter().filter(ours).collect();
-        leaves.truncate(Portions::FAR.leaves);
+        leaves.truncate(BatchLimits::FAR.leaves);
         let ticket = cx.out.ticket();
-        let width = portions(cx.cluster, from).leaves_scanned;
+        let width = batch_limits(cx.cluster, from).leaves_scanned;
         let (scan, command) = LeafScan::start(ticket, placement, leaves, range, wanted, width);
         let Some(command) = command else {
             send(cx, from, rpc, list(scan));
@@ -118,18 +119,18 @@ impl PendingAnswer {
         from: NodeId,
         rpc: RpcId,
         task: u64,
-        mut places: Vec<RecordKey>,
+        mut record_keys: Vec<RecordKey>,
     ) -> Self {
-        places.truncate(Portions::FAR.parcel_keys);
-        for place in &places {
-            cx.submit_for(Caller::Tree(task), place, Job::Read);
+        record_keys.truncate(BatchLimits::FAR.batch_keys);
+        for record_key in &record_keys {
+            cx.submit_for(Caller::Tree(task), record_key, Job::Read);
         }
         Self {
             from,
             rpc,
             making: PendingWork::Pull {
-                open: places.len(),
-                room: portions(cx.cluster, from).parcel_bytes,
+                open: record_keys.len(),
+                room: batch_limits(cx.cluster, from).batch_bytes,
                 records: Vec::new(),
             },
         }
@@ -141,27 +142,28 @@ impl PendingAnswer {
         from: NodeId,
         rpc: RpcId,
         task: u64,
-        records: Vec<(RecordKey, Bytes, u64)>,
+        records: Vec<(RecordKey, Bytes, GcEpoch)>,
     ) -> Self {
-        let (mut open, mut failed) = (0, 0);
-        for (place, bytes, generation) in records {
-            if generation < cx.replica.generation(place.token) {
-                cx.tell_behind(from, place.token);
+        let mut open = 0;
+        let mut failed = 0;
+        for (record_key, bytes, gc_epoch) in records {
+            if gc_epoch < cx.replica.gc_epoch(record_key.token) {
+                cx.send_gc_epoch(from, record_key.token);
             }
-            if !cx.cluster.belongs_here(&place) {
+            if !cx.cluster.belongs_here(&record_key) {
                 // The ring has changed since the comparison began. Do not bring back a record that
                 // this node has given up.
                 failed += 1;
                 continue;
             }
-            let Ok(record) = format::decode(&place, &bytes) else {
+            let Ok(record) = format::decode(&record_key, &bytes) else {
                 failed += 1;
                 cx.out.event(Event::DamagedMessage { from });
                 continue;
             };
-            let job = Job::Merge(Merge::of(record, bytes, generation));
+            let job = Job::Merge(Merge::of(record, bytes, gc_epoch));
             open += 1;
-            cx.submit_for(Caller::Tree(task), &place, job);
+            cx.submit_for(Caller::Tree(task), &record_key, job);
         }
         Self {
             from,
@@ -170,9 +172,9 @@ impl PendingAnswer {
         }
     }
 
-    /// Records the result of reading or merging one record for this answer. `generation` is the current
-    /// write generation, a counter that tombstone collection raises.
-    pub(super) fn done(&mut self, address: &RecordKey, done: Done, generation: u64) {
+    /// Records the result of reading or merging one record for this answer. `gc_epoch` is the current GC
+    /// epoch.
+    pub(super) fn done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
         match &mut self.making {
             PendingWork::Pull {
                 open,
@@ -200,7 +202,7 @@ impl PendingAnswer {
                 // The first record is always included.
                 if records.is_empty() || size <= *room {
                     *room = room.saturating_sub(size);
-                    records.push((address.clone(), state, generation));
+                    records.push((record_key.clone(), state, gc_epoch));
                 }
             }
             PendingWork::Push { open, failed } => {
@@ -231,8 +233,8 @@ impl PendingAnswer {
         }
         let hasher = trees.forest.hasher();
         let Some(command) = scan.scanned(ticket, items, more, hasher, &cx.cluster.catalogue) else {
-            for address in std::mem::take(&mut scan.damaged) {
-                cx.submit_for(Caller::Nobody, &address, Job::Read);
+            for record_key in std::mem::take(&mut scan.damaged) {
+                cx.submit_for(Caller::Nobody, &record_key, Job::Read);
             }
             return Some(true);
         };

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use quorate_ring::{NodeId, Partition, Placement, Ring, RingEpoch};
 
 use crate::storage::trie::{LEAF_BITS, Span};
-use crate::{cluster::Cluster, message::sync::Portions};
+use crate::{cluster::Cluster, message::sync::BatchLimits};
 
 /// Identifies one anti-entropy relationship: a peer, and the replica count (placement) of the compared
 /// buckets.
@@ -55,16 +55,17 @@ impl Layout {
 }
 
 /// Returns the portions of the comparisons with a peer. Both nodes come to the same.
-pub(super) fn portions(cluster: &Cluster, peer: NodeId) -> Portions {
-    if !cluster.is_abroad(peer) {
-        return Portions::NEAR;
+pub(super) fn batch_limits(cluster: &Cluster, peer: NodeId) -> BatchLimits {
+    if !cluster.is_in_remote_site(peer) {
+        return BatchLimits::NEAR;
     }
-    // All records of a parcel are merged at once, and the replica limits the keys with work in progress.
+    // All records of a batch are merged at once, and the replica limits the keys with work in progress.
     let keys = cluster.limits.replica_keys_max / 8;
-    let (near, far) = (Portions::NEAR, Portions::FAR);
-    Portions {
+    let near = BatchLimits::NEAR;
+    let far = BatchLimits::FAR;
+    BatchLimits {
         records_read: keys.clamp(near.records_read, far.records_read),
-        parcel_keys: keys.clamp(near.parcel_keys, far.parcel_keys),
+        batch_keys: keys.clamp(near.batch_keys, far.batch_keys),
         ..far
     }
 }
@@ -77,11 +78,11 @@ fn are_partners(
     placement: Placement,
     nodes: [NodeId; 2],
 ) -> bool {
-    let place = |node| {
+    let position = |node| {
         let mut sites = ring.site_owners(partition, placement);
         sites.find_map(|site| Some((site, site.nodes.iter().position(|owner| *owner == node)?)))
     };
-    let [Some((a, i)), Some((b, j))] = nodes.map(place) else {
+    let [Some((a, i)), Some((b, j))] = nodes.map(position) else {
         return false;
     };
     let smaller = a.nodes.len().min(b.nodes.len());
@@ -97,7 +98,8 @@ pub(super) fn common(ring: &Ring, placement: Placement, a: NodeId, b: NodeId) ->
         if !are_partners(ring, Partition(partition), placement, [a, b]) {
             continue;
         }
-        let (first, end) = (partition << width, (partition + 1) << width);
+        let first = partition << width;
+        let end = (partition + 1) << width;
         match spans.last_mut() {
             Some(last) if last.end == first => last.end = end,
             Some(_) | None => spans.push(Span { first, end }),

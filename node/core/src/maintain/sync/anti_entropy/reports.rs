@@ -21,7 +21,7 @@ impl AntiEntropy {
     pub(super) fn roots(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, compare: bool) {
         let now = cx.now.mono;
         if compare {
-            self.generation += 1;
+            self.repair_seq += 1;
             for pair in self.pairs.values_mut() {
                 pair.next = now;
                 pair.after_failure.reset();
@@ -31,7 +31,7 @@ impl AntiEntropy {
         let body = TreeMessage::Roots {
             ready: self.is_ready() && cx.replica.hints().is_complete(),
             hints: cx.replica.hints().count() as u64,
-            generation: self.generation,
+            repair_seq: self.repair_seq,
             pairs: self.pairs(cx.cluster.me, now),
         };
         cx.out
@@ -49,7 +49,7 @@ impl AntiEntropy {
                 placement: *placement,
                 root: trie.map_or(0, |trie| trie.sum_within(Prefix::ROOT, domain)),
                 leads: me < *peer,
-                generation: pair.generation,
+                repair_seq: pair.repair_seq,
                 agreed_ms_ago: pair.agreed.map(ago),
                 behind_keys: pair.behind,
                 moved_keys: pair.moved_keys,
@@ -60,8 +60,8 @@ impl AntiEntropy {
         self.pairs.iter().map(report).collect()
     }
 
-    /// Notes that a comparison has agreed, which a peer in another site has led. During a cut, each side must
-    /// know this by itself.
+    /// Records that a comparison has agreed, which a peer in another site has led. During a network
+    /// partition, each side must know this by itself.
     pub(super) fn agreed(&mut self, cx: &Cx<'_>, pair: PairKey, ms_ago: u64) {
         let age = Duration::from_millis(ms_ago) + cx.cluster.gossip.round_trip(pair.0);
         let uptime = cx.now.mono.since(cx.cluster.started);
@@ -78,7 +78,7 @@ impl AntiEntropy {
         for ((peer, _), pair) in self
             .pairs
             .iter()
-            .filter(|((peer, _), _)| cluster.is_abroad(*peer))
+            .filter(|((peer, _), _)| cluster.is_in_remote_site(*peer))
         {
             sites.entry(cluster.site_of(*peer)).or_default().push(pair);
         }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Placement};
 
-use super::layout::portions;
+use super::layout::batch_limits;
 use super::trees::Trees;
 use crate::{
     effect::{
@@ -30,8 +30,9 @@ use crate::{
     maintain::sync::merkle::leaves::{LeafScan, Wanted, compare},
     message::{
         Class, Message, ReplicaState, RpcId,
-        sync::{Branch, Differing, KeyRange, LeafKey, Portions, TreeMessage, TreeReadiness},
+        sync::{BatchLimits, Branch, Differing, KeyRange, LeafKey, TreeMessage, TreeReadiness},
     },
+    model::gc_epoch::GcEpoch,
     replica::{Caller, Done, Held, Job, Merge},
     runtime::{context::Cx, governor::Work},
     storage::{
@@ -71,7 +72,7 @@ pub(super) struct Tally {
     pub(super) passes: u8,
 }
 
-/// The records that a session has moved. Their mean size predicts how many more fit into a parcel, so that
+/// The records that a session has moved. Their mean size predicts how many more fit into a batch, so that
 /// few are read in vain.
 #[derive(Debug, Default)]
 struct RecordSizes {
@@ -118,8 +119,8 @@ enum SessionPhase {
         pulls: VecDeque<RecordKey>,
         pushes: VecDeque<RecordKey>,
         /// The records to send in the next `Push`.
-        parcel: Vec<(RecordKey, Bytes, u64)>,
-        parcel_bytes: usize,
+        push_batch: Vec<(RecordKey, Bytes, GcEpoch)>,
+        batch_bytes: usize,
         /// Number of local replica jobs in progress: reads of records to push, and merges of pulled records.
         open: usize,
     },
@@ -153,14 +154,14 @@ struct Batch {
 pub(super) struct Session {
     pub(super) peer: NodeId,
     pub(super) placement: Placement,
-    pub(super) generation: u64,
+    pub(super) repair_seq: u64,
     pub(super) begun: Instant,
     pub(super) tally: Tally,
     /// The session's id. Its jobs for the local replica carry it, so that their results return to this
     /// session.
     id: u64,
-    portions: Portions,
-    /// How many leaves the next batch may have, up to the limit in `portions`.
+    batch_limits: BatchLimits,
+    /// How many leaves the next batch may have, up to the limit in `batch_limits`.
     batch_leaves: usize,
     sizes: RecordSizes,
     /// Subtrees whose hashes differ, and whose children have not been compared yet.
@@ -169,7 +170,7 @@ pub(super) struct Session {
     leaves: Vec<u32>,
     batch: Option<Batch>,
     /// The wide leaves that earlier sessions have walked a moment ago. `None` if an operator has asked.
-    resting: Option<BTreeSet<u32>>,
+    backed_off: Option<BTreeSet<u32>>,
     /// The wide leaves that this session has walked.
     pub(super) walked: BTreeSet<u32>,
     /// How long this node's store has read for the session.
@@ -181,7 +182,7 @@ pub(super) struct Session {
     own_scan: Option<(Ticket, Instant, LeafScan)>,
     asked: Option<OpenQuestion>,
     /// The session pauses until this instant, so that it does not slow down client requests.
-    rests: Instant,
+    paused_until: Instant,
     moved_in_pass: bool,
     blind_in_pass: bool,
     failed_keys: u64,
@@ -192,24 +193,25 @@ impl Session {
         cx: &Cx<'_>,
         id: u64,
         pair: (NodeId, Placement),
-        generation: u64,
-        resting: Option<BTreeSet<u32>>,
+        repair_seq: u64,
+        backed_off: Option<BTreeSet<u32>>,
     ) -> Self {
-        let (now, portions) = (cx.now.mono, portions(cx.cluster, pair.0));
+        let now = cx.now.mono;
+        let batch_limits = batch_limits(cx.cluster, pair.0);
         Self {
             peer: pair.0,
             placement: pair.1,
-            generation,
+            repair_seq,
             begun: now,
             tally: Tally::default(),
             id,
-            portions,
-            batch_leaves: BATCH_LEAVES_FIRST.min(portions.leaves),
+            batch_limits,
+            batch_leaves: BATCH_LEAVES_FIRST.min(batch_limits.leaves),
             sizes: RecordSizes::default(),
             work: vec![Prefix::ROOT],
             leaves: Vec::new(),
             batch: None,
-            resting,
+            backed_off,
             walked: BTreeSet::new(),
             read_for: Duration::ZERO,
             has_skipped: false,
@@ -217,7 +219,7 @@ impl Session {
             phase: SessionPhase::Compare,
             own_scan: None,
             asked: None,
-            rests: now,
+            paused_until: now,
             moved_in_pass: false,
             blind_in_pass: false,
             failed_keys: 0,
@@ -233,7 +235,7 @@ impl Session {
         match &self.asked {
             Some(asked) => Some(asked.until),
             None if self.is_waiting() => None,
-            None => Some(self.rests),
+            None => Some(self.paused_until),
         }
     }
 
@@ -256,11 +258,12 @@ impl Session {
             if asked.tries >= TRIES_MAX {
                 return SessionStatus::Failed("no answer");
             }
-            asked.until = now + patience(cx, self.peer, asked.tries);
-            let (rpc, message) = (asked.rpc, asked.message.clone());
+            asked.until = now + rpc_timeout(cx, self.peer, asked.tries);
+            let rpc = asked.rpc;
+            let message = asked.message.clone();
             self.send(cx, rpc, message);
         }
-        while !self.is_waiting() && self.rests <= now {
+        while !self.is_waiting() && self.paused_until <= now {
             let outcome = match &self.phase {
                 SessionPhase::Compare => self.compare(cx, trees),
                 SessionPhase::Leaves { .. } | SessionPhase::Chunks { .. } => self.list(cx),
@@ -277,7 +280,7 @@ impl Session {
         if self.continue_batch(trees) {
             return SessionStatus::Going;
         }
-        let portions = self.portions;
+        let batch_limits = self.batch_limits;
         let many = self.leaves.len() >= self.batch_leaves;
         if self.work.is_empty() || many {
             if self.leaves.is_empty() {
@@ -294,7 +297,7 @@ impl Session {
             });
             return SessionStatus::Going;
         }
-        let from = self.work.len().saturating_sub(portions.branches);
+        let from = self.work.len().saturating_sub(batch_limits.branches);
         let trie = trees.forest.trie(self.placement);
         let domain = trees.layout.domain((self.peer, self.placement));
         let branches = self.work.drain(from..).map(|prefix| Branch {
@@ -323,7 +326,7 @@ impl Session {
                 return SessionStatus::Failed("a part of a store cannot be listed");
             }
             if self.has_skipped {
-                cx.out.event(Event::Reached(Mark::LeafRests));
+                cx.out.event(Event::Reached(Mark::LeafBacksOff));
                 return SessionStatus::Failed(
                     "a large collection differs, and was compared a moment ago",
                 );
@@ -357,7 +360,7 @@ impl Session {
             trees.forest.doubt(*leaf);
             self.doubtful.push(*leaf);
         }
-        self.doubtful.truncate(Portions::NEAR.leaves);
+        self.doubtful.truncate(BatchLimits::NEAR.leaves);
         // The next pass must meet a leaf again that could not be listed whole.
         let ends = batch.walk.iter().flat_map(|walk| walk.chunk_by(u32::eq));
         self.walked.extend(
@@ -371,8 +374,10 @@ impl Session {
     /// Asks the peer for its keys or sums, or starts to read this node's.
     fn list(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
         let leaves = self.batch.as_ref().map(|batch| batch.leaves.clone());
-        let (leaves, placement) = (leaves.unwrap_or_default(), self.placement);
-        let (records, epoch) = (cx.limits.chunk_records, cx.cluster.ring.epoch());
+        let leaves = leaves.unwrap_or_default();
+        let placement = self.placement;
+        let records = cx.limits.chunk_records;
+        let epoch = cx.cluster.ring.epoch();
         let (range, wanted) = match &self.phase {
             SessionPhase::Leaves {
                 range,
@@ -392,17 +397,16 @@ impl Session {
             }
             SessionPhase::Leaves { range, .. } => (
                 range.clone(),
-                Wanted::Keys(records * self.portions.chunks_listed),
+                Wanted::Keys(records * self.batch_limits.chunks_listed),
             ),
             SessionPhase::Chunks { after, own } if own.is_empty() => {
-                let (after, until) = (after.clone(), None);
+                let after = after.clone();
+                let until = None;
                 (KeyRange { after, until }, Wanted::Chunks(records))
             }
             SessionPhase::Chunks { after, own } => {
-                let (after, ends) = (
-                    after.clone(),
-                    own.iter().map(|(end, _)| end.clone()).collect(),
-                );
+                let after = after.clone();
+                let ends = own.iter().map(|(end, _)| end.clone()).collect();
                 cx.out.event(Event::Reached(Mark::LeafWalked));
                 self.ask(
                     cx,
@@ -418,7 +422,7 @@ impl Session {
             SessionPhase::Compare | SessionPhase::Move { .. } => return SessionStatus::Going,
         };
         let ticket = cx.out.ticket();
-        let width = self.portions.leaves_scanned;
+        let width = self.batch_limits.leaves_scanned;
         match LeafScan::start(ticket, placement, leaves, range, wanted, width) {
             (scan, Some(command)) => {
                 self.own_scan = Some((ticket, cx.now.mono, scan));
@@ -434,7 +438,9 @@ impl Session {
         match &mut self.phase {
             SessionPhase::Chunks { own, .. } => *own = scan.chunks,
             SessionPhase::Leaves { range, theirs } => {
-                let (entries, more, blind) = (scan.entries, scan.more, scan.blind);
+                let entries = scan.entries;
+                let more = scan.more;
+                let blind = scan.blind;
                 if let Some(theirs) = theirs.take() {
                     let until = range.until.take();
                     self.settle(
@@ -483,9 +489,10 @@ impl Session {
             .iter()
             .filter(|list| list.more)
             .filter_map(|list| list.entries.last());
-        let stop = stops.map(|entry| &entry.place).min().cloned();
+        let stop = stops.map(|entry| &entry.record_key).min().cloned();
         let [own, theirs] = lists.each_ref().map(|list| {
-            let counts = |entry: &LeafKey| stop.as_ref().is_none_or(|stop| entry.place <= *stop);
+            let counts =
+                |entry: &LeafKey| stop.as_ref().is_none_or(|stop| entry.record_key <= *stop);
             &list.entries[..list.entries.partition_point(counts)]
         });
         let mut found = compare(own, theirs);
@@ -510,43 +517,43 @@ impl Session {
         self.phase = SessionPhase::Move {
             pulls: found.pulls.into(),
             pushes: found.pushes.into(),
-            parcel: Vec::new(),
-            parcel_bytes: 0,
+            push_batch: Vec::new(),
+            batch_bytes: 0,
             open: 0,
         };
     }
 
     /// Transfers the next batch of differing records: pulls from the peer first, then pushes to it.
     fn transfer(&mut self, cx: &mut Cx<'_>) -> SessionStatus {
-        let portions = self.portions;
+        let batch_limits = self.batch_limits;
         let SessionPhase::Move {
             pulls,
             pushes,
-            parcel,
-            parcel_bytes,
+            push_batch,
+            batch_bytes,
             open,
         } = &mut self.phase
         else {
             return SessionStatus::Going;
         };
         if !pulls.is_empty() {
-            let fitting = self.sizes.fitting(portions.parcel_bytes);
-            let count = fitting.clamp(Portions::NEAR.parcel_keys, portions.parcel_keys);
-            let places = pulls.iter().take(count).cloned().collect();
-            self.ask(cx, TreeMessage::Pull { places });
-        } else if !parcel.is_empty()
+            let fitting = self.sizes.fitting(batch_limits.batch_bytes);
+            let count = fitting.clamp(BatchLimits::NEAR.batch_keys, batch_limits.batch_keys);
+            let record_keys = pulls.iter().take(count).cloned().collect();
+            self.ask(cx, TreeMessage::Pull { record_keys });
+        } else if !push_batch.is_empty()
             && (pushes.is_empty()
-                || *parcel_bytes >= portions.parcel_bytes
-                || parcel.len() >= portions.parcel_keys)
+                || *batch_bytes >= batch_limits.batch_bytes
+                || push_batch.len() >= batch_limits.batch_keys)
         {
-            let records = parcel.clone();
+            let records = push_batch.clone();
             self.ask(cx, TreeMessage::Push { records });
         } else if !pushes.is_empty() {
-            let fitting = self.sizes.fitting(portions.parcel_bytes - *parcel_bytes);
-            let wanted = fitting.min(portions.parcel_keys - parcel.len());
-            *open = wanted.min(portions.records_read).min(pushes.len());
-            for place in pushes.drain(..*open) {
-                cx.submit_for(Caller::Tree(self.id), &place, Job::Read);
+            let fitting = self.sizes.fitting(batch_limits.batch_bytes - *batch_bytes);
+            let wanted = fitting.min(batch_limits.batch_keys - push_batch.len());
+            *open = wanted.min(batch_limits.records_read).min(pushes.len());
+            for record_key in pushes.drain(..*open) {
+                cx.submit_for(Caller::Tree(self.id), &record_key, Job::Read);
             }
         } else {
             self.phase = SessionPhase::Compare;
@@ -561,7 +568,7 @@ impl Session {
             rpc,
             message: message.clone(),
             sent: now,
-            until: now + patience(cx, self.peer, 0),
+            until: now + rpc_timeout(cx, self.peer, 0),
             tries: 0,
         });
         self.send(cx, rpc, message);
@@ -590,10 +597,10 @@ impl Session {
         let now = cx.now.mono;
         let travel = cx.cluster.gossip.round_trip(self.peer);
         let took = now.since(asked.sent).saturating_sub(travel);
-        self.rests = now + cx.governor.rest_of(Work::Compare, took);
+        self.paused_until = now + cx.governor.pause_for(Work::Compare, took);
         self.tally.moved_bytes += answer.weight() as u64;
         if matches!(answer, TreeMessage::Leaves { .. }) {
-            self.resize_batches(took, patience(cx, self.peer, 0));
+            self.resize_batches(took, rpc_timeout(cx, self.peer, 0));
         }
         match answer {
             TreeMessage::Sums {
@@ -641,13 +648,13 @@ impl Session {
     }
 
     /// Chooses the size of the next batch, from the time that the peer took to list this one.
-    fn resize_batches(&mut self, took: Duration, patience: Duration) {
+    fn resize_batches(&mut self, took: Duration, rpc_timeout: Duration) {
         let listed = self.batch.as_ref().map_or(0, |batch| batch.leaves.len());
-        if took >= patience {
-            self.batch_leaves = (listed / 2).max(Portions::NEAR.leaves);
-        } else if took * BATCH_GROWTH.into() < patience {
+        if took >= rpc_timeout {
+            self.batch_leaves = (listed / 2).max(BatchLimits::NEAR.leaves);
+        } else if took * BATCH_GROWTH.into() < rpc_timeout {
             let grown = listed * usize::from(BATCH_GROWTH);
-            self.batch_leaves = grown.clamp(self.batch_leaves, self.portions.leaves);
+            self.batch_leaves = grown.clamp(self.batch_leaves, self.batch_limits.leaves);
         }
     }
 
@@ -664,12 +671,12 @@ impl Session {
                 if trie.sum_within(child, domain) == *sum {
                     continue;
                 }
-                let rests = |resting: &BTreeSet<u32>| resting.contains(&child.bits);
+                let backs_off = |backed_off: &BTreeSet<u32>| backed_off.contains(&child.bits);
                 if !child.is_leaf() {
                     self.work.push(child);
-                } else if self.resting.as_ref().is_some_and(rests) {
+                } else if self.backed_off.as_ref().is_some_and(backs_off) {
                     self.has_skipped = true;
-                } else if self.resting.is_none() || !self.walked.contains(&child.bits) {
+                } else if self.backed_off.is_none() || !self.walked.contains(&child.bits) {
                     self.leaves.push(child.bits);
                 }
             }
@@ -682,14 +689,14 @@ impl Session {
     fn merge(
         &mut self,
         cx: &mut Cx<'_>,
-        records: Vec<(RecordKey, ReplicaState, u64)>,
+        records: Vec<(RecordKey, ReplicaState, GcEpoch)>,
     ) -> SessionStatus {
         let SessionPhase::Move { pulls, open, .. } = &mut self.phase else {
             return SessionStatus::Failed("an answer of the wrong kind");
         };
         let before = pulls.len();
-        for (place, state, generation) in records {
-            let Some(at) = pulls.iter().position(|wanted| *wanted == place) else {
+        for (record_key, state, gc_epoch) in records {
+            let Some(at) = pulls.iter().position(|wanted| *wanted == record_key) else {
                 continue;
             };
             pulls.remove(at);
@@ -700,18 +707,18 @@ impl Session {
                 continue;
             };
             self.sizes.note(&bytes);
-            let mine = cx.cluster.belongs_here(&place);
-            let decoded = format::decode(&place, &bytes).ok();
+            let mine = cx.cluster.belongs_here(&record_key);
+            let decoded = format::decode(&record_key, &bytes).ok();
             let Some(record) = decoded.filter(|_| mine) else {
                 self.failed_keys += 1;
                 continue;
             };
-            let job = Job::Merge(Merge::of(record, bytes, generation));
-            if generation < cx.replica.generation(place.token) {
-                cx.tell_behind(self.peer, place.token);
+            let job = Job::Merge(Merge::of(record, bytes, gc_epoch));
+            if gc_epoch < cx.replica.gc_epoch(record_key.token) {
+                cx.send_gc_epoch(self.peer, record_key.token);
             }
             *open += 1;
-            cx.submit_for(Caller::Tree(self.id), &place, job);
+            cx.submit_for(Caller::Tree(self.id), &record_key, job);
         }
         if before == pulls.len() {
             return SessionStatus::Failed("the peer has none of the records");
@@ -721,10 +728,10 @@ impl Session {
 
     /// Handles the result of a replica job: the merge of a pulled record, or the read of a record
     /// to push.
-    pub(super) fn done(&mut self, address: &RecordKey, done: Done, generation: u64) {
+    pub(super) fn done(&mut self, record_key: &RecordKey, done: Done, gc_epoch: GcEpoch) {
         let SessionPhase::Move {
-            parcel,
-            parcel_bytes,
+            push_batch,
+            batch_bytes,
             open,
             pushes,
             ..
@@ -738,17 +745,17 @@ impl Session {
                 self.tally.moved_keys += 1;
                 // The pulled record is merged. If the key must also be pushed to the peer, it still
                 // counts as differing.
-                let goes_on = pushes.contains(address);
+                let goes_on = pushes.contains(record_key);
                 self.tally.behind -= u64::from(!goes_on && self.tally.behind > 0);
             }
             Done::Read(Held::Present(stored)) => {
                 self.sizes.note(&stored.bytes);
-                if *parcel_bytes >= self.portions.parcel_bytes {
-                    // Records that were read beside this one have filled the parcel.
-                    return pushes.push_front(address.clone());
+                if *batch_bytes >= self.batch_limits.batch_bytes {
+                    // Records that were read beside this one have filled the batch.
+                    return pushes.push_front(record_key.clone());
                 }
-                *parcel_bytes += stored.bytes.len();
-                parcel.push((address.clone(), stored.bytes.clone(), generation));
+                *batch_bytes += stored.bytes.len();
+                push_batch.push((record_key.clone(), stored.bytes.clone(), gc_epoch));
             }
             Done::Read(Held::Absent | Held::Unreadable) => {
                 self.tally.behind = self.tally.behind.saturating_sub(1);
@@ -760,17 +767,17 @@ impl Session {
 
     fn pushed(&mut self, failed: u32) {
         let SessionPhase::Move {
-            parcel,
-            parcel_bytes,
+            push_batch,
+            batch_bytes,
             ..
         } = &mut self.phase
         else {
             return;
         };
-        let sent = parcel.len() as u64;
+        let sent = push_batch.len() as u64;
         let stored = sent.saturating_sub(u64::from(failed));
-        parcel.clear();
-        *parcel_bytes = 0;
+        push_batch.clear();
+        *batch_bytes = 0;
         self.failed_keys += u64::from(failed);
         self.tally.moved_keys += stored;
         self.tally.behind = self.tally.behind.saturating_sub(stored);
@@ -795,17 +802,18 @@ impl Session {
             cx.out.scan(Purpose::Trees, command);
             return true;
         }
-        for address in std::mem::take(&mut scan.damaged) {
-            cx.submit_for(Caller::Nobody, &address, Job::Read);
+        for record_key in std::mem::take(&mut scan.damaged) {
+            cx.submit_for(Caller::Nobody, &record_key, Job::Read);
         }
         self.listed(scan);
         true
     }
 }
 
-fn patience(cx: &Cx<'_>, peer: NodeId, tries: u32) -> Duration {
+fn rpc_timeout(cx: &Cx<'_>, peer: NodeId, tries: u32) -> Duration {
     // The timeout is generous: the peer fsyncs pushed records before it answers, and other batches
     // may be queued first. But a lost question holds up the repair of this pair for all that time.
-    let first = (cx.patience(peer) * 8).clamp(Duration::from_millis(500), Duration::from_secs(4));
+    let first =
+        (cx.rpc_timeout(peer) * 8).clamp(Duration::from_millis(500), Duration::from_secs(4));
     first * (tries + 1)
 }

@@ -29,7 +29,7 @@ use crate::{
     message::BucketId,
     model::{
         key::successor,
-        versions::{Container, ContextKey},
+        versions::{ContextKey, VersionSet},
     },
     replica::{Held, RecordChange, Replica},
     storage::{
@@ -93,20 +93,20 @@ enum Reach {
 }
 
 impl Scan {
-    /// Notes that a record's hash has changed from `old`, if that is known. Returns false if the scan can no
-    /// longer be exact, or would take too much memory.
-    fn follow(&mut self, address: &RecordKey, old: Option<u64>, new: u64) -> bool {
-        if !(self.span.first..self.span.end).contains(&leaf_of(address.token)) {
+    /// Records that a record's hash has changed from `old`, if that is known. Returns false if the scan can
+    /// no longer be exact, or would take too much memory.
+    fn follow(&mut self, record_key: &RecordKey, old: Option<u64>, new: u64) -> bool {
+        if !(self.span.first..self.span.end).contains(&leaf_of(record_key.token)) {
             return true;
         }
         match &mut self.passed {
-            Some((last, sums)) if address <= last && !self.found.contains_key(address) => {
-                let sum = sums.entry(address.bucket).or_default();
+            Some((last, sums)) if record_key <= last && !self.found.contains_key(record_key) => {
+                let sum = sums.entry(record_key.bucket).or_default();
                 *sum = sum.wrapping_add(new).wrapping_sub(old.unwrap_or(0));
                 old.is_some()
             }
             Some(_) | None => {
-                self.touched.insert(address.clone(), new);
+                self.touched.insert(record_key.clone(), new);
                 self.touched.len() <= TOUCHED_MAX
             }
         }
@@ -130,7 +130,8 @@ impl Scan {
                 ..search
             },
             (Some(_) | None, None) if items.is_ok() && !more => {
-                let (end, blind) = (self.span.end, None);
+                let end = self.span.end;
+                let blind = None;
                 return Reach::Through { end, blind };
             }
             // The page contains damage at an unknown place. Find the damaged leaf by binary search:
@@ -146,7 +147,8 @@ impl Scan {
         };
         self.search = Some(search);
         if search.end - search.first == 1 {
-            let (end, blind) = (search.end, Some(search.first));
+            let end = search.end;
+            let blind = Some(search.first);
             return Reach::Through { end, blind };
         }
         let before = Span {
@@ -350,16 +352,14 @@ impl Forest {
     /// Updates the hash of the leaf that holds a changed record.
     pub(crate) fn changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
         let RecordChange { location, old, new } = change;
-        let address = &location.key;
-        let leaf = leaf_of(address.token);
+        let record_key = &location.key;
+        let leaf = leaf_of(record_key.token);
         let is_readable = !matches!(old, Held::Unreadable);
-        let (old, new) = (
-            self.hasher.held(address, old),
-            self.hasher.held(address, new),
-        );
+        let old = self.hasher.held(record_key, old);
+        let new = self.hasher.held(record_key, new);
         // A scan that cannot follow the change begins again later.
         self.scan
-            .take_if(|scan| !scan.follow(address, is_readable.then_some(old), new));
+            .take_if(|scan| !scan.follow(record_key, is_readable.then_some(old), new));
         if self.frontier <= leaf {
             return;
         }
@@ -367,7 +367,7 @@ impl Forest {
             // The record's earlier contribution to the leaf hash is unknown, so rescan the leaf.
             self.doubt(leaf);
         }
-        if let Some(placement) = self.placement(address.bucket, leaf, catalogue) {
+        if let Some(placement) = self.placement(record_key.bucket, leaf, catalogue) {
             let trie = self.tries.entry(placement).or_default();
             trie.add(leaf, new.wrapping_sub(old));
         } else {
@@ -491,26 +491,26 @@ impl Forest {
         catalogue: &Catalogue,
         told: &mut PageFindings,
     ) {
-        let Some(address) = RecordKey::parse(store_key) else {
+        let Some(record_key) = RecordKey::parse(store_key) else {
             return;
         };
-        if catalogue.is_dropped(address.bucket) {
-            return told.dropped.push(address);
+        if catalogue.is_dropped(record_key.bucket) {
+            return told.dropped.push(record_key);
         }
-        let held = replica.decoded(&(&address).into(), value);
-        let hash = self.hasher.held(&address, &held);
-        if let Some(at_ms) = held.container().and_then(Container::expires_at_ms) {
-            told.mortal.push((address.clone(), at_ms));
+        let held = replica.decoded(&(&record_key).into(), value);
+        let hash = self.hasher.held(&record_key, &held);
+        if let Some(at_ms) = held.version_set().and_then(VersionSet::expires_at_ms) {
+            told.mortal.push((record_key.clone(), at_ms));
         }
         let is_single = matches!(scan.reason, Reason::Unread | Reason::Doubt);
-        if !is_single && let Some(container) = held.container() {
+        if !is_single && let Some(version_set) = held.version_set() {
             told.gc_candidates
-                .extend(GcCandidate::of(&address, container));
+                .extend(GcCandidate::of(&record_key, version_set));
         }
         if !is_single && held.is_suspect() {
-            told.damaged.push(address.clone());
+            told.damaged.push(record_key.clone());
         }
-        scan.found.insert(address, hash);
+        scan.found.insert(record_key, hash);
     }
 
     /// Returns the hashes of the records that a scan has not summed up yet, as of now.
@@ -522,18 +522,18 @@ impl Forest {
     ) -> BTreeMap<RecordKey, u64> {
         let mut states = std::mem::take(&mut open.found);
         states.append(&mut open.touched);
-        states.retain(|address, _| (span.first..span.end).contains(&leaf_of(address.token)));
+        states.retain(|record_key, _| (span.first..span.end).contains(&leaf_of(record_key.token)));
         let first = first_token(span.first).unwrap_or(u64::MAX);
         let last = first_token(span.end).map_or(u64::MAX, |end| end - 1);
         // For a key with a write in progress, hash its last completed state. The scan may have read
         // either state.
-        for (address, held) in replica.durable(first..=last) {
+        for (record_key, held) in replica.durable(first..=last) {
             let is_passed = open
                 .passed
                 .as_ref()
-                .is_some_and(|(last, _)| address <= last);
-            if !is_passed || states.contains_key(address) {
-                states.insert(address.clone(), self.hasher.held(address, held));
+                .is_some_and(|(last, _)| record_key <= last);
+            if !is_passed || states.contains_key(record_key) {
+                states.insert(record_key.clone(), self.hasher.held(record_key, held));
             }
         }
         states
@@ -552,12 +552,15 @@ impl Forest {
             replica,
         );
         let mut sums = scan.passed.take().map(|(_, sums)| sums).unwrap_or_default();
-        for (address, hash) in states.into_iter().filter(|(address, _)| *address <= last) {
+        for (record_key, hash) in states
+            .into_iter()
+            .filter(|(record_key, _)| *record_key <= last)
+        {
             // The write that repairs a damaged record may not know what the scan has read.
-            if hash == self.hasher.doubt(&address) {
-                scan.found.insert(address, hash);
+            if hash == self.hasher.doubt(&record_key) {
+                scan.found.insert(record_key, hash);
             } else {
-                let sum = sums.entry(address.bucket).or_default();
+                let sum = sums.entry(record_key.bucket).or_default();
                 *sum = sum.wrapping_add(hash);
             }
         }
@@ -575,7 +578,8 @@ impl Forest {
         catalogue: &Catalogue,
     ) -> u64 {
         let states = self.states(&mut open, span, replica).into_iter();
-        let states = states.map(|(address, hash)| (leaf_of(address.token), address.bucket, hash));
+        let states =
+            states.map(|(record_key, hash)| (leaf_of(record_key.token), record_key.bucket, hash));
         let passed = open.passed.into_iter().flat_map(|(_, sums)| sums);
         let passed = passed.map(|(bucket, sum)| (span.first, bucket, sum));
         let mut sums: BTreeMap<Placement, BTreeMap<u32, u64>> = BTreeMap::new();
@@ -656,7 +660,8 @@ impl Forest {
             let is_wrong =
                 |leaf| ours.leaf(leaf) != right.leaf(leaf) && !self.unread.contains(leaf);
             let (leaf, _) = leaves.find(|(leaf, _)| is_wrong(*leaf))?;
-            let (is, should) = (ours.leaf(leaf), right.leaf(leaf));
+            let is = ours.leaf(leaf);
+            let should = right.leaf(leaf);
             Some(format!(
                 "leaf {leaf} of {placement} is {is:x}, stored is {should:x}"
             ))

@@ -15,7 +15,7 @@ use quorate_ring::{NodeId, NodeUuid};
 use xxhash_rust::xxh3::xxh3_64_with_secret;
 
 use crate::{
-    model::versions::{Container, ContextKey, Stamp, codec},
+    model::versions::{ContextKey, Stamp, VersionSet, codec},
     replica::Held,
     storage::RecordKey,
 };
@@ -54,7 +54,7 @@ impl Hasher {
             Held::Absent => 0,
             Held::Unreadable => self.doubt(key),
             Held::Present(stored) => *stored.sum.get_or_init(|| {
-                let state = self.state(key, &stored.record.container);
+                let state = self.state(key, &stored.record.version_set);
                 if stored.record.suspect {
                     state.wrapping_add(self.doubt(key))
                 } else {
@@ -65,13 +65,13 @@ impl Hasher {
     }
 
     /// The hash of a key's versions and clock. Zero if there are none.
-    pub(crate) fn state(&mut self, key: &RecordKey, container: &Container) -> u64 {
-        if container.clock().is_empty() {
+    pub(crate) fn state(&mut self, key: &RecordKey, version_set: &VersionSet) -> u64 {
+        if version_set.clock().is_empty() {
             return 0;
         }
         self.begin(key);
-        codec::put_clock(&mut self.scratch, container.clock());
-        for (dot, sibling) in container.siblings() {
+        codec::put_clock(&mut self.scratch, version_set.clock());
+        for (dot, sibling) in version_set.siblings() {
             let lasts = sibling.expires_at_ms.is_none();
             let value = sibling.value.as_ref().filter(|_| lasts);
             let out = &mut self.scratch;
@@ -83,7 +83,7 @@ impl Hasher {
             out.put_u64_le(sibling.request_hash);
             out.put_u64_le(sibling.written_at_ms);
             out.put_u64_le(sibling.expires_at_ms.map_or(0, |at| at.saturating_add(1)));
-            out.put_u64_le(container.stamp().map_or(0, Stamp::get));
+            out.put_u64_le(version_set.stamp().map_or(0, Stamp::get));
             if let Some(content_type) = &sibling.content_type {
                 out.put_slice(content_type.as_str().as_bytes());
             }

@@ -79,7 +79,8 @@ mod tests {
     proptest! {
         #[test]
         fn it_is_a_set(changes in prop::collection::vec((0_u32..200, any::<bool>()), 0..200)) {
-            let (mut set, mut model) = (LeafSet::default(), BTreeSet::new());
+            let mut set = LeafSet::default();
+            let mut model = BTreeSet::new();
             for (leaf, is_in) in changes {
                 if is_in {
                     set.insert(leaf);

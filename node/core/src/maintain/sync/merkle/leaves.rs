@@ -3,8 +3,8 @@
 //! The list is read from the store, not from memory: the trie shows that a leaf differs, the store
 //! shows which keys do.
 //!
-//! After a cut, a leaf differs for nearly each new key, and one store command for each leaf would take most
-//! of the time. So a page may cover several leaves, while few other records lie between them.
+//! After a network partition, a leaf differs for nearly each new key, and one store command for each leaf
+//! would take most of the time. So a page may cover several leaves, while few other records lie between them.
 
 use bytes::Bytes;
 use quorate_ring::{NodeUuid, Placement};
@@ -12,7 +12,7 @@ use quorate_ring::{NodeUuid, Placement};
 use super::{forest::edge, hash::Hasher};
 use crate::{
     cluster::buckets::Catalogue,
-    message::sync::{ASK_CHUNKS_MAX, Holds, KeyRange, LeafKey},
+    message::sync::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
     model::key::successor,
     replica::Held,
     storage::{Bounds, Command, RecordKey, ScanResult, Table, Ticket, trie::leaf_of},
@@ -77,10 +77,12 @@ impl LeafScan {
         wanted: Wanted,
         width_max: usize,
     ) -> (Self, Option<Command>) {
-        let first = after.as_ref().map_or(0, |place| leaf_of(place.token));
+        let first = after
+            .as_ref()
+            .map_or(0, |record_key| leaf_of(record_key.token));
         let last = until
             .as_ref()
-            .map_or(u32::MAX, |place| leaf_of(place.token));
+            .map_or(u32::MAX, |record_key| leaf_of(record_key.token));
         leaves.retain(|leaf| (first..=last).contains(leaf));
         let resumed = after.filter(|_| leaves.first() == Some(&first));
         let mut scan = Self {
@@ -88,7 +90,7 @@ impl LeafScan {
             wanted,
             leaves,
             at: 0,
-            resumed: resumed.map(|place| successor(&place.store_key())),
+            resumed: resumed.map(|record_key| successor(&record_key.store_key())),
             width: 1,
             width_max,
             until,
@@ -207,49 +209,49 @@ impl LeafScan {
         hasher: &mut Hasher,
         catalogue: &Catalogue,
     ) {
-        let Some(place) = RecordKey::parse(store_key) else {
+        let Some(record_key) = RecordKey::parse(store_key) else {
             return;
         };
-        if catalogue.placement(place.bucket) != Some(self.placement) {
+        if catalogue.placement(record_key.bucket) != Some(self.placement) {
             return;
         }
-        let held = Held::decode(&place, value);
+        let held = Held::decode(&record_key, value);
         if !matches!(self.wanted, Wanted::Keys(_)) {
-            let hash = hasher.held(&place, &held);
-            return self.add(place, hash, value.len());
+            let hash = hasher.held(&record_key, &held);
+            return self.add(record_key, hash, value.len());
         }
         if held.is_suspect() {
-            self.damaged.push(place.clone());
+            self.damaged.push(record_key.clone());
         }
         let holds = match &held {
-            Held::Present(stored) if stored.record.container.clock().is_empty() => return,
-            Held::Present(stored) => Holds::Record {
-                clock: stored.record.container.clock().clone(),
-                hash: hasher.state(&place, &stored.record.container),
+            Held::Present(stored) if stored.record.version_set.clock().is_empty() => return,
+            Held::Present(stored) => RecordSummary::Record {
+                clock: stored.record.version_set.clock().clone(),
+                hash: hasher.state(&record_key, &stored.record.version_set),
             },
             Held::Absent => return,
-            Held::Unreadable => Holds::Unreadable,
+            Held::Unreadable => RecordSummary::Unreadable,
         };
-        self.entries.push(LeafKey { place, holds });
+        self.entries.push(LeafKey { record_key, holds });
     }
 
     /// Adds a record to its chunk.
-    fn add(&mut self, place: RecordKey, hash: u64, bytes: usize) {
-        self.close_chunks_before(Some(&place));
+    fn add(&mut self, record_key: RecordKey, hash: u64, bytes: usize) {
+        self.close_chunks_before(Some(&record_key));
         self.sum = self.sum.wrapping_add(hash);
         self.summed = (self.summed.0 + 1, self.summed.1 + bytes);
         if let Wanted::Chunks(each) = self.wanted
             && (self.summed.0.is_multiple_of(each) || self.is_full())
         {
-            self.close_chunk(Some(place));
+            self.close_chunk(Some(record_key));
         }
     }
 
     /// Completes the peer's chunks that end before a key, or all of them.
-    fn close_chunks_before(&mut self, place: Option<&RecordKey>) {
+    fn close_chunks_before(&mut self, record_key: Option<&RecordKey>) {
         while let Wanted::Sums(ends, _) = &self.wanted
             && let Some(end) = ends.get(self.chunks.len())
-            && place.is_none_or(|place| end.as_ref().is_some_and(|end| end < place))
+            && record_key.is_none_or(|record_key| end.as_ref().is_some_and(|end| end < record_key))
         {
             self.close_chunk(end.clone());
         }
@@ -276,17 +278,18 @@ pub(crate) struct LeafDifference {
 /// Compares this node's and the peer's sorted key lists of the same Merkle leaves.
 pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
     let mut found = LeafDifference::default();
-    let (mut a, mut b) = (ours.iter().peekable(), theirs.iter().peekable());
+    let mut a = ours.iter().peekable();
+    let mut b = theirs.iter().peekable();
     loop {
         let order = match (a.peek(), b.peek()) {
-            (Some(a), Some(b)) => a.place.cmp(&b.place),
+            (Some(a), Some(b)) => a.record_key.cmp(&b.record_key),
             (Some(_), None) => std::cmp::Ordering::Less,
             (None, Some(_)) => std::cmp::Ordering::Greater,
             (None, None) => return found,
         };
         let our = if order.is_le() { a.next() } else { None };
         let their = if order.is_ge() { b.next() } else { None };
-        let Some(place) = our.or(their).map(|entry| &entry.place) else {
+        let Some(record_key) = our.or(their).map(|entry| &entry.record_key) else {
             return found;
         };
         let (pull, push) = directions(our, their);
@@ -294,15 +297,15 @@ pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
             continue;
         }
         found.keys += 1;
-        let leaf = leaf_of(place.token);
+        let leaf = leaf_of(record_key.token);
         if found.leaves.last() != Some(&leaf) {
             found.leaves.push(leaf);
         }
         if pull {
-            found.pulls.push(place.clone());
+            found.pulls.push(record_key.clone());
         }
         if push {
-            found.pushes.push(place.clone());
+            found.pushes.push(record_key.clone());
         }
     }
 }
@@ -311,8 +314,8 @@ pub(crate) fn compare(ours: &[LeafKey], theirs: &[LeafKey]) -> LeafDifference {
 /// node's clock covers is not sent.
 fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
     let readable = |entry: Option<&LeafKey>| match entry.map(|entry| &entry.holds) {
-        Some(Holds::Record { clock, hash }) => Some((clock.clone(), *hash)),
-        Some(Holds::Unreadable) | None => None,
+        Some(RecordSummary::Record { clock, hash }) => Some((clock.clone(), *hash)),
+        Some(RecordSummary::Unreadable) | None => None,
     };
     match (readable(our), readable(their)) {
         (None, None) => (false, false),
@@ -320,7 +323,8 @@ fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
         (Some(_), None) => (false, true),
         (Some((_, ours)), Some((_, theirs))) if ours == theirs => (false, false),
         (Some((ours, _)), Some((theirs, _))) => {
-            let (above, below) = (ours.dominates(&theirs), theirs.dominates(&ours));
+            let above = ours.dominates(&theirs);
+            let below = theirs.dominates(&ours);
             // Transfer from the node whose clock is ahead. If the clocks are concurrent, or equal
             // although the versions differ, transfer in both directions.
             // The notes and marks of a counter change without its clock.
@@ -348,25 +352,28 @@ mod tests {
             clock.insert(Dot { actor, n: *n });
         }
         LeafKey {
-            place: RecordKey {
+            record_key: RecordKey {
                 token: u64::from(key) << 56,
                 bucket: BucketId(1),
                 key: Bytes::copy_from_slice(&[key]),
             },
-            holds: Holds::Record { clock, hash },
+            holds: RecordSummary::Record { clock, hash },
         }
     }
 
     fn unreadable(key: u8) -> LeafKey {
-        let holds = Holds::Unreadable;
+        let holds = RecordSummary::Unreadable;
         LeafKey {
             holds,
             ..entry(key, &[], 0)
         }
     }
 
-    fn keys(places: &[RecordKey]) -> Vec<u8> {
-        places.iter().map(|place| place.key[0]).collect()
+    fn keys(record_keys: &[RecordKey]) -> Vec<u8> {
+        record_keys
+            .iter()
+            .map(|record_key| record_key.key[0])
+            .collect()
     }
 
     #[test]
@@ -407,17 +414,20 @@ mod tests {
         width: usize,
     ) -> (Vec<RecordKey>, usize, usize) {
         let catalogue = Catalogue::founding(3);
-        let (bucket, placement) = (catalogue.find("default").unwrap().id, Placement::new(3));
+        let bucket = catalogue.find("default").unwrap().id;
+        let placement = Placement::new(3);
         let mut hasher = Hasher::new(&ContextKey::new([1; 32]), NodeId::new(1));
         let tokens =
             (0..2_000).flat_map(|leaf| (0..each).map(move |at| first_token(leaf).unwrap() + at));
         let store: Vec<Bytes> = tokens
             .map(|token| RecordKey::new(token, bucket, Bytes::new()).store_key())
             .collect();
-        let (range, wanted) = (KeyRange::default(), Wanted::Keys(usize::MAX));
+        let range = KeyRange::default();
+        let wanted = Wanted::Keys(usize::MAX);
         let (mut scan, mut next) =
             LeafScan::start(Ticket(1), placement, leaves.to_vec(), range, wanted, width);
-        let (mut commands, mut records) = (0, 0);
+        let mut commands = 0;
+        let mut records = 0;
         while let Some(Command::Scan { ticket, bounds, .. }) = next {
             let [start, end] =
                 [&bounds.start, &bounds.end].map(|edge| store.partition_point(|key| key < edge));
@@ -436,7 +446,7 @@ mod tests {
             next = scan.scanned(ticket, &items, more, &mut hasher, &catalogue);
         }
         assert_eq!(scan.blind, leaves.contains(&damaged));
-        let keys = scan.entries.into_iter().map(|entry| entry.place);
+        let keys = scan.entries.into_iter().map(|entry| entry.record_key);
         (keys.collect(), commands, records)
     }
 

@@ -1,4 +1,4 @@
-//! Folding keeps a counter small: old notes, and the shares of actors that have ended, become one sum
+//! Folding keeps a counter small: old duplicates, and the shards of actors that have ended, become one sum
 //! for each window.
 //!
 //! The owners agree only on that *part*. The rest of the counter may change all the time.
@@ -7,7 +7,7 @@ use quorate_ring::NodeUuid;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Counter, FoldRound, Increment, Note, Share, Windows};
+use super::{Counter, Duplicate, FoldRound, Increment, Shard, Windows};
 use crate::model::versions::dot::Actor;
 
 /// The sum of all that was folded.
@@ -17,17 +17,17 @@ pub struct Base {
     pub round: FoldRound,
     /// The sums. Empty if every folded increment was deleted or had expired.
     pub sums: Windows,
-    /// The shares that the last fold took, ascending. Merges drop them. Older states are fenced off.
+    /// The shards that the last fold took, ascending. Merges drop them. Older states are fenced off.
     pub names: Vec<Actor>,
-    /// The notes up to this time, in unix milliseconds, are folded, and are never made again.
+    /// The duplicates up to this time, in unix milliseconds, are folded, and are never made again.
     pub upto_ms: u64,
 }
 
 impl Counter {
-    /// Returns the actor under which a data directory goes on counting, if it has a share.
+    /// Returns the actor under which a data directory goes on counting, if it has a shard.
     #[must_use]
     pub fn newest_of(&self, uuid: NodeUuid) -> Option<Actor> {
-        self.shares
+        self.shards
             .keys()
             .rfind(|actor| actor.uuid == uuid)
             .copied()
@@ -41,52 +41,55 @@ impl Counter {
         let is_open = |actor: Actor| {
             owners.contains(&actor.uuid) && self.newest_of(actor.uuid) == Some(actor)
         };
-        let mut names: Vec<Actor> = self.shares.keys().copied().collect();
+        let mut names: Vec<Actor> = self.shards.keys().copied().collect();
         names.retain(|actor| !is_open(*actor) && self.is_at_rest(*actor, upto_ms));
         let mut base = Base {
             names,
             upto_ms,
             ..Base::default()
         };
-        base.sums = self.sums(self.folded_shares(&base), self.folded_notes(&base));
-        let is_news = !base.names.is_empty() || self.folded_notes(&base).next().is_some();
+        base.sums = self.sums(self.folded_shards(&base), self.folded_duplicates(&base));
+        let is_news = !base.names.is_empty() || self.folded_duplicates(&base).next().is_some();
         is_news.then_some(base)
     }
 
-    /// True if there is such a share, and neither it nor a note about it is newer than `upto_ms`.
+    /// True if there is such a shard, and neither it nor a duplicate about it is newer than `upto_ms`.
     fn is_at_rest(&self, actor: Actor, upto_ms: u64) -> bool {
-        let mut newer = self.notes.values().filter(|note| upto_ms < note.at_ms);
-        let share = self.shares.get(&actor);
-        share.is_some_and(|share| share.touched_ms() <= upto_ms)
-            && !newer.any(|note| note.dots.iter().any(|dot| dot.actor == actor))
+        let mut newer = self
+            .duplicates
+            .values()
+            .filter(|duplicate| upto_ms < duplicate.at_ms);
+        let shard = self.shards.get(&actor);
+        shard.is_some_and(|shard| shard.touched_ms() <= upto_ms)
+            && !newer.any(|duplicate| duplicate.dots.iter().any(|dot| dot.actor == actor))
     }
 
-    fn folded_shares<'a>(&'a self, base: &'a Base) -> impl Iterator<Item = &'a Share> {
-        base.names.iter().filter_map(|actor| self.shares.get(actor))
+    fn folded_shards<'a>(&'a self, base: &'a Base) -> impl Iterator<Item = &'a Shard> {
+        base.names.iter().filter_map(|actor| self.shards.get(actor))
     }
 
-    fn folded_notes<'a>(
+    fn folded_duplicates<'a>(
         &'a self,
         base: &'a Base,
-    ) -> impl Iterator<Item = (&'a Increment, &'a Note)> {
-        let notes = self.notes.iter();
-        notes.filter(|(_, note)| note.at_ms <= base.upto_ms)
+    ) -> impl Iterator<Item = (&'a Increment, &'a Duplicate)> {
+        let duplicates = self.duplicates.iter();
+        duplicates.filter(|(_, duplicate)| duplicate.at_ms <= base.upto_ms)
     }
 
     /// Returns a hash of the part that `base` folds. `None` if this state cannot fold it.
     #[must_use]
     pub fn part(&self, base: &Base) -> Option<u128> {
         let is_at_rest = |actor: &Actor| self.is_at_rest(*actor, base.upto_ms);
-        let sums = self.sums(self.folded_shares(base), self.folded_notes(base));
+        let sums = self.sums(self.folded_shards(base), self.folded_duplicates(base));
         if !base.names.iter().all(is_at_rest) || sums != base.sums {
             return None;
         }
         let mut hash = Xxh3::new();
         hash_round(&mut hash, self.base.round);
-        self.folded_shares(base)
-            .for_each(|share| hash_share(&mut hash, share));
-        self.folded_notes(base)
-            .for_each(|note| hash_note(&mut hash, note));
+        self.folded_shards(base)
+            .for_each(|shard| hash_shard(&mut hash, shard));
+        self.folded_duplicates(base)
+            .for_each(|duplicate| hash_duplicate(&mut hash, duplicate));
         Some(hash.digest128())
     }
 
@@ -102,17 +105,17 @@ impl Counter {
         is_promised
     }
 
-    /// Returns a hash of the whole state. The dot of a share stands for its list and its end.
+    /// Returns a hash of the whole state. The dot of a shard stands for its list and its end.
     #[must_use]
     pub fn hash(&self) -> u64 {
         let mut hash = Xxh3::new();
-        for (actor, share) in &self.shares {
+        for (actor, shard) in &self.shards {
             hash_actor(&mut hash, *actor);
-            hash_share(&mut hash, share);
+            hash_shard(&mut hash, shard);
         }
-        self.notes
+        self.duplicates
             .iter()
-            .for_each(|note| hash_note(&mut hash, note));
+            .for_each(|duplicate| hash_duplicate(&mut hash, duplicate));
         for round in [self.base.round, self.voted, self.wiped] {
             hash_round(&mut hash, round);
         }
@@ -132,14 +135,14 @@ fn hash_actor(hash: &mut Xxh3, actor: Actor) {
     hash.update(&actor.epoch.to_le_bytes());
 }
 
-fn hash_share(hash: &mut Xxh3, share: &Share) {
-    hash.update(&share.now.n.to_le_bytes());
-    hash.update(&share.deleted.n.to_le_bytes());
+fn hash_shard(hash: &mut Xxh3, shard: &Shard) {
+    hash.update(&shard.now.n.to_le_bytes());
+    hash.update(&shard.deleted.n.to_le_bytes());
 }
 
-fn hash_note(hash: &mut Xxh3, (increment, note): (&Increment, &Note)) {
+fn hash_duplicate(hash: &mut Xxh3, (increment, duplicate): (&Increment, &Duplicate)) {
     hash.update(&increment.op.to_bytes());
-    for dot in &note.dots {
+    for dot in &duplicate.dots {
         hash_actor(hash, dot.actor);
         hash.update(&dot.n.to_le_bytes());
     }

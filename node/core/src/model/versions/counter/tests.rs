@@ -10,7 +10,7 @@ use quorate_ring::NodeUuid;
 
 use super::*;
 use crate::{
-    model::versions::{Container, Minter, digest, receive},
+    model::versions::{Minter, VersionSet, digest, receive},
     storage::{BucketId, RecordKey, format},
 };
 
@@ -20,19 +20,19 @@ const OWNERS: usize = 3;
 /// A replica's state, and the truth about it.
 #[derive(Clone, Debug, Default)]
 struct Held {
-    state: Option<Container>,
+    state: Option<VersionSet>,
     seen: BTreeSet<u32>,
     removed: BTreeSet<u32>,
     /// The end that each copy of an operation got when it was applied.
     ends: BTreeSet<(End, u32)>,
-    generation: u64,
+    gc_epoch: u64,
 }
 
 impl Held {
     fn counter(&self) -> Counter {
         self.state
             .as_ref()
-            .and_then(Container::counter)
+            .and_then(VersionSet::counter)
             .cloned()
             .unwrap_or_default()
     }
@@ -47,12 +47,12 @@ impl Held {
     }
 
     fn store(&mut self, counter: Counter) {
-        self.state = Some(Container::of_counter(counter));
+        self.state = Some(VersionSet::of_counter(counter));
     }
 
     fn forget(&mut self) {
         *self = Self {
-            generation: self.generation,
+            gc_epoch: self.gc_epoch,
             ..Self::default()
         };
     }
@@ -199,10 +199,10 @@ impl World {
         let fresh = counter.fresh_end(self.now_ms, self.lifetime);
         let newest = counter.newest_of(minter.uuid());
         let goes_on = newest.is_none_or(|actor| !counter.outlasts(actor, fresh));
-        let clock = held.state.as_ref().map(Container::clock);
+        let clock = held.state.as_ref().map(VersionSet::clock);
         let (actor, _) = minter.actor(clock.filter(|_| goes_on)).unwrap();
         counter.enter_window(actor, fresh);
-        let end = counter.shares[&actor].end;
+        let end = counter.shards[&actor].end;
         assert!(self.now_ms < end.0 && end <= fresh, "{counter:?}");
         let answer = |dot| {
             if self.unanswered.contains(&dot) {
@@ -243,11 +243,11 @@ impl World {
 
     fn sync(&mut self, from: usize, to: usize) {
         // A sender whose state is refused as too old reads it again.
-        let generation = self.nodes[to].1.generation;
+        let gc_epoch = self.nodes[to].1.gc_epoch;
         self.take(
             to,
             &Held {
-                generation,
+                gc_epoch,
                 ..self.nodes[from].1.clone()
             },
         );
@@ -255,20 +255,20 @@ impl World {
 
     fn take(&mut self, node: usize, message: &Held) {
         let (minter, held) = &mut self.nodes[node];
-        let Some(container) = message
+        let Some(version_set) = message
             .state
             .clone()
-            .filter(|_| held.generation <= message.generation)
+            .filter(|_| held.gc_epoch <= message.gc_epoch)
         else {
             return;
         };
         let key = RecordKey::new(1, BucketId(1), "k".into());
-        let bytes = format::encode(&key, &format::Record::of(container));
-        let incoming = format::decode(&key, &bytes).unwrap().container;
+        let bytes = format::encode(&key, &format::Record::of(version_set));
+        let incoming = format::decode(&key, &bytes).unwrap().version_set;
         assert_eq!(Some(&incoming), message.state.as_ref());
         let merged = receive(held.state.as_ref(), incoming, minter)
             .unwrap()
-            .container;
+            .version_set;
         if let Some(before) = &held.state {
             assert_eq!(
                 digest(before) == digest(&merged),
@@ -305,7 +305,7 @@ impl World {
             .then_some(())?;
         self.nodes
             .iter_mut()
-            .for_each(|(_, held)| held.generation += 1);
+            .for_each(|(_, held)| held.gc_epoch += 1);
         self.agreed.push(base);
         Some(())
     }
@@ -498,6 +498,6 @@ proptest! {
     ) {
         let healed = format!("{history}; handoff F A; handoff G A; settle; age; fold; commit A");
         let counter = World::play(&healed, listed).nodes[0].1.counter();
-        prop_assert!(counter.shares.len() <= OWNERS && counter.notes.is_empty(), "{counter:?}");
+        prop_assert!(counter.shards.len() <= OWNERS && counter.duplicates.is_empty(), "{counter:?}");
     }
 }

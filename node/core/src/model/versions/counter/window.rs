@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Counter, Increment, Note, Share};
+use super::{Counter, Duplicate, Increment, Shard};
 use crate::model::versions::dot::{Actor, Dot};
 
 /// When increments expire, in unix milliseconds. The default has always passed.
@@ -42,14 +42,14 @@ impl Counter {
     /// Returns the windows that have increments which are neither deleted nor known to have expired.
     #[must_use]
     pub fn windows(&self) -> Windows {
-        self.sums(self.shares.values(), self.notes.iter())
+        self.sums(self.shards.values(), self.duplicates.iter())
     }
 
-    /// Adds up what is live of the base, these shares and these notes.
+    /// Adds up what is live of the base, these shards and these duplicates.
     pub(super) fn sums<'a>(
         &self,
-        shares: impl Iterator<Item = &'a Share>,
-        notes: impl Iterator<Item = (&'a Increment, &'a Note)>,
+        shards: impl Iterator<Item = &'a Shard>,
+        duplicates: impl Iterator<Item = (&'a Increment, &'a Duplicate)>,
     ) -> Windows {
         let mut sums = Windows::new();
         if self.wiped < self.base.round {
@@ -59,11 +59,11 @@ impl Counter {
             let sum = sums.entry(end).or_default();
             *sum = sum.wrapping_add(amount);
         };
-        for share in shares.filter(|share| share.is_live()) {
-            add(share.end, share.net());
+        for shard in shards.filter(|shard| shard.is_live()) {
+            add(shard.end, shard.net());
         }
-        for (increment, note) in notes.filter(|(_, note)| note.dots.len() > 1) {
-            for end in self.surplus(note) {
+        for (increment, duplicate) in duplicates.filter(|(_, duplicate)| duplicate.dots.len() > 1) {
+            for end in self.surplus(duplicate) {
                 add(end, increment.amount.wrapping_neg());
             }
         }
@@ -73,23 +73,23 @@ impl Counter {
 
     /// Returns the ends of those copies of an increment that must not count. Only the copy that ends first
     /// counts, and only while no copy is deleted.
-    fn surplus(&self, note: &Note) -> impl Iterator<Item = End> + use<> {
+    fn surplus(&self, duplicate: &Duplicate) -> impl Iterator<Item = End> + use<> {
         let end = |dot: &Dot| {
             // A copy that was folded cannot be subtracted, so it is the one that counts.
-            let Some(share) = self.shares.get(&dot.actor) else {
+            let Some(shard) = self.shards.get(&dot.actor) else {
                 return Some(End::default());
             };
-            (share.deleted.n < dot.n).then_some(share.end)
+            (shard.deleted.n < dot.n).then_some(shard.end)
         };
-        let mut ends: Vec<End> = note.dots.iter().filter_map(end).collect();
+        let mut ends: Vec<End> = duplicate.dots.iter().filter_map(end).collect();
         ends.sort_unstable();
-        let counted = usize::from(ends.len() == note.dots.len());
+        let counted = usize::from(ends.len() == duplicate.dots.len());
         ends.into_iter().skip(counted)
     }
 
     /// Ends the windows whose end is at or before `now_ms`.
     pub fn expire(&mut self, now_ms: u64) {
-        let ends = self.shares.values().map(|share| share.end);
+        let ends = self.shards.values().map(|shard| shard.end);
         let ends = ends.chain(self.base.sums.keys().copied());
         let passed = ends.filter(|end| end.0 <= now_ms);
         self.expired = passed.fold(self.expired, End::max);
@@ -105,29 +105,29 @@ impl Counter {
         }
     }
 
-    /// Returns the end of an actor's share, if some of its increments still count.
+    /// Returns the end of an actor's shard, if some of its increments still count.
     fn live_end(&self, actor: Actor) -> Option<End> {
-        let share = self.shares.get(&actor)?;
-        (share.is_live() && self.expired < share.end).then_some(share.end)
+        let shard = self.shards.get(&actor)?;
+        (shard.is_live() && self.expired < shard.end).then_some(shard.end)
     }
 
-    /// True if the share of `actor` ends after `fresh`, as it does when the ttl has become shorter. The
-    /// next increment then needs a new share.
+    /// True if the shard of `actor` ends after `fresh`, as it does when the ttl has become shorter. The
+    /// next increment then needs a new shard.
     #[must_use]
     pub fn outlasts(&self, actor: Actor, fresh: End) -> bool {
         self.live_end(actor).is_some_and(|end| fresh < end)
     }
 
-    /// Prepares the share of `actor` for an increment, which must follow. A share in which nothing counts
+    /// Prepares the shard of `actor` for an increment, which must follow. A shard in which nothing counts
     /// joins the first window that ends by `fresh`, or else begins one that ends then.
     pub fn enter_window(&mut self, actor: Actor, fresh: End) {
         if self.live_end(actor).is_some() {
             return;
         }
         let end = self.windows().into_keys().fold(fresh, End::min);
-        let share = self.shares.entry(actor).or_default();
-        // The expired increments of the share must not get its new end.
-        share.deleted = share.now;
-        share.end = end;
+        let shard = self.shards.entry(actor).or_default();
+        // The expired increments of the shard must not get its new end.
+        shard.deleted = shard.now;
+        shard.end = end;
     }
 }

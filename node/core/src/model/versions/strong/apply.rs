@@ -7,8 +7,8 @@ use quorate_wire::ContentType;
 
 use super::{Ballot, KnownOp, OpOutcome, OpRefusal, Strong};
 use crate::model::versions::{
-    container::{Container, RECENT_WINDOW_MS, Sibling},
     dot::{OpId, short_hash},
+    version_set::{RECENT_WINDOW_MS, Sibling, VersionSet},
     writers::DatedOp,
 };
 
@@ -48,22 +48,22 @@ pub enum Condition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BucketFloor {
     pub(crate) version: u64,
-    /// The first write generation of the epoch that set the floor. The floor covers all earlier ones.
-    pub(crate) generation: u64,
+    /// The first GC epoch of the epoch that set the floor. The floor covers all earlier ones.
+    pub(crate) gc_epoch: u64,
 }
 
 impl BucketFloor {
-    /// Returns the bounds for a key with this write generation.
-    pub(crate) const fn of_key(self, generation: u64) -> VersionFloor {
+    /// Returns the bounds for a key with this GC epoch.
+    pub(crate) const fn of_key(self, gc_epoch: u64) -> VersionFloor {
         VersionFloor {
             bucket: self.version,
-            generation: generation.saturating_sub(self.generation),
+            gc_epoch: gc_epoch.saturating_sub(self.gc_epoch),
         }
     }
 
-    /// Returns the write generation from which a new key begins at `version` or above.
-    pub(crate) const fn generation_for(self, version: u64) -> u64 {
-        version.saturating_sub(self.version) + self.generation
+    /// Returns the GC epoch from which a new key begins at `version` or above.
+    pub(crate) const fn gc_epoch_for(self, version: u64) -> u64 {
+        version.saturating_sub(self.version) + self.gc_epoch
     }
 }
 
@@ -73,15 +73,15 @@ impl BucketFloor {
 pub struct VersionFloor {
     /// A number above all versions that may have been lost.
     pub bucket: u64,
-    /// How far tombstone collections have raised the key's write generation since then. Its sum with the
+    /// How far tombstone collections have raised the key's GC epoch since then. Its sum with the
     /// field `bucket` is above the version number of every collected tombstone.
-    pub generation: u64,
+    pub gc_epoch: u64,
 }
 
 impl VersionFloor {
     /// The version of a key before its first write.
     const fn first(self) -> u64 {
-        self.bucket.saturating_add(self.generation)
+        self.bucket.saturating_add(self.gc_epoch)
     }
 }
 
@@ -130,7 +130,7 @@ pub enum Anchor {
 }
 
 /// Returns the ballot hashes (marks) of the operations that a strong key's state remembers.
-pub(crate) fn marks(state: &Container) -> Arc<[u64]> {
+pub(crate) fn marks(state: &VersionSet) -> Arc<[u64]> {
     let ops = state.strong().map_or(&[][..], |strong| &strong.ops);
     ops.iter().map(|known| known.mark).collect()
 }
@@ -192,7 +192,7 @@ struct NextState {
 }
 
 impl NextState {
-    fn new(base: &Container, floor: VersionFloor) -> Self {
+    fn new(base: &VersionSet, floor: VersionFloor) -> Self {
         let last = base.siblings().next().map(|(_, sibling)| sibling.clone());
         let strong = base.strong().cloned().unwrap_or_else(|| Strong {
             version: floor.first(),
@@ -255,7 +255,8 @@ impl NextState {
             }
             Update::Set(_) | Update::Increment(_) | Update::Append(_) | Update::Renew => {}
         }
-        let (op, request_hash) = (command.op.hash(), short_hash(command.request_hash));
+        let op = command.op.hash();
+        let request_hash = short_hash(command.request_hash);
         let mut known = self
             .strong
             .ops
@@ -359,12 +360,12 @@ fn number(value: &[u8]) -> Result<i64, OpRefusal> {
 /// if nothing has changed.
 #[must_use]
 pub fn apply(
-    base: &Container,
+    base: &VersionSet,
     ballot: Ballot,
     floor: VersionFloor,
     commands: &[StrongCommand],
     now_ms: u64,
-) -> (Option<Container>, Vec<OpAnswer>) {
+) -> (Option<VersionSet>, Vec<OpAnswer>) {
     let mut draft = NextState::new(base, floor);
     let mark = ballot.mark();
     let answers = commands.iter().map(|command| {
@@ -378,22 +379,22 @@ pub fn apply(
         return (None, answers);
     }
     draft.strong.touched_ms = now_ms.max(draft.strong.touched_ms);
-    (Some(draft.into_container(ballot)), answers)
+    (Some(draft.into_version_set(ballot)), answers)
 }
 
 /// Returns the state `base` under a new ballot, to be proposed again. An absent key becomes a tombstone.
 #[must_use]
-pub fn renewed(base: &Container, ballot: Ballot, floor: VersionFloor, now_ms: u64) -> Container {
+pub fn renewed(base: &VersionSet, ballot: Ballot, floor: VersionFloor, now_ms: u64) -> VersionSet {
     let mut draft = NextState::new(base, floor);
     if base.strong().is_none() {
         draft.strong.touched_ms = now_ms;
         draft.written_at_ms = now_ms;
     }
-    draft.into_container(ballot)
+    draft.into_version_set(ballot)
 }
 
 impl NextState {
-    fn into_container(mut self, ballot: Ballot) -> Container {
+    fn into_version_set(mut self, ballot: Ballot) -> VersionSet {
         self.strong.list(&self.applied);
         let sibling = Sibling {
             value: self.value,
@@ -404,7 +405,7 @@ impl NextState {
             written_at_ms: self.written_at_ms,
             expires_at_ms: self.expires_at_ms,
         };
-        Container::of_strong(ballot, sibling, self.strong)
+        VersionSet::of_strong(ballot, sibling, self.strong)
     }
 }
 

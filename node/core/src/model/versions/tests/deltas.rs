@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::sample::{NOW_MS, coordinated, minter, op, put, write};
 use crate::model::versions::{
-    Container, Delta, Stamp, receive,
+    Delta, Stamp, VersionSet, receive,
     strong::{
         Ballot, Round,
         apply::{Anchor, Condition, StrongCommand, Update, VersionFloor, apply},
@@ -12,11 +12,11 @@ use crate::model::versions::{
 };
 
 /// Returns `local` after it has merged the delta. None if it lacks the base.
-fn merged(local: Option<&Container>, delta: &Delta) -> Option<Container> {
+fn merged(local: Option<&VersionSet>, delta: &Delta) -> Option<VersionSet> {
     let mut state = delta.outline.clone();
     state.complete(&delta.base, local).then(|| {
         let received = receive(local, state, &mut minter(9));
-        received.expect("no dot is reused").container
+        received.expect("no dot is reused").version_set
     })
 }
 
@@ -47,7 +47,8 @@ fn a_value_that_has_expired_here_does_not_come_back_empty() {
     mortal.expires_at_ms = Some(NOW_MS + 1);
     let one = coordinated(None, &mut a, mortal);
     let mut two = put(Some(&one), &mut a, 2, &[], Some("two"));
-    let (delta, mut here) = (two.since(&one, &[op(2)]), one);
+    let delta = two.since(&one, &[op(2)]);
+    let mut here = one;
     assert!(here.expire(NOW_MS + 1) && two.expire(NOW_MS + 1));
     assert_eq!(merged(Some(&here), &delta), Some(two));
 }
@@ -55,7 +56,7 @@ fn a_value_that_has_expired_here_does_not_come_back_empty() {
 #[test]
 fn the_last_write_keeps_its_value_when_a_late_retry_loses() {
     let mut a = minter(1);
-    let mut stamped = |local: Option<&Container>, id, at_ms| {
+    let mut stamped = |local: Option<&VersionSet>, id, at_ms| {
         let mut write = write(id, Some("value"));
         (write.stamp, write.repeated) = (Some(Stamp::at_ms(at_ms)), true);
         coordinated(local, &mut a, write)
@@ -89,7 +90,8 @@ proptest! {
     fn a_strong_state_is_rebuilt_exactly_and_only_from_its_base(
         batches in prop::collection::vec(prop_oneof![1..4_usize, 60..100_usize], 2..8),
     ) {
-        let (mut states, mut ids) = (vec![Container::new()], 0..);
+        let mut states = vec![VersionSet::new()];
+        let mut ids = 0..;
         for (n, count) in (1..).zip(batches) {
             let commands: Vec<_> = ids.by_ref().take(count).map(increment).collect();
             let ballot = Ballot { round: Round::first(1 << 32), n };
@@ -112,7 +114,8 @@ proptest! {
 
 #[test]
 fn a_replica_with_a_version_that_the_sender_has_not_seen_needs_the_whole_state() {
-    let (mut a, mut b) = (minter(1), minter(2));
+    let mut a = minter(1);
+    let mut b = minter(2);
     let first = put(None, &mut a, 1, &[], Some("x"));
     let replaced = put(Some(&first), &mut a, 2, &[&first], Some("y"));
     // A retry of the first write, and a write whose context brings the clock of `replaced` without its ids.

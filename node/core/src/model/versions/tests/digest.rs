@@ -6,9 +6,9 @@ use super::{
     model::{REPLICAS, Step, World, faulty_history, retrying_history},
     sample,
 };
-use crate::model::versions::{Container, Stamp};
+use crate::model::versions::{Stamp, VersionSet};
 
-fn synced(a: &Container, b: &Container) -> Container {
+fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
     merged.sync(b).expect("no dot is reused");
     merged
@@ -16,9 +16,9 @@ fn synced(a: &Container, b: &Container) -> Container {
 
 /// Asserts that merging a record without its values (a digest) gives the same result as merging the full
 /// record, or reports a missing value.
-pub(super) fn is_as_good_as_full(a: &Container, b: &Container) {
-    let unseen = |container: &Container| {
-        let mut values = container.siblings().filter(|(_, s)| s.value.is_some());
+pub(super) fn is_as_good_as_full(a: &VersionSet, b: &VersionSet) {
+    let unseen = |version_set: &VersionSet| {
+        let mut values = version_set.siblings().filter(|(_, s)| s.value.is_some());
         values.any(|(dot, _)| !a.clock().covers(dot))
     };
     match a
@@ -77,7 +77,8 @@ fn different_values_under_one_dot_are_told_apart_by_their_requests() {
 
 #[test]
 fn where_the_last_write_wins_a_request_applied_twice_needs_its_value() {
-    let (mut one, mut two) = (sample::minter(1), sample::minter(2));
+    let mut one = sample::minter(1);
+    let mut two = sample::minter(2);
     let stamped = |id, ms| {
         let mut write = sample::write(id, Some("milk"));
         write.stamp = Some(Stamp::at_ms(ms));

@@ -1,10 +1,10 @@
-//! One short example for each rule of the container.
+//! One short example for each rule of the version set.
 
 use super::sample::{NOW_MS, coordinated, minter, op, put, uuid, write};
 use crate::{
     model::versions::{
-        Actor, Container, Context, Coordinated, Dot, Minter, RECENT_MAX, RECENT_MIN,
-        RECENT_WINDOW_MS, ReceiveError, Rule, coordinate, receive,
+        Actor, Context, Coordinated, Dot, Minter, RECENT_MAX, RECENT_MIN, RECENT_WINDOW_MS,
+        ReceiveError, Rule, VersionSet, coordinate, receive,
     },
     storage::{
         RecordKey,
@@ -12,8 +12,8 @@ use crate::{
     },
 };
 
-fn values(container: &Container) -> Vec<&str> {
-    let live = container.live_values(NOW_MS);
+fn values(version_set: &VersionSet) -> Vec<&str> {
+    let live = version_set.live_values(NOW_MS);
     live.map(|(_, sibling)| {
         let value = sibling.value.as_ref().expect("live values are values");
         std::str::from_utf8(value).expect("tests write text")
@@ -21,7 +21,7 @@ fn values(container: &Container) -> Vec<&str> {
     .collect()
 }
 
-fn synced(a: &Container, b: &Container) -> Container {
+fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
     merged.sync(b).expect("tests mint each dot once");
     merged
@@ -38,7 +38,8 @@ fn two_blind_writes_at_one_node_are_siblings() {
 
 #[test]
 fn a_write_with_a_context_replaces_what_it_saw_and_nothing_else() {
-    let (mut a, mut b) = (minter(1), minter(2));
+    let mut a = minter(1);
+    let mut b = minter(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let elsewhere = put(None, &mut b, 2, &[], Some("elsewhere"));
     let replaced = put(Some(&one), &mut a, 3, &[&one], Some("three"));
@@ -129,7 +130,8 @@ fn a_retry_at_another_coordinator_collapses_into_one_version() {
 
 #[test]
 fn replacing_one_version_of_a_retried_write_replaces_the_other() {
-    let (mut a, mut b) = (minter(1), minter(2));
+    let mut a = minter(1);
+    let mut b = minter(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let twin = put(None, &mut b, 1, &[], Some("one"));
     let replaced = put(Some(&twin), &mut b, 2, &[&twin], Some("two"));
@@ -149,7 +151,8 @@ fn different_values_under_one_id_both_stay() {
 
 #[test]
 fn replacing_one_of_two_values_under_one_id_leaves_the_other() {
-    let (mut a, mut b) = (minter(1), minter(2));
+    let mut a = minter(1);
+    let mut b = minter(2);
     let one = put(None, &mut a, 1, &[], Some("one"));
     let other = put(None, &mut b, 1, &[], Some("other"));
     let later = put(Some(&other), &mut b, 2, &[&other], Some("later"));
@@ -182,7 +185,7 @@ fn each_rule_ends_the_epoch() {
     let mut first = minter(1);
     let one = put(None, &mut first, 1, &[], Some("one"));
     let two = put(Some(&one), &mut first, 2, &[], Some("two"));
-    let rule = |local: Option<&Container>, minter: &mut Minter, seen: &Container| {
+    let rule = |local: Option<&VersionSet>, minter: &mut Minter, seen: &VersionSet| {
         let mut next = write(9, Some("nine"));
         next.context = seen.context();
         let Coordinated::Minted { rule, dot, .. } = coordinate(local, minter, next) else {
@@ -190,12 +193,12 @@ fn each_rule_ends_the_epoch() {
         };
         (rule, dot.actor.epoch, dot.n)
     };
-    let none = Container::new();
+    let none = VersionSet::new();
     assert_eq!(rule(Some(&two), &mut first, &two), (None, 1, 3));
     assert_eq!(rule(None, &mut first, &none), (Some(Rule::Absent), 2, 1));
     assert_eq!(
         rule(Some(&one), &mut first, &two),
-        (Some(Rule::Amnesia), 3, 1)
+        (Some(Rule::LostWrites), 3, 1)
     );
     let mut second = Minter::new(uuid(1), 10_001, 20_001);
     let restarted = rule(Some(&two), &mut second, &two);
@@ -212,9 +215,9 @@ fn a_replica_that_knows_more_of_us_starts_an_epoch_without_a_version() {
         uuid: uuid(1),
         epoch: 2,
     };
-    assert_eq!(received.container.clock().get(actor), 1);
-    assert_eq!(received.container.siblings().len(), 1);
-    let next = put(Some(&received.container), &mut a, 2, &[], Some("two"));
+    assert_eq!(received.version_set.clock().get(actor), 1);
+    assert_eq!(received.version_set.siblings().len(), 1);
+    let next = put(Some(&received.version_set), &mut a, 2, &[], Some("two"));
     assert!(next.siblings().any(|(dot, _)| dot == Dot { actor, n: 2 }));
     let again = receive(Some(&next), one.clone(), &mut a).expect("nothing conflicts");
     assert!(!again.rule3 && !again.changed);
@@ -233,7 +236,7 @@ fn a_used_up_lease_refuses_and_changes_nothing() {
 }
 
 /// A key written `times` times, with `pause_ms` milliseconds between the writes.
-fn overwritten(times: u128, pause_ms: u64) -> Container {
+fn overwritten(times: u128, pause_ms: u64) -> VersionSet {
     let mut a = minter(1);
     let mut held = put(None, &mut a, 0, &[], Some("v"));
     for (id, number) in (1..times).zip(1_u64..) {

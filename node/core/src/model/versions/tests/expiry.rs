@@ -3,17 +3,17 @@
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{Container, Minter};
+use crate::model::versions::{Minter, VersionSet};
 
 const PAST: u64 = sample::NOW_MS + 1_000;
 
-fn mortal(local: Option<&Container>, minter: &mut Minter, id: u128, at_ms: u64) -> Container {
+fn mortal(local: Option<&VersionSet>, minter: &mut Minter, id: u128, at_ms: u64) -> VersionSet {
     let mut write = sample::write(id, Some("milk"));
     write.expires_at_ms = Some(at_ms);
     sample::coordinated(local, minter, write)
 }
 
-fn synced(a: &Container, b: &Container) -> Container {
+fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
     let changed = merged.sync(b).expect("one version under two forms");
     assert_eq!(changed, merged != *a);
@@ -84,24 +84,26 @@ proptest! {
         times in prop::array::uniform3(0..25_u64),
     ) {
         let mut minters = [sample::minter(1), sample::minter(2), sample::minter(3)];
-        let mut held = vec![Container::new(); 3];
+        let mut held = vec![VersionSet::new(); 3];
         for (id, end) in (1..).zip(ends) {
             let at = usize::try_from(end % 3).expect("a few");
             let local = (!held[at].clock().is_empty()).then(|| held[at].clone());
             held[at] = mortal(local.as_ref(), &mut minters[at], id, end);
             held[2] = synced(&held[2], &held[at]);
         }
-        for (container, time) in held.iter_mut().zip(times) {
-            container.expire(time);
+        for (version_set, time) in held.iter_mut().zip(times) {
+            version_set.expire(time);
         }
-        let (a, b, c) = (&held[0], &held[1], &held[2]);
+        let a = &held[0];
+        let b = &held[1];
+        let c = &held[2];
         prop_assert_eq!(synced(a, b), synced(b, a));
         prop_assert_eq!(synced(&synced(a, b), c), synced(a, &synced(b, c)));
         let mut all = synced(&synced(a, b), c);
         let mut later = all.clone();
         all.expire(20);
-        for container in &mut held {
-            container.expire(20);
+        for version_set in &mut held {
+            version_set.expire(20);
         }
         later = synced(&later, &synced(&synced(&held[0], &held[1]), &held[2]));
         prop_assert_eq!(later, all);

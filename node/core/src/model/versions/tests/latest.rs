@@ -1,4 +1,4 @@
-//! Tests last-write-wins containers against a model.
+//! Tests last-write-wins version sets against a model.
 //!
 //! In the model, a replica knows a set of (stamp, dot) pairs and holds the greatest. Clocks may be
 //! arbitrarily wrong, replicas may lose keys, and contexts may be arbitrarily old.
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::sample;
-use crate::model::versions::{Container, Context, Dot, Minter, Stamp, coordinate, receive};
+use crate::model::versions::{Context, Dot, Minter, Stamp, VersionSet, coordinate, receive};
 
 const REPLICAS: usize = 3;
 
@@ -51,7 +51,7 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
 type SeenWrites = BTreeSet<(Stamp, Dot)>;
 
 struct World {
-    held: Vec<Option<Container>>,
+    held: Vec<Option<VersionSet>>,
     known: Vec<SeenWrites>,
     minters: Vec<Minter>,
     /// The only client's latest causal context, and the (timestamp, dot) pairs that it represents in
@@ -98,7 +98,7 @@ impl World {
                 };
                 let local = self.held[to].as_ref();
                 let received = receive(local, incoming, &mut self.minters[to]);
-                self.held[to] = Some(received.expect("no dot is reused").container);
+                self.held[to] = Some(received.expect("no dot is reused").version_set);
                 let known = self.known[from].clone();
                 self.known[to].extend(known);
             }
@@ -115,9 +115,9 @@ impl World {
         write.stamp = Some(Stamp::at_ms(wall));
         write.context = self.read.0.clone();
         let local = self.held[replica].as_ref();
-        let container = sample::coordinated(local, &mut self.minters[replica], write);
-        let (dot, _) = container.siblings().next().expect("just written");
-        let stamp = container.stamp().expect("every version has one");
+        let version_set = sample::coordinated(local, &mut self.minters[replica], write);
+        let (dot, _) = version_set.siblings().next().expect("just written");
+        let stamp = version_set.stamp().expect("every version has one");
         let read = self.read.1.clone();
         let known = &mut self.known[replica];
         known.extend(read);
@@ -126,25 +126,25 @@ impl World {
             "above all it has seen"
         );
         known.insert((stamp, dot));
-        self.held[replica] = Some(container);
+        self.held[replica] = Some(version_set);
     }
 
-    fn held(&self, replica: usize) -> Container {
+    fn held(&self, replica: usize) -> VersionSet {
         self.held[replica].clone().unwrap_or_default()
     }
 }
 
-fn synced(a: &Container, b: &Container) -> Container {
+fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
     merged.sync(b).expect("no dot is reused");
     merged
 }
 
-/// Formats a container's versions and clock for comparison. Leaves out remembered operation ids, since
+/// Formats a version set's versions and clock for comparison. Leaves out remembered operation ids, since
 /// replicas may forget them at any time.
-fn state(container: &Container) -> String {
-    let versions: Vec<_> = container.siblings().collect();
-    format!("{versions:?} {:?}", container.clock())
+fn state(version_set: &VersionSet) -> String {
+    let versions: Vec<_> = version_set.siblings().collect();
+    format!("{versions:?} {:?}", version_set.clock())
 }
 
 #[test]
@@ -194,9 +194,12 @@ proptest! {
     #[test]
     fn merging_where_the_last_write_wins_does_not_depend_on_the_order(history in history()) {
         let world = World::after(history);
-        let (a, b, c) = (world.held(0), world.held(1), world.held(2));
+        let a = world.held(0);
+        let b = world.held(1);
+        let c = world.held(2);
         prop_assert_eq!(state(&synced(&a, &b)), state(&synced(&b, &a)));
-        let (left, right) = (synced(&synced(&a, &b), &c), synced(&a, &synced(&b, &c)));
+        let left = synced(&synced(&a, &b), &c);
+        let right = synced(&a, &synced(&b, &c));
         prop_assert_eq!(state(&left), state(&right));
         prop_assert_eq!(state(&synced(&a, &a)), state(&a));
         let ab = synced(&a, &b);
@@ -215,7 +218,8 @@ proptest! {
     fn who_has_the_greater_clock_has_the_later_write(history in history()) {
         let world = World::after(history);
         for (a, b) in [(0, 1), (1, 2), (2, 0)] {
-            let (a, b) = (world.held(a), world.held(b));
+            let a = world.held(a);
+            let b = world.held(b);
             if a.clock().dominates(b.clock()) {
                 prop_assert!(b.stamp() <= a.stamp());
             }
@@ -225,7 +229,8 @@ proptest! {
 
 #[test]
 fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
-    let (mut one, mut two) = (sample::minter(1), sample::minter(2));
+    let mut one = sample::minter(1);
+    let mut two = sample::minter(2);
     let stamped = |id, ms| {
         let mut write = sample::write(id, Some("milk"));
         write.stamp = Some(Stamp::at_ms(ms));
@@ -238,8 +243,9 @@ fn a_request_coordinated_twice_is_live_once_and_can_be_stored() {
         assert_eq!(merged.siblings().len(), 1);
         assert_eq!(merged.stamp(), Some(Stamp::at_ms(30)));
         let parts: Vec<_> = merged.siblings().map(|(dot, s)| (dot, s.clone())).collect();
-        let (clock, recent) = (merged.clock().clone(), merged.recent_ops().clone());
-        assert!(Container::from_parts(merged.mode().clone(), parts, clock, recent).is_some());
+        let clock = merged.clock().clone();
+        let recent = merged.recent_ops().clone();
+        assert!(VersionSet::from_parts(merged.mode().clone(), parts, clock, recent).is_some());
     }
     let known = coordinate(Some(&replaced), &mut one, stamped(1, 40));
     assert_eq!(known, crate::model::versions::Coordinated::AlreadyApplied);

@@ -1,17 +1,17 @@
-//! Property tests of containers: laws that must hold after any history of writes and merges.
+//! Property tests of version sets: laws that must hold after any history of writes and merges.
 
 use proptest::prelude::*;
 
 use super::model::{REPLICAS, World, faulty_history, mistaken_history, retrying_history};
 use crate::{
-    model::versions::Container,
+    model::versions::VersionSet,
     storage::{
         RecordKey,
         format::{self, Record},
     },
 };
 
-fn synced(a: &Container, b: &Container) -> Container {
+fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let mut merged = a.clone();
     let changed = merged.sync(b).expect("no dot is reused");
     assert_eq!(
@@ -41,7 +41,9 @@ proptest! {
     fn sync_is_commutative_associative_and_idempotent(history in faulty_history()) {
         let world = World::after(&history);
         let held = |replica: usize| world.held[replica].clone().unwrap_or_default();
-        let (a, b, c) = (held(0), held(1), held(2));
+        let a = held(0);
+        let b = held(1);
+        let c = held(2);
         prop_assert_eq!(synced(&a, &b), synced(&b, &a));
         prop_assert_eq!(synced(&synced(&a, &b), &c), synced(&a, &synced(&b, &c)));
         let ab = synced(&a, &b);
@@ -53,7 +55,8 @@ proptest! {
     fn sync_keeps_every_version_the_other_side_has_not_seen(history in faulty_history()) {
         let world = World::after(&history);
         let held = |replica: usize| world.held[replica].clone().unwrap_or_default();
-        let (a, b) = (held(0), held(1));
+        let a = held(0);
+        let b = held(1);
         let merged = synced(&a, &b);
         prop_assert!(merged.clock().dominates(a.clock()) && merged.clock().dominates(b.clock()));
         for (ours, theirs) in [(&a, &b), (&b, &a)] {
@@ -98,12 +101,12 @@ proptest! {
         let mut world = World::after(&[]);
         for step in history {
             world.step(step);
-            let held: Vec<Container> = world.held.iter().flatten().cloned().collect();
+            let held: Vec<VersionSet> = world.held.iter().flatten().cloned().collect();
             let pairs = held.iter().flat_map(|a| held.iter().map(move |b| (a, b)));
             for (a, b) in pairs {
-                let container = synced(a, b);
-                prop_assert_eq!(&container, &synced(b, a));
-                let record = Record::of(container);
+                let version_set = synced(a, b);
+                prop_assert_eq!(&version_set, &synced(b, a));
+                let record = Record::of(version_set);
                 let stored = format::encode(&RecordKey::first(1), &record);
                 prop_assert_eq!(format::decode(&RecordKey::first(1), &stored), Ok(record));
             }

@@ -1,8 +1,8 @@
-//! Tests containers against a model of events.
+//! Tests version sets against a model of events.
 //!
 //! In the model, a replica knows a set of writes, and each write has a past: the set that its
 //! author had seen. A write is live at a replica that knows it, unless it is in the past of another
-//! known write. Replicas may lose keys and restart at any time. The container must agree with the
+//! known write. Replicas may lose keys and restart at any time. The version set must agree with the
 //! model in every state.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,7 +11,8 @@ use proptest::prelude::*;
 
 use super::sample;
 use crate::model::versions::{
-    Container, Context, Coordinated, Delta, EPOCH_LEASE, Minter, OpId, Sibling, coordinate, receive,
+    Context, Coordinated, Delta, EPOCH_LEASE, Minter, OpId, Sibling, VersionSet, coordinate,
+    receive,
 };
 
 pub(super) const REPLICAS: usize = 3;
@@ -32,7 +33,8 @@ pub(super) enum Step {
 }
 
 fn ordinary() -> impl Strategy<Value = Step> {
-    let (replica, client) = (|| 0..REPLICAS, || 0..CLIENTS);
+    let replica = || 0..REPLICAS;
+    let client = || 0..CLIENTS;
     prop_oneof![
         2 => replica().prop_map(|replica| Step::Blind { replica }),
         4 => (replica(), client()).prop_map(|(replica, client)| Step::Put { replica, client }),
@@ -75,9 +77,9 @@ pub(super) fn mistaken_history() -> impl Strategy<Value = Vec<Step>> {
 
 type Events = BTreeSet<OpId>;
 
-/// The containers and the model, side by side.
+/// The version sets and the model, side by side.
 pub(super) struct World {
-    pub(super) held: Vec<Option<Container>>,
+    pub(super) held: Vec<Option<VersionSet>>,
     minters: Vec<Minter>,
     known: Vec<Events>,
     read: Vec<(Context, Events)>,
@@ -155,14 +157,14 @@ impl World {
         write.context = context.clone();
         let local = self.held[replica].as_ref();
         match coordinate(local, &mut self.minters[replica], write) {
-            Coordinated::Minted { container, .. } => {
+            Coordinated::Minted { version_set, .. } => {
                 self.known[replica].extend(past);
                 self.known[replica].insert(op);
                 if let Some(before) = local {
-                    let delta = container.since(before, &[&context.seen[..], &[op]].concat());
+                    let delta = version_set.since(before, &[&context.seen[..], &[op]].concat());
                     self.deltas.push((delta, self.known[replica].clone()));
                 }
-                self.held[replica] = Some(container);
+                self.held[replica] = Some(version_set);
             }
             Coordinated::AlreadyApplied => {
                 let held = self.held[replica].as_mut().expect("it knows the operation");
@@ -179,8 +181,8 @@ impl World {
         let write = sample::write(op.id, Some("another value"));
         let local = self.held[replica].as_ref();
         let outcome = coordinate(local, &mut self.minters[replica], write);
-        if let Coordinated::Minted { container, .. } = outcome {
-            self.held[replica] = Some(container);
+        if let Coordinated::Minted { version_set, .. } = outcome {
+            self.held[replica] = Some(version_set);
         }
     }
 
@@ -190,7 +192,7 @@ impl World {
         };
         let local = self.held[to].as_ref();
         let received = receive(local, incoming, &mut self.minters[to]).expect("no dot is reused");
-        self.held[to] = Some(received.container);
+        self.held[to] = Some(received.version_set);
         let events = self.known[from].clone();
         self.known[to].extend(events);
     }
@@ -201,12 +203,13 @@ impl World {
         let Some((delta, events)) = self.deltas.iter().nth_back(back) else {
             return;
         };
-        let (mut state, local) = (delta.outline.clone(), self.held[to].as_ref());
+        let mut state = delta.outline.clone();
+        let local = self.held[to].as_ref();
         if state.complete(&delta.base, local) {
             let received = receive(local, state, &mut self.minters[to]).expect("no dot is reused");
             let is_empty = |(_, version): (_, &Sibling)| version.value.as_deref() == Some(b"");
-            assert!(!received.container.siblings().any(is_empty));
-            self.held[to] = Some(received.container);
+            assert!(!received.version_set.siblings().any(is_empty));
+            self.held[to] = Some(received.version_set);
             self.known[to].extend(events);
         }
     }
@@ -218,7 +221,7 @@ impl World {
         known.iter().copied().filter(|op| !replaced(op)).collect()
     }
 
-    /// The writes that are live at a replica according to its container, once for each version.
+    /// The writes that are live at a replica according to its version set, once for each version.
     pub(super) fn held(&self, replica: usize) -> Vec<OpId> {
         let held = self.held[replica].iter();
         let mut ops: Vec<OpId> = held

@@ -3,10 +3,10 @@
 use proptest::prelude::*;
 
 use super::sample::{self, NOW_MS, coordinated, minter, put};
-use crate::model::versions::{Container, Coordinated, Minter, coordinate};
+use crate::model::versions::{Coordinated, Minter, VersionSet, coordinate};
 
 /// Merges two states. Checks that their order does not matter, and that a digest does not mislead.
-fn synced(a: &Container, b: &Container) -> Container {
+fn synced(a: &VersionSet, b: &VersionSet) -> VersionSet {
     let [merged, reversed] = [(a, b), (b, a)].map(|(ours, theirs)| {
         let mut merged = ours.clone();
         merged.sync(theirs).unwrap();
@@ -20,7 +20,7 @@ fn synced(a: &Container, b: &Container) -> Container {
 }
 
 /// Returns the expiries of the values that a reader is shown.
-fn ends(state: &Container) -> Vec<Option<u64>> {
+fn ends(state: &VersionSet) -> Vec<Option<u64>> {
     state
         .shown_values(NOW_MS)
         .map(|(_, shown)| shown.expires_at_ms)
@@ -28,30 +28,32 @@ fn ends(state: &Container) -> Vec<Option<u64>> {
 }
 
 /// Applies an add. A greater `id` is that of a later one.
-fn add(local: &Container, minter: &mut Minter, id: u128, end_ms: Option<u64>) -> Container {
+fn add(local: &VersionSet, minter: &mut Minter, id: u128, end_ms: Option<u64>) -> VersionSet {
     let mut add = sample::write(id, Some(""));
     add.expires_at_ms = end_ms;
     let rest = local.without_old_adds(&add);
     coordinated(rest.as_ref().or(Some(local)), minter, add)
 }
 
-fn session(minter: &mut Minter) -> Container {
+fn session(minter: &mut Minter) -> VersionSet {
     let mut write = sample::write(1, Some("open"));
     write.expires_at_ms = Some(NOW_MS + 1);
     coordinated(None, minter, write)
 }
 
-fn renew(local: &Container, minter: &mut Minter, id: u128, end_ms: u64) -> Container {
+fn renew(local: &VersionSet, minter: &mut Minter, id: u128, end_ms: u64) -> VersionSet {
     let mut write = sample::write(id, None);
     write.expires_at_ms = Some(end_ms);
     let Coordinated::Minted {
-        dot, mut container, ..
+        dot,
+        mut version_set,
+        ..
     } = coordinate(Some(local), minter, write)
     else {
         panic!("the renewal is new");
     };
-    container.renew_with(dot, NOW_MS);
-    container
+    version_set.renew_with(dot, NOW_MS);
+    version_set
 }
 
 #[test]
@@ -61,7 +63,7 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
     {
         let [mut one, mut other] = [1, 2].map(minter);
         let mut near =
-            (0..earlier).fold(Container::new(), |held, id| add(&held, &mut one, id, None));
+            (0..earlier).fold(VersionSet::new(), |held, id| add(&held, &mut one, id, None));
         let mut far = near.clone();
         if is_unseen {
             far = add(&far, &mut other, 50, None);
@@ -80,7 +82,7 @@ fn a_remove_ends_the_copies_of_its_adds_and_no_other_add() {
 #[test]
 fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
     let mut minter = minter(1);
-    let mut held = add(&Container::new(), &mut minter, 1, None);
+    let mut held = add(&VersionSet::new(), &mut minter, 1, None);
     for (id, end_ms, shown_ms) in [(3, 5, 5), (4, 9, 9), (2, 1, 9)] {
         held = add(&held, &mut minter, id, Some(NOW_MS + end_ms));
         assert_eq!(ends(&held), [Some(NOW_MS + shown_ms)]);
@@ -90,7 +92,7 @@ fn the_latest_add_sets_the_ttl_and_a_late_one_does_not() {
 #[test]
 fn late_copies_of_removed_adds_do_not_replace_a_newer_add() {
     let [mut one, mut other] = [1, 2].map(minter);
-    let mut near = Container::new();
+    let mut near = VersionSet::new();
     let mut far = add(&near, &mut other, 1, None);
     for writer in 0..20 {
         let id = quorate_wire::Writers::default().begin(NOW_MS - 100 + writer, || writer);

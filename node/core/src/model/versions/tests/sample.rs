@@ -1,4 +1,4 @@
-//! Small containers and writes for tests.
+//! Small version sets and writes for tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use quorate_ring::NodeUuid;
 
 use crate::model::versions::{
-    Actor, Clock, Container, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp,
-    RecentOps, Sibling, VersionWrite, coordinate,
+    Actor, Clock, Context, Coordinated, Dot, Minter, ModeState, OpHash, OpId, RecentOp, RecentOps,
+    Sibling, VersionSet, VersionWrite, coordinate,
 };
 
 /// The time of all test writes, in unix milliseconds.
@@ -58,28 +58,28 @@ pub(crate) fn write(id: u128, value: Option<&str>) -> VersionWrite {
 
 /// Applies a write to `local`, and returns the key's new state. The write must create a new version.
 pub(crate) fn coordinated(
-    local: Option<&Container>,
+    local: Option<&VersionSet>,
     minter: &mut Minter,
     write: VersionWrite,
-) -> Container {
-    let Coordinated::Minted { container, .. } = coordinate(local, minter, write) else {
+) -> VersionSet {
+    let Coordinated::Minted { version_set, .. } = coordinate(local, minter, write) else {
         panic!("the write was not given a dot");
     };
-    container
+    version_set
 }
 
 /// The state after a write whose author has read `seen`.
 pub(crate) fn put(
-    local: Option<&Container>,
+    local: Option<&VersionSet>,
     minter: &mut Minter,
     id: u128,
-    seen: &[&Container],
+    seen: &[&VersionSet],
     value: Option<&str>,
-) -> Container {
+) -> VersionSet {
     let mut write = write(id, value);
-    let mut read = Container::new();
-    for container in seen {
-        read.sync(container).expect("samples do not conflict");
+    let mut read = VersionSet::new();
+    for version_set in seen {
+        read.sync(version_set).expect("samples do not conflict");
     }
     write.context = read.context();
     coordinated(local, minter, write)
@@ -124,8 +124,8 @@ fn op_hash() -> impl Strategy<Value = OpHash> {
     op_id().prop_map(OpId::hash)
 }
 
-/// Any valid container, even if no history leads to it.
-pub(crate) fn container() -> impl Strategy<Value = Container> {
+/// Any valid version set, even if no history leads to it.
+pub(crate) fn version_set() -> impl Strategy<Value = VersionSet> {
     let live = prop::collection::vec(
         (any::<prop::sample::Index>(), any::<u64>(), sibling()),
         0..5,
@@ -151,7 +151,7 @@ pub(crate) fn container() -> impl Strategy<Value = Container> {
             });
         let alive: BTreeSet<_> = siblings.values().map(|live| live.op.hash()).collect();
         let recent = recent.filter(|known| !alive.contains(&known.op)).collect();
-        Container::from_parts(
+        VersionSet::from_parts(
             ModeState::Siblings,
             siblings.into_iter().collect(),
             clock,

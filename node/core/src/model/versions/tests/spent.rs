@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::sample::{NOW_MS, coordinated, minter, put, write};
-use crate::model::versions::{Container, Context, ExpiredLimits, Minter, receive};
+use crate::model::versions::{Context, ExpiredLimits, Minter, VersionSet, receive};
 
 const KEPT: ExpiredLimits = ExpiredLimits {
     count: 2,
@@ -40,7 +40,7 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
 /// Three replicas that either drop tombstones and expired values, or keep them.
 struct World {
     drops: bool,
-    held: Vec<Container>,
+    held: Vec<VersionSet>,
     minters: Vec<Minter>,
     read: Context,
     writes: u128,
@@ -50,7 +50,7 @@ impl World {
     fn new(drops: bool) -> Self {
         Self {
             drops,
-            held: vec![Container::new(); 3],
+            held: vec![VersionSet::new(); 3],
             minters: vec![minter(1), minter(2), minter(3)],
             read: Context::default(),
             writes: 0,
@@ -74,9 +74,10 @@ impl World {
             }
             Step::Read { at } => self.read = self.held[at].context(),
             Step::Send { from, to } => {
-                let (incoming, local) = (self.held[from].clone(), &self.held[to]);
+                let incoming = self.held[from].clone();
+                let local = &self.held[to];
                 let received = receive(Some(local), incoming, &mut self.minters[to]);
-                self.held[to] = received.expect("no dot is reused").container;
+                self.held[to] = received.expect("no dot is reused").version_set;
             }
         }
     }
@@ -95,7 +96,8 @@ proptest! {
 
     #[test]
     fn readers_see_the_same_whether_or_not_it_is_dropped(history in history()) {
-        let (mut dropping, mut keeping) = (World::new(true), World::new(false));
+        let mut dropping = World::new(true);
+        let mut keeping = World::new(false);
         let all = (0..3).flat_map(|from| (0..3).map(move |to| Step::Send { from, to }));
         let all: Vec<Step> = all.collect();
         for step in history.iter().chain(&all).chain(&all) {
@@ -124,13 +126,13 @@ fn deletes_without_a_context_leave_one_version() {
 #[test]
 fn of_expired_values_those_stay_that_expire_last() {
     let mut minter = minter(1);
-    let mut held = Container::new();
+    let mut held = VersionSet::new();
     for id in 1..=5 {
         let mut write = write(id, Some("milk"));
         write.expires_at_ms = Some(NOW_MS - 10 + u64::try_from(id).expect("small"));
         held = coordinated(Some(&held), &mut minter, write);
     }
-    let ids = |held: &Container| -> Vec<u128> {
+    let ids = |held: &VersionSet| -> Vec<u128> {
         held.siblings().map(|(_, sibling)| sibling.op.id).collect()
     };
     let rest = held.without_spent(NOW_MS, KEPT).expect("three are dropped");

@@ -7,7 +7,7 @@ use quorate_wire::{CompactionStatus, MaintenanceReply, Response};
 
 use crate::{
     message::{Message, RpcId, maintenance::MaintenanceMessage},
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::survey::{Question, Survey},
@@ -21,7 +21,12 @@ pub(super) struct Compactions {
 
 impl Compactions {
     /// Asks all members for the progress of their compactions; `begin` starts a new one.
-    pub(super) fn survey(cx: &mut Cx<'_>, key: OpKey, origin: Origin, begin: bool) -> Survey<Self> {
+    pub(super) fn survey(
+        cx: &mut Cx<'_>,
+        key: OpHandle,
+        origin: Origin,
+        begin: bool,
+    ) -> Survey<Self> {
         let members = cx.cluster.ring.members().iter().map(|member| member.id);
         let members = members.collect();
         let message = Message::Maintenance {

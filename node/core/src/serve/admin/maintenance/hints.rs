@@ -10,7 +10,7 @@ use crate::{
         Message, RpcId,
         hint::{HintMessage, HintTotals},
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::survey::{Question, Survey},
@@ -25,7 +25,7 @@ pub(crate) struct AllHints {
 
 impl AllHints {
     /// Asks all members, and the nodes that left the ring but may still hold hints.
-    pub(crate) fn survey(cx: &mut Cx<'_>, key: OpKey, origin: Origin) -> Survey<Self> {
+    pub(crate) fn survey(cx: &mut Cx<'_>, key: OpHandle, origin: Origin) -> Survey<Self> {
         let members = status::admitted_members(cx.cluster);
         let nodes = members.iter().map(|member| member.id).collect();
         let message = Message::Hint {

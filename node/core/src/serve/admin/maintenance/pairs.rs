@@ -15,7 +15,7 @@ use crate::{
         Message, RpcId,
         sync::{PairReport, TreeMessage},
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::survey::{Question, Survey},
@@ -29,7 +29,7 @@ const REASONS_MAX: usize = 20;
 pub(crate) struct Roots {
     ready: bool,
     hints: u64,
-    generation: u64,
+    repair_seq: u64,
     pairs: Vec<PairReport>,
 }
 
@@ -45,7 +45,7 @@ impl RepairStatus {
     /// anti-entropy with its peers.
     pub(crate) fn survey(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         placement: Option<Placement>,
         compare: bool,
@@ -68,7 +68,7 @@ impl Question for RepairStatus {
         let TreeMessage::Roots {
             ready,
             hints,
-            generation,
+            repair_seq,
             pairs,
         } = answer
         else {
@@ -77,7 +77,7 @@ impl Question for RepairStatus {
         Some(Roots {
             ready,
             hints,
-            generation,
+            repair_seq,
             pairs,
         })
     }
@@ -110,7 +110,7 @@ impl Question for RepairStatus {
             }
             for pair in &roots.pairs {
                 if self.placement.is_none_or(|only| only == pair.placement) {
-                    compare(cx, *node, pair, roots.generation, &found, &mut reply);
+                    compare(cx, *node, pair, roots.repair_seq, &found, &mut reply);
                 }
             }
         }
@@ -129,7 +129,7 @@ fn compare(
     cx: &Cx<'_>,
     node: NodeId,
     pair: &PairReport,
-    generation: u64,
+    repair_seq: u64,
     found: &BTreeMap<NodeId, Roots>,
     reply: &mut RepairReport,
 ) {
@@ -144,7 +144,8 @@ fn compare(
     if !pair.leads && mirror.is_some() {
         return;
     }
-    let (name, peer) = (cx.cluster.name(node), cx.cluster.name(pair.peer));
+    let name = cx.cluster.name(node);
+    let peer = cx.cluster.name(pair.peer);
     if !equal && theirs.is_some() {
         let placement = cx.cluster.ring.describe(pair.placement);
         let reason = format!("{name} and {peer} differ ({placement})");
@@ -159,7 +160,7 @@ fn compare(
             .counts(pair.placement)
             .fold(0, |sum: u8, (_, count)| sum.saturating_add(count)),
         equal,
-        done: pair.leads && generation <= pair.generation,
+        done: pair.leads && repair_seq <= pair.repair_seq,
         agreed_ms_ago: pair.agreed_ms_ago,
         behind_keys: pair.behind_keys,
         moved_keys: pair.moved_keys,

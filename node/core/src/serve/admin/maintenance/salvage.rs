@@ -36,7 +36,7 @@ pub(super) fn row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Quara
         row.why = Some(why);
         if let Ok(record) = format::decode(&quarantined.key, &record) {
             let now = cx.cluster_time_ms()?;
-            for (dot, sibling) in record.container.at(now).siblings() {
+            for (dot, sibling) in record.version_set.at(now).siblings() {
                 // An expired value does not count as live.
                 let live = sibling.expires_at_ms.is_none_or(|at| now < at);
                 let ttl = sibling.expires_at_ms.map(|at| at.saturating_sub(now));

@@ -19,7 +19,7 @@ use crate::{
         Class, Message, RpcId,
         maintenance::{MaintenanceMessage, Seen},
     },
-    replica::OpKey,
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Operation},
@@ -57,7 +57,7 @@ type Findings = BTreeMap<RecordKey, KeyFinding>;
 
 #[derive(Debug)]
 pub(crate) struct VerifyOp {
-    key: OpKey,
+    key: OpHandle,
     origin: Origin,
     first: Bytes,
     /// The store key at which the verified page ends; empty for the end of the token space.
@@ -71,7 +71,7 @@ pub(crate) struct VerifyOp {
     asks: u32,
     /// The problems that were the same in all previous checks of this page.
     before: Findings,
-    resting: bool,
+    is_paused: bool,
     again: Instant,
     deadline: Instant,
 }
@@ -79,7 +79,7 @@ pub(crate) struct VerifyOp {
 impl VerifyOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpKey,
+        key: OpHandle,
         origin: Origin,
         first: Bytes,
         deadline: Instant,
@@ -103,7 +103,7 @@ impl VerifyOp {
             look: 1,
             asks: 0,
             before: Findings::new(),
-            resting: false,
+            is_paused: false,
             again: cx.now.mono,
             deadline,
         };
@@ -113,7 +113,7 @@ impl VerifyOp {
 
     /// Requests the page of records from every node that has not yet sent it in the current check.
     fn ask(&mut self, cx: &mut Cx<'_>) {
-        self.resting = false;
+        self.is_paused = false;
         self.asks += 1;
         self.again = cx.now.mono + cx.limits.status_wait;
         for node in &self.asked {
@@ -140,8 +140,8 @@ impl VerifyOp {
             self.end = end.clone();
         }
         let found = self.findings(cx);
-        let same = |(place, finding): &(&RecordKey, &KeyFinding)| {
-            self.look == 1 || self.before.get(place) == Some(finding)
+        let same = |(record_key, finding): &(&RecordKey, &KeyFinding)| {
+            self.look == 1 || self.before.get(record_key) == Some(finding)
         };
         let stayed = found.iter().filter(same);
         let stayed: Findings = stayed.map(|(p, f)| (p.clone(), f.clone())).collect();
@@ -154,7 +154,7 @@ impl VerifyOp {
         self.look += 1;
         self.asks = 0;
         self.pages.clear();
-        self.resting = true;
+        self.is_paused = true;
         self.again = cx.now.mono + cx.limits.status_wait / 2;
         self.wait()
     }
@@ -162,40 +162,46 @@ impl VerifyOp {
     fn findings(&self, cx: &Cx<'_>) -> Findings {
         let mut keys: BTreeMap<&RecordKey, Vec<Copied>> = BTreeMap::new();
         for (node, page) in &self.pages {
-            for seen in page.records.iter().filter(|seen| self.holds(&seen.place)) {
+            for seen in page
+                .records
+                .iter()
+                .filter(|seen| self.holds(&seen.record_key))
+            {
                 let held = (*node, seen.hash, seen.suspect);
-                keys.entry(&seen.place).or_default().push(held);
+                keys.entry(&seen.record_key).or_default().push(held);
             }
         }
         let mut findings = Findings::new();
-        for (place, held) in keys {
-            let wrong = self.wrong(cx, place, &held);
+        for (record_key, held) in keys {
+            let wrong = self.wrong(cx, record_key, &held);
             if !wrong.is_empty() {
-                findings.insert(place.clone(), KeyFinding { wrong, held });
+                findings.insert(record_key.clone(), KeyFinding { wrong, held });
             }
         }
         findings
     }
 
     /// True if the key is within the part of the page that all nodes have covered.
-    fn holds(&self, place: &RecordKey) -> bool {
-        self.end.is_empty() || place.store_key() < self.end
+    fn holds(&self, record_key: &RecordKey) -> bool {
+        self.end.is_empty() || record_key.store_key() < self.end
     }
 
-    fn is_blind(&self, node: NodeId, place: &RecordKey) -> bool {
+    fn is_blind(&self, node: NodeId, record_key: &RecordKey) -> bool {
         let page = self.pages.get(&node);
-        page.is_none_or(|page| !page.blind_until.is_empty() && place.store_key() < page.blind_until)
+        page.is_none_or(|page| {
+            !page.blind_until.is_empty() && record_key.store_key() < page.blind_until
+        })
     }
 
-    fn wrong(&self, cx: &Cx<'_>, place: &RecordKey, held: &[Copied]) -> Vec<(NodeId, Defect)> {
+    fn wrong(&self, cx: &Cx<'_>, record_key: &RecordKey, held: &[Copied]) -> Vec<(NodeId, Defect)> {
         let mut wrong = Vec::new();
-        if cx.cluster.catalogue.placement(place.bucket).is_none() {
+        if cx.cluster.catalogue.placement(record_key.bucket).is_none() {
             return wrong;
         }
-        let owners = cx.cluster.owners(place);
+        let owners = cx.cluster.owners(record_key);
         let settled = cx.cluster.config.phase == Phase::Stable;
         for (node, hash, suspect) in held {
-            let owns = owners.contains(node) || cx.cluster.others(place).contains(node);
+            let owns = owners.contains(node) || cx.cluster.others(record_key).contains(node);
             if hash.is_none() {
                 wrong.push((*node, Defect::Damaged));
             } else if *suspect {
@@ -205,7 +211,9 @@ impl VerifyOp {
             }
         }
         let find = |owner: &NodeId| held.iter().find(|(node, ..)| node == owner);
-        let checked = owners.iter().filter(|owner| !self.is_blind(**owner, place));
+        let checked = owners
+            .iter()
+            .filter(|owner| !self.is_blind(**owner, record_key));
         // An owner without a record gets hash 0, like a record without versions and clock.
         let states = checked.map(|owner| match find(owner) {
             None => (*owner, Some(0)),
@@ -232,17 +240,24 @@ impl VerifyOp {
             ..Verified::default()
         };
         for (node, page) in &self.pages {
-            let inside = page.records.iter().filter(|seen| self.holds(&seen.place));
+            let inside = page
+                .records
+                .iter()
+                .filter(|seen| self.holds(&seen.record_key));
             verified.records += inside.count() as u64;
             verified.bytes += page.bytes;
             if !page.blind_until.is_empty() {
                 verified.unlisted.push(cx.cluster.name(*node));
             }
         }
-        for (place, finding) in findings {
-            let name = cx.cluster.catalogue.name(place.bucket).unwrap_or_default();
+        for (record_key, finding) in findings {
+            let name = cx
+                .cluster
+                .catalogue
+                .name(record_key.bucket)
+                .unwrap_or_default();
             for (node, wrong) in &finding.wrong {
-                let (key, sort) = place.parts();
+                let (key, sort) = record_key.parts();
                 verified.differences.push(Difference {
                     node: cx.cluster.name(*node),
                     bucket: name.to_owned(),
@@ -276,7 +291,7 @@ impl Operation for VerifyOp {
             blind_until,
         } = answer
             && self.asked.contains(&from)
-            && !self.resting
+            && !self.is_paused
             && look == self.look
         {
             let page = NodePage {
@@ -287,7 +302,7 @@ impl Operation for VerifyOp {
             };
             self.pages.insert(from, page);
         }
-        if self.resting || self.pages.len() < self.asked.len() {
+        if self.is_paused || self.pages.len() < self.asked.len() {
             return self.wait();
         }
         self.check(cx)

@@ -138,7 +138,7 @@ fn a_cursor_with_any_byte_changed_or_cut_short_is_answered() {
 fn a_forced_change_ends_only_the_cursors_of_epochs_that_it_has_replaced() {
     let (mut fixture, mut cursor) = following();
     let forced = RingEpoch::new(cursor.epoch.get() + 1);
-    fixture.node.shared.cluster.catalogue.note_force(forced);
+    fixture.node.shared.cluster.catalogue.record_force(forced);
     assert_eq!(
         forged(&mut fixture, &rmp_serde::to_vec(&cursor).unwrap()),
         Ok(true)

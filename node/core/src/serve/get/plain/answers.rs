@@ -12,7 +12,7 @@ use super::{FetchState, FetchedCopy, ReadOp};
 use crate::{
     effect::event::Event,
     message::{ReplicaState, hint::HintMessage},
-    model::versions::Container,
+    model::versions::VersionSet,
     replica::Stored,
     runtime::{
         context::Cx,
@@ -38,12 +38,12 @@ impl ReadOp {
             state,
             suspect,
             digest,
-            generation,
+            gc_epoch,
             ..
         } = answer;
-        if generation < cx.replica.generation(self.address.token) {
+        if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
             // Ignore the answer: it predates a tombstone collection, and may hold a deleted value.
-            cx.tell_behind(from, self.address.token);
+            cx.send_gc_epoch(from, self.record_key.token);
             return self.ask_soon(cx);
         }
         if digest && full {
@@ -64,7 +64,7 @@ impl ReadOp {
                 if let Some(stored) = self.has_same(&bytes) {
                     return self.took(cx, from, FetchedCopy::Full(stored), counts);
                 }
-                match format::decode(&self.address, &bytes) {
+                match format::decode(&self.record_key, &bytes) {
                     Ok(record) => {
                         let known = if digest {
                             FetchedCopy::Digest(Box::new(record))
@@ -102,7 +102,7 @@ impl ReadOp {
     fn recovers_by(&self, cx: &Cx<'_>, state: &ReplicaState) -> bool {
         self.is_recovery()
             && matches!(state, ReplicaState::Present(_))
-            && cx.cluster.others(&self.address).is_empty()
+            && cx.cluster.others(&self.record_key).is_empty()
     }
 
     /// Handles a fallback's answer, which holds its hints for the key.
@@ -117,21 +117,21 @@ impl ReadOp {
             HintMessage::Held {
                 complete,
                 hints,
-                generation,
+                gc_epoch,
             },
         ) = (self.asked.get(&from), answer)
         else {
             return self.wait();
         };
-        if generation < cx.replica.generation(self.address.token) {
-            cx.tell_behind(from, self.address.token);
+        if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
+            cx.send_gc_epoch(from, self.record_key.token);
             return self.ask_soon(cx);
         }
-        let mut merged = Container::new();
+        let mut merged = VersionSet::new();
         for (_, bytes) in &hints {
-            let decoded = format::decode(&self.address, bytes);
+            let decoded = format::decode(&self.record_key, bytes);
             match decoded {
-                Ok(record) if merged.sync(&record.container).is_ok() => {}
+                Ok(record) if merged.sync(&record.version_set).is_ok() => {}
                 Ok(_) | Err(_) => {
                     cx.out.event(Event::DamagedMessage { from });
                     return self.failed(cx, from);
@@ -142,7 +142,7 @@ impl ReadOp {
             return self.took(cx, from, FetchedCopy::Nothing, complete);
         }
         let record = Record::of(merged);
-        let bytes = format::encode(&self.address, &record);
+        let bytes = format::encode(&self.record_key, &record);
         let stored = Arc::new(Stored::new(record, bytes));
         self.took(cx, from, FetchedCopy::Full(stored), complete)
     }

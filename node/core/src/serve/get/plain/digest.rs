@@ -17,7 +17,7 @@ use quorate_ring::NodeId;
 
 use super::{FetchState, FetchedCopy, ReadOp};
 use crate::{
-    model::versions::{Clock, Container, EqualDotsDiffer},
+    model::versions::{Clock, EqualDotsDiffer, VersionSet},
     replica::Stored,
     runtime::context::Cx,
     storage::format::Record,
@@ -49,7 +49,7 @@ impl ReadOp {
             }
             FetchedCopy::Digest(record) => {
                 let outline = outline.get_or_insert_with(|| Record {
-                    container: first.record.container.without_values(),
+                    version_set: first.record.version_set.without_values(),
                     suspect: first.record.suspect,
                     vote: None,
                 });
@@ -62,17 +62,20 @@ impl ReadOp {
 
     /// Merges all answers. If a digest has versions whose values are missing, asks its replica for
     /// the full record and returns None.
-    pub(super) fn gather(&mut self, cx: &mut Cx<'_>) -> Result<Option<Container>, EqualDotsDiffer> {
-        let mut merged = Container::new();
+    pub(super) fn gather(
+        &mut self,
+        cx: &mut Cx<'_>,
+    ) -> Result<Option<VersionSet>, EqualDotsDiffer> {
+        let mut merged = VersionSet::new();
         for stored in self.full() {
-            merged.sync(&stored.record.container)?;
+            merged.sync(&stored.record.version_set)?;
         }
         let mut missing = Vec::new();
         for (node, asked) in &self.asked {
             if let Some(FetchedCopy::Digest(record)) = asked.known() {
-                match merged.with_digest(&record.container)? {
+                match merged.with_digest(&record.version_set)? {
                     Some(more) => merged = more,
-                    None => missing.push((*node, record.container.clock())),
+                    None => missing.push((*node, record.version_set.clock())),
                 }
             }
         }

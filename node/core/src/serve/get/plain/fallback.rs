@@ -11,7 +11,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use super::{FetchState, FetchedCopy, ReadOp};
 use crate::{
-    model::{quorum::Quorum, versions::Container},
+    model::{quorum::Quorum, versions::VersionSet},
     runtime::context::Cx,
 };
 
@@ -29,7 +29,7 @@ impl ReadOp {
 
     /// Returns how many answers of fallbacks may count: at most one for each replica that is away,
     /// and only as many as the other replicas cannot supply.
-    fn stand_ins(&self, cx: &Cx<'_>) -> usize {
+    fn usable_fallbacks(&self, cx: &Cx<'_>) -> usize {
         if !self.rules.sloppy {
             return 0;
         }
@@ -71,9 +71,9 @@ impl ReadOp {
         if self.fallbacks.is_empty() {
             return lacking;
         }
-        let stand_ins = self.fallbacks_answered().min(self.stand_ins(cx));
+        let usable_fallbacks = self.fallbacks_answered().min(self.usable_fallbacks(cx));
         lacking
-            .saturating_sub(stand_ins)
+            .saturating_sub(usable_fallbacks)
             .max(usize::from(self.knows_nothing()))
     }
 
@@ -85,7 +85,7 @@ impl ReadOp {
 
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
     pub(super) fn knows_nothing(&self) -> bool {
-        let has_value = |outline: &Container| outline.live_values(0).next().is_some();
+        let has_value = |outline: &VersionSet| outline.live_values(0).next().is_some();
         let known = self.asked.values().filter_map(FetchState::known);
         self.needs_a_value() && !known.filter_map(FetchedCopy::outline).any(has_value)
     }
@@ -93,16 +93,16 @@ impl ReadOp {
     /// Returns the fallbacks within reach, in the sites that this read asks.
     pub(super) fn fallbacks_in_reach(&self, cx: &Cx<'_>) -> Vec<NodeId> {
         cx.cluster
-            .fallbacks_in_reach(&self.address, self.quorum.owners())
+            .fallbacks_in_reach(&self.record_key, self.quorum.owners())
     }
 
     /// Returns the next fallback to ask, if its answer can help.
     pub(super) fn next_fallback(&self, cx: &Cx<'_>) -> Option<NodeId> {
-        let wanted = match self.stand_ins(cx) {
+        let wanted = match self.usable_fallbacks(cx) {
             0 => 0,
             // A write uses up to one fallback for each owner, and any of these fallbacks may hold a value.
             _ if self.knows_nothing() => self.quorum.owners().len(),
-            stand_ins => stand_ins,
+            usable_fallbacks => usable_fallbacks,
         };
         if self.fallbacks_answered() >= wanted {
             return None;
@@ -117,7 +117,7 @@ impl ReadOp {
             "no replica of key {} answered {} (replicas: {}), so it is unknown whether the key \
              exists. Try again later, or ask another node. A blind write, without a context, is \
              still possible",
-            &self.address,
+            &self.record_key,
             cx.cluster.name(cx.cluster.me),
             cx.cluster
                 .names(self.quorum.owners().iter().copied())

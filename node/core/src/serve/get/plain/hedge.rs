@@ -39,7 +39,7 @@ impl ReadOp {
         let message = Message::Fetch {
             id: rpc,
             epoch: cx.cluster.ring.epoch(),
-            key: self.address.clone(),
+            key: self.record_key.clone(),
             full_max: Some(0),
             known: None,
         };
@@ -59,7 +59,7 @@ impl ReadOp {
     pub(super) fn time_passed(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if self.deadline <= now {
-            cx.replica.withdraw(&self.address, self.key);
+            cx.replica.withdraw(&self.record_key, self.key);
             return self.short(cx);
         }
         match self.phase {
@@ -149,13 +149,13 @@ impl ReadOp {
             FetchState::Answered { .. } | FetchState::Failed => None,
         };
         let silent: Vec<_> = self.asked.iter().filter_map(waiting).collect();
-        let patience = silent.iter().map(|(node, _)| cx.patience(*node)).max();
+        let rpc_timeout = silent.iter().map(|(node, _)| cx.rpc_timeout(*node)).max();
         for (node, full) in silent {
             if node != cx.cluster.me {
                 self.ask(cx, node, full);
             }
         }
-        let pause = patience.unwrap_or(cx.limits.replica_limit_max) * 2;
+        let pause = rpc_timeout.unwrap_or(cx.limits.replica_limit_max) * 2;
         self.late = cx.now.mono + pause + cx.jitter(pause);
     }
 

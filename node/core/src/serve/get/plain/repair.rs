@@ -17,7 +17,7 @@ use crate::{
     effect::event::{Event, Mark},
     model::{
         quorum::Quorum,
-        versions::{Clock, Container},
+        versions::{Clock, VersionSet},
     },
     replica::{Caller, Job, Merge},
     runtime::{
@@ -31,13 +31,13 @@ use crate::{
 impl ReadOp {
     /// True if the read is for a feed, and a replica still has an expired value that `merged` has removed.
     /// A feed shows such values, so a later page could bring it back.
-    fn misses_an_expiry(&self, outline: &Container, merged: &Container) -> bool {
+    fn misses_an_expiry(&self, outline: &VersionSet, merged: &VersionSet) -> bool {
         let is_removed = |dot| {
             merged
                 .siblings()
                 .any(|(of, sibling)| of == dot && sibling.value.is_none())
         };
-        !self.ringers().is_empty()
+        !self.notifiers().is_empty()
             && outline
                 .siblings()
                 .any(|(dot, sibling)| sibling.value.is_some() && is_removed(dot))
@@ -45,7 +45,7 @@ impl ReadOp {
 
     /// Repairs the replicas whose answers lack part of `merged`. The read waits for these repairs
     /// if a later majority read might otherwise miss its result.
-    pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: Container) -> Flow {
+    pub(super) fn repair_stale(&mut self, cx: &mut Cx<'_>, merged: VersionSet) -> Flow {
         let behind = |known: &FetchedCopy| match known.outline() {
             Some(outline) => !same(outline, &merged) || self.misses_an_expiry(outline, &merged),
             None => !merged.clock().is_empty(),
@@ -86,9 +86,9 @@ impl ReadOp {
             return self.end(cx, Ok(&merged));
         }
         let record = Record::of(merged.clone());
-        let bytes = format::encode(&self.address, &record);
-        let patience = stale.iter().map(|node| cx.patience(*node)).max();
-        let patience = patience.unwrap_or(cx.limits.replica_limit_max);
+        let bytes = format::encode(&self.record_key, &record);
+        let rpc_timeout = stale.iter().map(|node| cx.rpc_timeout(*node)).max();
+        let rpc_timeout = rpc_timeout.unwrap_or(cx.limits.replica_limit_max);
         let is_enough = self
             .spread
             .is_met(|node| holders.contains(&node) || stale.contains(&node));
@@ -104,7 +104,7 @@ impl ReadOp {
                 holders,
                 refusals: BTreeMap::new(),
             };
-            self.late = cx.now.mono + patience;
+            self.late = cx.now.mono + rpc_timeout;
             self.wake = self.late;
             // The other ring of a ring change may need a replica that the read has not asked.
             if !is_enough {
@@ -121,21 +121,22 @@ impl ReadOp {
         &mut self,
         cx: &mut Cx<'_>,
         node: NodeId,
-        merged: &Container,
+        merged: &VersionSet,
         bytes: &Bytes,
         blocking: bool,
         recovery: bool,
     ) {
         if node != cx.cluster.me {
             let record = RepairRecord {
-                address: &self.address,
+                record_key: &self.record_key,
                 merged,
                 bytes,
-                generation: self.generation,
+                gc_epoch: self.gc_epoch,
             };
-            let (waiter, patience) = (blocking.then_some(self.key), cx.patience(node));
+            let waiter = blocking.then_some(self.key);
+            let rpc_timeout = cx.rpc_timeout(node);
             cx.repairs
-                .start(cx.cluster, cx.out, node, record, waiter, patience);
+                .start(cx.cluster, cx.out, node, record, waiter, rpc_timeout);
             return;
         }
         let job = Job::Merge(Merge {
@@ -143,7 +144,7 @@ impl ReadOp {
             base: Clock::new(),
             bytes: Some(bytes.clone()),
             recovers: self.damage.filter(|_| recovery),
-            generation: self.generation,
+            gc_epoch: self.gc_epoch,
             may_vote: false,
         });
         cx.out.event(Event::ReadRepair {
@@ -156,7 +157,7 @@ impl ReadOp {
         } else {
             Caller::Nobody
         };
-        cx.submit_for(caller, &self.address, job);
+        cx.submit_for(caller, &self.record_key, job);
     }
 
     /// Returns the replicas within reach that only the other ring of a ring change has. Reads never ask them.
@@ -168,7 +169,7 @@ impl ReadOp {
 
     /// True if every other replica, in every site, has sent an answer that counts.
     fn others_answered(&self, cx: &Cx<'_>) -> bool {
-        let all = Quorum::all_of(cx.cluster.owners(&self.address));
+        let all = Quorum::all_of(cx.cluster.owners(&self.record_key));
         all.is_met(|node| node == cx.cluster.me || self.counts_as_replica(node))
     }
 
@@ -182,7 +183,7 @@ impl ReadOp {
         self.repaired(cx, cx.cluster.me)
     }
 
-    /// Notes that a replica holds the result, and replies if enough replicas do.
+    /// Records that a replica holds the result, and replies if enough replicas do.
     pub(super) fn repaired(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
         let ReadPhase::Repairing {
             merged, holders, ..
@@ -227,7 +228,7 @@ impl ReadOp {
         }
         let known = self.asked.get(&node).and_then(FetchState::known);
         let outline = known.and_then(FetchedCopy::outline);
-        let holds = |outline: &Container| {
+        let holds = |outline: &VersionSet| {
             outline.includes(merged) && !self.misses_an_expiry(outline, merged)
         };
         if outline.is_some_and(holds) {
@@ -250,7 +251,7 @@ impl ReadOp {
             self.of_the_other_ring(cx)
                 .filter(|node| !holders.contains(node)),
         );
-        let pause = lacking.iter().map(|node| cx.patience(*node) * 2).max();
+        let pause = lacking.iter().map(|node| cx.rpc_timeout(*node) * 2).max();
         if let Some(pause) = pause {
             self.late = cx.now.mono + pause + cx.jitter(pause);
         }
@@ -263,9 +264,9 @@ impl ReadOp {
             return;
         };
         let record = Record::of(merged.clone());
-        let bytes = format::encode(&self.address, &record);
+        let bytes = format::encode(&self.record_key, &record);
         for node in nodes {
-            self.repair(cx, *node, &record.container, &bytes, true, false);
+            self.repair(cx, *node, &record.version_set, &bytes, true, false);
         }
     }
 
@@ -280,7 +281,7 @@ impl ReadOp {
         let message = format!(
             "replicas of key {} differ, and fewer than {} of {} could be brought up to date in time \
              ({}). Try again, or ask for fewer with a lower r",
-            &self.address,
+            &self.record_key,
             self.spread.needed(),
             self.quorum.owners().len(),
             troubles.join(", "),
@@ -290,7 +291,7 @@ impl ReadOp {
 }
 
 /// True if two states have the same versions and the same clock.
-fn same(a: &Container, b: &Container) -> bool {
+fn same(a: &VersionSet, b: &VersionSet) -> bool {
     let dots = |(dot, _)| dot;
     a.clock() == b.clock() && a.siblings().map(dots).eq(b.siblings().map(dots))
 }

@@ -14,7 +14,7 @@ use super::{FORWARDS_MAX, ForwardDedup};
 use crate::cluster::buckets::tests::ring_for;
 use crate::{
     message::{ForwardRequest, Message, RpcId, ring::RingMessage},
-    node::fixture::{Fixture, address, moving, node},
+    node::fixture::{Fixture, moving, node, record_key},
     storage::RecordKey,
 };
 
@@ -117,8 +117,8 @@ fn strong_key(fixture: &Fixture, meets: impl Fn(&[NodeId]) -> bool) -> String {
     let cluster = &fixture.node.shared.cluster;
     let bucket = cluster.catalogue.find("strong").unwrap();
     let is_wanted = |key: &String| {
-        let address = cluster.record_key(&bucket, &key.clone().into(), &[]);
-        !cluster.belongs_here(&address) && meets(&cluster.holders(&address))
+        let record_key = cluster.record_key(&bucket, &key.clone().into(), &[]);
+        !cluster.belongs_here(&record_key) && meets(&cluster.holders(&record_key))
     };
     (0..1_000)
         .map(|number| number.to_string())
@@ -212,10 +212,11 @@ fn if_all_replicas_are_silent_the_outcome_is_unknown() {
 fn if_all_replicas_are_down_a_fallback_coordinates() {
     let mut fixture = Fixture::new(5);
     let cluster = &fixture.node.shared.cluster;
-    let fallback = |address: &RecordKey| cluster.fallbacks_for(address, node(1))[0];
-    let key = fixture
-        .key_with(|address, owners| !owners.contains(&node(1)) && fallback(address) != node(1));
-    let fallback = fallback(&address(cluster, &key));
+    let fallback = |record_key: &RecordKey| cluster.fallbacks_for(record_key, node(1))[0];
+    let key = fixture.key_with(|record_key, owners| {
+        !owners.contains(&node(1)) && fallback(record_key) != node(1)
+    });
+    let fallback = fallback(&record_key(cluster, &key));
     for peer in (2..=5).map(node).filter(|peer| *peer != fallback) {
         fixture.stop(peer);
     }
@@ -253,7 +254,8 @@ fn an_old_refusal_says_nothing_about_a_later_attempt() {
 #[test]
 fn a_duplicate_is_recognised_and_a_retry_is_not_one() {
     let mut forward_dedup = ForwardDedup::default();
-    let (node, budget) = (NodeId::of_name("n1"), Duration::from_millis(20));
+    let node = NodeId::of_name("n1");
+    let budget = Duration::from_millis(20);
     assert!(forward_dedup.is_new(node, RpcId(1), budget));
     assert!(!forward_dedup.is_new(node, RpcId(1), budget));
     assert!(forward_dedup.is_new(node, RpcId(1), budget / 2));

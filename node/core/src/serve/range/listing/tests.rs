@@ -98,7 +98,7 @@ fn question(fixture: &Fixture, id: u64, after: Option<RecordKey>) -> Message {
     Message::Scan(ScanRequest {
         id: RpcId(id),
         epoch: fixture.config().epoch,
-        bucket: fixture.place("any").bucket,
+        bucket: fixture.record_key("any").bucket,
         first: 0,
         last: u64::MAX,
         after,
@@ -157,7 +157,8 @@ fn pages_have_every_live_key(mut fixture: Fixture) {
     let read = fixture.get("c", 1);
     let seen = fixture.got(read).context.clone();
     fixture.delete("c", seen);
-    let (mut listed, mut cursor) = (Vec::new(), Some(Bytes::new()));
+    let mut listed = Vec::new();
+    let mut cursor = Some(Bytes::new());
     while let Some(from) = cursor {
         let request = list(&mut fixture, from);
         let page = page(&fixture, request);
@@ -174,9 +175,9 @@ fn a_key_is_listed_if_one_replica_of_the_quorum_has_it() {
     let request = list(&mut fixture, Bytes::new());
     assert!(fixture.reply(request).is_none(), "r is 2");
     let asked = questions(&mut fixture);
-    let place = fixture.place("cart");
+    let record_key = fixture.record_key("cart");
     let items = vec![ScannedKey {
-        key: place,
+        key: record_key,
         record: fixture.record("cart", ""),
     }];
     answer(&mut fixture, asked[0], items);
@@ -190,9 +191,9 @@ fn a_small_cluster_is_asked_once_and_each_node_counts_for_its_own_keys() {
     let asked = questions(&mut fixture);
     assert_eq!(asked.len(), 4, "and this node");
     let key = fixture.key_with(|_, owners| !owners.contains(&asked[0].0));
-    let place = fixture.place(&key);
+    let record_key = fixture.record_key(&key);
     let items = vec![ScannedKey {
-        key: place,
+        key: record_key,
         record: fixture.record(&key, ""),
     }];
     answer(&mut fixture, asked[0], items);
@@ -295,7 +296,8 @@ fn a_key_with_too_few_sound_copies_is_listed_without_a_digest() {
     let request = list(&mut fixture, Bytes::new());
     let asked = questions(&mut fixture);
     answer(&mut fixture, asked[0], Vec::new());
-    let (key, digest) = (Bytes::from_static(b"cart"), None);
+    let key = Bytes::from_static(b"cart");
+    let digest = None;
     assert_eq!(
         page(&fixture, request).items,
         [KeyItem {
@@ -312,7 +314,8 @@ fn the_digest_of_a_key_is_that_of_a_read() {
     let mut digests = BTreeSet::new();
     for _ in 0..3 {
         fixture.put("cart", |write| write.w = Some(1));
-        let (listing, read) = (list(&mut fixture, Bytes::new()), fixture.get("cart", 1));
+        let listing = list(&mut fixture, Bytes::new());
+        let read = fixture.get("cart", 1);
         let digest = listed_digest(&fixture.got(read).siblings);
         assert_eq!(page(&fixture, listing).items[0].digest, Some(digest));
         assert!(digests.insert(digest), "every write changes it");

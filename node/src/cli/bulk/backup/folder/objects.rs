@@ -60,7 +60,8 @@ impl Objects {
         let path = self.prefix.clone().join(file);
         let read = self.wait(async {
             let found = self.store.get(&path).await?;
-            let (e_tag, version) = (found.meta.e_tag.clone(), found.meta.version.clone());
+            let e_tag = found.meta.e_tag.clone();
+            let version = found.meta.version.clone();
             let bytes = if found.meta.size > bytes_max {
                 self.store.get_range(&path, 0..bytes_max).await?
             } else {
@@ -116,7 +117,8 @@ impl Objects {
         });
         match written {
             Ok(put) => {
-                let (e_tag, version) = (put.e_tag, put.version);
+                let e_tag = put.e_tag;
+                let version = put.version;
                 self.see(file, PutMode::Update(UpdateVersion { e_tag, version }));
                 Ok(())
             }

@@ -175,15 +175,15 @@ impl Forest {
     ) -> Option<(Placement, u64)> {
         // The leaf's new hash is certain only if no other record of the leaf is being written. Earlier
         // writes to this record do not matter, because each write replaces the whole record.
-        let (address, old, new) = replica.lone_write(ticket)?;
-        let certain = self.is_certain(leaf) && self.saved.may_include(address.bucket);
+        let (record_key, old, new) = replica.lone_write(ticket)?;
+        let certain = self.is_certain(leaf) && self.saved.may_include(record_key.bucket);
         if !certain || matches!(old, Held::Unreadable) {
             return None;
         }
-        let placement = self.placement(address.bucket, leaf, catalogue)?;
+        let placement = self.placement(record_key.bucket, leaf, catalogue)?;
         self.tries.entry(placement).or_default();
-        let new = self.hasher.held(address, new);
-        let old = self.hasher.held(address, old);
+        let new = self.hasher.held(record_key, new);
+        let old = self.hasher.held(record_key, old);
         Some((placement, new.wrapping_sub(old)))
     }
 
@@ -211,7 +211,8 @@ impl Forest {
         });
         let is_due = sealed != Some(&self.placements) || !self.saved.is_renewed;
         let mut seals = is_due && (holds || self.is_built() && !self.has_work());
-        let (mut writes, mut leaves) = (Vec::new(), Vec::new());
+        let mut writes = Vec::new();
+        let mut leaves = Vec::new();
         let mut next = self.saved.outdated.next(0);
         while let Some(leaf) = next.filter(|leaf| *leaf < self.frontier) {
             if writes.len() >= BATCH_LEAVES {

@@ -10,12 +10,12 @@ use crate::cluster::buckets::tests::ring_for;
 use crate::{
     model::{
         limits::Limits,
-        versions::{Actor, Clock, Container, Dot, ModeState, OpId, Sibling},
+        versions::{Actor, Clock, Dot, ModeState, OpId, Sibling, VersionSet},
     },
     storage::{
         RecordKey, Unreadable,
         format::{self, Record},
-        generations::Generations,
+        gc_epochs::GcEpochs,
         identity::{Identity, Incarnations},
     },
 };
@@ -87,14 +87,14 @@ fn record(n: u64) -> Record {
     };
     let mut clock = Clock::new();
     clock.insert(dot);
-    let parts = Container::from_parts(
+    let parts = VersionSet::from_parts(
         ModeState::Siblings,
         vec![(dot, sibling)],
         clock,
         <_>::default(),
     );
-    let container = parts.expect("the clock covers the version");
-    Record::of(container)
+    let version_set = parts.expect("the clock covers the version");
+    Record::of(version_set)
 }
 
 impl ForestFixture {
@@ -112,7 +112,8 @@ impl ForestFixture {
             incarnations: Incarnations::default(),
         };
         let mut catalogue = Catalogue::founding(3);
-        let (me, options) = (identity.node, BucketOptions::default());
+        let me = identity.node;
+        let options = BucketOptions::default();
         catalogue
             .create(me, BUCKET, &options, &ring_for(3))
             .unwrap();
@@ -121,14 +122,14 @@ impl ForestFixture {
         Self {
             disk: Disk::default(),
             forest,
-            replica: Replica::new(identity, true, &Limits::default(), Generations::default()),
+            replica: Replica::new(identity, true, &Limits::default(), GcEpochs::default()),
             catalogue,
             secret,
             tickets: 0,
         }
     }
 
-    fn address(&self, token: u64) -> RecordKey {
+    fn record_key(&self, token: u64) -> RecordKey {
         RecordKey {
             token,
             bucket: self.catalogue.find(BUCKET).unwrap().id,
@@ -138,19 +139,19 @@ impl ForestFixture {
 
     /// Writes a record to the simulated disk, and tells the Merkle forest about it only if `told`.
     fn put(&mut self, token: u64, n: u64, told: bool) {
-        let address = self.address(token);
-        let value = format::encode(&address, &record(n));
-        let key = address.store_key();
-        let new = Held::decode(&address, &value);
+        let record_key = self.record_key(token);
+        let value = format::encode(&record_key, &record(n));
+        let key = record_key.store_key();
+        let new = Held::decode(&record_key, &value);
         let unreadable = self.disk.unreadable.take_if(|damaged| *damaged == key);
         let old = match self.disk.records.insert(key, value) {
             Some(_) if unreadable.is_some() => Held::Unreadable,
             None => Held::Absent,
-            Some(old) => Held::decode(&address, &old),
+            Some(old) => Held::decode(&record_key, &old),
         };
         if told {
             let change = RecordChange {
-                location: (&address).into(),
+                location: (&record_key).into(),
                 old,
                 new,
             };
@@ -159,7 +160,7 @@ impl ForestFixture {
     }
 
     fn stored(&mut self, token: u64) -> &mut Bytes {
-        let key = self.address(token).store_key();
+        let key = self.record_key(token).store_key();
         self.disk.records.get_mut(&key).expect("it was written")
     }
 
@@ -178,7 +179,8 @@ impl ForestFixture {
 
     /// Scans to the end of the token space. Returns the numbers of pages read and of leaf hashes corrected.
     fn round(&mut self) -> (u64, u64) {
-        let (mut pages, mut corrected) = (0, 0);
+        let mut pages = 0;
+        let mut corrected = 0;
         loop {
             self.tickets += 1;
             let mut next = self.forest.begin(Ticket(self.tickets), true);
@@ -248,7 +250,8 @@ fn writes_beside_a_scan_are_counted_once() {
                     n += 1;
                     (tokens.nth(13).unwrap(), n)
                 };
-                let (before, between) = (several(), several());
+                let before = several();
+                let between = several();
                 if !told_late {
                     fixture.put(before.0, before.1, true);
                 }
@@ -272,7 +275,7 @@ fn what_was_lost_rotten_or_copied_back_is_noticed_by_the_audit() {
         fixture.put(token, n, false);
     }
     fixture.round();
-    let lost = fixture.address(5 << 55).store_key();
+    let lost = fixture.record_key(5 << 55).store_key();
     fixture.disk.records.remove(&lost);
     let rotten = fixture.stored(7 << 55);
     *rotten = rotten.slice(1..);
@@ -308,7 +311,7 @@ fn a_leaf_that_cannot_be_listed_is_found_quickly_and_differs() {
         .forest
         .trie(Placement::new(3))
         .map(|trie| trie.leaf(leaf));
-    fixture.disk.unreadable = Some(fixture.address(200 << 55).store_key());
+    fixture.disk.unreadable = Some(fixture.record_key(200 << 55).store_key());
     let (pages, corrected) = fixture.round();
     assert_eq!(corrected, 1);
     assert!(pages < 60, "{pages}");

@@ -35,7 +35,7 @@ fn set(text: &'static str) -> Update {
 
 /// A key, and the number of proposals so far.
 #[derive(Default)]
-struct Key(Container, u64);
+struct Key(VersionSet, u64);
 
 impl Key {
     fn run(&mut self, command: &StrongCommand, now_ms: u64) -> OpAnswer {
@@ -268,7 +268,7 @@ fn operations_of_one_proposal_see_each_other() {
         command(1, Update::Increment(1)),
     ];
     let (next, answers) = apply(
-        &Container::new(),
+        &VersionSet::new(),
         ballot(1),
         VersionFloor::default(),
         &commands,

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 
 use crate::{
     effect::event::Event,
-    node::fixture::{Fixture, address},
-    storage::{Table, identity::table::Opinion, trees, trie::leaf_of},
+    node::fixture::{Fixture, record_key},
+    storage::{Table, identity::table::DirectoryVerdict, trees, trie::leaf_of},
 };
 
 /// Returns test keys of which some share a Merkle leaf and some do not.
@@ -16,7 +16,7 @@ fn keys(fixture: &Fixture) -> Vec<String> {
     let mut leaves: BTreeMap<u32, Vec<String>> = BTreeMap::new();
     for number in 0..4_000 {
         let key = format!("key-{number}");
-        let leaf = leaf_of(address(&fixture.node.shared.cluster, &key).token);
+        let leaf = leaf_of(record_key(&fixture.node.shared.cluster, &key).token);
         leaves.entry(leaf).or_default().push(key);
     }
     let (shared, alone): (Vec<_>, Vec<_>) = leaves.into_values().partition(|keys| keys.len() > 1);
@@ -28,7 +28,8 @@ fn keys(fixture: &Fixture) -> Vec<String> {
 
 /// Asserts that the leaf hashes a restart would load match the records. True if it would load any.
 fn check(fixture: &Fixture) -> bool {
-    let (objects, stored) = (fixture.table(Table::Objects), fixture.table(Table::Trees));
+    let objects = fixture.table(Table::Objects);
+    let stored = fixture.table(Table::Trees);
     let is_sealed = stored.iter().any(|(key, _)| key.len() == 1);
     let differs = fixture.node.view().audit_stored_tree(&objects, stored);
     assert_eq!(differs, None);
@@ -182,7 +183,7 @@ fn a_quarantine_breaks_the_seal() {
     fixture.put("key", |write| write.w = Some(1));
     fixture.pass(2_000);
     assert!(check(&fixture));
-    fixture.opinion = Some(Opinion::Refused);
+    fixture.opinion = Some(DirectoryVerdict::Refused);
     fixture.put("another", |write| write.w = Some(1));
     fixture.hold_disk();
     fixture.pass(2_500);

@@ -2,27 +2,27 @@
 //!
 //! So the rest of the node sees one version: the decimal value, or a tombstone. The dot of that version
 //! holds a hash of the whole state. Digests, Merkle trees and read repair compare dots, and thus notice
-//! notes and marks too, which change without the clock.
+//! duplicates and marks too, which change without the clock.
 //!
 //! The version expires with the counter's last window. Its value changes when an earlier window ends, so
-//! whoever shows it to a client takes it from [`Container::at`].
+//! whoever shows it to a client takes it from [`VersionSet::at`].
 
 use std::borrow::Cow;
 
 use quorate_ring::NodeUuid;
 
-use super::{Container, ModeState, RecentOps, Sibling};
+use super::{ModeState, RecentOps, Sibling, VersionSet};
 use crate::model::versions::{
     counter::{Counter, End},
     dot::{Actor, Dot, OpId},
 };
 
-impl Container {
+impl VersionSet {
     /// Makes the state of a key in a counter bucket.
     #[must_use]
     pub fn of_counter(counter: Counter) -> Self {
         // The base has an entry in the clock, under a UUID that no node has. So the clock is never empty,
-        // and a state whose shares were folded does not look older than one that still has them.
+        // and a state whose shards were folded does not look older than one that still has them.
         let round = counter.base.round;
         let actor = Actor {
             uuid: NodeUuid::ANY,
@@ -31,8 +31,9 @@ impl Container {
         let mut state = Self::new();
         let n = round.number.saturating_add(1);
         state.clock.insert(Dot { actor, n });
-        for (actor, share) in &counter.shares {
-            let (actor, n) = (*actor, share.now.n);
+        for (actor, shard) in &counter.shards {
+            let actor = *actor;
+            let n = shard.now.n;
             state.clock.insert(Dot { actor, n });
         }
         let last_end = counter.windows().into_keys().next_back();

@@ -45,12 +45,14 @@ fn value(number: u64, version: u64) -> Bytes {
 }
 
 fn put(number: u64, value: Bytes) -> Write {
-    let (table, key) = (Table::Objects, key(number));
+    let table = Table::Objects;
+    let key = key(number);
     Write::Put { table, key, value }
 }
 
 fn delete(number: u64) -> Write {
-    let (table, key) = (Table::Objects, key(number));
+    let table = Table::Objects;
+    let key = key(number);
     Write::Delete { table, key }
 }
 
@@ -299,7 +301,8 @@ fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
 fn the_nodes_own_state_is_mended_from_memory_or_reported_as_lost() {
     for is_running in [true, false] {
         let (dir, mut engine, _) = filled(options());
-        let (name, state) = (Bytes::from_static(b"state"), value(KEYS, 9));
+        let name = Bytes::from_static(b"state");
+        let state = value(KEYS, 9);
         let mut writes = versions(0..10, 2);
         writes.push(Write::Put {
             table: Table::Meta,

@@ -9,13 +9,13 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::{Container, ExpiredLimits, ModeState, Sibling, Superseded, superseded};
+use super::{ExpiredLimits, ModeState, Sibling, Superseded, VersionSet, superseded};
 use crate::model::versions::{
     context::Context,
     dot::{Dot, OpId},
 };
 
-impl Container {
+impl VersionSet {
     /// Adds a version under a new dot, as a sibling of the existing versions.
     pub(in crate::model::versions) fn add(&mut self, dot: Dot, sibling: Sibling) {
         self.mode = ModeState::Siblings;
@@ -31,7 +31,8 @@ impl Container {
     /// with the lowest dot survives.
     pub(super) fn sync_siblings(&mut self, other: &Self, gone: &mut Superseded) -> bool {
         let renewals = self.renewals_with(other);
-        let (mut new, mut expired) = (Vec::new(), false);
+        let mut new = Vec::new();
+        let mut expired = false;
         for (dot, their) in &other.siblings {
             match self.position(*dot) {
                 Some(at)
@@ -41,7 +42,7 @@ impl Container {
                     expired |= self.siblings[at].1.value.take().is_some();
                 }
                 Some(_) => {}
-                None if self.let_go(*dot, their.op) => {
+                None if self.has_superseded(*dot, their.op) => {
                     gone.push(superseded(their, their.written_at_ms));
                 }
                 None => new.push((*dot, their.clone())),
@@ -49,13 +50,14 @@ impl Container {
         }
         let before = self.siblings.len();
         self.siblings.retain(|(dot, ours)| {
-            let stays = other.position(*dot).is_some() || !other.let_go(*dot, ours.op);
+            let stays = other.position(*dot).is_some() || !other.has_superseded(*dot, ours.op);
             if !stays {
                 gone.push(superseded(ours, ours.written_at_ms));
             }
             stays
         });
-        let (kept, added) = (self.siblings.len(), new.len());
+        let kept = self.siblings.len();
+        let added = new.len();
         if added > 0 {
             self.siblings.reserve_exact(added);
             self.siblings.append(&mut new);
@@ -76,7 +78,7 @@ impl Container {
 
     /// True if this state has superseded the version: its clock covers `dot`, or it lists `op` as
     /// superseded. Call it only for a version that this state does not hold.
-    fn let_go(&self, dot: Dot, op: OpId) -> bool {
+    fn has_superseded(&self, dot: Dot, op: OpId) -> bool {
         self.clock.covers(dot) || self.recent.holds(op.hash())
     }
 

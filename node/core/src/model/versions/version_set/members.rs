@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::{Container, Sibling};
+use super::{Sibling, VersionSet};
 use crate::model::versions::{
     dot::{Dot, OpId},
     mint::VersionWrite,
@@ -25,17 +25,17 @@ impl Sibling {
     }
 
     /// Orders adds by their first attempts, so that all coordinators agree on the oldest.
-    fn seniority(&self) -> (u64, OpId) {
+    fn age_order(&self) -> (u64, OpId) {
         (self.op.first_sent_ms(self.written_at_ms), self.op)
     }
 }
 
-impl Container {
+impl VersionSet {
     /// Returns the values that a reader is shown at `now_ms`. Of the empty ones, that is the last to expire.
     pub fn shown_values(&self, now_ms: u64) -> impl Iterator<Item = (Dot, &Sibling)> + Clone {
         let live = self.live_values(now_ms);
         let members = live.clone().filter(|(_, sibling)| sibling.is_member());
-        let last = members.max_by_key(|(_, sibling)| (sibling.end_ms(), sibling.seniority()));
+        let last = members.max_by_key(|(_, sibling)| (sibling.end_ms(), sibling.age_order()));
         let last = last.map(|(dot, _)| dot);
         live.filter(move |(dot, sibling)| !sibling.is_member() || Some(*dot) == last)
     }
@@ -70,11 +70,11 @@ impl Container {
             .iter()
             .filter(|(_, held)| held.is_member())
             .collect();
-        adds.sort_by_key(|(_, held)| Reverse(held.seniority()));
+        adds.sort_by_key(|(_, held)| Reverse(held.age_order()));
         let mut gone = adds.split_off(adds.len().min(ADDS_KEPT - 1));
         // The latest add sets the member's ttl.
         gone.extend(adds.into_iter().filter(|(_, held)| {
-            let is_earlier = held.seniority() < (add.op.first_sent_ms(add.written_at_ms), add.op);
+            let is_earlier = held.age_order() < (add.op.first_sent_ms(add.written_at_ms), add.op);
             is_earlier
                 && add
                     .expires_at_ms

@@ -41,7 +41,7 @@ type Lost = RangeInclusive<Slice>;
 
 /// Looks for a damaged SSTable, first among those that cover the key `suspect`, and repairs it. Returns
 /// false if none is damaged.
-pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dyn Error>> {
+pub(super) fn repair(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dyn Error>> {
     let (open, drafts) = {
         let writer = writer.lock();
         (writer.open.clone(), writer.directory.drafts())
@@ -61,12 +61,12 @@ pub(super) fn mend(writer: &SharedWriter, suspect: &[u8]) -> Result<bool, Box<dy
     else {
         return Ok(false);
     };
-    let orders = writer.lock().reader.orders.clone();
+    let maintenance_queue = writer.lock().reader.maintenance_queue.clone();
     // A disk that is briefly detached fails in the same way as a bad sector, so wait and see.
     for _ in 0..BAD_SECTOR_SECONDS {
         match check(&file, suspect) {
             Err(error) if !is_bad_sector(&error) => break,
-            Err(_) if !orders.state().stop => thread::sleep(Duration::from_secs(1)),
+            Err(_) if !maintenance_queue.state().stop => thread::sleep(Duration::from_secs(1)),
             Err(_) | Ok(()) => return Ok(false),
         }
     }
@@ -147,8 +147,10 @@ fn salvage(drafts: &std::path::Path, file: &File) -> Result<(Draft, Vec<Lost>), 
     {
         return Err("the disk reads no block of a file; it must be replaced".into());
     }
-    let (mut lost, mut previous, mut errors, mut is_lost) =
-        (Vec::new(), keys.min().clone(), 0, false);
+    let mut lost = Vec::new();
+    let mut previous = keys.min().clone();
+    let mut errors = 0;
+    let mut is_lost = false;
     let mut failure = None;
     // fjall's iterator continues after a damaged data block, but repeats the error for a damaged index
     // for ever. So stop after more errors than the SSTable has blocks.
@@ -192,7 +194,8 @@ fn make_up_for(writer: &Writer, lost: &Lost) -> Vec<Write> {
         table,
         key: Bytes::copy_from_slice(key),
     };
-    let (first, end) = (lost.start(), lost.end());
+    let first = lost.start();
+    let end = lost.end();
     let meets = |table: Table| first[0] <= table as u8 && table as u8 <= end[0];
     let mut batch = Vec::new();
     for key in writer

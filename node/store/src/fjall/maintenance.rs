@@ -1,4 +1,4 @@
-//! The *keeper*, the engine's maintenance thread: it decides when to repair damaged SSTables, and when
+//! The engine's maintenance thread: it decides when to repair damaged SSTables, and when
 //! to reclaim disk space.
 //!
 //! Damage comes first, because the writer may be waiting. Space is measured after writes, on a sample
@@ -18,7 +18,10 @@ use std::{
 
 use quorate_core::effect::api::Compaction;
 
-use super::{database::MIB, mend::mend, orders::Orders, space::Space, writer::SharedWriter};
+use super::{
+    database::MIB, maintenance_queue::MaintenanceQueue, repair::repair, space::Space,
+    writer::SharedWriter,
+};
 
 const TICK: Duration = Duration::from_millis(250);
 /// The pause after a search for damage that repaired nothing. Such a search reads every SSTable.
@@ -40,21 +43,24 @@ const REQUESTED_PARTS: u64 = 200;
 
 /// The handle of the engine's maintenance thread. Dropping it stops the thread.
 #[derive(Debug)]
-pub(super) struct KeeperThread {
-    orders: Arc<Orders>,
+pub(super) struct MaintenanceThread {
+    maintenance_queue: Arc<MaintenanceQueue>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl KeeperThread {
-    pub(super) fn start(writer: SharedWriter, orders: Arc<Orders>) -> io::Result<Self> {
+impl MaintenanceThread {
+    pub(super) fn start(
+        writer: SharedWriter,
+        maintenance_queue: Arc<MaintenanceQueue>,
+    ) -> io::Result<Self> {
         let drafts = writer.lock().directory.drafts();
         if drafts.exists() {
             fs::remove_dir_all(drafts)?;
         }
         let now = Instant::now();
-        let keeper = Keeper {
+        let maintenance = Maintenance {
             writer,
-            orders: orders.clone(),
+            maintenance_queue: maintenance_queue.clone(),
             search_at: now,
             look_at: now + LOW_LOOK_PAUSE,
             calm_until: now + LOOK_PAUSE,
@@ -63,22 +69,25 @@ impl KeeperThread {
             written_bytes: 0,
         };
         let thread = thread::Builder::new().name("keeper".to_owned());
-        let thread = Some(thread.spawn(|| keeper.run())?);
-        Ok(Self { orders, thread })
+        let thread = Some(thread.spawn(|| maintenance.run())?);
+        Ok(Self {
+            maintenance_queue,
+            thread,
+        })
     }
 }
 
-impl Drop for KeeperThread {
+impl Drop for MaintenanceThread {
     fn drop(&mut self) {
-        self.orders.change(|state| state.stop = true);
+        self.maintenance_queue.change(|state| state.stop = true);
         // Ignore a panic of the thread: the panic hook has already reported it.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
-struct Keeper {
+struct Maintenance {
     writer: SharedWriter,
-    orders: Arc<Orders>,
+    maintenance_queue: Arc<MaintenanceQueue>,
     search_at: Instant,
     /// When to measure reclaimable space next: at `look_at` on a nearly full disk, else at `calm_until`.
     look_at: Instant,
@@ -89,20 +98,22 @@ struct Keeper {
     written_bytes: u64,
 }
 
-impl Keeper {
+impl Maintenance {
     fn run(mut self) {
         loop {
-            self.orders.rest(TICK);
-            let state = self.orders.state();
-            let (wished, is_awaited) = (state.wished, state.is_awaited);
+            self.maintenance_queue.rest(TICK);
+            let state = self.maintenance_queue.state();
+            let wished = state.wished;
+            let is_awaited = state.is_awaited;
             let is_wished = wished > state.compaction.fulfilled;
             if state.stop {
                 return;
             }
             drop(state);
-            self.mend(is_awaited);
+            self.repair(is_awaited);
             if is_awaited {
-                self.orders.change(|state| state.is_awaited = false);
+                self.maintenance_queue
+                    .change(|state| state.is_awaited = false);
             } else if is_wished {
                 self.compact(wished);
             } else if Instant::now() >= self.look_at
@@ -114,19 +125,19 @@ impl Keeper {
     }
 
     /// Finds and repairs a damaged SSTable, if a read or a compaction has failed.
-    fn mend(&mut self, is_awaited: bool) {
+    fn repair(&mut self, is_awaited: bool) {
         let is_poisoned = is_awaited && self.writer.lock().is_poisoned();
         if !is_awaited && Instant::now() < self.search_at {
             return;
         }
-        let suspect = self.orders.state().suspect.take();
+        let suspect = self.maintenance_queue.state().suspect.take();
         if suspect.is_none() && !is_poisoned {
             return;
         }
-        let error = match mend(&self.writer, &suspect.unwrap_or_default()) {
+        let error = match repair(&self.writer, &suspect.unwrap_or_default()) {
             // An SSTable was repaired. Discard read failures reported meanwhile, which probably hit the
             // same damage. If there is other damage, the next read reports it again.
-            Ok(true) => return self.orders.state().suspect = None,
+            Ok(true) => return self.maintenance_queue.state().suspect = None,
             Ok(false) => "no file is damaged; the log has the engine's error".into(),
             Err(error) => error,
         };
@@ -146,17 +157,17 @@ impl Keeper {
             let is_damage = failure
                 .as_ref()
                 .is_some_and(|error| error.is::<lsm_tree::Error>());
-            if !is_damage || !mend(&self.writer, &[]).unwrap_or(false) {
+            if !is_damage || !repair(&self.writer, &[]).unwrap_or(false) {
                 break failure;
             }
         };
-        if self.orders.state().is_urgent() {
+        if self.maintenance_queue.state().is_urgent() {
             return;
         }
         if let Some(error) = &failure {
             self.failed(error.as_ref());
         }
-        self.orders.state().compaction = Compaction {
+        self.maintenance_queue.state().compaction = Compaction {
             fulfilled: wished,
             percent: 0,
             failure: failure.map(|error| error.to_string()),
@@ -173,7 +184,8 @@ impl Keeper {
         }
         self.calm_until = began + LOOK_PAUSE;
         let writer = self.writer.lock();
-        let (options, written) = (writer.options, writer.written_bytes - self.written_bytes);
+        let options = writer.options;
+        let written = writer.written_bytes - self.written_bytes;
         self.written_bytes = writer.written_bytes;
         drop(writer);
         self.space().release()?;
@@ -210,7 +222,7 @@ impl Keeper {
     }
 
     fn failed(&self, error: &(dyn Error + 'static)) {
-        let mut state = self.orders.state();
+        let mut state = self.maintenance_queue.state();
         if error.is::<lsm_tree::Error>() {
             state.suspect.get_or_insert_default();
         }
@@ -223,7 +235,7 @@ impl Keeper {
     fn space(&self) -> Space<'_> {
         Space {
             writer: &self.writer,
-            orders: &self.orders,
+            maintenance_queue: &self.maintenance_queue,
         }
     }
 }

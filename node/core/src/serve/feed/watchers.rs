@@ -11,49 +11,50 @@ use crate::{
         Class, Message, RpcId,
         feed::{FeedMessage, Interest},
     },
-    replica::{OpKey, RecordChange},
+    replica::{OpHandle, RecordChange},
     runtime::context::Cx,
     storage::{BucketId, feed::state_digest},
 };
 
-/// An operation that waits longer than this renews its listeners.
+/// An operation that waits longer than this renews its watchers.
 pub(super) const RENEWAL_INTERVAL: Duration = Duration::from_millis(WAIT_MS_MAX as u64);
 /// A renewal may be a second late.
 const LIFETIME: Duration = RENEWAL_INTERVAL.saturating_add(Duration::from_secs(1));
 
-/// The bucket, the token unless a range is wanted, and the operation that listens.
-type ListenerKey = (BucketId, Option<u64>, NodeId, OpKey);
+/// The bucket, the token unless a range is wanted, and the operation that watches.
+type WatcherKey = (BucketId, Option<u64>, NodeId, OpHandle);
 
-fn key_of(from: NodeId, id: RpcId, interest: Interest) -> ListenerKey {
+fn key_of(from: NodeId, id: RpcId, interest: Interest) -> WatcherKey {
     let token = (interest.first == interest.last).then_some(interest.first);
-    (interest.bucket, token, from, OpKey::of(id).0)
+    (interest.bucket, token, from, OpHandle::of(id).0)
 }
 
 #[derive(Debug)]
-struct Listener {
+struct Watcher {
     id: RpcId,
     interest: Interest,
     until: Instant,
 }
 
-/// Listeners live in memory, ring once, and end soon. So a lost ring costs seconds, and nothing else.
+/// Watchers live in memory, notify once, and end soon. So a lost notification costs seconds, and nothing
+/// else.
 #[derive(Debug, Default)]
-pub(crate) struct Listeners(BTreeMap<ListenerKey, Listener>);
+pub(crate) struct Watchers(BTreeMap<WatcherKey, Watcher>);
 
-impl Listeners {
+impl Watchers {
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Adds a listener, in place of an earlier one of its operation. False if there are too many.
+    /// Adds a watcher, in place of an earlier one of its operation. False if there are too many.
     pub(super) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: Interest) -> bool {
         let key = key_of(from, id, interest);
         let until = cx.now.mono + LIFETIME;
-        let has_room = self.len() < cx.limits.listeners_max || self.0.contains_key(&key);
+        let has_room = self.len() < cx.limits.watchers_max || self.0.contains_key(&key);
         if has_room {
             self.0.insert(
                 key,
-                Listener {
+                Watcher {
                     id,
                     interest,
                     until,
@@ -63,7 +64,7 @@ impl Listeners {
         has_room
     }
 
-    /// Prolongs a listener. False if there is none, so that a change may have gone unheard.
+    /// Prolongs a watcher. False if there is none, so that a change may have gone unheard.
     pub(super) fn renew(
         &mut self,
         now: Instant,
@@ -71,51 +72,51 @@ impl Listeners {
         id: RpcId,
         interest: Interest,
     ) -> bool {
-        let listener = self.0.get_mut(&key_of(from, id, interest));
-        let Some(listener) = listener.filter(|listener| listener.id == id) else {
+        let watcher = self.0.get_mut(&key_of(from, id, interest));
+        let Some(watcher) = watcher.filter(|watcher| watcher.id == id) else {
             return false;
         };
-        listener.until = now + LIFETIME;
+        watcher.until = now + LIFETIME;
         true
     }
 
-    /// Rings for those who listen to a record that the store has written.
+    /// Notifies the watchers of a record that the store has written.
     pub(crate) fn changed(&mut self, cx: &mut Cx<'_>, change: &RecordChange) {
         let key = &change.location.key;
         let mut hearing = Vec::new();
         for token in [None, Some(key.token)] {
-            let listeners = self
+            let watchers = self
                 .0
-                .range((key.bucket, token, NodeId::new(0), OpKey(0))..);
-            let listeners = listeners.take_while(|(at, _)| (at.0, at.1) == (key.bucket, token));
+                .range((key.bucket, token, NodeId::new(0), OpHandle(0))..);
+            let watchers = watchers.take_while(|(at, _)| (at.0, at.1) == (key.bucket, token));
             hearing.extend(
-                listeners
+                watchers
                     .filter(|(_, one)| one.interest.covers(key.token))
                     .map(|(at, _)| *at),
             );
         }
         if hearing.is_empty()
-            || state_digest(key, change.old.container())
-                == state_digest(key, change.new.container())
+            || state_digest(key, change.old.version_set())
+                == state_digest(key, change.new.version_set())
         {
             return;
         }
         for at @ (_, _, node, _) in hearing {
-            if let Some(Listener { id, .. }) = self.0.remove(&at) {
+            if let Some(Watcher { id, .. }) = self.0.remove(&at) {
                 cx.out.send(
                     node,
                     Class::Data,
                     Message::Feed {
                         id,
-                        body: FeedMessage::Rang,
+                        body: FeedMessage::Notify,
                     },
                 );
             }
         }
     }
 
-    /// Forgets the listeners whose requests have ended.
+    /// Forgets the watchers whose requests have ended.
     pub(crate) fn expire(&mut self, now: Instant) {
-        self.0.retain(|_, listener| now < listener.until);
+        self.0.retain(|_, watcher| now < watcher.until);
     }
 }

@@ -2,27 +2,27 @@
 
 use bytes::Bytes;
 
-use super::{Container, ModeState, RecentOps, Sibling};
+use super::{ModeState, RecentOps, Sibling, VersionSet};
 use crate::model::versions::{
     Context, Stamp,
     dot::Dot,
     strong::{Ballot, Round, Strong},
 };
 
-impl Container {
+impl VersionSet {
     /// Makes the state of a strong key that was proposed under `ballot`.
     pub(crate) fn of_strong(ballot: Ballot, sibling: Sibling, state: Strong) -> Self {
         let dot = Dot {
             actor: ballot.round.actor,
             n: ballot.n,
         };
-        let mut container = Self::new();
-        container.add(dot, sibling);
-        container.mode = ModeState::Strong {
+        let mut version_set = Self::new();
+        version_set.add(dot, sibling);
+        version_set.mode = ModeState::Strong {
             round: ballot.round.stamp,
             state: Box::new(state),
         };
-        container
+        version_set
     }
 
     /// Checks the invariant of a strong key: one version, a clock that covers only its dot, and an empty
@@ -77,7 +77,7 @@ impl Container {
 
     /// Merges two states of a strong key: the one with the greater ballot replaces the other entirely.
     /// Their lists of recent operations are not merged, or a proposal that was never chosen would look
-    /// as if it had taken effect. True if this container changed.
+    /// as if it had taken effect. True if this version set changed.
     pub(super) fn sync_strong(&mut self, other: &Self) -> bool {
         let newer = self.ballot() < other.ballot();
         if newer {

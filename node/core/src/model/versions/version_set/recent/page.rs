@@ -60,7 +60,8 @@ impl Page {
     /// Encodes operations that ascend strictly by hash. There must be at least one.
     pub(super) fn of(ops: &[RecentOp], unlisted_ms: u64) -> Self {
         let times = || ops.iter().map(|known| known.at_ms);
-        let (oldest, newest) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
+        let oldest = times().min().unwrap_or(0);
+        let newest = times().max().unwrap_or(0);
         let width = time_bytes((oldest, newest));
         let mut out = Vec::with_capacity(HEADER_BYTES + ops.len() * (HASHES_BYTES + width));
         out.put_u64_le(oldest);
@@ -126,8 +127,10 @@ impl Page {
 
     /// Returns the operations from the hash `op` on.
     pub(super) fn iter_from(&self, op: OpHash) -> impl Iterator<Item = RecentOp> {
-        let (entries, size) = (self.entries(), self.entry_bytes());
-        let (mut low, mut high) = (0, self.len());
+        let entries = self.entries();
+        let size = self.entry_bytes();
+        let mut low = 0;
+        let mut high = self.len();
         while low < high {
             let middle = low.midpoint(high);
             if hash_of(&entries[middle * size..]) < op {

@@ -15,10 +15,10 @@ use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Container, Delta, ModeState};
+use super::{Delta, ModeState, VersionSet};
 use crate::model::versions::{clock::Clock, dot::OpId, strong::Strong};
 
-impl Container {
+impl VersionSet {
     /// Returns the delta of the write that made this state from `before`. `named` has the ids of that write
     /// and of its context.
     ///

@@ -6,7 +6,7 @@
 //! A renewal still takes a dot, which only the clock keeps. Hints, read repair, anti-entropy and sessions
 //! compare clocks, and so notice a missing renewal like any other write.
 
-use super::{Container, Sibling, superseded};
+use super::{Sibling, VersionSet, superseded};
 use crate::model::versions::dot::Dot;
 
 impl Sibling {
@@ -26,7 +26,7 @@ impl Sibling {
     }
 }
 
-impl Container {
+impl VersionSet {
     /// Turns the new version under `dot` into a renewal: values that are live at `now_ms` take its expiry.
     /// Its operation is remembered, so that a retry is not applied again.
     pub(crate) fn renew_with(&mut self, dot: Dot, now_ms: u64) {

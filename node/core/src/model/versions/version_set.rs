@@ -1,7 +1,7 @@
-//! The dotted causal container: everything that one replica knows of one key.
+//! The dotted causal version set: everything that one replica knows of one key.
 //!
-//! A container holds the live versions by dot, one clock over everything seen, and the ids of recently
-//! superseded operations. [`Container::sync`] is commutative, associative and idempotent as long as
+//! A version set holds the live versions by dot, one clock over everything seen, and the ids of recently
+//! superseded operations. [`VersionSet::sync`] is commutative, associative and idempotent as long as
 //! no operation id is forgotten.
 //!
 //! Operation ids are a second causal context. The same request may have been coordinated twice,
@@ -104,7 +104,7 @@ pub(crate) struct ExpiredLimits {
 /// How a record resolves concurrent writes (its bucket's mode), with the state that only this mode has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ModeState {
-    /// Concurrent versions are kept side by side. An empty container has this mode in every bucket.
+    /// Concurrent versions are kept side by side. An empty version set has this mode in every bucket.
     #[default]
     Siblings,
     /// The last write wins. There is exactly one version.
@@ -113,7 +113,7 @@ pub enum ModeState {
         stamp: Stamp,
     },
     /// A strongly consistent (Paxos) key. There is exactly one version, and the clock covers only its
-    /// dot. Operation ids are kept in `state`, so the container's `recent` list is empty.
+    /// dot. Operation ids are kept in `state`, so the version set's `recent` list is empty.
     Strong {
         /// The number of the Paxos round that proposed this state. This number and the version's dot
         /// together form the state's ballot.
@@ -127,7 +127,7 @@ pub enum ModeState {
 
 /// All that one replica knows of one key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Container {
+pub struct VersionSet {
     /// The key's versions, strictly ascending by dot. `clock` covers every one of these dots.
     siblings: Vec<(Dot, Sibling)>,
     clock: Clock,
@@ -144,17 +144,17 @@ pub struct Delta {
     pub base: Clock,
     /// The state after the write, with empty values where `base` covers the version, and with only the
     /// new operation ids. It must be [completed](Container::complete) before it is merged.
-    pub outline: Container,
+    pub outline: VersionSet,
 }
 
-impl Container {
-    /// Returns the container of a key that was never written.
+impl VersionSet {
+    /// Returns the version set of a key that was never written.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Makes a container from its parts. Returns `None` if they violate an invariant.
+    /// Makes a version set from its parts. Returns `None` if they violate an invariant.
     pub(crate) fn from_parts(
         mode: ModeState,
         siblings: Vec<(Dot, Sibling)>,
@@ -169,18 +169,18 @@ impl Container {
         let covered = siblings
             .iter()
             .all(|(dot, live)| dot.n > 0 && clock.covers(*dot) && !recent.holds(live.op.hash()));
-        let container = Self {
+        let version_set = Self {
             siblings,
             clock,
             recent,
             mode,
         };
-        let fits_mode = match container.mode {
+        let fits_mode = match version_set.mode {
             ModeState::Siblings | ModeState::Counter(_) => true,
-            ModeState::Latest { .. } => container.siblings.len() == 1,
-            ModeState::Strong { .. } => container.has_strong_shape(),
+            ModeState::Latest { .. } => version_set.siblings.len() == 1,
+            ModeState::Strong { .. } => version_set.has_strong_shape(),
         };
-        (sorted && covered && fits_mode).then_some(container)
+        (sorted && covered && fits_mode).then_some(version_set)
     }
 
     /// Returns how this record resolves concurrent writes, with the state that only this mode has.
@@ -272,7 +272,7 @@ impl Container {
         self.recent.find(op.hash()).map(|known| known.request_hash)
     }
 
-    /// Returns the context for a response that lists every version of this container.
+    /// Returns the context for a response that lists every version of this version set.
     ///
     /// The context contains the whole clock, which also covers versions that were superseded
     /// earlier and are not listed. That is safe. A covered version is missing from the list for one
@@ -285,7 +285,7 @@ impl Container {
     /// holds the earlier ones, and [`super::rules`] end the actor when that can no longer be
     /// proved.
     ///
-    /// So a context must be taken from the same container as the list, and the list must be
+    /// So a context must be taken from the same version set as the list, and the list must be
     /// complete. The clock of a later state would cover versions that the client was never shown.
     /// The same goes for the context of a write joined with its new dot. A hidden version (expired,
     /// or a tombstone beside values) counts as shown: its absence from the list is the information.
@@ -390,13 +390,13 @@ impl Container {
         Ok(merged.siblings.iter().all(whole).then_some(merged))
     }
 
-    /// Merges the state of another replica into this one. Returns true if this container changed.
+    /// Merges the state of another replica into this one. Returns true if this version set changed.
     ///
     /// # Errors
     ///
     /// If one dot names two different versions. Then nothing has changed.
     pub fn sync(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        // A bucket's mode never changes, so the two modes differ only if one container is empty.
+        // A bucket's mode never changes, so the two modes differ only if one version set is empty.
         let mode = if self.mode == ModeState::Siblings {
             &other.mode
         } else {
@@ -458,7 +458,7 @@ impl Container {
     #[must_use]
     pub fn closed_epochs(&self) -> Vec<Actor> {
         let live = |actor: &Actor| self.siblings.iter().any(|(dot, _)| dot.actor == *actor);
-        // The shares of a counter are folded instead.
+        // The shards of a counter are folded instead.
         let closed = self.clock.closed().filter(|_| self.counter().is_none());
         closed.filter(|actor| !live(actor)).collect()
     }
@@ -519,7 +519,7 @@ impl Container {
         changed
     }
 
-    /// Returns the first dot that names different versions in the two containers.
+    /// Returns the first dot that names different versions in the two version sets.
     fn conflict(&self, other: &Self) -> Option<Dot> {
         let mut theirs = other.siblings.iter().peekable();
         for (dot, ours) in &self.siblings {

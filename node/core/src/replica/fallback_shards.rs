@@ -1,17 +1,20 @@
-//! Lets a fallback go on with its share of a counter, so that shares grow with faults, not with requests.
+//! Lets a fallback go on with its shard of a counter, so that shards grow with faults, not with requests.
 //!
 //! An owner proves by its record that it knows all its increments. A hint is a poor proof: it is deleted
 //! after each delivery, and comes back with the next write of another node. Each time, the rules of
-//! `versions` would begin a new share. So a fallback remembers its last dot in memory, and
-//! goes on from any state that has this dot. Forgetting is always safe: it costs one share.
+//! `versions` would begin a new shard. So a fallback remembers its last dot in memory, and
+//! goes on from any state that has this dot. Forgetting is always safe: it costs one shard.
 //!
-//! A share may be folded once its hint is gone. Every fold first raises the write generation of all members,
-//! so a share ends when its generation changes.
+//! A shard may be folded once its hint is gone. Every fold first raises the GC epoch of all members,
+//! so a shard ends when its GC epoch changes.
 
 use std::collections::BTreeMap;
 
 use crate::{
-    model::versions::{Clock, Container, Dot},
+    model::{
+        gc_epoch::GcEpoch,
+        versions::{Clock, Dot, VersionSet},
+    },
     storage::RecordKey,
 };
 
@@ -27,25 +30,25 @@ const ENTRY_BYTES: usize = 2_048;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastWrite {
     pub(super) dot: Dot,
-    /// The write generation of the key at that time.
-    pub(super) generation: u64,
+    /// The GC epoch of the key at that time.
+    pub(super) gc_epoch: GcEpoch,
     /// When it was first sent, in unix milliseconds.
     pub(super) at_ms: u64,
 }
 
-/// The shares on which this node counts as a fallback.
+/// The shards on which this node counts as a fallback.
 #[derive(Debug, Default)]
-pub(crate) struct FallbackShares {
+pub(crate) struct FallbackShards {
     /// The writes that are in a hint.
     hinted: BTreeMap<RecordKey, LastWrite>,
     hinted_max: usize,
     /// The writes whose hint was delivered, each with that hint.
-    delivered: BTreeMap<RecordKey, (LastWrite, Container)>,
+    delivered: BTreeMap<RecordKey, (LastWrite, VersionSet)>,
     /// The bytes that have entered `delivered` since it was last cleared.
     delivered_bytes: usize,
 }
 
-impl FallbackShares {
+impl FallbackShards {
     /// Returns an empty table for a node that keeps at most `hints_max` hints.
     pub(super) fn new(hints_max: usize) -> Self {
         Self {
@@ -54,7 +57,7 @@ impl FallbackShares {
         }
     }
 
-    /// Ends all shares. A node outside the ring must do that, because it hears of no fold.
+    /// Ends all shards. A node outside the ring must do that, because it hears of no fold.
     pub(crate) fn clear(&mut self) {
         *self = Self::new(self.hinted_max);
     }
@@ -69,7 +72,7 @@ impl FallbackShares {
     }
 
     /// Keeps a hint of this many `bytes` that leaves the disk, if it has the last write of its key.
-    pub(super) fn keep(&mut self, key: &RecordKey, hint: &Container, bytes: usize) {
+    pub(super) fn keep(&mut self, key: &RecordKey, hint: &VersionSet, bytes: usize) {
         let last = self.hinted.get(key).copied();
         let Some(last) = last.filter(|last| hint.clock().covers(last.dot)) else {
             return;
@@ -84,29 +87,34 @@ impl FallbackShares {
     }
 
     /// Returns the delivered hint on which a write from `at_ms` can build.
-    pub(super) fn kept(&self, key: &RecordKey, generation: u64, at_ms: u64) -> Option<&Container> {
-        let last = self.last_write(key, generation)?;
+    pub(super) fn kept(
+        &self,
+        key: &RecordKey,
+        gc_epoch: GcEpoch,
+        at_ms: u64,
+    ) -> Option<&VersionSet> {
+        let last = self.last_write(key, gc_epoch)?;
         let (_, hint) = self.delivered.get(key)?;
         (at_ms.saturating_sub(last.at_ms) <= IDLE_MAX_MS).then_some(hint)
     }
 
-    /// Returns a clock with only the last dot of this node, if its share can go on from `state`.
+    /// Returns a clock with only the last dot of this node, if its shard can go on from `state`.
     pub(super) fn proof(
         &self,
         key: &RecordKey,
-        generation: u64,
-        state: &Container,
+        gc_epoch: GcEpoch,
+        state: &VersionSet,
     ) -> Option<Clock> {
-        let last = self.last_write(key, generation)?;
+        let last = self.last_write(key, gc_epoch)?;
         let mut clock = Clock::new();
         clock.insert(last.dot);
         state.clock().covers(last.dot).then_some(clock)
     }
 
-    fn last_write(&self, key: &RecordKey, generation: u64) -> Option<&LastWrite> {
+    fn last_write(&self, key: &RecordKey, gc_epoch: GcEpoch) -> Option<&LastWrite> {
         let delivered = self.delivered.get(key).map(|(last, _)| last);
         let last = self.hinted.get(key).or(delivered)?;
-        (last.generation == generation).then_some(last)
+        (last.gc_epoch == gc_epoch).then_some(last)
     }
 }
 
@@ -129,25 +137,25 @@ mod tests {
         };
         let mut counter = Counter::default();
         counter.next_dot(actor);
-        let older = Container::of_counter(counter.clone());
+        let older = VersionSet::of_counter(counter.clone());
         let dot = counter.next_dot(actor);
-        let hint = Container::of_counter(counter);
-        let mut shares = FallbackShares::new(1);
-        shares.wrote(
+        let hint = VersionSet::of_counter(counter);
+        let mut shards = FallbackShards::new(1);
+        shards.wrote(
             &key,
             LastWrite {
                 dot,
-                generation: 5,
+                gc_epoch: GcEpoch::new(5),
                 at_ms: 0,
             },
         );
-        assert_eq!(shares.proof(&key, 5, &older), None);
-        shares.keep(&key, &older, 0);
-        shares.keep(&key, &hint, 0);
-        assert_eq!(shares.kept(&key, 5, IDLE_MAX_MS), Some(&hint));
-        assert_eq!(shares.kept(&key, 5, IDLE_MAX_MS + 1), None);
-        assert!(shares.proof(&key, 5, &hint).is_some());
-        assert_eq!(shares.proof(&key, 6, &hint), None);
-        assert_eq!(shares.kept(&key, 6, 0), None);
+        assert_eq!(shards.proof(&key, GcEpoch::new(5), &older), None);
+        shards.keep(&key, &older, 0);
+        shards.keep(&key, &hint, 0);
+        assert_eq!(shards.kept(&key, GcEpoch::new(5), IDLE_MAX_MS), Some(&hint));
+        assert_eq!(shards.kept(&key, GcEpoch::new(5), IDLE_MAX_MS + 1), None);
+        assert!(shards.proof(&key, GcEpoch::new(5), &hint).is_some());
+        assert_eq!(shards.proof(&key, GcEpoch::new(6), &hint), None);
+        assert_eq!(shards.kept(&key, GcEpoch::new(6), 0), None);
     }
 }

@@ -6,7 +6,7 @@
 
 use std::{cmp::Ordering, mem};
 
-use super::{Container, ModeState, Sibling, Superseded, superseded};
+use super::{ModeState, Sibling, Superseded, VersionSet, superseded};
 use crate::model::versions::{dot::Dot, stamp::Stamp};
 
 /// Returns a version's rank: its timestamp, then its dot. The version with the greatest rank wins.
@@ -14,7 +14,7 @@ const fn rank_of(stamp: Stamp, dot: Dot) -> (Stamp, Dot) {
     (stamp, dot)
 }
 
-impl Container {
+impl VersionSet {
     /// Returns the rank of the only version, or `None` if there is no version.
     fn rank(&self) -> Option<(Stamp, Dot)> {
         let (dot, _) = self.siblings.first()?;
@@ -44,7 +44,7 @@ impl Container {
     }
 
     /// Keeps the version with the greater rank, and adds the other one to `gone`. Returns true if this
-    /// container's version changed.
+    /// version set's version changed.
     pub(super) fn sync_latest(&mut self, other: &Self, gone: &mut Superseded) -> bool {
         let lost = |(_, loser): &(Dot, Sibling)| superseded(loser, loser.written_at_ms);
         match self.rank().cmp(&other.rank()) {

@@ -1,4 +1,4 @@
-//! The requests that readers and the writer make of the maintenance thread (keeper), and its answers.
+//! The requests that readers and the writer make of the maintenance thread, and its answers.
 
 use std::{
     sync::{Condvar, Mutex, MutexGuard, PoisonError},
@@ -7,15 +7,15 @@ use std::{
 
 use quorate_core::effect::api::Compaction;
 
-/// The state that the maintenance thread (keeper) shares with other threads, and its condition variable.
+/// The state that the maintenance thread shares with other threads, and its condition variable.
 #[derive(Debug, Default)]
-pub(super) struct Orders {
-    state: Mutex<KeeperState>,
+pub(super) struct MaintenanceQueue {
+    state: Mutex<MaintenanceState>,
     changed: Condvar,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct KeeperState {
+pub(super) struct MaintenanceState {
     /// True once the engine closes.
     pub(super) stop: bool,
     /// The key at which a read or scan has failed. The search for a damaged SSTable starts there.
@@ -27,7 +27,7 @@ pub(super) struct KeeperState {
     pub(super) compaction: Compaction,
 }
 
-impl KeeperState {
+impl MaintenanceState {
     /// True if the maintenance thread must interrupt its compaction: the engine closes, or the writer
     /// waits.
     pub(super) const fn is_urgent(&self) -> bool {
@@ -35,19 +35,19 @@ impl KeeperState {
     }
 }
 
-impl Orders {
-    pub(super) fn state(&self) -> MutexGuard<'_, KeeperState> {
+impl MaintenanceQueue {
+    pub(super) fn state(&self) -> MutexGuard<'_, MaintenanceState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the state, and wakes the threads that wait for that.
-    pub(super) fn change(&self, change: impl FnOnce(&mut KeeperState)) {
+    pub(super) fn change(&self, change: impl FnOnce(&mut MaintenanceState)) {
         change(&mut self.state());
         self.changed.notify_all();
     }
 
     /// Blocks until the maintenance thread has looked for damaged SSTables, and has repaired what it could.
-    pub(super) fn await_mending(&self) {
+    pub(super) fn await_repair(&self) {
         self.change(|state| state.is_awaited = true);
         drop(
             self.changed
@@ -57,7 +57,7 @@ impl Orders {
 
     /// Puts the maintenance thread to sleep for `time`, or until the engine closes or the writer needs it.
     pub(super) fn rest(&self, time: Duration) {
-        let is_idle = |state: &mut KeeperState| !state.is_urgent();
+        let is_idle = |state: &mut MaintenanceState| !state.is_urgent();
         drop(self.changed.wait_timeout_while(self.state(), time, is_idle));
     }
 }

@@ -84,7 +84,7 @@ impl RecentOps {
     }
 
     /// Replaces the page by equal bytes in another buffer.
-    pub(crate) fn share_page(&mut self, bytes: Bytes) {
+    pub(crate) fn reuse_buffer(&mut self, bytes: Bytes) {
         self.page.share(bytes);
     }
 
@@ -95,7 +95,8 @@ impl RecentOps {
 
     /// Returns all operations, ascending by hash.
     pub(super) fn iter(&self) -> impl Iterator<Item = RecentOp> {
-        let (mut page, mut tail) = (self.page.iter().peekable(), self.tail.iter().peekable());
+        let mut page = self.page.iter().peekable();
+        let mut tail = self.tail.iter().peekable();
         iter::from_fn(move || {
             let next = tail.peek().map(|known| known.op);
             page.next_if(|known| Some(known.op) == next);
@@ -188,7 +189,7 @@ impl RecentOps {
     }
 
     /// Folds the tail into a new page if that is due. A fold forgets the oldest ids beyond the limits, and
-    /// notes the time up to which ids were forgotten.
+    /// records the time up to which ids were forgotten.
     pub(super) fn forget_oldest(&mut self) {
         if !self.is_fold_due() {
             return;

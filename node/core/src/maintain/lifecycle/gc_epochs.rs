@@ -1,0 +1,160 @@
+//! Raises this node's GC epochs, by which tombstone GC rejects old copies of records, and records whether the
+//! node holds records from a previous ring membership. One metadata record stores both.
+//!
+//! A GC epoch rises in the fence step of a GC round, when another node refuses this node's records
+//! as too old, or when a member is suspended for a rebuild. The new GC epoch is in force once it is
+//! durable. Then every operation that holds records read earlier reads them again.
+
+use quorate_ring::{ClusterConfig, NodeId, Phase, RingEpoch};
+use quorate_wire::QuarantineReason;
+
+use crate::{
+    cluster::takes_part,
+    effect::outbox::{Continuation, GcEpochRaise},
+    maintain::lifecycle::directory::Directory,
+    model::gc_epoch::GcEpoch,
+    runtime::context::Cx,
+    storage::{Write, gc_epochs::META_GC_EPOCHS_KEY},
+};
+
+impl Directory {
+    /// Handles a peer's refusal of our records because its GC epoch is higher. Adopts that GC epoch if this
+    /// is safe.
+    ///
+    /// It is safe if this node knows the cluster configuration that the GC epoch belongs to, and
+    /// no tombstone was collected while this node was out of the ring. It is also safe after this
+    /// node has lost or quarantined its data directory: GC pauses until the rebuild ends, and all
+    /// its present records arrived after the loss.
+    pub(crate) fn catch_up(&self, cx: &mut Cx<'_>, slot: u8, gc_epoch: GcEpoch) {
+        let known = gc_epoch.ring_epoch() <= cx.cluster.config.epoch;
+        // Keep the old GC epoch while our records may still be outdated.
+        if !self.is_accepted() || cx.replica.is_quarantining() {
+            return;
+        }
+        let concerned = cx.replica.gc_epochs.may_adopt(gc_epoch);
+        // Tombstones in this key range may have been collected while this node was out of the ring.
+        if known && !concerned {
+            cx.replica.gc_epochs.refuse(slot, gc_epoch);
+        }
+        if !concerned || !known || gc_epoch <= cx.replica.gc_epochs.of(slot) {
+            return;
+        }
+        store_gc_epoch(
+            cx,
+            GcEpochRaise {
+                slot,
+                gc_epoch,
+                fence: None,
+            },
+        );
+    }
+
+    /// Returns the writes to store together with a configuration that suspends a member, that is,
+    /// declares its data lost so that it is rebuilt. Empty for any other configuration.
+    ///
+    /// That member has also lost its GC epochs. So every member raises all its GC epochs to the first one of
+    /// this epoch, and refuses records read under earlier configurations. A member whose own records may be
+    /// outdated does not raise them. The suspended member quarantines the records that it has merged since
+    /// its data loss.
+    pub(crate) fn declared_lost(&mut self, cx: &mut Cx<'_>, after: &ClusterConfig) -> Vec<Write> {
+        let mut writes = Vec::new();
+        let own = declares_lost(&cx.cluster.config, after, Some(cx.cluster.me));
+        let sure = self.is_accepted() && !cx.replica.gc_epochs.is_away();
+        if own || (sure && declares_lost(&cx.cluster.config, after, None)) {
+            let record = cx.replica.gc_epochs.plan_all(after.epoch);
+            writes.push(Write::meta(META_GC_EPOCHS_KEY, record));
+            self.raising = Some(after.epoch);
+        }
+        if own {
+            writes.extend(self.begin_quarantine(cx, QuarantineReason::Early));
+        }
+        writes
+    }
+
+    /// Applies a stored configuration that declares a member's data lost; see
+    /// [`declared_lost`](Self::declared_lost). Raises the GC epochs, and lets that member quarantine its
+    /// records. Returns the key-space slots whose GC epoch rose.
+    pub(crate) fn apply_declared_loss(
+        &mut self,
+        cx: &mut Cx<'_>,
+        before: &ClusterConfig,
+        after: &ClusterConfig,
+    ) -> Vec<u8> {
+        if declares_lost(before, after, Some(cx.cluster.me)) {
+            self.quarantine.is_written();
+        }
+        if declares_lost(before, after, None)
+            && let Some(epoch) = self.raising.take()
+        {
+            return cx.replica.gc_epochs.raise_all(epoch);
+        }
+        Vec::new()
+    }
+}
+
+/// Stores a higher GC epoch for one slot.
+pub(crate) fn store_gc_epoch(cx: &mut Cx<'_>, raise: GcEpochRaise) {
+    let gc_epochs = &mut cx.replica.gc_epochs;
+    let record = gc_epochs.plan(raise.slot, raise.gc_epoch);
+    let write = Write::meta(META_GC_EPOCHS_KEY, record);
+    cx.out.persist(vec![write], Continuation::Raised(raise));
+}
+
+/// Puts a stored GC epoch into force: records read under older ones are refused from now on. Returns true if
+/// the GC epoch rose.
+pub(crate) fn gc_epoch_stored(cx: &mut Cx<'_>, raise: GcEpochRaise) -> bool {
+    let gc_epochs = &mut cx.replica.gc_epochs;
+    gc_epochs.raise(raise.slot, raise.gc_epoch)
+}
+
+/// Returns the write that records that this node leaves the ring, if the configuration `after`
+/// removes it. From then on, tombstones may be collected without this node.
+pub(crate) fn leaving(cx: &mut Cx<'_>, after: &ClusterConfig) -> Option<Write> {
+    let me = cx.cluster.me;
+    // A configuration that is still being stored will be in force before this one.
+    let before = cx.out.adopting().unwrap_or(&cx.cluster.config);
+    // This node has missed the end of a ring change, and was out of the ring when the next one began.
+    let missed = after.phase == Phase::Moving
+        && before.epoch < after.base
+        && after
+            .old
+            .as_ref()
+            .is_some_and(|old| old.member(me).is_none());
+    let leaves = takes_part(before, me) && (missed || !takes_part(after, me));
+    let since = RingEpoch::new(before.epoch.get() + 1);
+    leaves.then(|| {
+        cx.replica.gc_epochs.leave(since);
+        Write::meta(META_GC_EPOCHS_KEY, cx.replica.gc_epochs.to_bytes())
+    })
+}
+
+/// Records on disk that this node no longer holds records from its previous ring membership.
+pub(crate) fn clear_away(cx: &mut Cx<'_>) {
+    cx.replica.fallback_shards.clear();
+    let gc_epochs = &mut cx.replica.gc_epochs;
+    let left = gc_epochs.left_at();
+    gc_epochs.clear_away();
+    let write = Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes());
+    cx.out.persist(vec![write], Continuation::CameBack(left));
+}
+
+/// Marks this node again as holding records from its previous ring membership, because the disk was
+/// too full for [`clear_away`] to clear that mark. The next progress report retries. If the mark
+/// stayed on disk, a node that rejoins the ring would quarantine its new records after a restart.
+pub(crate) fn restore_away(cx: &mut Cx<'_>, left: RingEpoch) {
+    if !takes_part(&cx.cluster.config, cx.cluster.me) {
+        cx.replica.gc_epochs.leave(left);
+    }
+}
+
+/// True if the configuration `after` newly suspends `node` (any member, if `None`), that is,
+/// declares its data lost. If this node has missed configurations, every suspension counts as new,
+/// because the member may have been rebuilt and suspended again meanwhile.
+fn declares_lost(before: &ClusterConfig, after: &ClusterConfig, node: Option<NodeId>) -> bool {
+    let has_missed_some = before.epoch < after.base;
+    let mut voters = after.voters.iter().map(|voter| voter.node);
+    voters.any(|voter| {
+        let meant = node.is_none_or(|node| node == voter);
+        meant && after.suspends(voter) && (has_missed_some || !before.suspends(voter))
+    })
+}

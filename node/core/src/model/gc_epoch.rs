@@ -1,0 +1,82 @@
+//! The GC epoch: the fencing token that keeps old copies of deleted data from coming back.
+//!
+//! Once a tombstone is collected, nothing in the key's record says that its values were deleted. A copy from
+//! before the delete, in a delayed message or a hint, would look like a new write. Cassandra trusts that no
+//! such copy outlives `gc_grace_seconds`. Here, three rules exclude it, and need no clock:
+//!
+//! 1. A record travels with the GC epoch under which its sender read or created it.
+//! 2. Every member raises its GC epoch, durably, before a tombstone is collected.
+//! 3. A node refuses a record whose GC epoch is below its own. The sender then reads the record again.
+//!
+//! A node has one GC epoch for each *slot*, a 256th of the token space, so that a collection disturbs few
+//! requests. `storage::gc_epochs` stores them, and `maintain::gc` raises them.
+
+use std::fmt;
+
+use quorate_ring::RingEpoch;
+use serde::{Deserialize, Serialize};
+
+/// Set if a collection has raised the GC epoch; clear if the suspension of a member has.
+const COLLECTED: u64 = 1 << 31;
+
+/// The fencing token of tombstone collection in one slot. It never falls.
+///
+/// The upper 32 bits are the ring epoch in which it was raised. After a collection, the lowest 31 bits count
+/// the rounds. After a suspension, they are the ring epoch of the last collection.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct GcEpoch(u64);
+
+impl GcEpoch {
+    /// The GC epoch of a new cluster.
+    pub const ZERO: Self = Self(0);
+
+    /// Returns the GC epoch with this number.
+    #[must_use]
+    pub const fn new(number: u64) -> Self {
+        Self(number)
+    }
+
+    /// Returns the number. A strong key that is created after a collection counts its versions from it.
+    #[must_use]
+    pub const fn get(self) -> u64 {
+        self.0
+    }
+
+    /// Returns the lowest GC epoch of a ring epoch. It is above all those of earlier ring epochs.
+    #[must_use]
+    pub const fn first_in(ring: RingEpoch) -> Self {
+        Self(ring.get() << 32)
+    }
+
+    /// Returns the ring epoch in which this GC epoch was raised.
+    pub(crate) const fn ring_epoch(self) -> RingEpoch {
+        RingEpoch::new(self.0 >> 32)
+    }
+
+    /// Returns the ring epoch of the last collection. It tells a node that has left the ring whether its
+    /// records may still be merged.
+    pub(crate) const fn collected_in(self) -> RingEpoch {
+        if self.0 & COLLECTED == 0 {
+            RingEpoch::new(self.0 & (COLLECTED - 1))
+        } else {
+            self.ring_epoch()
+        }
+    }
+
+    /// Returns the GC epoch for the next collection, which takes place in `ring`.
+    pub(crate) fn next(self, ring: RingEpoch) -> Self {
+        Self(self.0.saturating_add(1).max(Self::first_in(ring).0) | COLLECTED)
+    }
+
+    /// Returns the GC epoch that follows the suspension of a member in `ring`.
+    pub(crate) const fn after_suspension(self, ring: RingEpoch) -> Self {
+        Self(Self::first_in(ring).0 | self.collected_in().get())
+    }
+}
+
+impl fmt::Debug for GcEpoch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}

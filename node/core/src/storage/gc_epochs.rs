@@ -1,0 +1,266 @@
+//! Stores this node's [`GcEpoch`] of each slot.
+//!
+//! The token space has 256 slots, one for each first byte of the token. Slots do not depend on the ring's
+//! partitions, so a ring change leaves them as they are, and all GC epochs fit into one small record.
+
+use std::collections::BTreeMap;
+
+use bytes::{BufMut as _, Bytes};
+use quorate_ring::{BadRing, RingEpoch};
+
+use crate::{
+    model::gc_epoch::GcEpoch,
+    storage::fact::{BadFact, Format},
+};
+
+/// The key in [`Table::Meta`](crate::storage::Table::Meta) that stores the GC epochs.
+pub(crate) const META_GC_EPOCHS_KEY: &[u8] = b"generations";
+
+const SLOTS: usize = 256;
+const FORMAT: Format = Format {
+    magic: *b"QGEN",
+    version: 1,
+};
+
+/// Returns the token's slot: one of 256 equal token ranges, in which tombstones are collected separately.
+#[must_use]
+pub const fn slot_of(token: u64) -> u8 {
+    token.to_be_bytes()[0]
+}
+
+/// The GC epochs of all slots. A new one is in force only once it is durable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct GcEpochs {
+    /// The GC epoch in force for each slot. All are on disk.
+    values: Vec<GcEpoch>,
+    /// The next GC epoch for each slot. Each replaces its entry in `values` once it is on disk.
+    planned: Vec<GcEpoch>,
+    /// The ring epoch at which this node left the ring, as long as it may still hold records from
+    /// before. Zero if it holds no such records.
+    away: u64,
+    /// The slots in which tombstones were collected since this node left the ring, each with the GC epoch
+    /// that another node reported. Other nodes refuse this node's old records in these slots.
+    refused: BTreeMap<u8, GcEpoch>,
+}
+
+impl Default for GcEpochs {
+    fn default() -> Self {
+        Self {
+            values: vec![GcEpoch::ZERO; SLOTS],
+            planned: vec![GcEpoch::ZERO; SLOTS],
+            away: 0,
+            refused: BTreeMap::new(),
+        }
+    }
+}
+
+impl GcEpochs {
+    pub(crate) fn of(&self, slot: u8) -> GcEpoch {
+        self.values[usize::from(slot)]
+    }
+
+    pub(crate) const fn is_away(&self) -> bool {
+        self.away != 0
+    }
+
+    /// Records that this node is not in the ring from this epoch on.
+    pub(crate) fn leave(&mut self, epoch: RingEpoch) {
+        if self.away == 0 {
+            self.away = epoch.get();
+        }
+    }
+
+    /// Returns the first ring epoch after this node left the ring. Returns epoch 0 if the node is in the
+    /// ring, or has no old data.
+    pub(crate) const fn left_at(&self) -> RingEpoch {
+        RingEpoch::new(self.away)
+    }
+
+    /// Records that this node holds no data from its previous membership any more.
+    pub(crate) fn clear_away(&mut self) {
+        self.away = 0;
+        self.refused.clear();
+    }
+
+    /// Records that tombstones were collected in `slot` since this node left the ring. Other nodes therefore
+    /// refuse its old records in that slot.
+    pub(crate) fn refuse(&mut self, slot: u8, gc_epoch: GcEpoch) {
+        let told = self.refused.entry(slot).or_default();
+        *told = gc_epoch.max(*told);
+    }
+
+    /// Returns the GC epoch to send with a forwarded client request for `slot`. A request carries none of
+    /// this node's old records, so a node that has left the ring may use the newer value that others
+    /// reported.
+    pub(crate) fn of_requests(&self, slot: u8) -> GcEpoch {
+        let told = self.refused.get(&slot).copied().unwrap_or_default();
+        self.of(slot).max(told)
+    }
+
+    /// True if other nodes refuse this node's old records in `slot`, because they have collected tombstones
+    /// there since this node left the ring.
+    pub(crate) fn is_refused(&self, slot: u8) -> bool {
+        self.refused.contains_key(&slot)
+    }
+
+    /// True if this node may adopt another node's GC epoch `gc_epoch`. It may if it has not
+    /// left the ring, or if no tombstones were collected since it left.
+    pub(crate) const fn may_adopt(&self, gc_epoch: GcEpoch) -> bool {
+        self.away == 0 || gc_epoch.collected_in().get() < self.away
+    }
+
+    /// Prepares to raise the GC epoch of `slot` to `gc_epoch`. Returns all GC epochs, encoded. The caller
+    /// must store them durably before it calls `raise`.
+    pub(crate) fn plan(&mut self, slot: u8, gc_epoch: GcEpoch) -> Bytes {
+        let planned = &mut self.planned[usize::from(slot)];
+        *planned = gc_epoch.max(*planned);
+        self.to_bytes()
+    }
+
+    /// Prepares to raise the GC epochs of all slots, because a member was suspended in this
+    /// ring epoch. Returns the encoded GC epochs, which the caller must store durably before `raise_all`.
+    pub(crate) fn plan_all(&mut self, epoch: RingEpoch) -> Bytes {
+        for planned in &mut self.planned {
+            *planned = planned.after_suspension(epoch).max(*planned);
+        }
+        self.to_bytes()
+    }
+
+    /// Puts the GC epochs that [`plan_all`](Self::plan_all) has prepared into force. Returns the slots whose
+    /// GC epoch has risen.
+    pub(crate) fn raise_all(&mut self, epoch: RingEpoch) -> Vec<u8> {
+        let mut slots: Vec<u8> = (0..=u8::MAX).collect();
+        slots.retain(|slot| self.raise(*slot, self.of(*slot).after_suspension(epoch)));
+        slots
+    }
+
+    /// Puts the new GC epoch of `slot` into force; it must already be on disk. Returns true if the GC epoch
+    /// has risen.
+    pub(crate) fn raise(&mut self, slot: u8, gc_epoch: GcEpoch) -> bool {
+        let value = &mut self.values[usize::from(slot)];
+        let higher = *value < gc_epoch;
+        *value = gc_epoch.max(*value);
+        higher
+    }
+
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        FORMAT.encode(|out| {
+            out.put_u64_le(self.away);
+            for value in &self.planned {
+                out.put_u64_le(value.get());
+            }
+        })
+    }
+
+    /// # Errors
+    ///
+    /// If the record is damaged or was written by a newer release. The node cannot start without it: it
+    /// would not know which incoming records predate a tombstone collection.
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Result<Self, BadRing> {
+        let body = FORMAT.decode(bytes).map_err(|bad| match bad {
+            BadFact::Damaged => BadRing::Damaged,
+            BadFact::Newer(version) => BadRing::OtherFormat(version),
+        })?;
+        if body.len() != 8 * (1 + SLOTS) {
+            return Err(BadRing::Damaged);
+        }
+        let numbers = body.as_chunks::<8>().0.iter();
+        let mut numbers = numbers.map(|bytes| u64::from_le_bytes(*bytes));
+        let away = numbers.next().ok_or(BadRing::Damaged)?;
+        let values: Vec<GcEpoch> = numbers.map(GcEpoch::new).collect();
+        Ok(Self {
+            planned: values.clone(),
+            values,
+            away,
+            refused: BTreeMap::new(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_generation_counts_once_it_is_durable() {
+        let mut gc_epochs = GcEpochs::default();
+        let record = gc_epochs.plan(7, GcEpoch::new(5));
+        assert_eq!(gc_epochs.of(7).get(), 0);
+        assert_eq!(GcEpochs::from_bytes(&record).unwrap().of(7).get(), 5);
+        assert!(gc_epochs.raise(7, GcEpoch::new(5)));
+        assert!(!gc_epochs.raise(7, GcEpoch::new(4)));
+        assert_eq!((gc_epochs.of(7).get(), gc_epochs.of(8).get()), (5, 0));
+    }
+
+    #[test]
+    fn records_written_one_after_the_other_never_go_back() {
+        let mut gc_epochs = GcEpochs::default();
+        gc_epochs.plan(7, GcEpoch::new(5));
+        let record = gc_epochs.plan(8, GcEpoch::new(3));
+        let read = GcEpochs::from_bytes(&record).unwrap();
+        assert_eq!((read.of(7).get(), read.of(8).get()), (5, 3));
+    }
+
+    #[test]
+    fn all_slots_can_be_raised_at_once() {
+        let mut gc_epochs = GcEpochs::default();
+        let high = GcEpoch::ZERO.next(RingEpoch::new(9));
+        gc_epochs.plan(7, high);
+        let record = gc_epochs.plan_all(RingEpoch::new(4));
+        let read = GcEpochs::from_bytes(&record).unwrap();
+        assert_eq!((read.of(7), read.of(8).get()), (high, 4 << 32));
+        assert_eq!(gc_epochs.raise_all(RingEpoch::new(4)).len(), SLOTS);
+        assert!(gc_epochs.raise_all(RingEpoch::new(4)).is_empty());
+    }
+
+    #[test]
+    fn a_ring_begins_above_all_earlier_ones() {
+        let first = GcEpoch::ZERO.next(RingEpoch::new(1));
+        assert!(first < first.next(RingEpoch::new(1)));
+        let busy = GcEpoch::new(first.get() + 1_000_000);
+        assert!(busy < first.next(RingEpoch::new(2)));
+    }
+
+    #[test]
+    fn who_left_the_ring_takes_part_in_nothing_agreed_on_since() {
+        let mut gc_epochs = GcEpochs::default();
+        let before = GcEpoch::new(7).next(RingEpoch::new(2));
+        let since = GcEpoch::new(7).next(RingEpoch::new(3));
+        assert!(gc_epochs.may_adopt(since));
+        gc_epochs.leave(RingEpoch::new(3));
+        gc_epochs.leave(RingEpoch::new(9));
+        assert!(gc_epochs.may_adopt(before) && !gc_epochs.may_adopt(since));
+        // Suspending a member raises the GC epoch too, but the GC epoch must still encode the
+        // ring epoch of the last tombstone collection.
+        let suspended = |before: GcEpoch| {
+            let mut gc_epochs = GcEpochs::default();
+            gc_epochs.raise(7, before);
+            gc_epochs.raise_all(RingEpoch::new(5));
+            gc_epochs.raise_all(RingEpoch::new(6));
+            gc_epochs.of(7)
+        };
+        assert!(gc_epochs.may_adopt(suspended(before)));
+        assert!(!gc_epochs.may_adopt(suspended(since)));
+        gc_epochs.refuse(7, since);
+        assert_eq!(
+            (gc_epochs.of(7), gc_epochs.of_requests(7)),
+            (GcEpoch::ZERO, since)
+        );
+        gc_epochs.clear_away();
+        assert!(gc_epochs.may_adopt(since));
+    }
+
+    #[test]
+    fn any_damage_is_noticed() {
+        let mut gc_epochs = GcEpochs::default();
+        gc_epochs.leave(RingEpoch::new(3));
+        let good = gc_epochs.plan(255, GcEpoch::new(u64::MAX));
+        assert!(GcEpochs::from_bytes(&good).unwrap().is_away());
+        for at in 0..good.len() {
+            let mut bad = good.to_vec();
+            bad[at] ^= 0x10;
+            assert!(GcEpochs::from_bytes(&bad).is_err(), "byte {at}");
+            assert!(GcEpochs::from_bytes(&good[..at]).is_err());
+        }
+    }
+}
