@@ -117,6 +117,29 @@ impl Key {
         first.expect("at least one write")
     }
 
+    /// Stops all nodes, and starts two with wrong clocks. Two of five cannot confirm the time.
+    fn restart_without_time(&mut self, off_ms: i64) {
+        self.story.wait(1_000);
+        for node in 0..self.story.world.processes.len() {
+            self.story.world.crash(node, None);
+        }
+        for node in 0..2 {
+            self.story.world.processes[node].clock.set_offset(off_ms);
+            self.story.world.start(node);
+        }
+        self.story.wait(15_000);
+    }
+
+    fn send_to_one(&mut self, write: WriteRequest) -> Result<WriteReply, ErrorBody> {
+        self.send(
+            0,
+            &WriteRequest {
+                w: Some(1),
+                ..write
+            },
+        )
+    }
+
     fn read(&mut self) -> GetReply {
         self.story.wait(50);
         let get = GetRequest {
@@ -209,6 +232,47 @@ fn a_retry_that_may_be_forgotten_is_neither_applied_nor_refused() {
         );
         assert_eq!(key.values(), [if key.adds() { "1200" } else { "1" }]);
     }
+}
+
+#[test]
+fn a_node_whose_clock_is_behind_does_not_forget_its_own_writes_first() {
+    let mut key = Key::new(Mode::Siblings, 0);
+    key.write_often(100);
+    key.restart_without_time(-3_600_000);
+    for value in 0..100 {
+        let undated = key.foreign(600_000, value);
+        key.send_to_one(undated).unwrap();
+    }
+    assert_eq!(key.record(0).0.forgotten_ms(), 0);
+}
+
+#[test]
+fn a_node_whose_clock_is_behind_calls_no_write_forgotten() {
+    let mut key = Key::new(Mode::Siblings, 0);
+    let forgotten = key.foreign(0, 1);
+    key.send(0, &forgotten).unwrap();
+    key.write_often(1);
+    key.story.wait(WRITER_KEPT_MS + 1_000);
+    key.write_often(198);
+    key.restart_without_time(-3_600_000);
+    let undated = key.foreign(600_000, 2);
+    let refusal = key.send_to_one(undated).unwrap_err();
+    assert_eq!(refusal.limit, Some(Limit::ClocksCompared));
+}
+
+#[test]
+fn a_node_whose_clock_is_ahead_dates_an_increment_by_its_id() {
+    let mut key = Key::new(Mode::Counter, 0);
+    key.restart_without_time(240_000);
+    let increment = key.foreign(0, 1);
+    key.send_to_one(increment).unwrap();
+    key.story.wait(100);
+    let (record, ..) = key.record(0);
+    let fold = record
+        .counter()
+        .unwrap()
+        .propose(&[], unix_ms(key.story.world.now));
+    assert!(fold.is_some());
 }
 
 #[test]

@@ -638,7 +638,7 @@ impl Operation for WriteOp {
                     let others = self.coordinators(cx).without(cx.cluster.me);
                     return self.forward_to_replica(cx, *request, others, spawn);
                 }
-                let error = self.refused(&refusal);
+                let error = self.refused(cx, &refusal);
                 self.fail(cx, error)
             }
             Notice::SlowRead => self.after_slow_read(cx, spawn),

@@ -538,6 +538,7 @@ impl VersionSet {
     /// `issued_ms` is the time of the write.
     pub(super) fn discard(&mut self, context: &Context, issued_ms: u64, now_ms: u64) {
         self.recent.forget_expired(now_ms);
+        let issued_ms = self.recent.date_for(issued_ms, now_ms);
         let seen = |(dot, sibling): &mut (Dot, Sibling)| {
             context.clock.covers(*dot) || context.seen.contains(&sibling.op)
         };

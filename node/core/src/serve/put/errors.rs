@@ -47,7 +47,7 @@ impl WriteOp {
     }
 
     /// Returns the error for a version that the local replica refused to create.
-    pub(super) fn refused(&self, refusal: &Refusal) -> ErrorBody {
+    pub(super) fn refused(&self, cx: &Cx<'_>, refusal: &Refusal) -> ErrorBody {
         let key = &self.write.record_key;
         let (code, message) = match refusal {
             Refusal::Limit(limit) => {
@@ -61,6 +61,8 @@ impl WriteOp {
                 ErrorCode::OpIdReused,
                 format!("this operation id wrote something else to key {key}; use a new one"),
             ),
+            // The write may only look old by this node's clock. Another node can tell.
+            Refusal::TooOld if cx.cluster_time_ms().is_none() => return hybrid_clock::no_time(),
             Refusal::TooOld => {
                 let message = format!(
                     "key {key} may have applied and forgotten this write, and has not applied it now. \

@@ -73,7 +73,10 @@ impl Timing {
         // Nor may it remember the time of a caller's clock that seems fast.
         let is_doubtful =
             id_date_ms.is_none() && Some(time_ms + AHEAD_MAX_MS) < in_id_ms && !is_checked;
-        let issued_ms = named_ms.or(id_date_ms).unwrap_or(time_ms);
+        // An unconfirmed clock may be far ahead, and a counter is not folded before its dates have passed.
+        let caller_ms =
+            in_id_ms.filter(|_| confirmed_ms.is_none() && bucket.info.mode == Mode::Counter);
+        let issued_ms = named_ms.or(id_date_ms).or(caller_ms).unwrap_or(time_ms);
         let is_late = issued_ms.saturating_add(LATE_MS) < time_ms;
         let retry = write.retry || write.resent || is_late;
         // Without any time, a write counts as new, unless it may be a repetition and a second effect would

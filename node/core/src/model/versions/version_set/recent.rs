@@ -134,6 +134,19 @@ impl RecentOps {
         is_listed
     }
 
+    /// Returns the time under which to remember the ids that a write of `issued_ms` replaces.
+    ///
+    /// `now_ms` is zero on a node that does not know the cluster's time. Its clock may be far behind, and
+    /// the next fold would then forget the newest ids first.
+    pub(super) fn date_for(&self, issued_ms: u64, now_ms: u64) -> u64 {
+        if now_ms != 0 {
+            return issued_ms;
+        }
+        let paged = self.page.times_ms().map(|(_, newest)| newest);
+        let times = self.tail.iter().map(|known| known.at_ms);
+        times.chain(paged).fold(issued_ms, u64::max)
+    }
+
     /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
     pub(super) fn forget_expired(&mut self, now_ms: u64) {
         let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
