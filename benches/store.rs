@@ -68,7 +68,12 @@ fn group_commit(c: &mut Criterion) {
     eprintln!("fdatasync of 4 KiB, p50: {p50:?}");
     commits(c, "commit/synced", open(&dir), Durability::Sync);
     let dir = tempfile::tempdir().expect("there is a directory for temporary files");
-    commits(c, "commit/unsynced", open(&dir), Durability::Memory);
+    commits(
+        c,
+        "commit/unsynced",
+        open(&dir),
+        Durability::Interval { ms: 1_000 },
+    );
     commits(
         c,
         "commit/memory engine",

@@ -25,7 +25,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Timings for nodes on one machine: no network delay, but busy processors.
+    /// Timings for nodes on one machine: no network delay, but busy CPUs.
     #[must_use]
     pub const fn local() -> Self {
         Self {

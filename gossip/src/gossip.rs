@@ -126,7 +126,7 @@ pub struct Gossip {
     order: VecDeque<NodeId>,
     probe: Option<Probe>,
     relays: BTreeMap<u64, Relay>,
-    news: BTreeMap<NodeId, u32>,
+    broadcasts: BTreeMap<NodeId, u32>,
     next_probe: Instant,
     health: Health,
     next_sync: Instant,
@@ -181,7 +181,7 @@ impl Gossip {
             order: VecDeque::new(),
             probe: None,
             relays: BTreeMap::new(),
-            news: BTreeMap::from([(me, 0)]),
+            broadcasts: BTreeMap::from([(me, 0)]),
             next_probe: now + first,
             round: 0,
             number: rng.random::<u64>() >> 1,
@@ -213,13 +213,13 @@ impl Gossip {
     pub fn rename(&mut self, uuid: NodeUuid, boot: u64) {
         (self.me.uuid, self.me.boot) = (uuid, boot);
         self.me.incarnation += 1;
-        self.news.insert(self.me.node, 0);
+        self.broadcasts.insert(self.me.node, 0);
     }
 
     /// Removes a node from the members that this failure detector probes.
     pub fn remove(&mut self, node: NodeId) {
         self.rows.remove(&node);
-        self.news.remove(&node);
+        self.broadcasts.remove(&node);
         self.probe.take_if(|probe| probe.target == node);
         self.relays.retain(|_, relay| relay.for_node != node);
         self.order.retain(|next| *next != node);

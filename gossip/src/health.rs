@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_grows_with_every_sign_up_to_its_maximum_and_comes_back() {
+    fn the_probe_timeout_grows_with_every_sign_up_to_its_maximum_and_comes_back() {
         let mut health = Health::new(4);
         let second = Duration::from_secs(1);
         health.worse(3);

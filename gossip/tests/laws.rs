@@ -63,9 +63,9 @@ enum Step {
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let news = prop::collection::vec((0..20_u64, any::<u64>(), state()), 0..100);
+    let updates = prop::collection::vec((0..20_u64, any::<u64>(), state()), 0..100);
     prop_oneof![
-        3 => (0..20_u64, kind(), news).prop_map(|(from, kind, news)| Step::Hear(from, kind, news)),
+        3 => (0..20_u64, kind(), updates).prop_map(|(from, kind, updates)| Step::Hear(from, kind, updates)),
         2 => (0..3_000_u64).prop_map(Step::Wait),
     ]
 }
@@ -82,12 +82,12 @@ proptest! {
         let mut known: BTreeMap<u64, (u64, State)> = BTreeMap::new();
         for step in steps {
             match step {
-                Step::Hear(from, kind, news) => {
-                    let news = news.into_iter().map(|(n, i, s)| row(n, i, s));
+                Step::Hear(from, kind, updates) => {
+                    let updates = updates.into_iter().map(|(n, i, s)| row(n, i, s));
                     let message = Message {
                         kind,
                         me: row(from, 1, State::Up),
-                        updates: news.collect(),
+                        updates: updates.collect(),
                     };
                     detector.handle_message(now, NodeId::new(from), message);
                 }

@@ -7,8 +7,7 @@
 //! least loaded nodes. A joining node takes its fair share from the most loaded ones. If zones have
 //! changed, lists are spread over them again.
 //!
-//! A *place* is a position in a list. Load is counted for each prefix of the lists, since a bucket
-//! with n replicas uses the first n places.
+//! Load is counted for each prefix of the lists, since a bucket with n replicas uses the first n positions.
 //!
 //! Not decided here: who the members are, and how data follows its partition.
 
@@ -38,54 +37,54 @@ impl<'a> ReplicaLoad<'a> {
         }
     }
 
-    fn add(&mut self, place: usize, node: usize) {
-        for prefix in &mut self.held[place..] {
+    fn add(&mut self, position: usize, node: usize) {
+        for prefix in &mut self.held[position..] {
             prefix[node] += 1;
         }
     }
 
-    fn take(&mut self, place: usize, node: usize) {
-        for prefix in &mut self.held[place..] {
+    fn take(&mut self, position: usize, node: usize) {
+        for prefix in &mut self.held[position..] {
             prefix[node] -= 1;
         }
     }
 
     /// Updates the replica counts of the nodes after a preference list has changed from `before` to `after`.
     fn follow(&mut self, before: &[Option<usize>], after: &[Option<usize>]) {
-        for (place, pair) in before.iter().zip(after).enumerate() {
+        for (position, pair) in before.iter().zip(after).enumerate() {
             if let (Some(old), Some(new)) = pair
                 && old != new
             {
-                self.take(place, *old);
-                self.add(place, *new);
+                self.take(position, *old);
+                self.add(position, *new);
             }
         }
     }
 
     /// Compares two nodes by the load per weight that each would have with one more replica at
-    /// position `place` of a preference list.
-    fn fuller(&self, place: usize, a: usize, b: usize) -> std::cmp::Ordering {
+    /// `position` of a preference list.
+    fn compare_load(&self, position: usize, a: usize, b: usize) -> std::cmp::Ordering {
         let level = |prefix: &Vec<u64>| {
             let one = (prefix[a] + 1) * self.nodes[b].weight;
             let two = (prefix[b] + 1) * self.nodes[a].weight;
             one.cmp(&two)
         };
-        level(&self.held[place])
+        level(&self.held[position])
             .then_with(|| self.held.last().map_or(std::cmp::Ordering::Equal, level))
             .then(a.cmp(&b))
     }
 
-    /// Returns the least loaded node that may take position `place` in `list`, preferably from a
+    /// Returns the least loaded node that may take `position` in `list`, preferably from a
     /// zone that the list lacks.
-    fn least(&self, place: usize, list: &[Option<usize>]) -> usize {
+    fn least(&self, position: usize, list: &[Option<usize>]) -> usize {
         let used: BTreeSet<usize> = list.iter().flatten().map(|n| self.nodes[*n].zone).collect();
         let free = (0..self.nodes.len()).filter(|node| !list.contains(&Some(*node)));
         let fresh = free
             .clone()
             .filter(|node| !used.contains(&self.nodes[*node].zone));
         fresh
-            .min_by(|a, b| self.fuller(place, *a, *b))
-            .or_else(|| free.min_by(|a, b| self.fuller(place, *a, *b)))
+            .min_by(|a, b| self.compare_load(position, *a, *b))
+            .or_else(|| free.min_by(|a, b| self.compare_load(position, *a, *b)))
             .expect("lists are not longer than there are nodes")
     }
 }
@@ -96,10 +95,10 @@ pub(crate) fn found(nodes: &[WeightedNode], partitions: usize, length: usize) ->
     let mut lists = Vec::with_capacity(partitions);
     for _ in 0..partitions {
         let mut list = vec![None; length];
-        for place in 0..length {
-            let node = load.least(place, &list);
-            load.add(place, node);
-            list[place] = Some(node);
+        for position in 0..length {
+            let node = load.least(position, &list);
+            load.add(position, node);
+            list[position] = Some(node);
         }
         lists.push(list.into_iter().flatten().collect());
     }
@@ -114,19 +113,19 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
     // Count the load of the replicas that stay on their nodes.
     for list in &mut lists {
         list.resize(length, None);
-        for (place, node) in list.iter().enumerate() {
+        for (position, node) in list.iter().enumerate() {
             if let Some(node) = node {
-                load.add(place, *node);
+                load.add(position, *node);
             }
         }
     }
     // Give vacant list positions to the least loaded nodes.
     for list in &mut lists {
-        for place in 0..length {
-            if list[place].is_none() {
-                let node = load.least(place, list);
-                load.add(place, node);
-                list[place] = Some(node);
+        for position in 0..length {
+            if list[position].is_none() {
+                let node = load.least(position, list);
+                load.add(position, node);
+                list[position] = Some(node);
             }
         }
     }
@@ -135,8 +134,8 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
     for list in &mut lists {
         spread(nodes, &mut load, list);
     }
-    for place in 0..length {
-        level(nodes, &mut load, &mut lists, place);
+    for position in 0..length {
+        level(nodes, &mut load, &mut lists, position);
     }
     lists
         .into_iter()
@@ -148,98 +147,98 @@ pub(crate) fn adapt(nodes: &[WeightedNode], old: Vec<Vec<Option<usize>>>, length
 /// or been added. A position whose zone is a duplicate gets a node from further back in the list,
 /// or else the least loaded node of a new zone.
 fn spread(nodes: &[WeightedNode], load: &mut ReplicaLoad<'_>, list: &mut Vec<Option<usize>>) {
-    for place in 1..list.len() {
-        let used: BTreeSet<usize> = list[..place]
+    for position in 1..list.len() {
+        let used: BTreeSet<usize> = list[..position]
             .iter()
             .flatten()
             .map(|n| nodes[*n].zone)
             .collect();
         let fresh = |node: &usize| !used.contains(&nodes[*node].zone);
-        if list[place].as_ref().is_some_and(fresh) {
+        if list[position].as_ref().is_some_and(fresh) {
             continue;
         }
-        let behind = list[place + 1..].iter().flatten().copied().find(fresh);
+        let behind = list[position + 1..].iter().flatten().copied().find(fresh);
         let free = (0..nodes.len()).filter(fresh);
-        let best = behind.or_else(|| free.min_by(|a, b| load.fuller(place, *a, *b)));
+        let best = behind.or_else(|| free.min_by(|a, b| load.compare_load(position, *a, *b)));
         if let Some(node) = best {
-            let after = exchanged(list, place, node);
+            let after = exchanged(list, position, node);
             load.follow(list, &after);
             *list = after;
         }
     }
 }
 
-/// Moves replicas at list position `place` from the most to the least loaded nodes, one by one,
+/// Moves replicas at `position` from the most to the least loaded nodes, one by one,
 /// while that improves the balance.
 fn level(
     nodes: &[WeightedNode],
     load: &mut ReplicaLoad<'_>,
     lists: &mut [Vec<Option<usize>>],
-    place: usize,
+    position: usize,
 ) {
     let mut stuck = BTreeSet::new();
     loop {
-        let order = |a: &usize, b: &usize| load.fuller(place, *a, *b);
+        let order = |a: &usize, b: &usize| load.compare_load(position, *a, *b);
         let open = (0..nodes.len()).filter(|node| !stuck.contains(node));
-        let Some(poor) = open.min_by(order) else {
+        let Some(recipient) = open.min_by(order) else {
             return;
         };
-        let helps = |rich: usize| {
-            let held = &load.held[place];
-            (held[poor] + 1) * nodes[rich].weight < held[rich] * nodes[poor].weight
+        let helps = |donor: usize| {
+            let held = &load.held[position];
+            (held[recipient] + 1) * nodes[donor].weight < held[donor] * nodes[recipient].weight
         };
         let mut donors: Vec<usize> = (0..nodes.len()).filter(|node| helps(*node)).collect();
-        donors.sort_by(|a, b| load.fuller(place, *b, *a));
-        let found = donors.into_iter().find_map(|rich| {
+        donors.sort_by(|a, b| load.compare_load(position, *b, *a));
+        let found = donors.into_iter().find_map(|donor| {
             let at = lists
                 .iter()
-                .position(|list| may_take(nodes, list, place, rich, poor))?;
-            Some((rich, at))
+                .position(|list| may_take(nodes, list, position, donor, recipient))?;
+            Some((donor, at))
         });
         match found {
-            Some((rich, at)) => {
+            Some((donor, at)) => {
                 let before = lists[at].clone();
-                lists[at] = exchanged(&before, place, poor);
+                lists[at] = exchanged(&before, position, recipient);
                 load.follow(&before, &lists[at]);
-                assert_eq!(before[place], Some(rich));
+                assert_eq!(before[position], Some(donor));
             }
             None => {
-                stuck.insert(poor);
+                stuck.insert(recipient);
             }
         }
     }
 }
 
-/// True if the less loaded node `poor` may replace `rich` at position `place`: `poor` must not come
+/// True if the less loaded node `recipient` may replace `donor` at `position`: `recipient` must not come
 /// earlier in the list, and no prefix of the list may lose a zone.
 fn may_take(
     nodes: &[WeightedNode],
     list: &[Option<usize>],
-    place: usize,
-    rich: usize,
-    poor: usize,
+    position: usize,
+    donor: usize,
+    recipient: usize,
 ) -> bool {
-    if list[place] != Some(rich) || list[..place].contains(&Some(poor)) {
+    if list[position] != Some(donor) || list[..position].contains(&Some(recipient)) {
         return false;
     }
-    if nodes[rich].zone == nodes[poor].zone {
+    if nodes[donor].zone == nodes[recipient].zone {
         return true;
     }
     let zones = |list: &[Option<usize>]| {
         let zones = list.iter().flatten().map(|node| nodes[*node].zone);
         zones.collect::<BTreeSet<_>>().len()
     };
-    let after = exchanged(list, place, poor);
-    (place + 1..=list.len()).all(|end| zones(&list[..end]) <= zones(&after[..end]))
+    let after = exchanged(list, position, recipient);
+    (position + 1..=list.len()).all(|end| zones(&list[..end]) <= zones(&after[..end]))
 }
 
-/// Returns the list with node `poor` at position `place`. If `poor` was further back, it swaps
+/// Returns the list with node `recipient` at `position`. If `recipient` was further back, it swaps
 /// positions with the node that it displaces.
-fn exchanged(list: &[Option<usize>], place: usize, poor: usize) -> Vec<Option<usize>> {
+fn exchanged(list: &[Option<usize>], position: usize, recipient: usize) -> Vec<Option<usize>> {
     let mut after = list.to_vec();
-    if let Some(back) = list.iter().position(|node| *node == Some(poor)) {
-        after[back] = list[place];
+    if let Some(back) = list.iter().position(|node| *node == Some(recipient)) {
+        after[back] = list[position];
     }
-    after[place] = Some(poor);
+    after[position] = Some(recipient);
     after
 }

@@ -290,7 +290,7 @@ impl ClusterConfig {
     }
 
     /// Returns `next`, with the directories counted as retired that vote now and not there, and with
-    /// the removed nodes and the sites that a placement leaves noted.
+    /// the removed nodes and the sites that a placement leaves recorded.
     fn succeeded_by(&self, mut next: Self) -> Self {
         let newly_dead = next.dead.iter().filter(|node| !self.removed.contains(node));
         next.removed.extend(newly_dead);

@@ -113,7 +113,7 @@ impl Outcome {
         let limit = self.ring.replicas_limit();
         for (site, count) in counts.iter() {
             let nodes = self.ring.members_in(site).count();
-            let place = if self.ring.has_several_sites() {
+            let scope = if self.ring.has_several_sites() {
                 format!("site {site}")
             } else {
                 "the ring".to_owned()
@@ -124,7 +124,7 @@ impl Outcome {
                     "no member is in site {site:?}; the sites are {known}. Stage the join of its nodes first"
                 )
             } else if nodes < count.into() {
-                format!("{place} has {nodes} nodes, too few for {count} replicas")
+                format!("{scope} has {nodes} nodes, too few for {count} replicas")
             } else if limit < count {
                 format!("{count} replicas are more than replicas_max = {limit} of this cluster")
             } else {

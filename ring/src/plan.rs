@@ -121,7 +121,7 @@ impl Plan {
             })
             .collect();
         let moves: Vec<Move> = sites.iter().flat_map(|site| site.moves(&used)).collect();
-        let places = sites.iter().map(|site| site.after.places()).sum();
+        let replica_count = sites.iter().map(|site| site.after.replica_count()).sum();
         let worst =
             |balance: fn(&SiteChange<'_>) -> f64| sites.iter().map(balance).fold(0.0, f64::max);
         let mut warnings: Vec<_> = sites
@@ -134,8 +134,11 @@ impl Plan {
                 worst(|site| site.before.balance()),
                 worst(|site| site.after.balance()),
             ),
-            moved_share: ratio(moves.len() as u64, places),
-            minimum_share: ratio(sites.iter().map(|site| site.minimum(&used)).sum(), places),
+            moved_share: ratio(moves.len() as u64, replica_count),
+            minimum_share: ratio(
+                sites.iter().map(|site| site.minimum(&used)).sum(),
+                replica_count,
+            ),
             held: sites.iter().flat_map(SiteChange::held).collect(),
             warnings,
             digest: format!("{:012x}", hash & 0xffff_ffff_ffff),
@@ -150,7 +153,7 @@ impl Plan {
 
 #[expect(
     clippy::cast_precision_loss,
-    reason = "counts of places are far below 2^52"
+    reason = "counts of replicas are far below 2^52"
 )]
 fn ratio(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
@@ -195,7 +198,7 @@ impl<'a> SiteShare<'a> {
         self.owners(Token::new(0)).len()
     }
 
-    fn places(self) -> u64 {
+    fn replica_count(self) -> u64 {
         u64::from(self.ring.partitions().count()) * self.owner_count() as u64
     }
 
@@ -214,7 +217,7 @@ impl<'a> SiteShare<'a> {
         for node in self.partitions().flat_map(|(_, token)| self.owners(token)) {
             *load.entry(*node).or_default() += 1;
         }
-        let mean = ratio(self.places(), self.zones().values().sum());
+        let mean = ratio(self.replica_count(), self.zones().values().sum());
         let members = self.ring.members_in(self.site);
         let full = members
             .filter_map(|member| Some(ratio(*load.get(&member.id)?, member.weight.into()) / mean));
@@ -229,7 +232,7 @@ impl<'a> SiteShare<'a> {
         let most = u64::from(self.ring.partitions().count());
         let capped = self.owner_count() <= open.len();
         let mut shares = BTreeMap::new();
-        let mut left = self.places();
+        let mut left = self.replica_count();
         loop {
             let weights: u64 = open.values().sum();
             let full = |(_, weight): &(&&str, &u64)| capped && most * weights < left * **weight;
@@ -248,7 +251,7 @@ impl<'a> SiteShare<'a> {
         let mut warnings = Vec::new();
         let count = self.ring.members_in(self.site).count();
         let n = usize::from(self.replicas);
-        let (place, there) = if self.ring.has_several_sites() {
+        let (scope, there) = if self.ring.has_several_sites() {
             (
                 format!("site {}", self.site),
                 format!(" in site {}", self.site),
@@ -258,7 +261,7 @@ impl<'a> SiteShare<'a> {
         };
         if count < n {
             warnings.push(format!(
-                "{place} has fewer nodes ({count}) than a bucket has replicas ({n}): buckets are \
+                "{scope} has fewer nodes ({count}) than a bucket has replicas ({n}): buckets are \
                  under-replicated, and quorums count the nodes that there are"
             ));
         }
@@ -358,7 +361,10 @@ impl SiteChange<'_> {
             // at most once. So cap its fair number at the number that it really gets.
             fair.min(after).saturating_sub(before)
         });
-        let added = self.after.places().saturating_sub(self.kept(used).places());
+        let added = self
+            .after
+            .replica_count()
+            .saturating_sub(self.kept(used).replica_count());
         lacks.sum::<u64>().max(self.crowded()).max(added)
     }
 

@@ -168,13 +168,13 @@ impl Ring {
         }
     }
 
-    /// Returns a copy of this ring with the addresses that `place` gives. A member for which it
+    /// Returns a copy of this ring with the addresses that `address_of` gives. A member for which it
     /// returns `None` keeps its address.
     #[must_use]
-    pub fn relocated<'a>(&self, place: impl Fn(NodeId) -> Option<&'a str>) -> Self {
+    pub fn relocated<'a>(&self, address_of: impl Fn(NodeId) -> Option<&'a str>) -> Self {
         let mut ring = self.clone();
         for member in &mut ring.members {
-            if let Some(address) = place(member.id) {
+            if let Some(address) = address_of(member.id) {
                 address.clone_into(&mut member.address);
             }
         }

@@ -37,15 +37,16 @@ impl SiteTable {
         replicas_max: u8,
     ) -> Self {
         let length = length(members.len(), replicas_max);
-        let place = |id: &NodeId| {
+        let position = |id: &NodeId| {
             let id = replacements.get(id).unwrap_or(id);
             members.binary_search_by_key(id, |member| member.id).ok()
         };
         let old = self.lists.chunks(self.length);
-        let old: Vec<Vec<Option<usize>>> =
-            old.map(|list| list.iter().map(place).collect()).collect();
+        let old: Vec<Vec<Option<usize>>> = old
+            .map(|list| list.iter().map(position).collect())
+            .collect();
         let stays = |old: &&Member| {
-            place(&old.id)
+            position(&old.id)
                 .is_some_and(|at| members[at].zone == old.zone && members[at].weight == old.weight)
         };
         let lists = if members.len() == before.len() && before.iter().all(stays) {

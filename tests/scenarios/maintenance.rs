@@ -56,11 +56,11 @@ fn a_scrub_finds_damage_behind_what_is_remembered() {
     assert_eq!(story.get(b, KEY, 1).ops(), [first], "as remembered");
     scrub(&mut story, b);
     assert!(story.world.record(b, KEY).is_some(), "it was repaired");
-    let mended = story.world.processes[b]
+    let repaired = story.world.processes[b]
         .machine
         .as_ref()
-        .map(|node| node.view().mended());
-    assert_eq!(mended, Some(1));
+        .map(|node| node.view().repaired());
+    assert_eq!(repaired, Some(1));
     story.end();
 }
 

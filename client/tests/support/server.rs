@@ -360,7 +360,7 @@ impl Store {
                     ..WriteReply::default()
                 })
             }
-            _ => error(ErrorCode::NotAvailableYet),
+            _ => error(ErrorCode::InvalidArgument),
         }
     }
 }

@@ -21,8 +21,6 @@ words! {
         IndexBuilding = "index_building",
         /// The context is forged or damaged, or belongs to another key or cluster.
         BadContext = "bad_context",
-        /// This release does not support the request yet.
-        NotAvailableYet = "not_available_yet",
         /// No such key.
         NotFound = "not_found",
         /// The write may or may not have been applied.
@@ -37,7 +35,7 @@ words! {
         Conflict = "conflict",
         /// A write without a causal context was refused, because the key has too many siblings.
         TooManySiblings = "too_many_siblings",
-        /// A counter has its maximum of shares or notes, until it is folded; nothing was applied.
+        /// A counter has its maximum of shards or duplicates, until it is folded; nothing was applied.
         CounterFull = "counter_full",
         /// The consumer of a feed may have missed changes. It must discard its cursor, and begin again.
         Resync = "resync",
@@ -55,11 +53,9 @@ impl ErrorCode {
     #[must_use]
     pub const fn exit_code(self) -> u8 {
         match self {
-            Self::InvalidArgument
-            | Self::UnknownBucket
-            | Self::UnknownIndex
-            | Self::BadContext
-            | Self::NotAvailableYet => 2,
+            Self::InvalidArgument | Self::UnknownBucket | Self::UnknownIndex | Self::BadContext => {
+                2
+            }
             Self::NotFound => 3,
             Self::UnknownOutcome => 4,
             Self::Unavailable | Self::Overloaded | Self::Stale | Self::IndexBuilding => 5,

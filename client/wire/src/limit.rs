@@ -46,7 +46,7 @@ words! {
         BucketDropped = "bucket_dropped",
         /// The sending node read this record before a round of tombstone garbage collection, so the
         /// record might bring deleted data back. The sender must read it again from its store.
-        GcEpoch = "write_generation",
+        GcEpoch = "gc_epoch",
         /// The node has used up the numbers that make its dots (version ids) unique, and must reserve
         /// more on disk.
         EpochLease = "epoch_lease",

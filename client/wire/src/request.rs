@@ -171,7 +171,7 @@ pub struct WriteRequest {
     #[serde(default)]
     pub retry: bool,
     /// True if the sender knows of an earlier attempt that may have been applied. A counter then keeps a
-    /// note of this operation until it is folded.
+    /// record of this operation until it is folded.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resent: bool,
     /// The write's date, instead of the one in its [id](crate::op_id): the cluster's time in Unix

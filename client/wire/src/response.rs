@@ -252,7 +252,7 @@ fn is_no_count(value: &u64) -> bool {
 }
 
 words! {
-    /// Whether a node is alive and has a place in the ring, as another node sees it.
+    /// Whether a node is alive and is in the ring, as another node sees it.
     #[derive(Default)]
     pub enum NodeState {
         /// The node is alive, and a member of the ring.
@@ -287,7 +287,7 @@ pub struct NodeStatus {
     pub id: Option<String>,
     /// The address at which the node accepts QUIC connections.
     pub address: String,
-    /// Whether the node is alive, and has a place in the ring.
+    /// Whether the node is alive, and is in the ring.
     pub state: NodeState,
     /// The node's site. Empty while there is only one.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -314,7 +314,7 @@ pub struct NodeStatus {
     pub corrupt: u64,
     /// Corrupt records repaired since the node started, including some that were found earlier.
     #[serde(skip_serializing_if = "is_no_count")]
-    pub mended: u64,
+    pub repaired: u64,
     /// The number of unreadable disk blocks whose records the node has not yet fetched again from all
     /// other replicas.
     #[serde(skip_serializing_if = "is_no_count")]

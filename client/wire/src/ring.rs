@@ -204,7 +204,7 @@ pub struct RingStatus {
     pub note: String,
     /// Descriptions of the staged changes.
     pub staged: Vec<String>,
-    /// True if the request removed a node that had no place in the ring. The cluster then forgets
+    /// True if the request removed a node that was not in the ring. The cluster then forgets
     /// that node at once, and no change is staged.
     pub forgotten: bool,
     /// The progress of each member.

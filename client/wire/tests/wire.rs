@@ -805,7 +805,6 @@ fn every_error_code_has_its_word_on_the_wire() {
         ErrorCode::InvalidArgument,
         ErrorCode::UnknownBucket,
         ErrorCode::BadContext,
-        ErrorCode::NotAvailableYet,
         ErrorCode::NotFound,
         ErrorCode::UnknownOutcome,
         ErrorCode::Unavailable,

@@ -55,7 +55,7 @@ impl Gossip {
         if update.state == State::Suspect {
             row.refute_until = now + suspicion;
         }
-        self.news.insert(update.node, 0);
+        self.broadcasts.insert(update.node, 0);
         if (before.state, before.uuid, before.boot) != (update.state, update.uuid, update.boot) {
             row.since = now;
             self.outputs
@@ -81,7 +81,7 @@ impl Gossip {
             .incarnation
             .max(update.incarnation)
             .saturating_add(1);
-        self.news.insert(self.me.node, 0);
+        self.broadcasts.insert(self.me.node, 0);
     }
 
     pub(super) fn send(&mut self, to: NodeId, kind: Kind) {
@@ -94,7 +94,11 @@ impl Gossip {
             updates.push(row.update);
         }
         let often = 3 * (usize::BITS - self.rows.len().leading_zeros()) + 3;
-        let mut fresh: Vec<(u32, NodeId)> = self.news.iter().map(|(n, sent)| (*sent, *n)).collect();
+        let mut fresh: Vec<(u32, NodeId)> = self
+            .broadcasts
+            .iter()
+            .map(|(n, sent)| (*sent, *n))
+            .collect();
         fresh.sort_unstable();
         for (sent, node) in fresh {
             if updates.len() >= UPDATES_MAX {
@@ -106,9 +110,9 @@ impl Gossip {
                 updates.push(row.update);
             }
             if often <= sent + 1 {
-                self.news.remove(&node);
+                self.broadcasts.remove(&node);
             } else {
-                self.news.insert(node, sent + 1);
+                self.broadcasts.insert(node, sent + 1);
             }
         }
         self.say(to, kind, updates);
@@ -155,22 +159,22 @@ impl Gossip {
         }
     }
 
-    /// Answers a peer's page of the membership table with the rows for which this node has newer news.
+    /// Answers a peer's page of the membership table with the rows for which this node knows a newer state.
     pub(super) fn pushed(&mut self, from: NodeId, first: NodeId, last: NodeId, updates: &[Update]) {
         let told: BTreeMap<NodeId, &Update> = updates.iter().map(|u| (u.node, u)).collect();
         let mut better = Vec::new();
         if first <= last {
             let rows = self.rows.range(first..=last).map(|(_, row)| row.update);
-            let news = rows.filter(|row| match told.get(&row.node) {
+            let newer = rows.filter(|row| match told.get(&row.node) {
                 Some(told) => row.beats(told),
                 None => row.incarnation != 0 && row.node != from,
             });
-            better.extend(news.take(PAGE_MAX));
+            better.extend(newer.take(PAGE_MAX));
         }
         self.say(from, Kind::Pull, better);
     }
 
-    /// Notes that a peer has answered this node's last page of membership rows.
+    /// Records that a peer has answered this node's last page of membership rows.
     pub(super) fn pulled(&mut self, now: Instant) {
         if !self.synced {
             self.synced = true;

@@ -72,7 +72,6 @@ pub struct Relay {
     /// The record, or the delta of the write.
     pub record: Bytes,
     /// The coordinator's GC epoch.
-    #[serde(rename = "generation")]
     pub gc_epoch: GcEpoch,
 }
 
@@ -121,7 +120,6 @@ pub enum Message {
         /// The record to merge or the delta of a write, in the format of `storage::format`.
         record: Bytes,
         /// The sender's GC epoch when it read or created the record.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
     },
     /// A `Replicate` for the owners of another site.
@@ -168,7 +166,6 @@ pub enum Message {
         /// request allowed it with `full_max`.
         digest: bool,
         /// The replica's GC epoch when it read the record.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
         /// For a strongly consistent key: true if this replica has accepted the record in a Paxos
         /// round that no ring change has invalidated, or if it certainly has no record of the key.
@@ -344,7 +341,6 @@ pub struct ForwardRequest {
     pub is_fallback: bool,
     /// The sender's GC epoch. If the receiver's is higher, this write may already have been applied, and its
     /// key deleted and garbage-collected since.
-    #[serde(rename = "generation")]
     pub gc_epoch: GcEpoch,
 }
 

@@ -375,7 +375,7 @@ impl Node {
                     self.parts.hints.changed(self.shared.cluster.now.mono);
                 } else {
                     if change.repairs_damage() {
-                        self.parts.damage_totals.mended += 1;
+                        self.parts.damage_totals.repaired += 1;
                     }
                     self.parts
                         .feeds

@@ -203,13 +203,11 @@ const fn hint_space() -> SizeSetting {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DurabilityMode {
-    /// Acknowledges after the disk sync. The default: the other modes can lose acknowledged writes.
+    /// Acknowledges after the disk sync. The default: the other mode can lose acknowledged writes.
     #[default]
     Sync,
     /// Acknowledges at once, and syncs to disk every `sync_interval`.
     Interval,
-    /// Acknowledges at once, and syncs to disk only at a clean stop.
-    Memory,
 }
 
 /// The files that `quorate tls node` creates.
@@ -454,12 +452,11 @@ impl NodeConfig {
             (DurabilityMode::Interval, None | Some(TimeSetting(Duration::ZERO))) => {
                 problems.push("durability = \"interval\" needs sync_interval above 0".to_owned());
             }
-            (DurabilityMode::Sync | DurabilityMode::Memory, Some(_)) => {
+            (DurabilityMode::Sync, Some(_)) => {
                 problems
                     .push("sync_interval has no effect without durability = \"interval\"".into());
             }
-            (DurabilityMode::Interval, Some(_))
-            | (DurabilityMode::Sync | DurabilityMode::Memory, None) => {}
+            (DurabilityMode::Interval, Some(_)) | (DurabilityMode::Sync, None) => {}
         }
         if Partitions::new(self.cluster.partitions).is_none() {
             problems.push(format!(
@@ -613,7 +610,6 @@ impl NodeConfig {
                 ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
             },
             (DurabilityMode::Sync | DurabilityMode::Interval, _) => Durability::Sync,
-            (DurabilityMode::Memory, _) => Durability::Memory,
         }
     }
 }

@@ -33,21 +33,20 @@ pub fn run<E: Engine>(
     mut sink: impl FnMut(Vec<Completion>),
 ) -> Result<(), CommitError> {
     let every = match worker.durability() {
-        Durability::Interval { ms } => Some(Duration::from_millis(ms)),
-        Durability::Sync => Some(MARK_INTERVAL),
-        Durability::Memory => None,
+        Durability::Interval { ms } => Duration::from_millis(ms),
+        Durability::Sync => MARK_INTERVAL,
     };
     let mut flushed_at = Instant::now();
     let mut dirty = false;
     let mut waiting = VecDeque::new();
     loop {
         // Without unflushed commits there is no deadline, so wait for a command only.
-        let received = match every {
-            _ if !waiting.is_empty() => Ok(Vec::new()),
-            Some(every) if dirty => {
-                commands.recv_timeout(every.saturating_sub(flushed_at.elapsed()))
-            }
-            Some(_) | None => commands.recv().map_err(RecvTimeoutError::from),
+        let received = if !waiting.is_empty() {
+            Ok(Vec::new())
+        } else if dirty {
+            commands.recv_timeout(every.saturating_sub(flushed_at.elapsed()))
+        } else {
+            commands.recv().map_err(RecvTimeoutError::from)
         };
         match received {
             Ok(first) => {
@@ -62,7 +61,7 @@ pub fn run<E: Engine>(
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return worker.flush(),
         }
-        if every.is_some_and(|every| every <= flushed_at.elapsed()) {
+        if every <= flushed_at.elapsed() {
             // The worker remembers a failure, and reports it with the next completions.
             let _ = worker.flush();
             dirty = false;

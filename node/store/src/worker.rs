@@ -35,8 +35,6 @@ pub enum Durability {
         /// Milliseconds between syncs.
         ms: u64,
     },
-    /// Writes are acknowledged at once, and synced only at a clean stop.
-    Memory,
 }
 
 /// Executes commands on an engine.
@@ -160,8 +158,8 @@ impl<E: Engine> Worker<E> {
         };
         match self.durability {
             Durability::Sync => Persist::Now,
-            Durability::Interval { .. } | Durability::Memory if own() => Persist::Now,
-            Durability::Interval { .. } | Durability::Memory => Persist::Later,
+            Durability::Interval { .. } if own() => Persist::Now,
+            Durability::Interval { .. } => Persist::Later,
         }
     }
 

@@ -152,15 +152,6 @@ impl Head {
 
 impl fmt::Write for Head {
     fn write_str(&mut self, part: &str) -> fmt::Result {
-        // Keeps the hashes of runs comparable across a renaming.
-        let part = match part {
-            "gc_epoch" => "generation",
-            "record_key" => "place",
-            "Notify" => "Rang",
-            "Watch" => "Listen",
-            "Watching" => "Listening",
-            other => other,
-        };
         self.bytes.extend_from_slice(part.as_bytes());
         if self.bytes.len() < HEAD_BYTES {
             Ok(())

@@ -82,7 +82,6 @@ BY_CODE: dict[str, type[QuorateError]] = {
     "index_building": Unavailable,
     "internal": QuorateError,
     "invalid_argument": InvalidArgument,
-    "not_available_yet": InvalidArgument,
     "not_found": NotFound,
     "op_id_reused": Conflict,
     "overloaded": Unavailable,

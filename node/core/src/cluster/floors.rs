@@ -34,7 +34,6 @@ pub(super) struct VersionHistory {
     /// The latest time of a change of the buckets, in Unix microseconds. It never falls.
     time_us: u64,
     /// The first GC epoch of that change's epoch.
-    #[serde(rename = "generation")]
     gc_epoch: u64,
     /// What restores and forced changes have added to the ceiling.
     offset: u64,

@@ -137,7 +137,8 @@ fn wall_ms(offset: i64, now: Moment) -> u64 {
     u64::try_from(offset.saturating_add(mono_ms(now))).unwrap_or(0)
 }
 
-/// Sorts this node's wall clock into the ascending `offsets` of others, and returns the one at index `position`.
+/// Sorts this node's wall clock into the ascending `offsets` of others, and returns the one at index
+/// `position`.
 fn nth(offsets: &[i64], position: usize, now: Moment) -> i64 {
     let own = offset(now.wall_ms, now);
     match position.cmp(&offsets.partition_point(|offset| *offset < own)) {

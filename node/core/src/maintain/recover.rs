@@ -20,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct DamageTotals {
     pub(crate) found: u64,
     /// Unreadable records that were replaced by a readable record.
-    pub(crate) mended: u64,
+    pub(crate) repaired: u64,
 }
 
 /// Handles a record that was found damaged: reads it from all other replicas, unless that is in

@@ -93,7 +93,7 @@ pub enum ReplicaState {
 pub enum Verdict {
     /// Merged and fsynced.
     Durable,
-    /// Merged, but not fsynced: the replica's durability is `interval` or `memory`.
+    /// Merged, but not fsynced: the replica's durability is `interval`.
     Stored,
     /// The replica refused the write because of this limit, and changed nothing.
     Overloaded(Limit),

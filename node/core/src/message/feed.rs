@@ -13,13 +13,10 @@ use crate::storage::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FeedMessage {
     /// Asks a node to notify once, at its next durable change of such a record.
-    #[serde(rename = "Listen")]
     Watch(Interest),
     /// The answer to `Watch`. There is none if the node has too many watchers.
-    #[serde(rename = "Listening")]
     Watching,
     /// A record has changed.
-    #[serde(rename = "Rang")]
     Notify,
     /// Asks for the next entries of a log.
     Ask(LogRequest),
@@ -64,7 +61,6 @@ pub struct LogRequest {
     /// The maximum number of entries, and of listed records.
     pub limit: u32,
     /// True if this request is also a `Watch`, without its answer.
-    #[serde(rename = "listens")]
     pub watches: bool,
 }
 

@@ -23,7 +23,6 @@ pub enum Goal {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Candidate {
     /// The key.
-    #[serde(rename = "place")]
     pub record_key: RecordKey,
     /// Digest of the record's versions and clock; for a fold, of the part that is folded.
     pub digest: u128,
@@ -92,7 +91,6 @@ pub enum GcMessage {
     /// The answer to `Vote`.
     Voted {
         /// The voter's GC epoch for the key range being collected.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
         /// Whether the member allows garbage collection.
         readiness: GcReadiness,
@@ -107,7 +105,6 @@ pub enum GcMessage {
         /// The slot that this message is about.
         slot: u8,
         /// The slot's new GC epoch: the member must refuse records that were read under a lower one.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
     },
     /// The answer to `Fence`. If the member agrees, it has the new GC epoch on disk.
@@ -122,7 +119,6 @@ pub enum GcMessage {
         /// The slot that this message is about.
         slot: u8,
         /// The GC epoch that the `Fence` message of this GC round has set.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
         /// The keys proposed for garbage collection, limited to those that the receiver owns.
         candidates: Vec<Candidate>,
@@ -138,7 +134,6 @@ pub enum GcMessage {
         /// The slot that this message is about.
         slot: u8,
         /// The current GC epoch of the node that refused the record.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
     },
 }

@@ -44,7 +44,6 @@ pub enum HintMessage {
         /// The hinted record, in the format of `storage::format`.
         record: Bytes,
         /// The sender's GC epoch when it read or created the record.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
     },
     /// Delivers a hint to its owner, which merges the record and returns a receipt.
@@ -56,7 +55,6 @@ pub enum HintMessage {
         /// The hinted record, in the format of `storage::format`.
         record: Bytes,
         /// The sender's GC epoch when it read the hint.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
     },
     /// The receipt for a delivered hint.
@@ -78,7 +76,6 @@ pub enum HintMessage {
         /// The owner and record of each hint.
         hints: Vec<(NodeId, Bytes)>,
         /// The sender's GC epoch when it read the hints.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
     },
     /// Asks a node for the number and size of the hints that it keeps for each owner.

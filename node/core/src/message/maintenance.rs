@@ -46,7 +46,6 @@ pub struct ScrubProgress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Seen {
     /// The key.
-    #[serde(rename = "place")]
     pub record_key: RecordKey,
     /// Hash of the record's versions and clock; zero if it has none. None if the record is unreadable.
     pub hash: Option<u64>,

@@ -46,7 +46,6 @@ pub struct Item {
     /// The record, in the format of `storage::format`.
     pub record: Bytes,
     /// The sender's GC epoch when it began to read the record.
-    #[serde(rename = "generation")]
     pub gc_epoch: GcEpoch,
 }
 
@@ -117,7 +116,6 @@ pub enum RingMessage {
         share: u32,
         /// The sender's GC epochs for the token range, as pairs of key-space slot and GC epoch. Zero GC
         /// epochs are left out.
-        #[serde(rename = "generations")]
         gc_epochs: Vec<(u8, GcEpoch)>,
     },
 }

@@ -31,7 +31,6 @@ pub enum StrongMessage {
         /// The state that the owner held when it promised.
         record: Bytes,
         /// The owner's GC epoch for this key.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
     },
     /// Paxos phase 2: asks an owner to accept a proposed state of the key.
@@ -43,7 +42,6 @@ pub enum StrongMessage {
         /// The proposed state, as a record or a delta in the format of `storage::format`.
         record: Bytes,
         /// The sender's GC epoch when it created or read the state.
-        #[serde(rename = "generation")]
         gc_epoch: GcEpoch,
     },
     /// The answer to `Accept`: the owner has durably accepted the state, or a later one of the same round.

@@ -105,7 +105,6 @@ pub enum RecordSummary {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeafKey {
     /// The key.
-    #[serde(rename = "place")]
     pub record_key: RecordKey,
     /// A summary of the node's record of the key.
     pub holds: RecordSummary,
@@ -133,7 +132,6 @@ pub struct PairReport {
     pub leads: bool,
     /// The sequence number of the last operator request for a comparison that is fulfilled for this
     /// peer. Only valid if `leads` is true.
-    #[serde(rename = "generation")]
     pub repair_seq: u64,
     /// Time since the two nodes' records were last known to agree, in milliseconds.
     pub agreed_ms_ago: Option<u64>,
@@ -216,7 +214,6 @@ pub enum TreeMessage {
     /// Asks a peer for its records of these keys.
     Pull {
         /// The keys of the wanted records.
-        #[serde(rename = "places")]
         record_keys: Vec<RecordKey>,
     },
     /// The answer to `Pull`. It may contain fewer records than requested.
@@ -246,7 +243,6 @@ pub enum TreeMessage {
         /// Number of hints kept for other nodes.
         hints: u64,
         /// The sequence number of the latest operator request to compare the replicas.
-        #[serde(rename = "generation")]
         repair_seq: u64,
         /// One report for each peer and replication factor.
         pairs: Vec<PairReport>,

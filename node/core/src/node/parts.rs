@@ -402,7 +402,7 @@ impl Parts {
             }
             Continuation::Refilled(gap) => {
                 shared.cluster.gaps.retain(|open| *open != gap);
-                self.damage_totals.mended += 1;
+                self.damage_totals.repaired += 1;
                 shared.out.event(Event::Refilled);
             }
             Continuation::Saved => self.sync.saved(true),

@@ -288,8 +288,8 @@ impl<'a> View<'a> {
 
     /// Returns the number of damaged records that were repaired since the start.
     #[must_use]
-    pub fn mended(self) -> u64 {
-        self.damage_totals.mended
+    pub fn repaired(self) -> u64 {
+        self.damage_totals.repaired
     }
 
     /// The state of replication between this node and each of its peers.
@@ -520,7 +520,7 @@ impl<'a> View<'a> {
     #[must_use]
     pub fn status(self) -> NodeStatus {
         let corrupt = self.damage_totals.found;
-        let mended = self.damage_totals.mended;
+        let repaired = self.damage_totals.repaired;
         let (behind_keys, oldest) = self.sync.behind();
         NodeStatus {
             name: self.shared.cluster.name(self.shared.cluster.me),
@@ -529,7 +529,7 @@ impl<'a> View<'a> {
             hints_held: self.shared.replica.hints().count() as u64,
             hints_for: self.hints_for(),
             corrupt,
-            mended,
+            repaired,
             gaps: self.shared.cluster.gaps.len() as u64,
             scrubbed_seconds_ago: self
                 .sync

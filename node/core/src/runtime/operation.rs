@@ -35,7 +35,8 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     Until(Instant),
-    /// Continue until this instant under a new `OpHandle`, so that late answers to earlier requests are ignored.
+    /// Continue until this instant under a new `OpHandle`, so that late answers to earlier requests are
+    /// ignored.
     Renamed(OpHandle, Instant),
     Over,
 }

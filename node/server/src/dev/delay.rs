@@ -1,7 +1,7 @@
 //! Delays the packets between the sites of `quorate dev`, without root.
 //!
-//! A file lists the addresses of each site, in the format of [`Sides`](crate::dev::cut::Sides). Each node holds
-//! back the packets that it sends to another site. Clients are in no site, and see no delay.
+//! A file lists the addresses of each site, in the format of [`Sides`](crate::dev::cut::Sides). Each node
+//! holds back the packets that it sends to another site. Clients are in no site, and see no delay.
 
 use std::{
     net::{IpAddr, SocketAddr},

@@ -69,7 +69,7 @@ impl Host {
                 disk_bytes: inner.disk.used,
                 disk_free: inner.disk.free.unwrap_or(0),
                 share: inner.node.view().background_share(),
-                mended: inner.node.view().mended(),
+                repaired: inner.node.view().repaired(),
                 spent: inner.node.view().background_spent(),
                 logs: inner.node.view().logs(),
                 waiters: inner.node.view().waiters(),

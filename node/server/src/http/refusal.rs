@@ -125,7 +125,6 @@ pub(super) const fn status(code: ErrorCode) -> StatusCode {
         ErrorCode::UnknownBucket | ErrorCode::UnknownIndex | ErrorCode::NotFound => {
             StatusCode::NOT_FOUND
         }
-        ErrorCode::NotAvailableYet => StatusCode::NOT_IMPLEMENTED,
         ErrorCode::UnknownOutcome
         | ErrorCode::Unavailable
         | ErrorCode::Overloaded

@@ -50,7 +50,7 @@ use crate::access::{Connections, Port};
 
 /// Every outcome of a request: success, nothing found, the code of an error, or cancelled by its
 /// client.
-const OUTCOMES: [&str; 20] = [
+const OUTCOMES: [&str; 19] = [
     "ok",
     "not_found",
     "invalid_argument",
@@ -58,7 +58,6 @@ const OUTCOMES: [&str; 20] = [
     "unknown_index",
     "index_building",
     "bad_context",
-    "not_available_yet",
     "unknown_outcome",
     "unavailable",
     "stale",
@@ -175,7 +174,7 @@ pub(crate) struct Snapshot {
     /// The share of the node's time that background work may use, in thousandths.
     pub(crate) share: u32,
     /// The number of damaged records that have been repaired.
-    pub(crate) mended: u64,
+    pub(crate) repaired: u64,
     /// The time that each background job has used.
     pub(crate) spent: Vec<(&'static str, Duration)>,
     /// Two counts of tombstones: those that the last scan found, and those waiting for garbage collection.
@@ -257,7 +256,7 @@ impl Metrics {
                 "stamps_ahead",
                 "Records merged with a timestamp in the future",
             ),
-            cancels: counter("requests_taken_back", "Requests cancelled by clients"),
+            cancels: counter("requests_cancelled", "Requests cancelled by clients"),
             sent: counter("peer_messages_sent", "Messages to peers, without gossip"),
             undecodable: counter(
                 "peer_messages_unknown",
@@ -298,7 +297,7 @@ impl Metrics {
             members: family(&mut registry, "members", "Members by state, as seen here"),
             out_of_reach: single(
                 &mut registry,
-                "members_out_of_reach",
+                "members_unreachable",
                 "Not answering this node",
             ),
             uptime: single(&mut registry, "uptime_seconds", "Time since the start"),
@@ -403,7 +402,7 @@ impl Metrics {
         }
         self.out_of_reach.set(gauge(now.out_of_reach));
         self.background.show_share(now.share);
-        self.background.show_mended(now.mended);
+        self.background.show_repaired(now.repaired);
         self.background.show_spent(&now.spent);
         self.background
             .show_tombstones(now.tombstones.0, now.tombstones.1);
@@ -475,7 +474,7 @@ mod tests {
             disk_bytes: 1,
             disk_free: 2,
             share: 500,
-            mended: 2,
+            repaired: 2,
             spent: vec![("scrub", Duration::from_secs(3))],
             tombstones: (5, 0),
             logs: (0, None),

@@ -138,7 +138,7 @@ struct NodeView<'a> {
     rebuilding: bool,
     draining: bool,
     building: &'a [IndexBuild],
-    mended: u64,
+    repaired: u64,
     gaps: u64,
     #[serde(rename = "quarantined")]
     quarantine: u64,
@@ -187,7 +187,7 @@ impl<'a> NodeView<'a> {
             rebuilding: node.rebuilding,
             draining: node.draining,
             building: &node.building,
-            mended: node.mended,
+            repaired: node.repaired,
             gaps: node.gaps,
             quarantine: node.quarantine,
             unreachable: unreachable

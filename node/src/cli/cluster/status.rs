@@ -264,9 +264,9 @@ fn remarks(node: &NodeStatus, is_told: bool) -> Vec<String> {
     }
     if node.corrupt > 0 {
         let count = node.corrupt;
-        let mended = node.mended;
+        let repaired = node.repaired;
         remarks.push(format!(
-            "{name} has found {count} damaged records and repaired {mended}; its disk may be \
+            "{name} has found {count} damaged records and repaired {repaired}; its disk may be \
              failing: quorate verify"
         ));
     }

@@ -145,7 +145,7 @@ impl Maintenance {
         if is_poisoned {
             self.writer.lock().die("a compaction or a flush", &error);
         } else {
-            tracing::warn!(%error, "a read of the store has failed, and nothing was mended");
+            tracing::warn!(%error, "a read of the store has failed, and nothing was repaired");
         }
     }
 

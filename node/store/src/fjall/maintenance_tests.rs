@@ -298,7 +298,7 @@ fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
 }
 
 #[test]
-fn the_nodes_own_state_is_mended_from_memory_or_reported_as_lost() {
+fn the_nodes_own_state_is_repaired_from_memory_or_reported_as_lost() {
     for is_running in [true, false] {
         let (dir, mut engine, _) = filled(options());
         let name = Bytes::from_static(b"state");

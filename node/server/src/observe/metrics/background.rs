@@ -19,7 +19,7 @@ pub(crate) struct Background {
     scrub_passes: Counter,
     scrub_records: Counter,
     scrub_bytes: Counter,
-    mended: Gauge,
+    repaired: Gauge,
     tombstones: [Gauge; 3],
     log_bytes: Gauge,
     log_oldest: Gauge,
@@ -63,9 +63,9 @@ impl Background {
             scrub_passes: single(registry, "scrub_passes", "Completed scrub passes"),
             scrub_records: single(registry, "scrub_records", "Read by passes that ended"),
             scrub_bytes: single(registry, "scrub_bytes", "Read by passes that ended"),
-            mended: single(
+            repaired: single(
                 registry,
-                "storage_mended_records",
+                "storage_repaired_records",
                 "Damaged records repaired since the start",
             ),
             log_bytes: single(registry, "feed_log_bytes", "Size of the logs of all feeds"),
@@ -128,8 +128,9 @@ impl Background {
         self.scrub_bytes.inc_by(bytes);
     }
 
-    pub(super) fn show_mended(&self, records: u64) {
-        self.mended.set(i64::try_from(records).unwrap_or(i64::MAX));
+    pub(super) fn show_repaired(&self, records: u64) {
+        self.repaired
+            .set(i64::try_from(records).unwrap_or(i64::MAX));
     }
 
     /// Updates the time that each background job has used since the node started.
