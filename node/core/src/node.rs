@@ -6,9 +6,10 @@
 #[cfg(test)]
 pub(crate) mod fixture;
 mod parts;
+mod timer;
 pub(crate) mod view;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use quorate_gossip::Instant;
 use quorate_ring::{Member, NodeId};
@@ -48,10 +49,6 @@ pub use crate::{
     node::view::View,
     storage::ring::{META_CONFIG_KEY, StoredRing},
 };
-
-/// How often the node drops expired read repairs, and checks whether the stored upper bound on its
-/// last-write-wins timestamps must be raised.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A node of the cluster.
 #[derive(Debug)]
@@ -93,7 +90,7 @@ impl Node {
             rebalance: RingChange::new(stored, config, &identity, options.me, now.mono),
             damage_totals: DamageTotals::default(),
             compaction_wished: 0,
-            next_upkeep: now.mono + UPKEEP_INTERVAL,
+            next_upkeep: now.mono + timer::UPKEEP_INTERVAL,
             failed: false,
         };
         let mut node = Self { shared, parts };
@@ -238,74 +235,8 @@ impl Node {
     /// Runs everything that is due. Early calls are harmless.
     pub fn handle_timeout(&mut self, now: Moment) {
         self.shared.cluster.now = now;
-        let now = now.mono;
-        if self.shared.cluster.heartbeats.next_timeout() <= now {
-            self.shared.cluster.beat(&mut self.shared.out);
-        }
-        self.parts.operations.timeout(&mut self.shared.cx());
-        if self.next_gossip_timeout().is_some_and(|at| at <= now) {
-            self.shared.cluster.gossip.handle_timeout(now);
-        }
-        if !self.shared.replica.is_quarantining() {
-            if self.parts.sync.poll_timeout() <= now {
-                if self.parts.sync.ticks_at() <= now {
-                    let max = self.shared.cluster.limits.requests_max;
-                    let distance = self.shared.cluster.gossip.round_trip_max();
-                    self.shared.governor.set_distance(distance);
-                    self.shared
-                        .governor
-                        .tick(now, self.shared.load.requests, max);
-                }
-                let recovering = self.parts.operations.recoveries().len();
-                self.parts.sync.timeout(&mut self.shared.cx(), recovering);
-                self.parts
-                    .lags
-                    .timeout(&mut self.shared.cx(), &self.parts.sync);
-            }
-            if self.parts.hints.poll_timeout() <= now {
-                self.parts
-                    .hints
-                    .deliver_hints(&mut self.shared.cx(), &mut self.parts.operations);
-            }
-            self.parts.indexes.timeout(&mut self.shared.cx());
-            self.parts.feeds.logs.timeout(&mut self.shared.cx());
-            if self.parts.gc.next_timeout() <= now {
-                let unclean = self.parts.rebalance.unclean_pending(&self.shared.cx());
-                self.parts.gc.timeout(&mut self.shared.cx(), unclean);
-            }
-        }
-        if self.next_ring_timeout() <= now {
-            if self.parts.rebalance.reports_at() <= now {
-                self.shared.cluster.forget_the_lost(&mut self.shared.out);
-            }
-            let operations = &mut self.parts.operations;
-            let directory = &mut self.parts.directory;
-            self.parts
-                .rebalance
-                .timeout(&mut self.shared.cx(), operations, directory);
-        }
-        if self.parts.next_upkeep <= now {
-            self.shared.repairs.expire(&mut self.shared.out, now);
-            self.shared.cx().lease_stamps();
-            self.parts.feeds.watchers.expire(now);
-            self.shared.wakeups.expire(now);
-            self.parts.next_upkeep = now + UPKEEP_INTERVAL;
-        }
+        timer::fire_due(&mut self.parts, &mut self.shared);
         self.pump();
-    }
-
-    /// A barred node probes nobody. It would take all members for down, and spread that once it is let in.
-    fn next_gossip_timeout(&self) -> Option<Instant> {
-        let cluster = &self.shared.cluster;
-        (!cluster.is_barred(cluster.me)).then(|| cluster.gossip.poll_timeout())
-    }
-
-    fn next_ring_timeout(&self) -> Instant {
-        let directory = self
-            .parts
-            .directory
-            .next_timeout(&self.shared.replica, self.shared.cluster.now.mono);
-        self.parts.rebalance.next_timeout().min(directory)
     }
 
     /// The next instant at which [`handle_timeout`](Self::handle_timeout) wants to be called.
@@ -314,27 +245,7 @@ impl Node {
         if self.parts.failed {
             return None;
         }
-        let own = [
-            self.parts.next_upkeep,
-            self.shared.cluster.heartbeats.next_timeout(),
-            self.next_ring_timeout(),
-        ];
-        let background = [
-            self.parts.sync.poll_timeout(),
-            self.parts.hints.poll_timeout(),
-            self.parts.gc.next_timeout(),
-        ];
-        let works = !self.shared.replica.is_quarantining();
-        let background = background
-            .into_iter()
-            .chain(self.parts.indexes.next_timeout())
-            .chain(self.parts.feeds.logs.next_timeout());
-        let background = background.filter(|_| works);
-        let all = own
-            .into_iter()
-            .chain(self.next_gossip_timeout())
-            .chain(background);
-        all.chain(self.parts.operations.next_timeout()).min()
+        timer::next_timeout(&self.parts, &self.shared)
     }
 
     /// Removes and returns the oldest queued output.

@@ -73,8 +73,7 @@ pub(crate) struct Parts {
     /// A scrub runs before each compaction. This is the number of the scrub request that the latest
     /// compaction waits for; zero if there is none.
     pub(crate) compaction_wished: u64,
-    /// When the node next drops expired read repairs, and checks whether the stored upper bound on
-    /// its last-write-wins timestamps must be raised.
+    /// When the node next drops expired entries from its tables.
     pub(crate) next_upkeep: Instant,
     /// True once the store has failed.
     pub(crate) failed: bool,

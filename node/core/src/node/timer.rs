@@ -1,0 +1,144 @@
+//! The table of all timers of a node.
+//!
+//! Each row says when a timer is due, and what happens then. The node's next timeout is the earliest
+//! deadline, and a timeout fires the rows that are due. So new periodic work is one new row.
+//!
+//! As in quinn, the set of timers is closed, and an early timeout is harmless. But the table stores no
+//! deadlines. It reads them from the parts, so that no part can forget to set or to stop its timer.
+
+use std::time::Duration;
+
+use quorate_gossip::Instant;
+
+use crate::{node::parts::Parts, runtime::context::Shared};
+
+/// The time between two runs of [`upkeep`].
+pub(super) const UPKEEP_INTERVAL: Duration = Duration::from_secs(2);
+
+struct Timer {
+    /// Returns when the timer is due, or `None` while it is stopped. It runs after every input, so its cost
+    /// must not depend on the node's load.
+    deadline: fn(&Parts, &Shared) -> Option<Instant>,
+    /// Does the work that is due, which must move the deadline.
+    fire: fn(&mut Parts, &mut Shared),
+}
+
+/// Timers that are due together fire in this order.
+const TIMERS: &[Timer] = &[
+    Timer {
+        deadline: |_, shared| Some(shared.cluster.heartbeats.next_timeout()),
+        fire: |_, shared| shared.cluster.beat(&mut shared.out),
+    },
+    Timer {
+        deadline: |parts, _| parts.operations.next_timeout(),
+        fire: |parts, shared| parts.operations.timeout(&mut shared.cx()),
+    },
+    Timer {
+        // A barred node probes nobody. It would take all members for down, and spread that once it is let in.
+        deadline: |_, Shared { cluster, .. }| {
+            (!cluster.is_barred(cluster.me)).then(|| cluster.gossip.poll_timeout())
+        },
+        fire: |_, Shared { cluster, .. }| cluster.gossip.handle_timeout(cluster.now.mono),
+    },
+    Timer {
+        deadline: |parts, shared| unless_quarantining(shared, parts.sync.poll_timeout()),
+        fire: run_anti_entropy,
+    },
+    Timer {
+        deadline: |parts, shared| unless_quarantining(shared, parts.hints.poll_timeout()),
+        fire: |parts, shared| {
+            parts
+                .hints
+                .deliver_hints(&mut shared.cx(), &mut parts.operations)
+        },
+    },
+    Timer {
+        deadline: |parts, shared| unless_quarantining(shared, parts.indexes.next_timeout()?),
+        fire: |parts, shared| parts.indexes.timeout(&mut shared.cx()),
+    },
+    Timer {
+        deadline: |parts, shared| unless_quarantining(shared, parts.feeds.logs.next_timeout()?),
+        fire: |parts, shared| parts.feeds.logs.timeout(&mut shared.cx()),
+    },
+    Timer {
+        deadline: |parts, shared| unless_quarantining(shared, parts.gc.next_timeout()),
+        fire: |parts, shared| {
+            let unclean = parts.rebalance.unclean_pending(&shared.cx());
+            parts.gc.timeout(&mut shared.cx(), unclean);
+        },
+    },
+    Timer {
+        deadline: |parts, shared| {
+            let now = shared.cluster.now.mono;
+            let directory = parts.directory.next_timeout(&shared.replica, now);
+            Some(parts.rebalance.next_timeout().min(directory))
+        },
+        fire: run_rebalance,
+    },
+    Timer {
+        deadline: |parts, _| Some(parts.next_upkeep),
+        fire: upkeep,
+    },
+];
+
+/// Returns the earliest deadline of all timers.
+pub(super) fn next_timeout(parts: &Parts, shared: &Shared) -> Option<Instant> {
+    TIMERS
+        .iter()
+        .filter_map(|timer| (timer.deadline)(parts, shared))
+        .min()
+}
+
+/// Fires each timer that is due, once.
+pub(super) fn fire_due(parts: &mut Parts, shared: &mut Shared) {
+    let now = shared.cluster.now.mono;
+    for timer in TIMERS {
+        if (timer.deadline)(parts, shared).is_some_and(|deadline| deadline <= now) {
+            (timer.fire)(parts, shared);
+        }
+    }
+}
+
+/// Stops a timer whose work reads records, while the node sets its records aside as outdated.
+fn unless_quarantining(shared: &Shared, deadline: Instant) -> Option<Instant> {
+    (!shared.replica.is_quarantining()).then_some(deadline)
+}
+
+fn run_anti_entropy(parts: &mut Parts, shared: &mut Shared) {
+    let now = shared.cluster.now.mono;
+    // The governor sets the pace of background work, so it samples the load before a tick starts any.
+    if parts.sync.ticks_at() <= now {
+        let Shared {
+            cluster,
+            governor,
+            load,
+            ..
+        } = shared;
+        governor.set_distance(cluster.gossip.round_trip_max());
+        governor.tick(now, load.requests, cluster.limits.requests_max);
+    }
+    let recovering = parts.operations.recoveries().len();
+    parts.sync.timeout(&mut shared.cx(), recovering);
+    parts.lags.timeout(&mut shared.cx(), &parts.sync);
+}
+
+fn run_rebalance(parts: &mut Parts, shared: &mut Shared) {
+    if parts.rebalance.reports_at() <= shared.cluster.now.mono {
+        shared.cluster.forget_the_lost(&mut shared.out);
+    }
+    parts.rebalance.timeout(
+        &mut shared.cx(),
+        &mut parts.operations,
+        &mut parts.directory,
+    );
+}
+
+/// Drops expired entries from the node's tables, and renews its lease of last-write-wins timestamps.
+fn upkeep(parts: &mut Parts, shared: &mut Shared) {
+    let now = shared.cluster.now.mono;
+    shared.repairs.expire(&mut shared.out, now);
+    shared.wakeups.expire(now);
+    parts.feeds.watchers.expire(now);
+    shared.cx().lease_stamps();
+    parts.next_upkeep = now + UPKEEP_INTERVAL;
+}
