@@ -8,7 +8,9 @@
 //! variant. A field that is added after a release needs `#[serde(default)]`.
 
 mod basics;
+pub(crate) mod call;
 pub mod feed;
+pub mod fetch;
 pub mod gc;
 pub mod hint;
 pub mod maintenance;
@@ -32,8 +34,15 @@ pub use quorate_wire::CredentialId;
 
 pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, ScannedKey, Verdict};
 use self::{
-    feed::FeedMessage, gc::GcMessage, hint::HintMessage, maintenance::MaintenanceMessage,
-    query::QueryMessage, ring::RingMessage, strong::StrongMessage, sync::TreeMessage,
+    feed::FeedMessage,
+    fetch::{Fetch, Fetched},
+    gc::GcMessage,
+    hint::HintMessage,
+    maintenance::MaintenanceMessage,
+    query::QueryMessage,
+    ring::RingMessage,
+    strong::{StrongRequest, StrongVote},
+    sync::TreeMessage,
 };
 pub use crate::storage::BucketId;
 use crate::{
@@ -145,31 +154,15 @@ pub enum Message {
         id: RpcId,
         /// The epoch (version number) of the sender's cluster configuration.
         epoch: RingEpoch,
-        /// The record's key.
-        key: RecordKey,
-        /// If the values exceed this many bytes, the replica may leave them out. None asks for a full read.
-        full_max: Option<u32>,
-        /// The XXH3 hash of a record that the sender has. A replica with the same bytes does not send them.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        known: Option<u64>,
+        /// The key, and what the reply may leave out.
+        request: Fetch,
     },
     /// The answer to a `Fetch`.
     Fetched {
         /// The id of the [`Message::Fetch`] request that this answers.
         id: RpcId,
-        /// The record or its absence.
-        state: ReplicaState,
-        /// True if this replica may have lost an earlier state of the key. Its answer must not
-        /// count towards a read quorum.
-        suspect: bool,
-        /// True if the record is a digest: each value is present but empty. Sent only if the
-        /// request allowed it with `full_max`.
-        digest: bool,
-        /// The replica's GC epoch when it read the record.
-        gc_epoch: GcEpoch,
-        /// For a strongly consistent key: true if this replica has accepted the record in a Paxos
-        /// round that no ring change has invalidated, or if it certainly has no record of the key.
-        accepted: bool,
+        /// What the replica holds.
+        reply: Fetched,
     },
     /// Asks for one page of a bucket's keys whose tokens lie in `first..=last`.
     Scan(ScanRequest),
@@ -238,12 +231,21 @@ pub enum Message {
         /// The request or answer.
         body: GcMessage,
     },
-    /// A Paxos request or answer about a key of a strongly consistent bucket.
+    /// A Paxos request about a key of a strongly consistent bucket.
     Strong {
-        /// The request's id, which the answer repeats.
+        /// The request's id, which [`Message::StrongVoted`] repeats.
         id: RpcId,
-        /// The request or answer.
-        body: StrongMessage,
+        /// The epoch (version number) of the sender's cluster configuration.
+        epoch: RingEpoch,
+        /// The request of phase 1 or 2.
+        request: StrongRequest,
+    },
+    /// The answer to a `Strong`.
+    StrongVoted {
+        /// The id of the [`Message::Strong`] request that this answers.
+        id: RpcId,
+        /// The acceptor's vote.
+        vote: StrongVote,
     },
     /// Agrees on ring changes and carries them out.
     Ring {

@@ -339,6 +339,7 @@ impl Node {
                 break;
             }
         }
+        self.parts.operations.run_spawned(&mut self.shared.cx());
         // Moving records into quarantine must wait for the replica's jobs, so check only once all
         // queues are empty.
         self.parts

@@ -2,8 +2,12 @@
 //! background work.
 
 pub(crate) mod context;
+pub(crate) mod gather;
 pub mod governor;
 pub(crate) mod operation;
+mod origin;
 pub(crate) mod read_repair;
 pub(crate) mod resend;
+mod step;
+pub(crate) mod survey;
 pub(crate) mod wakeups;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use data_encoding::HEXLOWER;
 use quorate_core::message::{
-    Message, hint::HintMessage, strong::StrongMessage, sync::TreeMessage, wire,
+    Message, hint::HintMessage, strong::StrongRequest, sync::TreeMessage, wire,
 };
 use quorate_wire::{
     Frame, FrameError, FrameReader, Hello, Request, Response, decode_body,
@@ -131,7 +131,7 @@ fn repair_checksums(message: &mut Message) {
     match message {
         Message::Replicate { key, record, .. }
         | Message::Strong {
-            body: StrongMessage::Accept { key, record, .. },
+            request: StrongRequest::Accept { key, record, .. },
             ..
         }
         | Message::Hint {

@@ -12,7 +12,7 @@ use quorate_wire::{
 
 use quorate_core::{
     cluster::buckets::Catalogue,
-    message::{BucketId, Message},
+    message::{BucketId, Message, fetch::Fetch},
     storage::{Table, format},
 };
 
@@ -167,10 +167,17 @@ impl StrongClients {
     /// Returns the extra delay of a message to a node. For a while, the same nodes receive all Paxos
     /// messages late, so that together they miss what a majority agrees on.
     pub(crate) fn delay(&mut self, now: u64, to: usize, message: &Message) -> u64 {
-        let is_ours = if let Message::Fetch { key, .. } = message {
+        let is_ours = if let Message::Fetch {
+            request: Fetch { key, .. },
+            ..
+        } = message
+        {
             Some(key.bucket) == self.bucket
         } else {
-            matches!(message, Message::Strong { .. })
+            matches!(
+                message,
+                Message::Strong { .. } | Message::StrongVoted { .. }
+            )
         };
         if self.options.late == 0 || !is_ours {
             return 0;

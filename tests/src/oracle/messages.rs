@@ -13,6 +13,7 @@ use quorate_core::{
     effect::event::Event as NodeEvent,
     message::{
         Message, ReplicaState, RpcId, Verdict,
+        fetch::Fetched,
         gc::{GcMessage, GcReadiness},
         ring::{Progress, RingMessage},
         sync::TreeMessage,
@@ -214,7 +215,11 @@ impl World {
                 &relay.clone().into_replicate(),
             ),
             Message::Fetched {
-                state: ReplicaState::Present(_) | ReplicaState::Known,
+                reply:
+                    Fetched {
+                        state: ReplicaState::Present(_) | ReplicaState::Known,
+                        ..
+                    },
                 ..
             } => self.has_quarantined(node, machine.view().config(), "shows a record"),
             Message::Gc {

@@ -8,9 +8,12 @@
 use std::{fmt, io::Write as _};
 
 use bytes::Bytes;
-use quorate_core::message::AnnounceAnswer;
 use quorate_core::message::ForwardRequest;
 use quorate_core::message::ScanRequest;
+use quorate_core::message::{
+    AnnounceAnswer,
+    fetch::{Fetch, Fetched},
+};
 use quorate_core::message::{Message, ReplicaState, RpcId, query::QueryMessage, ring::RingMessage};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -80,8 +83,15 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Replicate { id, record, .. } => name(3, *id, record),
         Message::Replicated { id, .. } => name(4, *id, &[]),
         Message::BaseMissing { id, key } => name(34, *id, &key.key),
-        Message::Fetch { id, key, .. } => name(5, *id, &key.key),
-        Message::Fetched { id, state, .. } => match state {
+        Message::Fetch {
+            id,
+            request: Fetch { key, .. },
+            ..
+        } => name(5, *id, &key.key),
+        Message::Fetched {
+            id,
+            reply: Fetched { state, .. },
+        } => match state {
             ReplicaState::Absent => name(6, *id, &[]),
             ReplicaState::Present(record) => name(7, *id, record),
             ReplicaState::Known => name(35, *id, &[]),
@@ -106,7 +116,8 @@ pub fn fingerprint(message: &Message) -> u64 {
         Message::Query { id, body } => name(36, *id, &Head::of(body).bytes),
         Message::Feed { id, body } => name(37, *id, &Head::of(body).bytes),
         Message::Gc { id, body } => name(29, *id, &Head::of(body).bytes),
-        Message::Strong { id, body } => name(31, *id, &Head::of(body).bytes),
+        Message::Strong { id, request, .. } => name(31, *id, &Head::of(request).bytes),
+        Message::StrongVoted { id, vote } => name(45, *id, &Head::of(vote).bytes),
         Message::Members { members } => name(26, RpcId(0), members),
         Message::Announce { who, .. } => {
             name(27, RpcId(0), &who.incarnations.newest().1.to_le_bytes())
@@ -173,7 +184,11 @@ pub fn weight(message: &Message) -> usize {
             Message::Relay(relay) => relay.key.key.len() + relay.record.len(),
             Message::Replicate { key, record, .. } => key.key.len() + record.len(),
             Message::Fetched {
-                state: ReplicaState::Present(record),
+                reply:
+                    Fetched {
+                        state: ReplicaState::Present(record),
+                        ..
+                    },
                 ..
             } => record.len(),
             Message::Forward(ForwardRequest { write, .. }) => {

@@ -1,13 +1,15 @@
 //! Internal messages between the parts of a node.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Response};
 
 use crate::{
-    message::{feed::FeedMessage, query::RowsAnswer},
+    message::{RpcId, feed::FeedMessage, query::RowsAnswer},
     model::{gc_epoch::GcEpoch, versions::VersionSet},
-    replica::{Done, OpHandle},
+    replica::{Done, OpHandle, Stored},
     storage::{RecordKey, Unreadable},
 };
 
@@ -26,8 +28,8 @@ pub(crate) enum Notice {
     Local(Done),
     /// A read that the operation needs has ended.
     Read(ReadOutcome),
-    /// The disk was slow to read a record, and the operation has withdrawn the job that waited for it.
-    SlowRead,
+    /// A replica could not apply a delta that the operation has sent.
+    MissingBase(MissingBase),
     /// A repair that the operation waits for has ended.
     Repaired(Repaired),
     /// A page of this node's records that the operation has asked for.
@@ -37,9 +39,19 @@ pub(crate) enum Notice {
     /// The answer to a read that the operation has started, with the number that it gave that read.
     Answered(usize, Box<Response>),
     /// A node's answer to a page of a feed or to a waiter, with the round of its request.
-    Feed(NodeId, u8, FeedMessage),
+    Feed(NodeId, RpcId, FeedMessage),
     /// The operation's own timeout, or its permit to be awake, after which it wants to start reads.
     Due,
+}
+
+/// A replica lacks the state on which a delta builds, and needs the whole record.
+#[derive(Debug)]
+pub(crate) struct MissingBase {
+    pub(crate) replica: NodeId,
+    /// The id of the request with the delta.
+    pub(crate) id: RpcId,
+    /// This node's latest record of the key, if it may be sent.
+    pub(crate) latest: Option<Arc<Stored>>,
 }
 
 /// How a repair of one replica ended.

@@ -90,7 +90,6 @@ pub(crate) enum Continuation {
 /// Who waits for staged ring changes to become durable on this node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum StagedWaiter {
-    Op(OpHandle),
     Peer(NodeId, RpcId),
     Nobody,
 }

@@ -52,14 +52,14 @@ pub(crate) fn recover(
     let key = cx.out.op_key();
     if cx.cluster.catalogue.strong(record_key.bucket).is_some() {
         if let Some(op) = RecoveryOp::start(cx, key, record_key.clone()) {
-            operations.run_recovery(record_key.clone(), key, op);
+            operations.run(key, op);
         }
         return;
     }
     let deadline = cx.now.mono + TIMEOUT;
 
     if let Some(op) = ReadOp::recovery(cx, key, record_key.clone(), deadline) {
-        operations.run_recovery(record_key.clone(), key, op);
+        operations.run(key, op);
     }
 }
 

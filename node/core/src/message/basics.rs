@@ -10,6 +10,21 @@ use crate::storage::RecordKey;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RpcId(pub u64);
 
+impl RpcId {
+    /// So many low bits name the operation that has sent the request. The others number its rounds.
+    pub(crate) const OPERATION_BITS: u32 = 48;
+
+    /// Returns the id for the same operation's next round of requests. Ids repeat after 65,536 rounds.
+    pub(crate) const fn next_round(self) -> Self {
+        Self(self.0.wrapping_add(1 << Self::OPERATION_BITS))
+    }
+
+    /// Returns the same operation's id that is the most rounds away from this one.
+    pub(crate) const fn farthest_round(self) -> Self {
+        Self(self.0 ^ 1 << 63)
+    }
+}
+
 /// Traffic classes. Each has its own send queue, so that bulk transfers cannot delay control messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {

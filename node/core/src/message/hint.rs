@@ -29,6 +29,33 @@ pub struct HintTotals {
     pub trouble: String,
 }
 
+/// A request for the hints of one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FetchHints {
+    /// The record's key.
+    pub key: RecordKey,
+}
+
+/// The hints that a node keeps for one key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldHints {
+    /// False if the node may have further hints of the key.
+    pub complete: bool,
+    /// The owner and record of each hint.
+    pub hints: Vec<(NodeId, Bytes)>,
+    /// The sender's GC epoch when it read the hints.
+    pub gc_epoch: GcEpoch,
+}
+
+/// The totals of all hints that a node keeps.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HintCounts {
+    /// False while the node is still building its index of hints.
+    pub complete: bool,
+    /// The totals for each owner.
+    pub kept: Vec<(NodeId, HintTotals)>,
+}
+
 /// Requests and answers about hints.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HintMessage {
@@ -65,28 +92,13 @@ pub enum HintMessage {
         clock: Clock,
     },
     /// Asks a node for all hints that it keeps for a key.
-    Ask {
-        /// The record's key.
-        key: RecordKey,
-    },
+    Ask(FetchHints),
     /// The answer to `Ask`.
-    Held {
-        /// False if the node may have further hints of the key.
-        complete: bool,
-        /// The owner and record of each hint.
-        hints: Vec<(NodeId, Bytes)>,
-        /// The sender's GC epoch when it read the hints.
-        gc_epoch: GcEpoch,
-    },
+    Held(HeldHints),
     /// Asks a node for the number and size of the hints that it keeps for each owner.
     Count,
     /// The answer to `Count`.
-    Counted {
-        /// False while the node is still building its index of hints.
-        complete: bool,
-        /// The totals for each owner.
-        kept: Vec<(NodeId, HintTotals)>,
-    },
+    Counted(HintCounts),
 }
 
 impl HintMessage {
@@ -98,13 +110,13 @@ impl HintMessage {
                 40 + key.key.len() + record.len()
             }
             Self::Delivered { clock, .. } => 8 + 26 * clock.len(),
-            Self::Ask { key, .. } => 40 + key.key.len(),
-            Self::Held { hints, .. } => {
+            Self::Ask(FetchHints { key, .. }) => 40 + key.key.len(),
+            Self::Held(HeldHints { hints, .. }) => {
                 let records = hints.iter().map(|(_, record)| 12 + record.len());
                 records.sum()
             }
             Self::Count => 0,
-            Self::Counted { kept, .. } => 60 * kept.len(),
+            Self::Counted(HintCounts { kept, .. }) => 60 * kept.len(),
         }
     }
 }

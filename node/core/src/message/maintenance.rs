@@ -54,14 +54,55 @@ pub struct Seen {
     pub suspect: bool,
 }
 
+/// A request for the progress of a node's scrub.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AskScrub {
+    /// True to request a scrub pass now.
+    pub begin: bool,
+}
+
+/// A request for the progress of a node's compaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AskCompaction {
+    /// True to request a compaction now.
+    pub begin: bool,
+}
+
+/// A request to begin or end draining.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Drain {
+    /// True to stop serving client requests, false to resume.
+    pub on: bool,
+}
+
+/// A request for one page of quarantined records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListQuarantine {
+    /// The first store key of the page; empty for the beginning.
+    pub first: Bytes,
+}
+
+/// One page of quarantined records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuarantinedRecords {
+    /// Store keys and values, in order.
+    pub records: Vec<(Bytes, Bytes)>,
+    /// Where the next page starts; empty if this is the last one.
+    pub next: Bytes,
+}
+
+/// A request to delete quarantined records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Discard {
+    /// The store keys of the records to delete.
+    pub keys: Vec<Bytes>,
+}
+
 /// Requests and answers about maintenance.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MaintenanceMessage {
     /// Asks for the progress of the scrub.
-    Scrub {
-        /// True to request a scrub pass now.
-        begin: bool,
-    },
+    Scrub(AskScrub),
     /// The answer to `Scrub`.
     Scrubbing(ScrubProgress),
     /// Asks a node to read its records from disk and to list them.
@@ -88,42 +129,25 @@ pub enum MaintenanceMessage {
         blind_until: Bytes,
     },
     /// Asks a node to stop or resume serving client requests.
-    Drain {
-        /// True to stop serving client requests, false to resume.
-        on: bool,
-    },
+    Drain(Drain),
     /// Confirms a `Drain`.
     Drained {
         /// True if the request was to stop serving clients, false if it was to resume.
         on: bool,
     },
     /// Asks for one page of quarantined records.
-    ListQuarantine {
-        /// The first store key of the page; empty for the beginning.
-        first: Bytes,
-    },
+    ListQuarantine(ListQuarantine),
     /// The answer to `ListQuarantine`.
-    QuarantinePage {
-        /// Store keys and values, in order.
-        records: Vec<(Bytes, Bytes)>,
-        /// Where the next page starts; empty if this is the last one.
-        next: Bytes,
-    },
+    QuarantinePage(QuarantinedRecords),
     /// Asks a node to delete these quarantined records.
-    Discard {
-        /// The store keys of the records to delete.
-        keys: Vec<Bytes>,
-    },
+    Discard(Discard),
     /// Confirms that the records are durably deleted.
     Discarded {
         /// Number of deleted records.
         count: u64,
     },
     /// Asks for the progress of the compaction that an operator has requested.
-    Compact {
-        /// True to request a compaction now.
-        begin: bool,
-    },
+    Compact(AskCompaction),
     /// The answer to `Compact`.
     Compacting(Box<CompactionStatus>),
     /// Asks which credentials have connections to the receiver.
@@ -143,17 +167,17 @@ impl MaintenanceMessage {
                 records.sum()
             }
             Self::Scrubbing(_) | Self::Compacting(_) => 60,
-            Self::ListQuarantine { first } => first.len(),
-            Self::QuarantinePage { records, .. } => {
+            Self::ListQuarantine(ListQuarantine { first }) => first.len(),
+            Self::QuarantinePage(QuarantinedRecords { records, .. }) => {
                 let records = records.iter();
                 records
                     .map(|(key, value)| 8 + key.len() + value.len())
                     .sum()
             }
-            Self::Discard { keys } => keys.iter().map(|key| 4 + key.len()).sum(),
-            Self::Scrub { .. }
-            | Self::Compact { .. }
-            | Self::Drain { .. }
+            Self::Discard(Discard { keys }) => keys.iter().map(|key| 4 + key.len()).sum(),
+            Self::Scrub(_)
+            | Self::Compact(_)
+            | Self::Drain(_)
             | Self::ListCredentials
             | Self::Drained { .. }
             | Self::Discarded { .. } => 2,

@@ -49,6 +49,13 @@ pub struct Item {
     pub gc_epoch: GcEpoch,
 }
 
+/// A request that a node answers once it has adopted a cluster configuration.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Confirm {
+    /// The epoch (version number) of the cluster configuration to wait for.
+    pub epoch: RingEpoch,
+}
+
 /// A message about the ring.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RingMessage {
@@ -87,10 +94,7 @@ pub enum RingMessage {
     Want,
     /// Asks the receiver to answer once it has adopted the cluster configuration of this epoch, or
     /// a later one.
-    Confirm {
-        /// The epoch (version number) of the cluster configuration to wait for.
-        epoch: RingEpoch,
-    },
+    Confirm(Confirm),
     /// The answer to `Confirm`.
     Confirmed,
     /// Reports the sender's progress with the current ring change.

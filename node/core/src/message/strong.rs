@@ -3,7 +3,6 @@
 //! A state is in the format of `storage::format`. Its ballot is in the record.
 
 use bytes::Bytes;
-use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -14,34 +13,35 @@ use crate::{
     storage::RecordKey,
 };
 
-/// Paxos requests and answers for keys of strongly consistent buckets.
+/// A proposer's request to an acceptor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StrongMessage {
+pub enum StrongRequest {
     /// Paxos phase 1: asks an owner to promise that it will ignore lower rounds for the key.
     Prepare {
-        /// The epoch (version number) of the sender's cluster configuration.
-        epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
         /// The Paxos round to promise.
         round: Round,
     },
-    /// The answer to `Prepare`: the owner has promised the Paxos round, and stored the promise on disk.
-    Promised {
-        /// The state that the owner held when it promised.
-        record: Bytes,
-        /// The owner's GC epoch for this key.
-        gc_epoch: GcEpoch,
-    },
     /// Paxos phase 2: asks an owner to accept a proposed state of the key.
     Accept {
-        /// The epoch (version number) of the sender's cluster configuration.
-        epoch: RingEpoch,
         /// The record's key.
         key: RecordKey,
         /// The proposed state, as a record or a delta in the format of `storage::format`.
         record: Bytes,
         /// The sender's GC epoch when it created or read the state.
+        gc_epoch: GcEpoch,
+    },
+}
+
+/// An acceptor's reply to a [`StrongRequest`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum StrongVote {
+    /// The answer to `Prepare`: the owner has promised the Paxos round, and stored the promise on disk.
+    Promised {
+        /// The state that the owner held when it promised.
+        record: Bytes,
+        /// The owner's GC epoch for this key.
         gc_epoch: GcEpoch,
     },
     /// The answer to `Accept`: the owner has durably accepted the state, or a later one of the same round.
@@ -59,7 +59,7 @@ pub enum StrongMessage {
     },
 }
 
-impl StrongMessage {
+impl StrongVote {
     /// Builds the `Accepted` answer for a ballot.
     pub(crate) const fn accepted(Ballot { round, n }: Ballot) -> Self {
         Self::Accepted { round, n }

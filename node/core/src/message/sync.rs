@@ -145,6 +145,26 @@ pub struct PairReport {
     pub trouble: String,
 }
 
+/// A request for a node's Merkle roots.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AskRoots {
+    /// True to start a comparison with each peer now.
+    pub compare: bool,
+}
+
+/// A node's Merkle roots, and the state of its anti-entropy with each peer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roots {
+    /// False until the tree and the index of hints are complete.
+    pub ready: bool,
+    /// Number of hints kept for other nodes.
+    pub hints: u64,
+    /// The sequence number of the latest operator request to compare the replicas.
+    pub repair_seq: u64,
+    /// One report for each peer and replication factor.
+    pub pairs: Vec<PairReport>,
+}
+
 /// Requests and answers about Merkle trees.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TreeMessage {
@@ -232,21 +252,9 @@ pub enum TreeMessage {
         failed: u32,
     },
     /// Asks a node for the state of its comparisons with all peers.
-    AskRoots {
-        /// True to start a comparison with each peer now.
-        compare: bool,
-    },
+    AskRoots(AskRoots),
     /// The answer to `AskRoots`.
-    Roots {
-        /// False until the tree and the index of hints are complete.
-        ready: bool,
-        /// Number of hints kept for other nodes.
-        hints: u64,
-        /// The sequence number of the latest operator request to compare the replicas.
-        repair_seq: u64,
-        /// One report for each peer and replication factor.
-        pairs: Vec<PairReport>,
-    },
+    Roots(Roots),
 }
 
 impl TreeMessage {
@@ -293,8 +301,8 @@ impl TreeMessage {
                     .map(|(at, bytes, _)| record_key(at) + 5 + bytes.len());
                 records.sum()
             }
-            Self::Pushed { .. } | Self::AskRoots { .. } => 8,
-            Self::Roots { pairs, .. } => 20 + pairs.len() * 80,
+            Self::Pushed { .. } | Self::AskRoots(_) => 8,
+            Self::Roots(Roots { pairs, .. }) => 20 + pairs.len() * 80,
         }
     }
 }

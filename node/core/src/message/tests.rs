@@ -17,6 +17,7 @@ use crate::{
     message::{
         BucketId, ForwardRequest, Message, Principal, ReplicaState, Role, RpcId, ScannedKey,
         Verdict,
+        fetch::Fetched,
         sync::{Branch, TreeMessage},
         wire::{decode, decode_frame, encode},
     },
@@ -163,15 +164,17 @@ fn messages() -> impl Strategy<Value = Message> {
     let fetched = fetched.prop_map(
         |((id, suspect, state, gc_epoch), record)| Message::Fetched {
             id: RpcId(id),
-            suspect,
-            digest: state % 3 == 1 && gc_epoch % 2 == 1,
-            gc_epoch: GcEpoch::new(gc_epoch),
-            state: match state % 3 {
-                0 => ReplicaState::Absent,
-                1 => ReplicaState::Present(record),
-                _ => ReplicaState::Unreadable,
+            reply: Fetched {
+                suspect,
+                digest: state % 3 == 1 && gc_epoch % 2 == 1,
+                gc_epoch: GcEpoch::new(gc_epoch),
+                state: match state % 3 {
+                    0 => ReplicaState::Absent,
+                    1 => ReplicaState::Present(record),
+                    _ => ReplicaState::Unreadable,
+                },
+                accepted: false,
             },
-            accepted: false,
         },
     );
     let end = prop::option::of((any::<u64>(), bytes()));

@@ -33,20 +33,25 @@ use crate::{
         sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags, pull::PullOp},
     },
     message::{
-        Class, Message, Principal, RpcId, gc::GcMessage, maintenance::MaintenanceMessage,
-        ring::RingMessage, sync::TreeMessage,
+        Class, Message, Principal, RpcId,
+        gc::GcMessage,
+        maintenance::{
+            AskCompaction, AskScrub, Discard, Drain, ListQuarantine, MaintenanceMessage,
+        },
+        ring::RingMessage,
+        sync::TreeMessage,
     },
     node::view::View,
-    replica::{Caller, Done, Location, Omissions},
+    replica::{Caller, Done, Location},
     runtime::{
         context::{Cx, Origin, Shared},
-        operation::{FetchAnswer, Flow, Operations},
+        operation::{Flow, Operations},
     },
     serve::{
         begin::{begin, begin_forwarded},
         feed::serve::Feeds,
         peers::{self, ask_again},
-        put::forward::ForwardDedup,
+        put::{self, forward::ForwardDedup},
         range::{local_scan::LocalScans, serve::RowScans},
         strong,
     },
@@ -175,9 +180,9 @@ impl Parts {
             Message::Forward(request) => {
                 begin_forwarded(cx, operations, &mut self.forward_dedup, from, request);
             }
-            Message::Forwarded { id, response } => {
-                operations.answer(id, |op| op.on_forwarded(cx, from, id, response));
-            }
+            Message::Forwarded { id, .. }
+            | Message::StrongVoted { id, .. }
+            | Message::StatusReport { id, .. } => operations.reply(cx, from, id, message),
             Message::Replicate {
                 id,
                 key,
@@ -185,52 +190,26 @@ impl Parts {
                 gc_epoch,
                 ..
             } => peers::store(cx, from, id, &key, record, gc_epoch),
-            Message::Replicated { id, verdict } => {
+            Message::Replicated { id, ref verdict } => {
                 // The answer may belong to a read repair. Those are tracked apart from
                 // `operations`, so check them first.
-                if !shared.repairs.answered(&mut shared.out, from, id, &verdict) {
-                    operations.answer(id, |op| op.on_replicated(&mut shared.cx(), from, verdict));
+                if !shared.repairs.answered(&mut shared.out, from, id, verdict) {
+                    operations.reply(&mut shared.cx(), from, id, message);
                 }
             }
             Message::BaseMissing { id, key } => peers::base_missing(cx, from, id, &key),
-            Message::Fetch {
-                id,
-                key,
-                full_max,
-                known,
-                ..
-            } => peers::fetch(cx, from, id, &key, Omissions { full_max, known }),
-            Message::Fetched {
-                id,
-                state,
-                suspect,
-                digest,
-                gc_epoch,
-                accepted,
-            } => {
+            Message::Fetch { id, request, .. } => peers::fetch(cx, from, id, &request),
+            Message::Fetched { id, .. } => {
                 cx.peers.tried(from, id, cx.now.mono);
-                let answer = FetchAnswer {
-                    state,
-                    suspect,
-                    digest,
-                    gc_epoch,
-                    accepted,
-                };
-                operations.answer(id, |op| op.on_fetched(cx, from, answer));
+                operations.reply(cx, from, id, message);
             }
             Message::Scan(request) => self.listings.start(cx, from, request),
             Message::Query { id, body } => self.rows.message(cx, &self.indexes, from, id, body),
             Message::Feed { id, body } => self.feeds.message(cx, from, id, body),
             Message::Status { id } => self.report_status(shared, from, id),
-            Message::StatusReport { id, status } => {
-                operations.answer(id, |op| op.on_status(cx, from, *status));
-            }
             Message::Scanned {
-                id,
-                items,
-                end,
-                error: None,
-            } => operations.answer(id, |op| op.on_scanned(cx, from, items, end)),
+                id, error: None, ..
+            } => operations.reply(cx, from, id, message),
             // A replica that cannot scan counts as silent: the listing asks again after its timeout.
             // The server takes out Redis notes and load reports before. `receive` has opened a relay.
             Message::Scanned { .. }
@@ -250,7 +229,7 @@ impl Parts {
                     store_gc_epoch(cx, raise);
                 }
             }
-            Message::Strong { id, body } => strong::serve::message(cx, operations, from, id, body),
+            Message::Strong { id, request, .. } => strong::serve::request(cx, from, id, request),
             Message::Members { members } => {
                 shared.cluster.take_members(&mut shared.out, &members);
             }
@@ -266,9 +245,10 @@ impl Parts {
 
     /// Routes a message about Merkle trees.
     fn compare(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, body: TreeMessage) {
-        if matches!(body, TreeMessage::Roots { .. }) {
-            self.operations.answer(id, |op| op.on_tree(cx, from, body));
-        } else if cx.may_acknowledge() || matches!(body, TreeMessage::AskRoots { .. }) {
+        if matches!(body, TreeMessage::Roots(_)) {
+            self.operations
+                .reply(cx, from, id, Message::Tree { id, body });
+        } else if cx.may_acknowledge() || matches!(body, TreeMessage::AskRoots(_)) {
             // A data directory that is not accepted may hold deleted values, and must not spread them.
             self.sync.message(cx, from, id, body);
         }
@@ -284,23 +264,23 @@ impl Parts {
     fn maintain(&mut self, shared: &mut Shared, from: NodeId, id: RpcId, body: MaintenanceMessage) {
         let cx = &mut shared.cx();
         let answer = match body {
-            MaintenanceMessage::Scrub { begin } => {
+            MaintenanceMessage::Scrub(AskScrub { begin }) => {
                 MaintenanceMessage::Scrubbing(self.sync.scrub(cx, begin))
             }
-            MaintenanceMessage::Compact { begin } => {
+            MaintenanceMessage::Compact(AskCompaction { begin }) => {
                 MaintenanceMessage::Compacting(Box::new(self.compact(cx, begin)))
             }
             MaintenanceMessage::Inspect { first, end, look } => {
                 return self.inspections.start(cx, from, id, first, end, look);
             }
-            MaintenanceMessage::Drain { on } => {
+            MaintenanceMessage::Drain(Drain { on }) => {
                 self.set_drained(shared, on);
                 MaintenanceMessage::Drained { on }
             }
-            MaintenanceMessage::ListQuarantine { first } => {
+            MaintenanceMessage::ListQuarantine(ListQuarantine { first }) => {
                 return self.directory.list_quarantine(cx, from, id, first);
             }
-            MaintenanceMessage::Discard { keys } => {
+            MaintenanceMessage::Discard(Discard { keys }) => {
                 return self.directory.drop_quarantined(cx, from, id, keys);
             }
             MaintenanceMessage::ListCredentials => {
@@ -309,13 +289,13 @@ impl Parts {
             MaintenanceMessage::Scrubbing(_)
             | MaintenanceMessage::Credentials(_)
             | MaintenanceMessage::Compacting(_)
-            | MaintenanceMessage::QuarantinePage { .. }
+            | MaintenanceMessage::QuarantinePage(_)
             | MaintenanceMessage::Discarded { .. }
             | MaintenanceMessage::Inspected { .. }
             | MaintenanceMessage::Drained { .. } => {
                 return self
                     .operations
-                    .answer(id, |op| op.on_maintenance(cx, from, body));
+                    .reply(cx, from, id, Message::Maintenance { id, body });
             }
         };
         let message = Message::Maintenance { id, body: answer };
@@ -370,8 +350,7 @@ impl Parts {
             Continuation::Send(to, message) => cx.out.send(to, Class::Control, *message),
             Continuation::Adopt(config) => self.adopt(shared, &config),
             Continuation::Staged(waiter) => {
-                self.rebalance
-                    .staged_stored(cx, &mut self.operations, waiter);
+                self.rebalance.staged_stored(cx, waiter);
                 shared
                     .cluster
                     .record_staged(&mut shared.out, self.rebalance.staged());
@@ -556,7 +535,7 @@ impl Parts {
                 self.rows = RowScans::default();
                 self.rebalance.stop_transfers();
                 shared.out.refuse_unacknowledged(Limit::Quarantining);
-                operations.forget_copies(shared.cluster.me);
+                put::forget_local_copies(operations, shared.cluster.me);
                 for pull in operations.of_kind::<PullOp>() {
                     operations.settle(pull, Flow::Over);
                 }

@@ -10,7 +10,7 @@ use super::{
     job::Omissions,
 };
 use crate::{
-    message::{Message, ReplicaState, RpcId},
+    message::{Message, ReplicaState, RpcId, fetch::Fetched},
     storage::{
         RecordKey,
         format::{self, Record},
@@ -62,11 +62,13 @@ impl Replica {
         };
         Message::Fetched {
             id,
-            state,
-            suspect,
-            digest,
-            gc_epoch: self.gc_epoch(key.token),
-            accepted,
+            reply: Fetched {
+                state,
+                suspect,
+                digest,
+                gc_epoch: self.gc_epoch(key.token),
+                accepted,
+            },
         }
     }
 }

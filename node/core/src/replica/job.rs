@@ -30,19 +30,15 @@ use crate::{
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct OpHandle(pub(crate) u64);
 
-/// Number of bits of an [`RpcId`] that identify the operation. The other bits number the operation's
-/// rounds of requests to peers.
-pub(crate) const OP_BITS: u32 = 56;
-
 impl OpHandle {
-    /// Splits the id of a request to a peer into the operation, and the number of its round of requests.
-    pub(crate) const fn of(id: RpcId) -> (Self, u8) {
-        (Self(id.0 & ((1 << OP_BITS) - 1)), (id.0 >> OP_BITS) as u8)
+    /// Returns the operation that has sent the request with this id.
+    pub(crate) const fn of(id: RpcId) -> Self {
+        Self(id.0 & ((1 << RpcId::OPERATION_BITS) - 1))
     }
 
-    /// Returns the id for the requests that the operation sends in one round.
-    pub(crate) const fn rpc(self, round: u8) -> RpcId {
-        RpcId(self.0 | (round as u64) << OP_BITS)
+    /// Returns the id of the operation's first round of requests.
+    pub(crate) const fn rpc(self) -> RpcId {
+        RpcId(self.0)
     }
 }
 

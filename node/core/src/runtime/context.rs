@@ -4,28 +4,30 @@
 
 mod stamps;
 
-use std::time::Duration;
+use std::{any::Any, fmt::Debug, time::Duration};
 
 use bytes::Bytes;
-use quorate_gossip::{Instant, State};
+use quorate_gossip::State;
 use quorate_ring::{NodeId, NodeUuid, Token};
 use quorate_wire::{ErrorBody, Limit, Response};
 use rand::{RngExt as _, SeedableRng as _};
 use rand_pcg::Pcg64Mcg;
 
+pub(crate) use super::origin::{OpenRequests, Origin, RequestPace};
 use crate::{
     cluster::{
         Cluster, buckets::BadCatalogue, hybrid_clock::HybridClock, majorities::Majorities,
         options::Options, peers::Peers,
     },
     effect::{
-        api::{Moment, Output, RequestId},
+        api::{Moment, Output},
         event::Event,
         notice::Notice,
         outbox::Outbox,
     },
     message::{Class, Message, RpcId, gc::GcMessage, ring::RingMessage},
     model::{
+        gc_epoch::GcEpoch,
         limits::Limits,
         quorum::Nodes,
         versions::{Stamp, VersionSet, strong::Round},
@@ -34,40 +36,26 @@ use crate::{
     runtime::{
         governor::{Governor, RequestKind},
         read_repair::Repairs,
+        step::{Flow, Input, Tags},
         wakeups::Wakeups,
     },
     storage::{RecordKey, gc_epochs::slot_of, identity::state::Lifecycle},
 };
 
-/// The recipient of an operation's answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
-    Client {
-        id: RequestId,
-        bytes: usize,
-        pace: RequestPace,
-    },
-    Peer {
-        node: NodeId,
-        rpc: RpcId,
-    },
-    /// A query, a page of a feed or a waiter of this node, which reads as a client would.
-    Query {
-        query: OpHandle,
-        number: usize,
-        bytes: usize,
-    },
-}
+/// A request of a client, or a piece of background work, as a state machine.
+///
+/// The trait is declared beside [`Cx`], through which one operation starts another.
+pub(crate) trait Operation: Any + Debug + Send {
+    /// Handles one input.
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow;
 
-/// What the duration of a client's request says about this node's load.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RequestPace {
-    /// The client wants an answer at once. The request arrived at this instant.
-    Urgent(Instant),
-    /// Nobody waits for this request.
-    Background,
-    /// The request mostly waits for a change, and has a limit of its own.
-    Waiting,
+    /// Returns when the operation wants its next [`Input::Timeout`].
+    fn wait(&self) -> Flow;
+
+    /// Returns what the operation is indexed by. It is asked once, when it starts.
+    fn tags(&self) -> Tags {
+        Tags::default()
+    }
 }
 
 /// Everything that a part of the node may use besides its own state.
@@ -92,6 +80,8 @@ pub(crate) struct Cx<'a> {
     load: &'a mut OpenRequests,
     pub(crate) rng: &'a mut Pcg64Mcg,
     pub(crate) out: &'a mut Outbox,
+    /// New operations, on their way into the node's table.
+    pub(super) starting: &'a mut Vec<(OpHandle, Box<dyn Operation>)>,
 }
 
 /// The state that all components of a node share. [`cx`](Self::cx) lends it to one component at a time.
@@ -108,6 +98,7 @@ pub(crate) struct Shared {
     pub(crate) load: OpenRequests,
     pub(crate) rng: Pcg64Mcg,
     pub(crate) out: Outbox,
+    starting: Vec<(OpHandle, Box<dyn Operation>)>,
 }
 
 impl Shared {
@@ -133,7 +124,12 @@ impl Shared {
             wakeups: Wakeups::default(),
             majorities: Majorities::default(),
             load: OpenRequests::default(),
-            out: Outbox::new(options.me, rng.random::<u64>() >> 9),
+            // The first handle is in the lower half of their range, so that they never run out.
+            out: Outbox::new(
+                options.me,
+                rng.random::<u64>() >> (u64::BITS - RpcId::OPERATION_BITS + 1),
+            ),
+            starting: Vec::new(),
             rng,
         };
         shared.cx().expect_clocks();
@@ -155,30 +151,7 @@ impl Shared {
             load: &mut self.load,
             rng: &mut self.rng,
             out: &mut self.out,
-        }
-    }
-}
-
-/// The number and size of the client requests in progress.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct OpenRequests {
-    pub(crate) requests: usize,
-    pub(crate) waiters: usize,
-    pub(crate) bytes: usize,
-}
-
-impl OpenRequests {
-    /// Counts a new client request as in progress, and returns the `Origin` to reply to.
-    pub(crate) const fn begin(&mut self, id: RequestId, bytes: usize, pace: RequestPace) -> Origin {
-        *self.count(pace) += 1;
-        self.bytes += bytes;
-        Origin::Client { id, bytes, pace }
-    }
-
-    const fn count(&mut self, pace: RequestPace) -> &mut usize {
-        match pace {
-            RequestPace::Urgent(_) | RequestPace::Background => &mut self.requests,
-            RequestPace::Waiting => &mut self.waiters,
+            starting: &mut self.starting,
         }
     }
 }
@@ -254,6 +227,22 @@ impl Cx<'_> {
                     .notify(query, Notice::Answered(number, Box::new(response)));
             }
         }
+    }
+
+    /// Ends an operation with this response.
+    pub(crate) fn finish(&mut self, origin: Origin, response: Response) -> Flow {
+        self.reply(origin, response);
+        Flow::Over
+    }
+
+    /// Ends an operation with this error.
+    pub(crate) fn fail(&mut self, origin: Origin, error: ErrorBody) -> Flow {
+        self.finish(origin, Response::Error(error))
+    }
+
+    /// Starts an operation. It enters the node's table before any operation gets another input.
+    pub(crate) fn spawn(&mut self, handle: OpHandle, operation: impl Operation) {
+        self.starting.push((handle, Box::new(operation)));
     }
 
     pub(crate) fn submit(&mut self, op: OpHandle, location: impl Into<Location>, job: Job) {
@@ -372,6 +361,16 @@ impl Cx<'_> {
             self.out
                 .send(to, Class::Bulk, Message::Gc { id: RpcId(0), body });
         }
+    }
+
+    /// Returns true if a record that a peer has read under `gc_epoch` may be used. An older one may hold a
+    /// value whose tombstone is collected; the peer is then sent the current GC epoch.
+    pub(crate) fn check_gc_epoch(&mut self, from: NodeId, token: u64, gc_epoch: GcEpoch) -> bool {
+        let is_current = self.replica.gc_epoch(token) <= gc_epoch;
+        if !is_current {
+            self.send_gc_epoch(from, token);
+        }
+        is_current
     }
 
     /// The replicas within reach, in the order to ask them: this node first, slow nodes last.

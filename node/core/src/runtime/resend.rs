@@ -30,6 +30,11 @@ impl Resend {
         }
     }
 
+    /// Returns a timer whose pause does not grow.
+    pub(crate) const fn every(pause: Duration) -> Self {
+        Self::new(pause).at_most(pause)
+    }
+
     /// Sets the shortest pause after a repetition. The first pause may be shorter.
     pub(crate) const fn at_least(self, floor: Duration) -> Self {
         Self { floor, ..self }

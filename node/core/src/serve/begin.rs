@@ -19,11 +19,7 @@ use crate::{
     },
     serve::{
         KEYS_PAGE_MAX,
-        admin::{
-            explain::ExplainOp,
-            maintenance,
-            status::{self, AllStatus},
-        },
+        admin::{explain::ExplainOp, maintenance, status},
         feed::{page::FeedOp, wait::WaitOp},
         get,
         put::{
@@ -138,11 +134,12 @@ pub(crate) fn begin(
         )
     };
     match request {
-        Request::Get(get) => {
-            let (key, op) = get::begin(cx, origin, &get, cx.cluster.deadline(get.timeout_ms))?;
-            operations.begin(key, op);
-            Ok(())
-        }
+        Request::Get(request) => get::begin(
+            cx,
+            origin,
+            &request,
+            cx.cluster.deadline(request.timeout_ms),
+        ),
         Request::Put(write) => client_write(write, Arrival::Put),
         Request::Delete(write) => client_write(write, Arrival::Delete),
         Request::Keys(keys) => begin_keys(cx, operations, origin, keys),
@@ -162,7 +159,7 @@ pub(crate) fn begin(
             operations.run(key, FeedOp::start(cx, key, origin, request)?);
             Ok(())
         }
-        Request::Maintenance(request) => maintenance::begin(cx, operations, origin, request),
+        Request::Maintenance(request) => maintenance::begin(cx, origin, request),
         Request::Explain(explain) => {
             let (_, record_key) = locate(cx, &explain.bucket, &explain.key, &explain.sort)?;
             let key = cx.out.op_key();
@@ -172,12 +169,7 @@ pub(crate) fn begin(
             Ok(())
         }
         Request::Status => {
-            let members = status::admitted_members(cx.cluster);
-            let asked = members.iter().map(|member| member.id).collect();
-            let key = cx.out.op_key();
-            let wait = cx.now.mono + cx.limits.status_wait;
-            let op = AllStatus::survey(cx, key, origin, asked, wait);
-            operations.run(key, op);
+            status::begin(cx, origin);
             Ok(())
         }
         Request::Ring => {
@@ -296,9 +288,8 @@ fn begin_write(
         }
     };
     let mut op = WriteOp::new(cx, key, origin, write, role, deadline)?;
-    let first_read = op.start(cx, original);
+    op.start(cx, original);
     operations.run(key, op);
-    operations.spawn(first_read);
     Ok(())
 }
 

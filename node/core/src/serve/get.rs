@@ -14,11 +14,7 @@ use crate::{
         quorum::{Nodes, Threshold},
         versions::Clock,
     },
-    replica::OpHandle,
-    runtime::{
-        context::{Cx, Origin},
-        operation::Operation,
-    },
+    runtime::context::{Cx, Origin},
     serve::{
         get::plain::{ReadFor, ReadOp, ReadRules},
         strong,
@@ -59,7 +55,7 @@ pub(crate) fn begin(
     origin: Origin,
     get: &GetRequest,
     deadline: Instant,
-) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+) -> Result<(), ErrorBody> {
     let (bucket, record_key) = locate(cx, &get.bucket, &get.key, &get.sort)?;
     let mut rules = rules(cx, &bucket, get.r, get.pr)?;
     if bucket.is_strong() && get.sites.is_some() {
@@ -73,7 +69,7 @@ pub(crate) fn begin(
     } else {
         seen(cx, &record_key, get)?
     };
-    start(cx, origin, record_key, (rules, seen), deadline)
+    start_with(cx, origin, record_key, rules, seen, Nodes::new(), deadline)
 }
 
 /// Starts a read of a majority without fallbacks, whose result is at least as new as the `notifiers`' states.
@@ -83,7 +79,7 @@ pub(crate) fn for_feed(
     record_key: RecordKey,
     notifiers: Nodes,
     deadline: Instant,
-) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+) -> Result<(), ErrorBody> {
     let rules = ReadRules {
         threshold: Threshold::Majority,
         scope: SiteScope::local(cx.cluster.me),
@@ -94,24 +90,28 @@ pub(crate) fn for_feed(
         cx,
         origin,
         record_key,
-        (rules, Clock::new(), notifiers),
+        rules,
+        Clock::new(),
+        notifiers,
         deadline,
     )
 }
 
-/// Starts a read whose answer goes to `origin`, and includes the versions in `seen`.
+/// Starts a read whose answer goes to `origin`.
 pub(crate) fn start(
     cx: &mut Cx<'_>,
     origin: Origin,
     record_key: RecordKey,
-    (rules, seen): (ReadRules, Clock),
+    rules: ReadRules,
     deadline: Instant,
-) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+) -> Result<(), ErrorBody> {
     start_with(
         cx,
         origin,
         record_key,
-        (rules, seen, Nodes::new()),
+        rules,
+        Clock::new(),
+        Nodes::new(),
         deadline,
     )
 }
@@ -120,9 +120,11 @@ fn start_with(
     cx: &mut Cx<'_>,
     origin: Origin,
     record_key: RecordKey,
-    (rules, seen, notifiers): (ReadRules, Clock, Nodes),
+    rules: ReadRules,
+    seen: Clock,
+    notifiers: Nodes,
     deadline: Instant,
-) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+) -> Result<(), ErrorBody> {
     if let Some(bucket) = cx.cluster.catalogue.strong(record_key.bucket) {
         return strong::begin::read(cx, origin, bucket, record_key, notifiers, deadline);
     }
@@ -133,5 +135,6 @@ fn start_with(
         notifiers,
     };
     let op = ReadOp::start(cx, key, reader, record_key, rules, deadline)?;
-    Ok((key, Box::new(op)))
+    cx.spawn(key, op);
+    Ok(())
 }

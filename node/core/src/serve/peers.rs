@@ -1,29 +1,31 @@
 //! The replica's side of reads and writes: serves the requests of coordinators on other nodes, and
 //! passes their answers to this node's operations.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::Limit;
 
 use crate::{
-    effect::event::Event,
-    message::{Class, Message, RpcId, Verdict},
+    effect::{
+        event::Event,
+        notice::{MissingBase, Notice},
+    },
+    message::{Class, Message, RpcId, Verdict, fetch::Fetch},
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Held, Job, Merge, Omissions, Refusal},
+    replica::{Caller, Done, Held, Job, Merge, Omissions, OpHandle, Refusal},
     runtime::{context::Cx, operation::Operations, read_repair::RepairRecord},
     storage::{RecordKey, format},
 };
 
 /// Starts to read this node's record of a key for a coordinator on another node.
-pub(crate) fn fetch(
-    cx: &mut Cx<'_>,
-    from: NodeId,
-    id: RpcId,
-    key: &RecordKey,
-    omissions: Omissions,
-) {
-    let caller = Caller::Reader(from, id, omissions);
-    cx.submit_for(caller, key, Job::Read);
+pub(crate) fn fetch(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: &Fetch) {
+    let omissions = Omissions {
+        full_max: request.full_max,
+        known: request.known,
+    };
+    cx.submit_for(Caller::Reader(from, id, omissions), &request.key, Job::Read);
 }
 
 /// Merges a record or a delta that another node has sent.
@@ -106,18 +108,28 @@ pub(crate) fn catch_up(
     let latest = if let Done::Read(Held::Present(stored)) = done
         && is_current
     {
-        Some(&**stored)
+        Some(Arc::clone(stored))
     } else {
         None
     };
-    let mut is_awaited = false;
-    operations.answer(id, |op| {
-        is_awaited = true;
-        op.on_base_missing(cx, node, latest)
-    });
-    // The write has usually reached its quorum without this replica, which must not stay behind.
-    if let Some(latest) = latest
-        && !is_awaited
+    let missing = MissingBase {
+        replica: node,
+        id,
+        latest,
+    };
+    let sender = OpHandle::of(id);
+    if operations.contains(sender) {
+        operations.notice(cx, sender, Notice::MissingBase(missing));
+    } else {
+        repair_lagging(cx, record_key, &missing);
+    }
+}
+
+/// Sends the whole record as a read repair, because no write waits for this replica any more. The write has
+/// usually reached its quorum without it, but the replica must not stay behind.
+pub(crate) fn repair_lagging(cx: &mut Cx<'_>, record_key: &RecordKey, missing: &MissingBase) {
+    let node = missing.replica;
+    if let Some(latest) = &missing.latest
         && cx.cluster.belongs_to(node, record_key)
     {
         let record = RepairRecord {
@@ -165,7 +177,7 @@ pub(crate) fn ask_again(cx: &mut Cx<'_>, operations: &mut Operations, from: Node
     let rpc_timeout = cx.rpc_timeout(from);
     let resent = cx.repairs.resend(cx.cluster, cx.out, from, id, rpc_timeout);
     if !resent {
-        operations.answer(id, |op| op.on_stale(cx, from, id));
+        operations.stale(cx, from, id);
     }
 }
 

@@ -38,9 +38,9 @@ use crate::{
     cluster::owners::SiteScope,
     effect::{
         event::Event,
-        notice::{Notice, ReadOutcome},
+        notice::{MissingBase, Notice, ReadOutcome},
     },
-    message::{RpcId, Verdict},
+    message::{Message, RpcId, Verdict},
     model::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum},
@@ -52,14 +52,14 @@ use crate::{
     replica::{Done, Effect, Held, Intent, Job, Location, OpHandle, Precondition, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation, Spawned},
+        operation::{Flow, Input, Operation, Operations, Reply, ReplyBody, Slots, Tags},
         resend::Resend,
     },
     serve::{
         get::plain::{ReadFor, ReadOp, ReadRules},
+        peers::repair_lagging,
         put::forward::{ClientWrite, Coordinators, ForwardOp},
     },
-    storage::gc_epochs::slot_of,
 };
 
 /// The role in which a node coordinates a write.
@@ -133,9 +133,9 @@ pub(crate) struct WriteOp {
     fallbacks: BTreeMap<NodeId, NodeId>,
     /// The fallbacks that have the hint on disk.
     hinted: BTreeSet<NodeId>,
-    /// A counter in the id of every message of this write. It rises when the ring changes or a
-    /// fallback is reused, so that older acknowledgements do not count.
-    round: u8,
+    /// The id of the requests to the replicas. It changes when the ring changes or a fallback is reused, so
+    /// that acknowledgements which are still on their way do not count.
+    rpc: RpcId,
     /// The client's request, kept in case another replica has to coordinate it.
     request: Option<Box<ClientWrite>>,
 }
@@ -182,38 +182,34 @@ impl WriteOp {
             durable: BTreeSet::new(),
             fallbacks,
             hinted: BTreeSet::new(),
-            round: 0,
+            rpc: key.rpc(),
             request: None,
         })
     }
 
-    /// Starts the write: creates the new version, or returns the quorum read that must come first.
-    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, request: ClientWrite) -> Spawned {
+    /// Starts the write: creates the new version, or starts the quorum read that must come first.
+    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, request: ClientWrite) {
         // Keep only a client's own request. For a forwarded write, the forwarding node chooses the
         // next coordinator.
         if let Origin::Client { .. } = self.origin {
             self.request = Some(Box::new(request));
         }
         if self.write.timing.retry || !self.may_go_on() {
-            match self.ask(cx) {
-                Some(read) => return vec![read],
-                None => {
-                    let message = "too few replicas are within reach for the read that this write begins \
+            if !self.ask(cx) {
+                let message = "too few replicas are within reach for the read that this write begins \
                                with; nothing was applied";
-                    let error = ErrorBody::new(ErrorCode::Unavailable, message);
-                    cx.out
-                        .notify(self.key, Notice::Read(ReadOutcome::Failed(error)));
-                }
+                let error = ErrorBody::new(ErrorCode::Unavailable, message);
+                cx.out
+                    .notify(self.key, Notice::Read(ReadOutcome::Failed(error)));
             }
         } else {
             self.mint(cx, None, GcEpoch::ZERO);
         }
-        Vec::new()
     }
 
-    /// Starts a read of the key whose quorum overlaps every quorum of this write. None if too few nodes
+    /// Starts a read of the key whose quorum overlaps every quorum of this write. False if too few nodes
     /// are within reach.
-    fn ask(&mut self, cx: &mut Cx<'_>) -> Option<(OpHandle, Box<dyn Operation>)> {
+    fn ask(&mut self, cx: &mut Cx<'_>) -> bool {
         let now = cx.now.mono;
         self.phase = WritePhase::Asking(now);
         self.asked = true;
@@ -239,7 +235,7 @@ impl WriteOp {
             rules,
             now + time,
         );
-        Some((read, Box::new(op.ok()?)))
+        op.map(|op| cx.spawn(read, op)).is_ok()
     }
 
     /// True if the write may create its version even when the preceding quorum read has failed.
@@ -352,8 +348,8 @@ impl WriteOp {
 
     /// Starts the read that precedes the write, or fails the write if too few nodes are within
     /// reach.
-    fn ask_first(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
-        let Some(read) = self.ask(cx) else {
+    fn ask_first(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if !self.ask(cx) {
             let error = cx.cluster.unavailable(
                 self.write.record_key.bucket,
                 "w",
@@ -361,8 +357,7 @@ impl WriteOp {
                 self.quorum.owners(),
             );
             return self.fail(cx, error);
-        };
-        spawn.push(read);
+        }
         self.wait()
     }
 
@@ -501,13 +496,14 @@ impl WriteOp {
 
     /// Continues a write whose local record is too slow to load from disk. The write has created no
     /// version yet.
-    fn after_slow_read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+    fn after_slow_read(&mut self, cx: &mut Cx<'_>) -> Flow {
         if let Some(request) = self.request.take() {
-            return self.forward_to_replica(cx, *request, self.coordinators(cx).slow_here(), spawn);
+            let others = self.coordinators(cx).slow_here();
+            return ForwardOp::take_over(cx, self.origin, *request, others, self.deadline);
         }
         // The forwarding node has asked another coordinator by now, which may have applied the write.
         self.write.timing.record_delay();
-        self.ask_first(cx, spawn)
+        self.ask_first(cx)
     }
 
     /// True if another coordinator may accept a write that the local replica has refused.
@@ -517,72 +513,46 @@ impl WriteOp {
         *refusal == Refusal::Unreadable || *refusal == Refusal::CounterFull && has_other
     }
 
-    /// Forwards the client's write to another replica. This node has not applied it.
-    fn forward_to_replica(
-        &self,
-        cx: &mut Cx<'_>,
-        write: ClientWrite,
-        others: Coordinators,
-        spawn: &mut Spawned,
-    ) -> Flow {
-        let key = cx.out.op_key();
-        match ForwardOp::new(key, self.origin, write, others, self.deadline).start(cx) {
-            Ok(op) => spawn.push((key, Box::new(op))),
-            Err(error) => return self.fail(cx, error),
-        }
-        Flow::Over
-    }
-
     fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
         self.record_answer(cx, Answer::Missing);
-        cx.reply(self.origin, Response::Error(error));
-        Flow::Over
-    }
-}
-
-impl Operation for WriteOp {
-    fn wait(&self) -> Flow {
-        let next = |copy: &PendingCopy| {
-            let due = copy.resend.due();
-            copy.fallback_at.map_or(due, |at| at.min(due))
-        };
-        let next = match self.phase {
-            WritePhase::Minting(until) => Some(until),
-            WritePhase::Asking(_) | WritePhase::Replicating { .. } => {
-                self.waiting.values().map(next).min()
-            }
-        };
-        Flow::Until(next.map_or(self.deadline, |next| next.min(self.deadline)))
+        cx.fail(self.origin, error)
     }
 
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
-        match notice {
-            Notice::Read(ReadOutcome::Quorum(version_set, gc_epoch)) => {
+    /// Handles the result of the quorum read that precedes the write.
+    fn on_read(&mut self, cx: &mut Cx<'_>, outcome: ReadOutcome) -> Flow {
+        match outcome {
+            ReadOutcome::Quorum(version_set, gc_epoch) => {
                 if let WritePhase::Asking(since) = self.phase
                     && cx.now.mono.since(since) > FRESH
                 {
                     // The read is too old, so repeat it. Another coordinator may be applying the
                     // write by now, so treat the write as a retry.
                     self.write.timing.record_delay();
-                    return self.ask_first(cx, spawn);
+                    return self.ask_first(cx);
                 }
                 self.mint(cx, Some(version_set), gc_epoch);
                 self.wait()
             }
-            Notice::Read(ReadOutcome::Failed(error))
+            ReadOutcome::Failed(error)
                 if self.may_go_on() && error.code == ErrorCode::Unavailable =>
             {
                 let gc_epoch = cx.replica.gc_epoch(self.write.record_key.token);
                 self.mint(cx, None, gc_epoch);
                 self.wait()
             }
-            Notice::Read(ReadOutcome::Failed(error)) => self.fail(cx, error),
-            Notice::Local(Done::Coordinated {
+            ReadOutcome::Failed(error) => self.fail(cx, error),
+        }
+    }
+
+    /// Handles the result of a job of the local replica.
+    fn on_local(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
+        match done {
+            Done::Coordinated {
                 dot,
                 rule,
                 stored,
                 delta,
-            }) => {
+            } => {
                 if let Some(dot) = dot {
                     let counter = stored.record.version_set.counter();
                     let shard = counter.and_then(|counter| counter.shards.get(&dot.actor));
@@ -605,25 +575,23 @@ impl Operation for WriteOp {
                 self.replicate(cx, delta.as_ref());
                 self.wait()
             }
-            Notice::Local(Done::Stored { durable }) => {
+            Done::Stored { durable } => {
                 self.count(cx.cluster.me, durable);
                 self.check(cx)
             }
-            Notice::Local(Done::Refused(Refusal::Unreadable | Refusal::BehindContext))
-                if !self.asked =>
-            {
-                self.ask_first(cx, spawn)
+            Done::Refused(Refusal::Unreadable | Refusal::BehindContext) if !self.asked => {
+                self.ask_first(cx)
             }
             // Tombstones were collected during the read, so its result may hold deleted values.
-            Notice::Local(Done::Refused(Refusal::StaleGcEpoch)) => self.ask_first(cx, spawn),
+            Done::Refused(Refusal::StaleGcEpoch) => self.ask_first(cx),
             // The local replica refused because too many jobs wait for its disk. Let another replica
             // coordinate.
-            Notice::Local(Done::Refused(Refusal::Limit(Limit::ReplicaKeys | Limit::KeyQueue)))
+            Done::Refused(Refusal::Limit(Limit::ReplicaKeys | Limit::KeyQueue))
                 if self.request.is_some() && matches!(self.phase, WritePhase::Minting(_)) =>
             {
-                self.after_slow_read(cx, spawn)
+                self.after_slow_read(cx)
             }
-            Notice::Local(Done::Refused(refusal)) => {
+            Done::Refused(refusal) => {
                 if let Refusal::Limit(limit) = refusal {
                     cx.out.event(Event::Refused { limit });
                 }
@@ -636,46 +604,48 @@ impl Operation for WriteOp {
                     && let Some(request) = self.request.take()
                 {
                     let others = self.coordinators(cx).without(cx.cluster.me);
-                    return self.forward_to_replica(cx, *request, others, spawn);
+                    return ForwardOp::take_over(cx, self.origin, *request, others, self.deadline);
                 }
                 let error = self.refused(cx, &refusal);
                 self.fail(cx, error)
             }
-            Notice::SlowRead => self.after_slow_read(cx, spawn),
-            Notice::Local(Done::Read(held)) => self.refreshed(cx, &held),
-            Notice::Local(Done::GcRequest(_) | Done::Strong(_))
-            | Notice::Repaired(_)
-            | Notice::Page(_)
-            | Notice::Rows(..)
-            | Notice::Feed(..)
-            | Notice::Due
-            | Notice::Answered(..) => self.wait(),
+            Done::Read(held) => self.refreshed(cx, &held),
+            Done::GcRequest(_) | Done::Strong(_) => self.wait(),
         }
     }
 
-    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, _: RpcId) -> Flow {
-        if self.waiting.contains_key(&from) {
-            self.send(cx, from);
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        if reply.id != self.rpc {
+            return self.wait();
+        }
+        match reply.body {
+            ReplyBody::Message(Message::Replicated { verdict, .. }) => {
+                return self.on_replicated(cx, reply.from, &verdict);
+            }
+            ReplyBody::Stale if self.waiting.contains_key(&reply.from) => self.send(cx, reply.from),
+            ReplyBody::Message(_) | ReplyBody::Stale => {}
         }
         self.wait()
     }
 
-    fn on_base_missing(&mut self, cx: &mut Cx<'_>, from: NodeId, latest: Option<&Stored>) -> Flow {
-        if self.waiting.contains_key(&from) {
-            if let Some(latest) = latest {
+    fn on_missing_base(&mut self, cx: &mut Cx<'_>, missing: &MissingBase) -> Flow {
+        if missing.id != self.rpc {
+            repair_lagging(cx, &self.write.record_key, missing);
+        } else if self.waiting.contains_key(&missing.replica) {
+            if let Some(latest) = &missing.latest {
                 self.take_latest(cx, latest);
             }
-            self.send(cx, from);
+            self.send(cx, missing.replica);
         }
         self.wait()
     }
 
-    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: Verdict) -> Flow {
-        match verdict {
+    fn on_replicated(&mut self, cx: &mut Cx<'_>, from: NodeId, verdict: &Verdict) -> Flow {
+        match *verdict {
             Verdict::Durable | Verdict::Stored => {
                 if let Some(copy) = self.waiting.remove(&from) {
                     cx.peers.answered(from, cx.now.mono.since(copy.sent));
-                    self.count(from, verdict == Verdict::Durable);
+                    self.count(from, *verdict == Verdict::Durable);
                 }
             }
             Verdict::Overloaded(_) | Verdict::Failed(_) if self.fallbacks.contains_key(&from) => {
@@ -697,7 +667,7 @@ impl Operation for WriteOp {
         self.check(cx)
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if self.deadline <= now {
             let error = if self.withdraw(cx) {
@@ -710,7 +680,7 @@ impl Operation for WriteOp {
         if matches!(self.phase, WritePhase::Minting(until) if until <= now) {
             self.phase = WritePhase::Minting(self.deadline);
             if self.withdraw(cx) {
-                cx.out.notify(self.key, Notice::SlowRead);
+                return self.after_slow_read(cx);
             }
         }
         let due: Vec<NodeId> = self
@@ -736,14 +706,10 @@ impl Operation for WriteOp {
         self.wait()
     }
 
-    fn origin(&self) -> Option<Origin> {
-        Some(self.origin)
-    }
-
     /// Handles the client's cancellation. A version that exists already is still replicated.
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.withdraw(cx) {
-            let message = "given up by whoever asked for it before it was begun";
+            let message = "the write was cancelled by its client; nothing was applied";
             return self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message));
         }
         self.wait()
@@ -763,7 +729,7 @@ impl Operation for WriteOp {
         };
         self.stored.retain(has);
         self.forget_fallbacks(cx, &holders);
-        self.round = self.round.wrapping_add(1);
+        self.rpc = self.rpc.next_round();
         if matches!(self.phase, WritePhase::Replicating { .. }) {
             self.waiting.clear();
             self.replicate(cx, None);
@@ -771,37 +737,69 @@ impl Operation for WriteOp {
         self.check(cx)
     }
 
-    /// True if another node forwarded this write.
-    fn is_forwarded(&self) -> bool {
-        matches!(self.origin, Origin::Peer { .. })
-    }
-
-    fn expects(&self, round: u8) -> bool {
-        round == self.round
-    }
-
-    /// Reads the local record again if the key lies in `slot`, a token range in which tombstones were
-    /// just collected. The replicas would refuse a record that was read before the collection.
-    fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
-        let sends = matches!(self.phase, WritePhase::Replicating { .. });
-        if sends && slot_of(self.write.record_key.token) == slot {
+    /// Reads the local record again after tombstone GC. The replicas would refuse one that was read before.
+    fn refresh(&self, cx: &mut Cx<'_>) -> Flow {
+        if matches!(self.phase, WritePhase::Replicating { .. }) {
             cx.submit(self.key, self.minted_at(), Job::ReadLatest);
         }
         self.wait()
     }
+}
 
-    /// Stops counting `node`'s acknowledgement, because that node has set its copy aside (quarantined it).
-    fn forget_copy(&mut self, node: NodeId) {
-        self.stored.remove(&node);
-        self.durable.remove(&node);
-        self.hinted.remove(&node);
+impl Operation for WriteOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.on_reply(cx, reply),
+            Input::Notice(Notice::Read(outcome)) => self.on_read(cx, outcome),
+            Input::Notice(Notice::Local(done)) => self.on_local(cx, done),
+            Input::Notice(Notice::MissingBase(missing)) => self.on_missing_base(cx, &missing),
+            Input::Notice(_) => self.wait(),
+            Input::Timeout => self.on_timeout(cx),
+            Input::Cancel => self.on_cancel(cx),
+            Input::Replan => self.replan(cx),
+            Input::Refresh => self.refresh(cx),
+        }
     }
 
-    fn counts_copies(&self) -> bool {
-        true
+    fn wait(&self) -> Flow {
+        let next = |copy: &PendingCopy| {
+            let due = copy.resend.due();
+            copy.fallback_at.map_or(due, |at| at.min(due))
+        };
+        let next = match self.phase {
+            WritePhase::Minting(until) => Some(until),
+            WritePhase::Asking(_) | WritePhase::Replicating { .. } => {
+                self.waiting.values().map(next).min()
+            }
+        };
+        Flow::Until(next.map_or(self.deadline, |next| next.min(self.deadline)))
     }
 
-    fn may_store_unowned(&self, me: NodeId) -> bool {
-        !self.quorum.has_voter(me)
+    fn tags(&self) -> Tags {
+        Tags {
+            slots: Slots::of(self.write.record_key.token),
+            is_forwarded: matches!(self.origin, Origin::Peer { .. }),
+            counts_copies: true,
+            ..Tags::cancellable(self.origin)
+        }
     }
+}
+
+/// Makes all writes stop counting the copy of this node, `me`, because its records are quarantined.
+pub(crate) fn forget_local_copies(operations: &mut Operations, me: NodeId) {
+    for handle in operations.of_kind::<WriteOp>() {
+        if let Some(write) = operations.get::<WriteOp>(handle) {
+            write.stored.remove(&me);
+            write.durable.remove(&me);
+            write.hinted.remove(&me);
+        }
+    }
+}
+
+/// True if a write may still store a record on this node, `me`, although the node does not own it.
+pub(crate) fn may_store_unowned(operations: &mut Operations, me: NodeId) -> bool {
+    operations.of_kind::<WriteOp>().into_iter().any(|handle| {
+        let write = operations.get::<WriteOp>(handle);
+        write.is_some_and(|write| !write.quorum.has_voter(me))
+    })
 }

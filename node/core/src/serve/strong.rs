@@ -44,7 +44,7 @@ use crate::{
         quorum::{FallbackReads, Quorum, Threshold},
         versions::{Context, Stamp, VersionSet},
     },
-    runtime::context::Cx,
+    runtime::{context::Cx, resend::Resend},
     serve::{put::forward::ClientWrite, version},
     storage::RecordKey,
 };
@@ -56,6 +56,13 @@ pub(crate) fn majorities(cx: &Cx<'_>, record_key: &RecordKey) -> Quorum {
         Threshold::Majority,
         SiteScope::local(cx.cluster.me),
     )
+}
+
+/// Returns the timer by which a Paxos request to these acceptors is repeated.
+fn resend_timer(cx: &Cx<'_>, acceptors: impl Iterator<Item = NodeId>) -> Resend {
+    let reached = acceptors.filter(|node| cx.cluster.reaches(*node));
+    let slowest = reached.map(|node| cx.rpc_timeout(node)).max();
+    Resend::new(slowest.unwrap_or(cx.limits.replica_limit_max) * 2)
 }
 
 /// Fails if this node cannot reach a Paxos quorum of the key's owners.

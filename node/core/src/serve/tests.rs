@@ -14,7 +14,10 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::{BucketOptions, Condition, GetRequest, Limit, Request, Response, WriteRequest};
 
-use crate::cluster::buckets::tests::ring_for;
+use crate::{
+    cluster::buckets::tests::ring_for,
+    message::fetch::{Fetch, Fetched},
+};
 use crate::{
     message::{
         ForwardRequest, Message, ReplicaState, RpcId, Verdict, gc::GcMessage, hint::HintMessage,
@@ -31,7 +34,11 @@ use crate::{
 /// a replica.
 fn fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take(|message| match message {
-        Message::Fetch { id, full_max, .. } if *full_max != Some(0) => Some(*id),
+        Message::Fetch {
+            id,
+            request: Fetch { full_max, .. },
+            ..
+        } if *full_max != Some(0) => Some(*id),
         _ => None,
     })
 }
@@ -97,11 +104,13 @@ fn stop_other_owners(fixture: &mut Fixture, key: &str) {
 fn fetched(id: RpcId, state: ReplicaState) -> Message {
     Message::Fetched {
         id,
-        state,
-        suspect: false,
-        digest: false,
-        gc_epoch: GcEpoch::ZERO,
-        accepted: false,
+        reply: Fetched {
+            state,
+            suspect: false,
+            digest: false,
+            gc_epoch: GcEpoch::ZERO,
+            accepted: false,
+        },
     }
 }
 

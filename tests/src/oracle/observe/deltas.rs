@@ -1,7 +1,7 @@
 //! Counts how many writes to replicas are whole records, and how many are deltas.
 
 use quorate_core::{
-    message::{Message, strong::StrongMessage},
+    message::{Message, strong::StrongRequest},
     storage::format,
 };
 
@@ -24,7 +24,7 @@ impl DeltaCounts {
         self.base_missing += u64::from(matches!(message, Message::BaseMissing { .. }));
         if let Message::Replicate { record, .. }
         | Message::Strong {
-            body: StrongMessage::Accept { record, .. },
+            request: StrongRequest::Accept { record, .. },
             ..
         } = message
         {

@@ -1,6 +1,6 @@
 //! Counts how many answers of replicas to reads carry full records, and how many only digests.
 
-use quorate_core::message::{Message, ReplicaState};
+use quorate_core::message::{Message, ReplicaState, fetch::Fetched};
 
 use crate::world::trace::weight;
 
@@ -20,7 +20,11 @@ pub struct DigestCounts {
 impl DigestCounts {
     /// Counts a message if it answers a read.
     pub fn note(&mut self, message: &Message) {
-        if let Message::Fetched { state, digest, .. } = message {
+        if let Message::Fetched {
+            reply: Fetched { state, digest, .. },
+            ..
+        } = message
+        {
             let present = matches!(state, ReplicaState::Present(_));
             self.whole += u64::from(present && !digest);
             self.digest += u64::from(*digest);

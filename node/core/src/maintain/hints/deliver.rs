@@ -18,7 +18,7 @@ use crate::{
     replica::{Done, Held, Job, Location, OpHandle, Stored},
     runtime::{
         context::Cx,
-        operation::{Flow, Operation, Spawned},
+        operation::{Flow, Input, Operation, Reply, ReplyBody},
         resend::Resend,
     },
     storage::{RecordKey, gc_epochs::slot_of},
@@ -101,14 +101,8 @@ impl DeliverOp {
         cx.out.emit(InternalEvent::Hint(self.key, outcome));
         Flow::Over
     }
-}
 
-impl Operation for DeliverOp {
-    fn wait(&self) -> Flow {
-        Flow::Until(self.resend.due().min(self.deadline))
-    }
-
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
         let Notice::Local(done) = notice else {
             return self.wait();
         };
@@ -218,5 +212,30 @@ impl Operation for DeliverOp {
     /// Ends the delivery, because the new ring may give the hint other receivers.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.end_unless_deleting(cx, HintOutcome::Changed)
+    }
+}
+
+impl Operation for DeliverOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(Reply {
+                from,
+                body: ReplyBody::Message(Message::Hint { body, .. }),
+                ..
+            }) => self.on_hint(cx, from, body),
+            Input::Reply(Reply {
+                from,
+                id,
+                body: ReplyBody::Stale,
+            }) => self.on_stale(cx, from, id),
+            Input::Notice(notice) => self.notice(cx, notice),
+            Input::Timeout => self.timeout(cx),
+            Input::Replan => self.replan(cx),
+            Input::Reply(_) | Input::Cancel | Input::Refresh => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(self.resend.due().min(self.deadline))
     }
 }

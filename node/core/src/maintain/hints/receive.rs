@@ -11,7 +11,10 @@ use crate::{
         deliver::DeliverOp,
         inquiry::{INQUIRIES_MAX, Inquiry},
     },
-    message::{Class, Message, RpcId, Verdict, hint::HintMessage},
+    message::{
+        Class, Message, RpcId, Verdict,
+        hint::{FetchHints, HeldHints, HintCounts, HintMessage},
+    },
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{Caller, Done, Held, Job, Location, Merge, Refusal},
     runtime::{context::Cx, operation::Operations},
@@ -49,21 +52,19 @@ impl Hints {
             } => {
                 receive_hint(cx, from, id, &key, &record, gc_epoch);
             }
-            HintMessage::Ask { key } => {
+            HintMessage::Ask(FetchHints { key }) => {
                 self.inquire(cx, from, id, &key);
             }
             HintMessage::Count => {
-                let body = HintMessage::Counted {
+                let body = HintMessage::Counted(HintCounts {
                     complete: cx.replica.hints().is_complete(),
                     kept: self.kept(cx.cluster, cx.replica),
-                };
+                });
                 let message = Message::Hint { id, body };
                 cx.out.send(from, Class::Control, message);
             }
-            HintMessage::Delivered { .. }
-            | HintMessage::Held { .. }
-            | HintMessage::Counted { .. } => {
-                operations.answer(id, |op| op.on_hint(cx, from, body));
+            HintMessage::Delivered { .. } | HintMessage::Held(_) | HintMessage::Counted(_) => {
+                operations.reply(cx, from, id, Message::Hint { id, body });
             }
         }
     }
@@ -188,11 +189,11 @@ fn receive_hint(
 }
 
 fn inform(cx: &mut Cx<'_>, inquiry: Inquiry) {
-    let body = HintMessage::Held {
+    let body = HintMessage::Held(HeldHints {
         complete: inquiry.complete,
         hints: inquiry.hints,
         gc_epoch: inquiry.gc_epoch,
-    };
+    });
     let id = inquiry.id;
     cx.out
         .send(inquiry.to, Class::Data, Message::Hint { id, body });

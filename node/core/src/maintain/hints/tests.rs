@@ -11,7 +11,11 @@ use quorate_ring::{NodeId, Placement, Token};
 
 use crate::{
     effect::api::HostStatus,
-    message::{Message, RpcId, Verdict, hint::HintMessage, ring::RingMessage},
+    message::{
+        Message, RpcId, Verdict,
+        hint::{FetchHints, HeldHints, HintMessage},
+        ring::RingMessage,
+    },
     model::{
         gc_epoch::GcEpoch,
         versions::{
@@ -246,13 +250,13 @@ fn a_reader_gets_all_hints_of_a_key() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     let record_key = fixture.record_key(&key);
-    let body = HintMessage::Ask { key: record_key };
+    let body = HintMessage::Ask(FetchHints { key: record_key });
     fixture.hear(3, Message::Hint { id: RpcId(1), body });
     let told = fixture.take(|message| match message {
         Message::Hint {
-            body: HintMessage::Held {
+            body: HintMessage::Held(HeldHints {
                 complete, hints, ..
-            },
+            }),
             ..
         } => Some((*complete, hints.clone())),
         _ => None,

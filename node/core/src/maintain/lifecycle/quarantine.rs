@@ -336,7 +336,7 @@ pub(crate) const fn reads_the_store(message: &Message) -> bool {
                 ..
             }
             | Message::Hint {
-                body: HintMessage::Ask { .. },
+                body: HintMessage::Ask(_),
                 ..
             }
             | Message::Maintenance {

@@ -12,7 +12,9 @@ use crate::{
     maintain::lifecycle::directory::{Comparison, Directory, PageUse},
     message::{
         Class, Message, RpcId,
-        maintenance::{MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX},
+        maintenance::{
+            MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX, QuarantinedRecords,
+        },
     },
     model::key::successor,
     replica::Replica,
@@ -158,7 +160,7 @@ impl Directory {
         let next = next.map_or_else(Bytes::new, |(key, _)| successor(key));
         match reader {
             PageUse::Peer(to, id) => {
-                let body = MaintenanceMessage::QuarantinePage { records, next };
+                let body = MaintenanceMessage::QuarantinePage(QuarantinedRecords { records, next });
                 cx.out
                     .send(to, Class::Bulk, Message::Maintenance { id, body });
             }

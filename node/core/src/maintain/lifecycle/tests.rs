@@ -10,6 +10,7 @@ use quorate_ring::{ClusterConfig, NodeUuid, RingEpoch, Voter};
 use crate::{
     message::{
         AnnounceAnswer, Message, RpcId, Verdict,
+        fetch::Fetch,
         gc::{GcMessage, GcReadiness},
         ring::{Item, RingMessage},
     },
@@ -212,9 +213,11 @@ fn during_a_quarantine_no_record_is_sent() {
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: fixture.config().epoch,
-        key: record_key,
-        full_max: None,
-        known: None,
+        request: Fetch {
+            key: record_key,
+            full_max: None,
+            known: None,
+        },
     };
     fixture.hear(2, fetch);
     let verdicts = fixture.take(|message| match message {

@@ -3,10 +3,7 @@
 //! A change takes the way of a change of buckets (`buckets`, `define`). A list asks all nodes for the
 //! credentials that they serve.
 
-use std::collections::BTreeMap;
-
-use quorate_ring::NodeId;
-use quorate_wire::{AccessReply, AccessRequest, CredentialUse, ErrorBody, Response, Timed};
+use quorate_wire::{AccessReply, AccessRequest, ErrorBody, Response, Timed};
 
 use crate::{
     cluster::access::check_lockout,
@@ -17,13 +14,12 @@ use crate::{
             define::{DefineOp, Definition, serving_nodes},
         },
     },
-    message::{Message, Principal, RpcId, maintenance::MaintenanceMessage},
+    message::{Principal, call::ListCredentials},
     runtime::{
         context::{Cx, Origin},
-        operation::{
-            Operations,
-            survey::{Question, Survey},
-        },
+        gather::Gather,
+        operation::Operations,
+        survey::survey,
     },
 };
 
@@ -38,23 +34,22 @@ impl RingChange {
         principal: &Principal,
         request: Timed<AccessRequest>,
     ) -> Result<(), ErrorBody> {
-        let key = cx.out.op_key();
         let deadline = cx.cluster.deadline(request.timeout_ms);
         match request.action {
             AccessRequest::List => {
-                let message = Message::Maintenance {
-                    id: RpcId(key.0),
-                    body: MaintenanceMessage::ListCredentials,
-                };
-                let asked = serving_nodes(cx).into_iter().collect();
                 let until = deadline.min(cx.now.mono + cx.limits.status_wait);
-                operations.run(
-                    key,
-                    Survey::start(cx, InUse { origin }, asked, &message, until),
+                survey(
+                    cx,
+                    origin,
+                    serving_nodes(cx),
+                    &ListCredentials,
+                    until,
+                    report,
                 );
             }
             AccessRequest::Change(change) => {
                 check_lockout(principal, &change)?;
+                let key = cx.out.op_key();
                 operations.run(
                     key,
                     DefineOp::new(key, origin, Definition::Access(change), deadline),
@@ -66,30 +61,13 @@ impl RingChange {
     }
 }
 
-/// The question which credentials are in use.
-#[derive(Debug)]
-struct InUse {
-    origin: Origin,
-}
-
-impl Question for InUse {
-    type Found = Vec<CredentialUse>;
-
-    fn read_maintenance(answer: MaintenanceMessage) -> Option<Self::Found> {
-        let MaintenanceMessage::Credentials(credentials) = answer else {
-            return None;
-        };
-        Some(credentials)
-    }
-
-    fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, Self::Found>) {
-        let silent = asked.iter().filter(|node| !found.contains_key(node));
-        let mut reply = AccessReply {
-            rules: cx.cluster.access.rules().clone(),
-            unconfirmed: cx.cluster.names(silent.copied()),
-            in_use: found.into_values().flatten().collect(),
-        };
-        reply.in_use.sort_unstable();
-        cx.reply(self.origin, Response::Access(Box::new(reply)));
-    }
+fn report(cx: &Cx<'_>, credentials: &Gather<ListCredentials>) -> Response {
+    let in_use = credentials.answers().flat_map(|(_, in_use)| in_use);
+    let mut reply = AccessReply {
+        rules: cx.cluster.access.rules().clone(),
+        unconfirmed: cx.cluster.names(credentials.pending()),
+        in_use: in_use.cloned().collect(),
+    };
+    reply.in_use.sort_unstable();
+    Response::Access(Box::new(reply))
 }

@@ -21,6 +21,7 @@ use crate::{
     model::key::successor,
     replica::{Caller, Job, Location, OpHandle},
     runtime::{context::Cx, operation::Operations},
+    serve::put,
     storage::{
         RecordKey, Table, Ticket, Unreadable, Write, format,
         gc_epochs::{GcEpochs, slot_of},
@@ -48,8 +49,8 @@ impl RingChange {
         }
         let now = cx.now.mono;
         let stray = |copy: &Location| !copy.is_hint() && !cx.cluster.belongs_here(&copy.key);
-        let may_store_unowned =
-            operations.may_store_unowned(cx.cluster.me) || cx.replica.active_locations().any(stray);
+        let may_store_unowned = put::may_store_unowned(operations, cx.cluster.me)
+            || cx.replica.active_locations().any(stray);
         let cleanup = self.rebalance.cleanup.get_or_insert(Cleanup {
             ticket: None,
             gc_epochs: GcEpochs::default(),

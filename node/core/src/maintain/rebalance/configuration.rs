@@ -31,10 +31,11 @@ use crate::{
     message::{
         Message, RpcId, ScanRequest,
         feed::{FeedMessage, LogRequest},
+        fetch::Fetch,
         hint::HintMessage,
         query::{QueryMessage, RowSource, RowsRequest},
-        ring::{PullRequest, RingMessage},
-        strong::StrongMessage,
+        ring::{Confirm, PullRequest, RingMessage},
+        strong::StrongRequest,
     },
     runtime::{context::Cx, operation::Operations},
     serve::peers::ask_again,
@@ -68,13 +69,13 @@ impl RingChange {
             RingMessage::ClusterConfig(bytes) => Self::learn_bytes(cx, directory, &bytes),
             RingMessage::Stale(bytes) => self.stale(cx, operations, directory, from, id, &bytes),
             // No check is needed: `admits` holds this request back until this node has adopted its epoch.
-            RingMessage::Confirm { .. } => cx.send_ring(from, id, RingMessage::Confirmed),
+            RingMessage::Confirm(_) => cx.send_ring(from, id, RingMessage::Confirmed),
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => self.beaten(cx, operations, directory, from, progress),
             RingMessage::Staged(bytes) => self.take_staged(cx, from, id, &bytes),
             RingMessage::Pull(request) => self.serve_pull(cx, from, id, request),
             RingMessage::Page { .. } | RingMessage::StagedIs(_) | RingMessage::Confirmed => {
-                operations.answer(id, |op| op.on_ring(cx, from, message));
+                operations.reply(cx, from, id, Message::Ring { id, message });
             }
         }
     }
@@ -84,11 +85,15 @@ impl RingChange {
     pub(crate) fn admits(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> bool {
         let (id, epoch, token) = match message {
             Message::Replicate { id, epoch, key, .. }
-            | Message::Fetch { id, epoch, key, .. }
+            | Message::Fetch {
+                id,
+                epoch,
+                request: Fetch { key, .. },
+            }
             | Message::Strong {
                 id,
-                body:
-                    StrongMessage::Prepare { epoch, key, .. } | StrongMessage::Accept { epoch, key, .. },
+                epoch,
+                request: StrongRequest::Prepare { key, .. } | StrongRequest::Accept { key, .. },
             }
             | Message::Hint {
                 id,
@@ -125,7 +130,7 @@ impl RingChange {
                 return true;
             }
             Message::Ring {
-                message: RingMessage::Confirm { epoch },
+                message: RingMessage::Confirm(Confirm { epoch }),
                 ..
             } if *epoch > cx.cluster.config.epoch => {
                 self.postpone(cx, from, message);
@@ -148,7 +153,7 @@ impl RingChange {
             | Message::Heartbeat { .. }
             | Message::HeartbeatAnswer { .. }
             | Message::Gc { .. }
-            | Message::Strong { .. }
+            | Message::StrongVoted { .. }
             | Message::Tree { .. }
             | Message::Hint { .. }
             | Message::Maintenance { .. }

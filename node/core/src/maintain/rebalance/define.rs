@@ -21,11 +21,13 @@ use quorate_wire::{
 
 use crate::{
     cluster::takes_part,
-    message::{RpcId, ring::RingMessage},
+    message::ring::Confirm,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation},
+        gather::Gather,
+        operation::{Flow, Input, Operation},
+        resend::Resend,
     },
 };
 
@@ -55,23 +57,21 @@ enum ChangeState {
         config: Box<ClusterConfig>,
         outcome: Outcome,
     },
-    /// Paxos has chosen the change. `stored` lists the nodes that have confirmed adopting it.
+    /// Paxos has chosen the change, and the nodes are adopting it.
     Spreading {
         outcome: Outcome,
         /// The epoch of the configuration that the nodes have to confirm.
         epoch: RingEpoch,
-        stored: BTreeSet<NodeId>,
-        again: Instant,
     },
 }
 
 #[derive(Debug)]
 pub(crate) struct DefineOp {
-    key: OpHandle,
     origin: Origin,
     definition: Definition,
     deadline: Instant,
     state: ChangeState,
+    confirmations: Gather<Confirm>,
 }
 
 impl DefineOp {
@@ -83,11 +83,11 @@ impl DefineOp {
     ) -> Self {
         let state = ChangeState::Waiting;
         Self {
-            key,
             origin,
             definition,
             deadline,
             state,
+            confirmations: Gather::new(key),
         }
     }
 
@@ -107,8 +107,7 @@ impl DefineOp {
 
     /// Answers the client with an error.
     pub(crate) fn refuse(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
-        cx.reply(self.origin, Response::Error(error));
-        Flow::Over
+        cx.fail(self.origin, error)
     }
 
     /// Returns true if the adopted configuration shows that this operation's proposal was chosen.
@@ -132,77 +131,55 @@ impl DefineOp {
                 let left = self.deadline.since(cx.now.mono);
                 self.deadline = cx.now.mono + ACCESS_CONFIRM_TIMEOUT.min(left / 2);
             }
-            self.state = ChangeState::Spreading {
-                outcome: outcome.clone(),
-                epoch: config.epoch,
-                stored: BTreeSet::new(),
-                again: cx.now.mono,
-            };
-            self.send(cx);
+            let epoch = config.epoch;
+            let outcome = outcome.clone();
+            self.state = ChangeState::Spreading { outcome, epoch };
+            let nodes = self.unconfirmed(cx);
+            self.confirmations.ask_all(cx, nodes, &Confirm { epoch });
+            self.confirmations
+                .set_timer(cx, Resend::every(cx.limits.replica_limit_max / 2));
             return true;
         }
         self.state = ChangeState::Waiting;
         false
     }
 
-    /// Asks each node that has not yet done so to confirm that it has adopted the chosen configuration.
-    fn send(&mut self, cx: &mut Cx<'_>) {
-        let ChangeState::Spreading {
-            epoch,
-            stored,
-            again,
-            ..
-        } = &mut self.state
-        else {
-            return;
-        };
-        for node in unconfirmed(cx, stored) {
-            cx.send_ring(
-                node,
-                RpcId(self.key.0),
-                RingMessage::Confirm { epoch: *epoch },
-            );
-        }
-        *again = cx.now.mono + cx.limits.replica_limit_max / 2;
+    /// Returns the other nodes that serve clients, and have not confirmed the chosen configuration.
+    fn unconfirmed(&self, cx: &Cx<'_>) -> BTreeSet<NodeId> {
+        let mut nodes = serving_nodes(cx);
+        nodes.retain(|node| *node != cx.cluster.me && !self.confirmations.has_answered(*node));
+        nodes
     }
 
     /// Counts this node as having confirmed the chosen configuration.
     pub(crate) fn stored_here(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.stored(cx.cluster.me);
+        self.confirmations.record(cx.cluster.me, ());
         self.check(cx)
     }
 
-    fn stored(&mut self, node: NodeId) {
-        if let ChangeState::Spreading { stored, .. } = &mut self.state {
-            stored.insert(node);
-        }
-    }
-
     fn check(&self, cx: &mut Cx<'_>) -> Flow {
-        let ChangeState::Spreading {
-            outcome, stored, ..
-        } = &self.state
-        else {
+        let ChangeState::Spreading { outcome, .. } = &self.state else {
             return self.wait();
         };
         let members = cx.cluster.ring.members();
-        let confirmed = members.iter().filter(|member| stored.contains(&member.id));
+        let confirmed = members
+            .iter()
+            .filter(|member| self.confirmations.has_answered(member.id));
         let is_majority = 2 * confirmed.count() > members.len();
         let is_up = |node| cx.cluster.is_up(node);
-        let is_confirmed = is_majority && !unconfirmed(cx, stored).into_iter().any(is_up);
+        let is_confirmed = is_majority && !self.unconfirmed(cx).into_iter().any(is_up);
         let response = match outcome {
             Outcome::Bucket(info) if is_confirmed => Response::Bucket((**info).clone()),
             Outcome::Access if is_confirmed || self.deadline <= cx.now.mono => {
                 Response::Access(Box::new(AccessReply {
                     rules: cx.cluster.access.rules().clone(),
                     in_use: Vec::new(),
-                    unconfirmed: cx.cluster.names(unconfirmed(cx, stored)),
+                    unconfirmed: cx.cluster.names(self.unconfirmed(cx)),
                 }))
             }
             Outcome::Bucket(_) | Outcome::Access => return self.wait(),
         };
-        cx.reply(self.origin, response);
-        Flow::Over
+        cx.finish(self.origin, response)
     }
 
     fn too_late(&self, cx: &Cx<'_>) -> ErrorBody {
@@ -234,8 +211,8 @@ impl DefineOp {
                 );
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
-            ChangeState::Spreading { stored, .. } => {
-                let silent = cx.cluster.names(unconfirmed(cx, stored));
+            ChangeState::Spreading { .. } => {
+                let silent = cx.cluster.names(self.unconfirmed(cx));
                 let message = format!(
                     "the change of {what} is agreed on and not confirmed by {}; they \
                      learn of it when they answer again",
@@ -244,6 +221,30 @@ impl DefineOp {
                 ErrorBody::new(ErrorCode::UnknownOutcome, message)
             }
         }
+    }
+
+    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        if self.deadline <= cx.now.mono {
+            if let ChangeState::Spreading {
+                outcome: Outcome::Access,
+                ..
+            } = self.state
+            {
+                return self.check(cx);
+            }
+            return cx.fail(self.origin, self.too_late(cx));
+        }
+        if let ChangeState::Spreading { epoch, .. } = self.state
+            && self.confirmations.tick(cx)
+        {
+            for node in self.unconfirmed(cx) {
+                // The configuration, or the peer's request for it, may have been lost.
+                cx.send_config(node);
+                self.confirmations.ask(cx, node, Confirm { epoch });
+            }
+        }
+        // A member may have gone down meanwhile. Then fewer answers are needed.
+        self.check(cx)
     }
 }
 
@@ -260,51 +261,19 @@ pub(super) fn serving_nodes(cx: &Cx<'_>) -> BTreeSet<NodeId> {
         .collect()
 }
 
-/// Returns the other nodes that are not in `stored`.
-fn unconfirmed(cx: &Cx<'_>, stored: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-    let mut nodes = serving_nodes(cx);
-    nodes.retain(|node| *node != cx.cluster.me && !stored.contains(node));
-    nodes
-}
-
 impl Operation for DefineOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => {
+                self.confirmations.collect(cx, reply);
+                self.check(cx)
+            }
+            Input::Timeout => self.timeout(cx),
+            Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => self.wait(),
+        }
+    }
+
     fn wait(&self) -> Flow {
-        match &self.state {
-            ChangeState::Waiting | ChangeState::Proposed { .. } => Flow::Until(self.deadline),
-            ChangeState::Spreading { again, .. } => Flow::Until(self.deadline.min(*again)),
-        }
-    }
-
-    fn on_ring(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RingMessage) -> Flow {
-        if answer == RingMessage::Confirmed {
-            self.stored(from);
-        }
-        self.check(cx)
-    }
-
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.deadline <= cx.now.mono {
-            if let ChangeState::Spreading {
-                outcome: Outcome::Access,
-                ..
-            } = self.state
-            {
-                return self.check(cx);
-            }
-            let error = self.too_late(cx);
-            return self.refuse(cx, error);
-        }
-        if let ChangeState::Spreading { again, stored, .. } = &self.state
-            && *again <= cx.now.mono
-        {
-            // Resend the configuration: it, or the peer's request for it, may have been lost.
-            for node in unconfirmed(cx, stored) {
-                cx.send_config(node);
-            }
-            self.send(cx);
-            // A member may have gone down meanwhile. Then fewer answers are needed.
-            return self.check(cx);
-        }
-        self.wait()
+        self.confirmations.wait(self.deadline)
     }
 }

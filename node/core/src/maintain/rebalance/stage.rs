@@ -4,118 +4,88 @@
 //!
 //! The operator's next request then sees the staged changes through any live member.
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, Response, RingStatus};
 
 use crate::{
-    message::{Class, Message, RpcId, ring::RingMessage},
+    message::call::StoreStaged,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation},
+        gather::Gather,
+        operation::{Flow, Input, Operation},
+        resend::Resend,
     },
 };
 
+/// Sends the staged ring changes to all members.
 #[derive(Debug)]
 pub(crate) struct StageOp {
-    key: OpHandle,
     origin: Origin,
     answer: RingStatus,
-    staged: Bytes,
-    members: Vec<NodeId>,
-    stored: BTreeSet<NodeId>,
-    again: Instant,
+    stored: Gather<StoreStaged>,
     deadline: Instant,
 }
 
 impl StageOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
         staged: Bytes,
         answer: RingStatus,
         deadline: Instant,
     ) -> Self {
-        let mut op = Self {
-            key,
+        let members = cx.cluster.ring.members().iter().map(|member| member.id);
+        let mut stored = Gather::new(handle);
+        stored.ask_all(cx, members, &StoreStaged(staged));
+        stored.set_timer(cx, Resend::every(cx.limits.replica_limit_max / 2));
+        Self {
             origin,
             answer,
-            staged,
-            members: cx.cluster.ring.members().iter().map(|m| m.id).collect(),
-            stored: BTreeSet::new(),
-            again: cx.now.mono,
+            stored,
             deadline,
-        };
-        op.send(cx);
-        op
-    }
-
-    fn send(&mut self, cx: &mut Cx<'_>) {
-        for node in &self.members {
-            if *node != cx.cluster.me && !self.stored.contains(node) {
-                let message = RingMessage::Staged(self.staged.clone());
-                let id = RpcId(self.key.0);
-                cx.out
-                    .send(*node, Class::Control, Message::Ring { id, message });
-            }
         }
-        self.again = cx.now.mono + cx.limits.replica_limit_max / 2;
     }
 
-    /// Counts this node as having stored the staged changes.
-    pub(crate) fn stored_here(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.stored.insert(cx.cluster.me);
-        self.check(cx)
+    fn is_complete(&self, cx: &Cx<'_>) -> bool {
+        let is_majority = |count| 2 * count > self.stored.asked().count();
+        let up = self.stored.asked().filter(|node| cx.cluster.is_up(*node));
+        let is_enough = is_majority(self.stored.answers().count()) || !is_majority(up.count());
+        is_enough && !self.stored.pending().any(|node| cx.cluster.is_up(node))
     }
 
-    fn check(&self, cx: &mut Cx<'_>) -> Flow {
-        let held = self.members.iter().filter(|id| self.stored.contains(id));
-        let up = self.members.iter().filter(|id| cx.cluster.is_up(**id));
-        let all = self.members.len();
-        let enough = all < 2 * held.count() || 2 * up.count() <= all;
-        let missing = |id: &&NodeId| cx.cluster.is_up(**id) && !self.stored.contains(id);
-        if !enough || self.members.iter().find(missing).is_some() {
-            return self.wait();
-        }
-        let answer = Response::RingChange(Box::new(self.answer.clone()));
-        cx.reply(self.origin, answer);
-        Flow::Over
+    fn timed_out(&self, cx: &mut Cx<'_>) -> Flow {
+        let message = format!(
+            "what is staged is not confirmed by {}; it may spread later. Try the same command again",
+            cx.cluster.names(self.stored.pending()).join(", "),
+        );
+        cx.fail(
+            self.origin,
+            ErrorBody::new(ErrorCode::UnknownOutcome, message),
+        )
     }
 }
 
 impl Operation for StageOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.stored.collect(cx, reply),
+            Input::Timeout if self.deadline <= cx.now.mono => return self.timed_out(cx),
+            Input::Timeout => self.stored.resend_if_due(cx),
+            Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {}
+        }
+        if !self.is_complete(cx) {
+            return self.wait();
+        }
+        cx.finish(
+            self.origin,
+            Response::RingChange(Box::new(self.answer.clone())),
+        )
+    }
+
     fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
-    }
-
-    fn on_ring(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RingMessage) -> Flow {
-        if let RingMessage::StagedIs(_) = answer {
-            self.stored.insert(from);
-        }
-        self.check(cx)
-    }
-
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.deadline <= cx.now.mono {
-            let silent = self.members.iter().filter(|id| !self.stored.contains(id));
-            let message = format!(
-                "what is staged is not confirmed by {}; it may spread later. Try the same command \
-                 again",
-                cx.cluster.names(silent.copied()).join(", "),
-            );
-            let error = ErrorBody::new(ErrorCode::UnknownOutcome, message);
-            cx.reply(self.origin, Response::Error(error));
-            return Flow::Over;
-        }
-        if self.again <= cx.now.mono {
-            self.send(cx);
-            return self.check(cx);
-        }
-        self.wait()
+        self.stored.wait(self.deadline)
     }
 }

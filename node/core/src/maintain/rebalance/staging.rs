@@ -181,7 +181,10 @@ impl RingChange {
         let answer = self.ring_answer(cx);
         let op = StageOp::start(cx, key, origin, staged, answer, deadline);
         operations.run(key, op);
-        self.store_staged(cx, StagedWaiter::Op(key));
+        // A member gets its own request, and stores the changes then.
+        if cx.cluster.ring.member(cx.cluster.me).is_none() {
+            self.store_staged(cx, StagedWaiter::Nobody);
+        }
     }
 
     pub(crate) fn take_staged(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId, bytes: &Bytes) {
@@ -196,24 +199,11 @@ impl RingChange {
         }
     }
 
-    pub(crate) fn staged_stored(
-        &mut self,
-        cx: &mut Cx<'_>,
-        operations: &mut Operations,
-        waiter: StagedWaiter,
-    ) {
-        match waiter {
-            StagedWaiter::Nobody => {}
-            StagedWaiter::Peer(node, id) => {
-                let hash = xxh3_64(&self.staged.to_bytes());
-                cx.send_ring(node, id, RingMessage::StagedIs(hash));
-            }
-            StagedWaiter::Op(key) => {
-                if let Some(op) = operations.get::<StageOp>(key) {
-                    let flow = op.stored_here(cx);
-                    operations.settle(key, flow);
-                }
-            }
+    /// Confirms to the waiting node, if any, that the staged changes are on disk.
+    pub(crate) fn staged_stored(&self, cx: &mut Cx<'_>, waiter: StagedWaiter) {
+        if let StagedWaiter::Peer(node, id) = waiter {
+            let hash = xxh3_64(&self.staged.to_bytes());
+            cx.send_ring(node, id, RingMessage::StagedIs(hash));
         }
     }
 

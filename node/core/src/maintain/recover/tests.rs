@@ -10,7 +10,10 @@ use quorate_ring::NodeId;
 
 use crate::{
     effect::event::Event,
-    message::{Message, ReplicaState, RpcId, Verdict},
+    message::{
+        Message, ReplicaState, RpcId, Verdict,
+        fetch::{Fetch, Fetched},
+    },
     model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, node},
 };
@@ -21,7 +24,9 @@ const ROTTEN: Bytes = Bytes::from_static(b"rotten");
 fn questions(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
     fixture.take(|message| match message {
         Message::Fetch {
-            id, full_max: None, ..
+            id,
+            request: Fetch { full_max: None, .. },
+            ..
         } => Some(*id),
         _ => None,
     })
@@ -44,9 +49,11 @@ fn read(fixture: &mut Fixture, key: &str) {
         Message::Fetch {
             id: RpcId(1),
             epoch: fixture.config().epoch,
-            key: record_key,
-            full_max: Some(4_096),
-            known: None,
+            request: Fetch {
+                key: record_key,
+                full_max: Some(4_096),
+                known: None,
+            },
         },
     );
 }
@@ -54,7 +61,10 @@ fn read(fixture: &mut Fixture, key: &str) {
 /// Takes the node's answers to reads: each record's state, and whether it is marked as suspect.
 fn answers(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
     let answers = fixture.take(|message| match message {
-        Message::Fetched { state, suspect, .. } => Some((state.clone(), *suspect)),
+        Message::Fetched {
+            reply: Fetched { state, suspect, .. },
+            ..
+        } => Some((state.clone(), *suspect)),
         _ => None,
     });
     answers.into_iter().map(|(_, answer)| answer).collect()
@@ -63,11 +73,13 @@ fn answers(fixture: &mut Fixture) -> Vec<(ReplicaState, bool)> {
 fn answer(fixture: &mut Fixture, (from, id): (NodeId, RpcId), state: ReplicaState) {
     let fetched = Message::Fetched {
         id,
-        state,
-        suspect: false,
-        digest: false,
-        gc_epoch: GcEpoch::ZERO,
-        accepted: false,
+        reply: Fetched {
+            state,
+            suspect: false,
+            digest: false,
+            gc_epoch: GcEpoch::ZERO,
+            accepted: false,
+        },
     };
     fixture.answer(from, fetched);
 }

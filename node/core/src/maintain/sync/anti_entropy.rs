@@ -51,7 +51,7 @@ use crate::{
     message::{
         RpcId,
         maintenance::ScrubProgress,
-        sync::{BatchLimits, KeyRange, TreeMessage, TreeReadiness},
+        sync::{AskRoots, BatchLimits, KeyRange, TreeMessage, TreeReadiness},
     },
     replica::{Caller, Done, Job, RecordChange, Refusal},
     runtime::{context::Cx, governor::Work, resend::Resend},
@@ -420,9 +420,9 @@ impl AntiEntropy {
             | TreeMessage::Pulled { .. }
             | TreeMessage::Chunks { .. }
             | TreeMessage::Pushed { .. }
-            | TreeMessage::AskRoots { .. }
+            | TreeMessage::AskRoots(_)
             | TreeMessage::Agreed { .. }
-            | TreeMessage::Roots { .. } => None,
+            | TreeMessage::Roots(_) => None,
         };
         if let Some(answer) = answer {
             self.answers.insert(task, answer);
@@ -595,7 +595,7 @@ impl AntiEntropy {
                 self.make(cx, from, id, message);
             }
             TreeMessage::Agreed { placement, ms_ago } => self.agreed(cx, (from, placement), ms_ago),
-            TreeMessage::AskRoots { compare } => self.roots(cx, from, id, compare),
+            TreeMessage::AskRoots(AskRoots { compare }) => self.roots(cx, from, id, compare),
             TreeMessage::Sums { .. }
             | TreeMessage::Leaves { .. }
             | TreeMessage::Pulled { .. }
@@ -609,7 +609,7 @@ impl AntiEntropy {
                 }
             }
             // A `Roots` message carries Merkle roots for an operator's status request, and is handled there.
-            TreeMessage::Roots { .. } => {}
+            TreeMessage::Roots(_) => {}
         }
     }
 

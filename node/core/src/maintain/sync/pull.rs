@@ -35,7 +35,7 @@ use crate::{
     runtime::{
         context::Cx,
         governor::{SHARE_ALL, Work},
-        operation::{Flow, Operation, Spawned},
+        operation::{Flow, Input, Operation, Reply, ReplyBody, Slots, Tags},
     },
     storage::{Bounds, Command, RecordKey, Table, Ticket, format},
 };
@@ -275,27 +275,21 @@ impl PullOp {
         self.step = PullStep::Paused;
         self.again = cx.now.mono + pause;
     }
-}
 
-impl Operation for PullOp {
     /// Ends the transfer, which is valid for one ring epoch only. The node starts a new transfer if it
     /// still needs the range.
     fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
         Flow::Over
     }
 
-    fn refresh(&mut self, cx: &mut Cx<'_>, _: u8) -> Flow {
+    fn refresh(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.step == PullStep::Adopting && !self.is_behind(cx) {
             return self.end(cx);
         }
         self.wait()
     }
 
-    fn wait(&self) -> Flow {
-        Flow::Until(self.again)
-    }
-
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
         match notice {
             Notice::Local(Done::Stored { .. }) => {}
             // Request the page again only if the refusal is temporary. A record that can never be
@@ -317,7 +311,7 @@ impl Operation for PullOp {
             Notice::Local(_)
             | Notice::Read(_)
             | Notice::Repaired(_)
-            | Notice::SlowRead
+            | Notice::MissingBase(_)
             | Notice::Rows(..)
             | Notice::Feed(..)
             | Notice::Due
@@ -381,6 +375,34 @@ impl Operation for PullOp {
             }
         }
         self.wait()
+    }
+}
+
+impl Operation for PullOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(Reply {
+                from,
+                body: ReplyBody::Message(Message::Ring { message, .. }),
+                ..
+            }) => self.on_ring(cx, from, message),
+            Input::Notice(notice) => self.notice(cx, notice),
+            Input::Timeout => self.timeout(cx),
+            Input::Replan => self.replan(cx),
+            Input::Refresh => self.refresh(cx),
+            Input::Reply(_) | Input::Cancel => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(self.again)
+    }
+
+    fn tags(&self) -> Tags {
+        Tags {
+            slots: Slots::All,
+            ..Tags::default()
+        }
     }
 }
 

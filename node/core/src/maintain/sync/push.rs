@@ -13,12 +13,12 @@ use quorate_wire::Limit;
 
 use crate::{
     effect::notice::{InternalEvent, Notice},
-    message::{Class, RpcId, Verdict},
+    message::{Class, Message, RpcId, Verdict},
     model::gc_epoch::GcEpoch,
     replica::{Job, OpHandle},
     runtime::{
         context::Cx,
-        operation::{Flow, Operation, Spawned},
+        operation::{Flow, Input, Operation, Reply, ReplyBody},
         resend::Resend,
     },
     storage::RecordKey,
@@ -80,22 +80,13 @@ impl PushOp {
         cx.out.emit(InternalEvent::Pushed(self.key));
         Flow::Over
     }
-}
 
-impl Operation for PushOp {
-    fn wait(&self) -> Flow {
-        if self.dropping {
-            return Flow::Until(self.deadline);
-        }
-        Flow::Until(self.resend.due().min(self.deadline))
-    }
-
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
         match notice {
             Notice::Local(_) => self.end(cx),
             Notice::Read(_)
             | Notice::Repaired(_)
-            | Notice::SlowRead
+            | Notice::MissingBase(_)
             | Notice::Rows(..)
             | Notice::Feed(..)
             | Notice::Due
@@ -150,5 +141,28 @@ impl Operation for PushOp {
             return self.wait();
         }
         self.end(cx)
+    }
+}
+
+impl Operation for PushOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(Reply {
+                from,
+                body: ReplyBody::Message(Message::Replicated { verdict, .. }),
+                ..
+            }) => self.on_replicated(cx, from, verdict),
+            Input::Notice(notice) => self.notice(cx, notice),
+            Input::Timeout => self.timeout(cx),
+            Input::Replan => self.replan(cx),
+            Input::Reply(_) | Input::Cancel | Input::Refresh => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        if self.dropping {
+            return Flow::Until(self.deadline);
+        }
+        Flow::Until(self.resend.due().min(self.deadline))
     }
 }

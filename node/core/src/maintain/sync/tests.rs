@@ -12,6 +12,7 @@ use crate::{
     effect::event::Event,
     message::{
         Message, ReplicaState, RpcId,
+        fetch::Fetch,
         sync::{BatchLimits, Differing, LeafKey, RecordSummary, TreeMessage, TreeReadiness},
     },
     model::{
@@ -165,7 +166,10 @@ fn a_scrub_finds_damage_before_anybody_reads_the_record() {
     let found = |event: &Event| matches!(event, Event::Scrubbed { damaged: 1, .. });
     assert!(fixture.events.iter().any(found));
     let recovery = fixture.take(|message| match message {
-        Message::Fetch { full_max: None, .. } => Some(()),
+        Message::Fetch {
+            request: Fetch { full_max: None, .. },
+            ..
+        } => Some(()),
         _ => None,
     });
     assert!(!recovery.is_empty(), "other replicas may still have it");

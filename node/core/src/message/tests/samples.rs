@@ -12,9 +12,12 @@ use quorate_wire::{
 use crate::{
     message::{
         feed::*,
+        fetch::{Fetch, Fetched},
         gc::*,
         hint::*,
-        maintenance::*,
+        maintenance::{
+            AskCompaction, AskScrub, Discard, Drain, ListQuarantine, QuarantinedRecords, *,
+        },
         paxos::{Ballot, Vote},
         query::*,
         ring::*,
@@ -226,17 +229,21 @@ fn digest() -> [Message; 2] {
     let ask = Message::Fetch {
         id: ID,
         epoch: RingEpoch::FIRST,
-        key: key(3),
-        full_max: Some(4_096),
-        known: None,
+        request: Fetch {
+            key: key(3),
+            full_max: Some(4_096),
+            known: None,
+        },
     };
     let answer = Message::Fetched {
         id: ID,
-        state: ReplicaState::Present(RECORD),
-        suspect: false,
-        digest: true,
-        gc_epoch: GcEpoch::ZERO,
-        accepted: false,
+        reply: Fetched {
+            state: ReplicaState::Present(RECORD),
+            suspect: false,
+            digest: true,
+            gc_epoch: GcEpoch::ZERO,
+            accepted: false,
+        },
     };
     [ask, answer]
 }
@@ -273,19 +280,23 @@ fn hot() -> Vec<Message> {
         Message::Fetch {
             id: ID,
             epoch: RingEpoch::FIRST,
-            key: key(3),
-            full_max: None,
-            known: None,
+            request: Fetch {
+                key: key(3),
+                full_max: None,
+                known: None,
+            },
         },
     ];
     all.extend(verdicts.map(|verdict| Message::Replicated { id: ID, verdict }));
     all.extend(states.map(|state| Message::Fetched {
         id: ID,
-        suspect: state == ReplicaState::Absent,
-        state,
-        digest: false,
-        gc_epoch: GcEpoch::ZERO,
-        accepted: false,
+        reply: Fetched {
+            suspect: state == ReplicaState::Absent,
+            state,
+            digest: false,
+            gc_epoch: GcEpoch::ZERO,
+            accepted: false,
+        },
     }));
     all
 }
@@ -299,17 +310,21 @@ fn savings() -> [Message; 3] {
         Message::Fetch {
             id: ID,
             epoch: RingEpoch::FIRST,
-            key: key(3),
-            full_max: None,
-            known: Some(7),
+            request: Fetch {
+                key: key(3),
+                full_max: None,
+                known: Some(7),
+            },
         },
         Message::Fetched {
             id: ID,
-            state: ReplicaState::Known,
-            suspect: false,
-            digest: false,
-            gc_epoch: GcEpoch::ZERO,
-            accepted: false,
+            reply: Fetched {
+                state: ReplicaState::Known,
+                suspect: false,
+                digest: false,
+                gc_epoch: GcEpoch::ZERO,
+                accepted: false,
+            },
         },
     ]
 }
@@ -554,17 +569,17 @@ fn hint() -> Vec<Message> {
             verdict: Verdict::Overloaded(Limit::DiskFull),
             clock: Clock::new(),
         },
-        HintMessage::Ask { key },
-        HintMessage::Held {
+        HintMessage::Ask(FetchHints { key }),
+        HintMessage::Held(HeldHints {
             complete: true,
             hints: vec![(owner, RECORD)],
             gc_epoch: GcEpoch::new(9),
-        },
+        }),
         HintMessage::Count,
-        HintMessage::Counted {
+        HintMessage::Counted(HintCounts {
             complete: false,
             kept: vec![(owner, kept)],
-        },
+        }),
     ];
     let id = ID;
     let message = |body| Message::Hint { id, body };
@@ -593,7 +608,7 @@ fn maintenance() -> Vec<Message> {
         ended_ms_ago: Some(7),
     };
     let bodies = [
-        MaintenanceMessage::Scrub { begin: true },
+        MaintenanceMessage::Scrub(AskScrub { begin: true }),
         MaintenanceMessage::Scrubbing(progress),
         MaintenanceMessage::Inspect {
             first: Bytes::from_static(b"f"),
@@ -607,20 +622,20 @@ fn maintenance() -> Vec<Message> {
             next: Bytes::from_static(b"n"),
             blind_until: Bytes::from_static(b"b"),
         },
-        MaintenanceMessage::Drain { on: true },
+        MaintenanceMessage::Drain(Drain { on: true }),
         MaintenanceMessage::Drained { on: false },
-        MaintenanceMessage::ListQuarantine {
+        MaintenanceMessage::ListQuarantine(ListQuarantine {
             first: Bytes::from_static(b"f"),
-        },
-        MaintenanceMessage::QuarantinePage {
+        }),
+        MaintenanceMessage::QuarantinePage(QuarantinedRecords {
             records: vec![(Bytes::from_static(b"k"), Bytes::from_static(b"v"))],
             next: Bytes::from_static(b"n"),
-        },
-        MaintenanceMessage::Discard {
+        }),
+        MaintenanceMessage::Discard(Discard {
             keys: vec![Bytes::from_static(b"k"), Bytes::from_static(b"l")],
-        },
+        }),
         MaintenanceMessage::Discarded { count: 2 },
-        MaintenanceMessage::Compact { begin: true },
+        MaintenanceMessage::Compact(AskCompaction { begin: true }),
         MaintenanceMessage::Compacting(Box::new(CompactionStatus {
             wished: 2,
             fulfilled: 1,
@@ -684,7 +699,7 @@ fn ring() -> Vec<Message> {
         RingMessage::ClusterConfig(VALUE),
         RingMessage::Stale(VALUE),
         RingMessage::Want,
-        RingMessage::Confirm { epoch },
+        RingMessage::Confirm(Confirm { epoch }),
         RingMessage::Confirmed,
         RingMessage::Beat(progress),
         RingMessage::Staged(VALUE),
@@ -739,27 +754,31 @@ fn strong() -> Vec<Message> {
             epoch: 3,
         },
     };
-    let messages = [
-        StrongMessage::Prepare {
-            epoch,
+    let requests = [
+        StrongRequest::Prepare {
             key: key.clone(),
             round,
         },
-        StrongMessage::Promised {
-            record: record.clone(),
-            gc_epoch: GcEpoch::ZERO,
-        },
-        StrongMessage::Accept {
-            epoch,
+        StrongRequest::Accept {
             key,
-            record,
+            record: record.clone(),
             gc_epoch: GcEpoch::new(1 << 32),
         },
-        StrongMessage::Accepted { round, n: 4 },
-        StrongMessage::Refused { promised: round },
+    ];
+    let votes = [
+        StrongVote::Promised {
+            record,
+            gc_epoch: GcEpoch::ZERO,
+        },
+        StrongVote::Accepted { round, n: 4 },
+        StrongVote::Refused { promised: round },
     ];
     let id = ID;
-    messages.map(|body| Message::Strong { id, body }).to_vec()
+    let mut messages = requests
+        .map(|request| Message::Strong { id, epoch, request })
+        .to_vec();
+    messages.extend(votes.map(|vote| Message::StrongVoted { id, vote }));
+    messages
 }
 
 fn sync() -> Vec<Message> {
@@ -818,17 +837,17 @@ fn sync() -> Vec<Message> {
             records: vec![(record_key(), RECORD, GcEpoch::ZERO)],
         },
         TreeMessage::Pushed { failed: 1 },
-        TreeMessage::AskRoots { compare: true },
+        TreeMessage::AskRoots(AskRoots { compare: true }),
         TreeMessage::Agreed {
             placement: Placement::new(3),
             ms_ago: 7,
         },
-        TreeMessage::Roots {
+        TreeMessage::Roots(Roots {
             ready: true,
             hints: 1,
             repair_seq: 2,
             pairs: vec![report()],
-        },
+        }),
         TreeMessage::Leaves {
             entries: Vec::new(),
             more: false,

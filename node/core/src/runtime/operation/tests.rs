@@ -2,75 +2,63 @@
 
 use super::*;
 use crate::{
-    node::fixture::{Fixture, node, shared},
+    node::fixture::{Fixture, shared},
     runtime::context::Shared,
 };
 
 const MS: Duration = Duration::from_millis(1);
 
-/// A test operation that counts its answers and timeouts, and always asks for the same timeout instant.
+/// A test operation that counts its inputs, and always asks for the same timeout instant.
 #[derive(Debug)]
 struct Counter {
     wake: Instant,
-    round: u8,
-    next_timeout: u32,
-    answers: u32,
-    answers_max: u32,
+    request: RequestId,
+    slots: Slots,
+    inputs: u32,
 }
 
 impl Operation for Counter {
+    fn step(&mut self, _: &mut Cx<'_>, _: Input) -> Flow {
+        self.inputs += 1;
+        self.wait()
+    }
+
     fn wait(&self) -> Flow {
         Flow::Until(self.wake)
     }
 
-    fn on_stale(&mut self, _: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
-        self.answers += 1;
-        if self.answers == self.answers_max {
-            return Flow::Over;
+    fn tags(&self) -> Tags {
+        Tags {
+            request: Some(self.request),
+            slots: self.slots,
+            is_forwarded: true,
+            ..Tags::default()
         }
-        self.wait()
     }
+}
 
-    fn timeout(&mut self, _: &mut Cx<'_>) -> Flow {
-        self.next_timeout += 1;
-        self.wait()
-    }
-
-    fn expects(&self, round: u8) -> bool {
-        round == self.round
+/// Returns an operation that times out after 10 ms.
+fn counter(request: u64, slots: Slots) -> Counter {
+    Counter {
+        wake: Instant::START + 10 * MS,
+        request: RequestId(request),
+        slots,
+        inputs: 0,
     }
 }
 
 const KEY: OpHandle = OpHandle(5);
 
-/// Starts a `Counter` operation that times out after 10 ms, and ends with its second answer.
 fn running() -> (Shared, Operations) {
     let mut operations = Operations::default();
-    operations.run(
-        KEY,
-        Counter {
-            wake: Instant::START + 10 * MS,
-            round: 1,
-            next_timeout: 0,
-            answers: 0,
-            answers_max: 2,
-        },
-    );
+    operations.run(KEY, counter(0, Slots::None));
     (shared(3), operations)
 }
 
 fn at(shared: &mut Shared, operations: &mut Operations, time: Duration) -> u32 {
     shared.cluster.now.mono = Instant::START + time;
     operations.timeout(&mut shared.cx());
-    operations
-        .get::<Counter>(KEY)
-        .expect("it runs")
-        .next_timeout
-}
-
-fn answer(shared: &mut Shared, operations: &mut Operations, round: u8) {
-    let id = KEY.rpc(round);
-    operations.answer(id, |op| op.on_stale(&mut shared.cx(), node(2), id));
+    operations.get::<Counter>(KEY).expect("it runs").inputs
 }
 
 #[test]
@@ -90,22 +78,31 @@ fn an_operation_that_wants_to_be_woken_in_the_past_does_not_spin() {
 }
 
 #[test]
-fn an_answer_to_an_earlier_round_is_ignored() {
-    let (mut shared, mut operations) = running();
-    answer(&mut shared, &mut operations, 0);
-    answer(&mut shared, &mut operations, 1);
-    let counter = operations.get::<Counter>(KEY).expect("it runs");
-    assert_eq!(counter.answers, 1);
+fn a_refresh_and_a_cancellation_reach_only_the_operations_that_they_concern() {
+    let mut shared = shared(3);
+    let cx = &mut shared.cx();
+    let mut operations = Operations::default();
+    for (number, slots) in (0..).zip([Slots::None, Slots::One(1), Slots::One(2), Slots::All]) {
+        cx.spawn(OpHandle(number), counter(number, slots));
+    }
+    operations.refresh(cx, 2);
+    operations.cancel(cx, &[RequestId(3)].into());
+    let inputs =
+        [0, 1, 2, 3].map(|number| operations.get::<Counter>(OpHandle(number)).unwrap().inputs);
+    assert_eq!(inputs, [0, 0, 1, 2]);
 }
 
 #[test]
-fn an_operation_that_is_over_is_neither_answered_nor_woken() {
-    let (mut shared, mut operations) = running();
-    for _ in 0..3 {
-        answer(&mut shared, &mut operations, 1);
-    }
+fn an_operation_that_is_over_is_in_no_index() {
+    let (_, mut operations) = running();
+    assert_eq!(operations.of_kind::<Counter>(), [KEY].into());
+    assert_eq!(operations.forwarded(), 1);
+    operations.settle(KEY, Flow::Over);
     assert!(!operations.contains(KEY));
     assert_eq!(operations.next_timeout(), None);
+    assert!(operations.of_kind::<Counter>().is_empty());
+    assert!(operations.by_request.is_empty());
+    assert_eq!(operations.forwarded(), 0);
 }
 
 #[test]

@@ -1,23 +1,21 @@
 //! Reports what each replica of a key holds, and which hints exist for it. Nothing is merged or
 //! repaired.
 
-use std::collections::BTreeMap;
-
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Partition, Placement};
+use quorate_ring::{NodeId, Placement, Token};
 use quorate_wire::{
     AgreementReport, CopyState, Explanation, HintReport, ReplicaReport, Response, RoundReport,
     Version,
 };
 
 use crate::{
-    effect::notice::Notice,
-    message::{Class, Message, ReplicaState, RpcId, hint::HintMessage},
+    message::{ReplicaState, fetch::Fetch, hint::FetchHints},
     model::versions::{VersionSet, strong::Round},
-    replica::{Done, Held, Job, OpHandle},
+    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{FetchAnswer, Flow, Operation, Spawned},
+        gather::Gather,
+        operation::{Flow, Input, Operation},
     },
     serve::version,
     storage::{
@@ -26,175 +24,114 @@ use crate::{
     },
 };
 
+/// Asks the owners of a key for their records, and all members for their hints.
 #[derive(Debug)]
 pub(crate) struct ExplainOp {
     origin: Origin,
     record_key: RecordKey,
-    partition: Partition,
-    replicas: Vec<NodeId>,
-    reports: BTreeMap<NodeId, ReplicaReport>,
-    /// All members of the cluster; each is asked for its hints for the key.
-    others: Vec<NodeId>,
-    hints: BTreeMap<NodeId, Vec<HintReport>>,
+    /// The owners in order of preference.
+    owners: Vec<NodeId>,
+    records: Gather<Fetch>,
+    hints: Gather<FetchHints>,
     deadline: Instant,
 }
 
 impl ExplainOp {
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
-        record_key: RecordKey,
+        key: RecordKey,
         deadline: Instant,
     ) -> Self {
-        let replicas = cx.cluster.owners(&record_key);
-        let token = quorate_ring::Token::new(record_key.token);
-        let partition = cx.cluster.ring.partitions().of(token);
-        for node in replicas.clone() {
-            if node == cx.cluster.me {
-                cx.submit(key, &record_key, Job::Read);
-                continue;
-            }
-            let message = Message::Fetch {
-                id: RpcId(key.0),
-                epoch: cx.cluster.ring.epoch(),
-                key: record_key.clone(),
-                // Ask for no values: the report shows only the versions.
-                full_max: Some(0),
-                known: None,
-            };
-            cx.out.send(node, Class::Data, message);
-        }
-        let members = cx.cluster.ring.members().iter();
-        let others: Vec<NodeId> = members.map(|member| member.id).collect();
-        for node in &others {
-            let body = HintMessage::Ask {
-                key: record_key.clone(),
-            };
-            let id = RpcId(key.0);
-            cx.out.send(*node, Class::Data, Message::Hint { id, body });
-        }
-        let deadline = deadline.min(cx.now.mono + cx.limits.status_wait);
-        Self {
+        let mut op = Self {
             origin,
-            record_key,
-            partition,
-            replicas,
-            reports: BTreeMap::new(),
-            others,
-            hints: BTreeMap::new(),
-            deadline,
-        }
+            record_key: key.clone(),
+            owners: cx.cluster.owners(&key),
+            records: Gather::new(handle),
+            hints: Gather::secondary(handle),
+            deadline: deadline.min(cx.now.mono + cx.limits.status_wait),
+        };
+        // Ask for no values: the report shows only the versions.
+        let fetch = Fetch {
+            key: key.clone(),
+            full_max: Some(0),
+            known: None,
+        };
+        op.records.ask_all(cx, op.owners.iter().copied(), &fetch);
+        let members = cx.cluster.ring.members().iter().map(|member| member.id);
+        op.hints.ask_all(cx, members, &FetchHints { key });
+        op
     }
 
-    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, report: ReplicaReport) -> Flow {
-        if self.replicas.contains(&node) {
-            self.reports.insert(node, report);
-        }
-        self.check(cx)
-    }
-
-    fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let silent = |node: &NodeId| cx.cluster.reaches(*node) && !self.hints.contains_key(node);
-        if self.reports.len() < self.replicas.len() || self.others.iter().any(silent) {
-            return self.wait();
-        }
-        self.end(cx)
-    }
-
-    fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let mut replicas = Vec::with_capacity(self.replicas.len());
-        for node in &self.replicas {
-            let found = self.reports.remove(node);
-            replicas.push(found.unwrap_or_else(|| report(cx, *node, CopyState::Silent, None)));
-        }
+    fn explanation(&self, cx: &Cx<'_>) -> Explanation {
+        let token = self.record_key.token;
+        let partition = cx.cluster.ring.partitions().of(Token::new(token));
         let placement = cx.cluster.catalogue.placement(self.record_key.bucket);
         let placement = placement.unwrap_or(Placement::ALL);
-        let fallbacks = cx.cluster.ring.fallbacks(self.partition, placement);
-        let reply = Explanation {
-            token: self.record_key.token,
-            partition: self.partition.0,
-            replicas,
+        let fallbacks = cx.cluster.ring.fallbacks(partition, placement);
+        let replicas = self
+            .owners
+            .iter()
+            .map(|node| self.replica_report(cx, *node));
+        Explanation {
+            token,
+            partition: partition.0,
+            replicas: replicas.collect(),
             fallbacks: fallbacks.map(|node| cx.cluster.name(node)).collect(),
-            hints: std::mem::take(&mut self.hints)
-                .into_values()
-                .flatten()
-                .collect(),
+            hints: self.hint_reports(cx),
+        }
+    }
+
+    fn replica_report(&self, cx: &Cx<'_>, node: NodeId) -> ReplicaReport {
+        let state = match self.records.answer(node).map(|fetched| &fetched.state) {
+            None => CopyState::Silent,
+            Some(ReplicaState::Absent) => CopyState::Absent,
+            Some(ReplicaState::Present(bytes)) => match format::decode(&self.record_key, bytes) {
+                Ok(record) => return report(cx, node, CopyState::Present, Some(&record)),
+                Err(_) => CopyState::Unreadable,
+            },
+            // `Known` is never the answer, because the request names no record.
+            Some(ReplicaState::Known | ReplicaState::Unreadable) => CopyState::Unreadable,
         };
-        cx.reply(self.origin, Response::Explained(reply));
-        Flow::Over
+        report(cx, node, state, None)
+    }
+
+    fn hint_reports(&self, cx: &Cx<'_>) -> Vec<HintReport> {
+        let mut reports = Vec::new();
+        for (holder, held) in self.hints.answers() {
+            for (owner, bytes) in &held.hints {
+                if let Ok(record) = format::decode(&self.record_key, bytes) {
+                    reports.push(HintReport {
+                        holder: cx.cluster.name(holder),
+                        owner: cx.cluster.name(*owner),
+                        versions: shown(Some(&record.version_set)),
+                        clock: clock(Some(&record.version_set)),
+                    });
+                }
+            }
+        }
+        reports
     }
 }
 
 impl Operation for ExplainOp {
-    fn wait(&self) -> Flow {
-        Flow::Until(self.deadline)
-    }
-
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
-        let me = cx.cluster.me;
-        let report = match notice {
-            Notice::Local(Done::Read(Held::Absent)) => report(cx, me, CopyState::Absent, None),
-            Notice::Local(Done::Read(Held::Unreadable)) => {
-                report(cx, me, CopyState::Unreadable, None)
-            }
-            Notice::Local(Done::Read(Held::Present(stored))) => {
-                report(cx, me, CopyState::Present, Some(&stored.record))
-            }
-            Notice::Local(_)
-            | Notice::Read(_)
-            | Notice::Repaired(_)
-            | Notice::SlowRead
-            | Notice::Rows(..)
-            | Notice::Feed(..)
-            | Notice::Due
-            | Notice::Answered(..)
-            | Notice::Page(_) => {
-                return self.wait();
-            }
-        };
-        self.took(cx, me, report)
-    }
-
-    fn on_hint(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: HintMessage) -> Flow {
-        if let HintMessage::Held { hints, .. } = answer
-            && self.others.contains(&from)
-        {
-            let kept = hints.iter().filter_map(|(owner, bytes)| {
-                let record = format::decode(&self.record_key, bytes);
-                record.ok().map(|record| HintReport {
-                    holder: cx.cluster.name(from),
-                    owner: cx.cluster.name(*owner),
-                    versions: shown(Some(&record.version_set)),
-                    clock: clock(Some(&record.version_set)),
-                })
-            });
-            let kept = kept.collect();
-            self.hints.insert(from, kept);
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) if self.hints.owns(reply.id) => self.hints.collect(cx, reply),
+            Input::Reply(reply) => self.records.collect(cx, reply),
+            Input::Notice(_) | Input::Timeout | Input::Cancel | Input::Replan | Input::Refresh => {}
         }
-        self.check(cx)
-    }
-
-    fn on_fetched(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: FetchAnswer) -> Flow {
-        let report = match answer.state {
-            ReplicaState::Absent => report(cx, from, CopyState::Absent, None),
-            // `Known` is never the answer, because the request names no record.
-            ReplicaState::Known | ReplicaState::Unreadable => {
-                report(cx, from, CopyState::Unreadable, None)
-            }
-            ReplicaState::Present(bytes) => match format::decode(&self.record_key, &bytes) {
-                Ok(record) => report(cx, from, CopyState::Present, Some(&record)),
-                Err(_) => report(cx, from, CopyState::Unreadable, None),
-            },
-        };
-        self.took(cx, from, report)
-    }
-
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if cx.now.mono < self.deadline {
+        let expects_more = !self.records.is_complete()
+            || self.hints.pending().any(|node| cx.cluster.reaches(node));
+        if expects_more && cx.now.mono < self.deadline {
             return self.wait();
         }
-        self.end(cx)
+        cx.finish(self.origin, Response::Explained(self.explanation(cx)))
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(self.deadline)
     }
 }
 

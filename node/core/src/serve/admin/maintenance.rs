@@ -1,74 +1,82 @@
-//! Starts the maintenance requests of operators, and decides which role each one needs.
+//! Starts the maintenance requests of operators.
 //!
-//! Most requests are a [`Survey`], which asks every member. The reply names the nodes that did not answer.
+//! Most requests are a [`survey`] of every member. The reply names the nodes that did not answer.
 
-mod compact;
 mod hints;
 mod pairs;
 mod salvage;
 mod verify;
 
-use std::collections::BTreeMap;
-
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 use quorate_wire::{
-    ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, QuarantinePage, Response,
+    CompactionStatus, ErrorBody, ErrorCode, MaintenanceReply, MaintenanceRequest, Response,
     ScrubStatus, Timed,
 };
 
-use self::{compact::Compactions, hints::AllHints, pairs::RepairStatus, verify::VerifyOp};
+use self::verify::VerifyOp;
 use crate::{
+    cluster::hybrid_clock::no_time,
     message::{
-        Message, RpcId,
-        maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, ScrubProgress},
+        call::{Call, CountHints},
+        maintenance::{
+            AskCompaction, AskScrub, Discard, Drain, ListQuarantine, QUARANTINE_ITEMS_MAX,
+        },
+        sync::AskRoots,
     },
-    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{
-            Operations,
-            survey::{Question, Survey},
-        },
+        gather::Gather,
+        survey::survey,
     },
+    serve::{admin::status, validate::invalid},
 };
 
 /// Starts the operation that answers a maintenance request.
 pub(crate) fn begin(
     cx: &mut Cx<'_>,
-    operations: &mut Operations,
     origin: Origin,
     request: Timed<MaintenanceRequest>,
 ) -> Result<(), ErrorBody> {
-    let key = cx.out.op_key();
     let deadline = cx.cluster.deadline(request.timeout_ms);
+    // A node answers most requests from memory, so they get a shorter time.
+    let soon = cx.now.mono + cx.limits.status_wait;
+    let ring = cx.cluster.ring.members().iter().map(|member| member.id);
     match request.action {
-        MaintenanceRequest::Hints => operations.run(key, AllHints::survey(cx, key, origin)),
+        MaintenanceRequest::Hints => {
+            // Nodes that have left the ring may still hold hints.
+            let nodes = status::admitted_members(cx.cluster);
+            survey(cx, origin, nodes, &CountHints, soon, hints::report);
+        }
         MaintenanceRequest::Scrub { start } => {
-            operations.run(key, Scrubs::survey(cx, key, origin, start));
+            let call = AskScrub { begin: start };
+            survey(cx, origin, ring, &call, soon, report_scrubs);
         }
         MaintenanceRequest::Compact { start } => {
-            operations.run(key, Compactions::survey(cx, key, origin, start));
+            let call = AskCompaction { begin: start };
+            survey(cx, origin, ring, &call, soon, report_compactions);
         }
         MaintenanceRequest::Verify { after } => {
+            let key = cx.out.op_key();
             let op = VerifyOp::start(cx, key, origin, after.unwrap_or_default(), deadline);
-            operations.run(key, op);
+            cx.spawn(key, op);
         }
         MaintenanceRequest::Repair { bucket, start } => {
             let bucket = bucket.map(|name| cx.cluster.catalogue.find(&name));
             let placement = bucket.transpose()?.map(|bucket| bucket.info.placement());
-            operations.run(key, RepairStatus::survey(cx, key, origin, placement, start));
+            let call = AskRoots { compare: start };
+            survey(cx, origin, ring, &call, soon, move |cx, answers| {
+                pairs::report(cx, answers, placement)
+            });
         }
         MaintenanceRequest::Quarantine { node, after } => {
             let node = known_node(cx, &node)?;
-            // The listing shows each value's remaining time to live, so fail if the cluster's time is
-            // unknown.
-            cx.cluster_time_ms()
-                .ok_or_else(crate::cluster::hybrid_clock::no_time)?;
-            let body = MaintenanceMessage::ListQuarantine {
+            // The listing shows each value's remaining time to live, which needs the cluster's time.
+            cx.cluster_time_ms().ok_or_else(no_time)?;
+            let call = ListQuarantine {
                 first: after.unwrap_or_default(),
             };
-            operations.run(key, OneNode { origin }.ask(cx, key, node, body, deadline));
+            ask_one(cx, origin, node, &call, deadline, salvage::report);
         }
         MaintenanceRequest::Discard { node, ids } => {
             let node = known_node(cx, &node)?;
@@ -77,14 +85,16 @@ pub(crate) fn begin(
                     "at most {QUARANTINE_ITEMS_MAX} records are dropped at one time"
                 )));
             }
-            let body = MaintenanceMessage::Discard { keys: ids };
-            operations.run(key, OneNode { origin }.ask(cx, key, node, body, deadline));
+            let call = Discard { keys: ids };
+            ask_one(cx, origin, node, &call, deadline, |_, count| {
+                MaintenanceReply::Discard(*count)
+            });
         }
         MaintenanceRequest::Drain { node, on } => {
             let node = known_node(cx, &node)?;
-            let body = MaintenanceMessage::Drain { on };
-            let deadline = cx.now.mono + cx.limits.status_wait;
-            operations.run(key, OneNode { origin }.ask(cx, key, node, body, deadline));
+            ask_one(cx, origin, node, &Drain { on }, soon, |_, ()| {
+                MaintenanceReply::Drain
+            });
         }
     }
     Ok(())
@@ -100,134 +110,53 @@ fn known_node(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
     Ok(node)
 }
 
-fn invalid(message: String) -> ErrorBody {
-    ErrorBody::new(ErrorCode::InvalidArgument, message)
-}
-
-#[derive(Debug)]
-struct Scrubs {
+/// Makes a call to one node. The request fails if that node does not answer.
+fn ask_one<C: Call + Clone>(
+    cx: &mut Cx<'_>,
     origin: Origin,
-}
-
-impl Scrubs {
-    /// Asks all members for the progress of their scrubs (scans for disk damage). `begin` starts a new scrub.
-    fn survey(cx: &mut Cx<'_>, key: OpHandle, origin: Origin, begin: bool) -> Survey<Self> {
-        let members = cx.cluster.ring.members().iter().map(|member| member.id);
-        let members = members.collect();
-        let message = Message::Maintenance {
-            id: RpcId(key.0),
-            body: MaintenanceMessage::Scrub { begin },
+    node: NodeId,
+    call: &C,
+    deadline: Instant,
+    report: fn(&Cx<'_>, &C::Reply) -> MaintenanceReply,
+) {
+    survey(cx, origin, [node], call, deadline, move |cx, answers| {
+        let Some(answer) = answers.answer(node) else {
+            let message = format!("{} does not answer; ask again", cx.cluster.name(node));
+            return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };
-        let deadline = cx.now.mono + cx.limits.status_wait;
-        Survey::start(cx, Self { origin }, members, &message, deadline)
-    }
+        Response::Maintenance(report(cx, answer))
+    });
 }
 
-impl Question for Scrubs {
-    type Found = ScrubProgress;
-
-    fn read_maintenance(answer: MaintenanceMessage) -> Option<ScrubProgress> {
-        let MaintenanceMessage::Scrubbing(progress) = answer else {
-            return None;
-        };
-        Some(progress)
-    }
-
-    fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, ScrubProgress>) {
-        let rows = asked.iter().map(|node| {
-            let name = cx.cluster.name(*node);
-            found.get(node).map_or_else(
-                || ScrubStatus {
-                    node: name.clone(),
-                    silent: true,
-                    ..ScrubStatus::default()
-                },
-                |progress| row(name.clone(), progress),
-            )
-        });
-        let mut scrubs: Vec<ScrubStatus> = rows.collect();
-        scrubs.sort_by(|a, b| a.node.cmp(&b.node));
-        let reply = MaintenanceReply::Scrub(scrubs);
-        cx.reply(self.origin, Response::Maintenance(reply));
-    }
+fn report_compactions(cx: &Cx<'_>, answers: &Gather<AskCompaction>) -> Response {
+    let row = |node| CompactionStatus {
+        node: cx.cluster.name(node),
+        silent: !answers.has_answered(node),
+        ..answers.answer(node).cloned().unwrap_or_default()
+    };
+    let mut rows: Vec<_> = answers.asked().map(row).collect();
+    rows.sort_by(|a, b| a.node.cmp(&b.node));
+    Response::Maintenance(MaintenanceReply::Compact(rows))
 }
 
-/// A maintenance request that concerns only one node, and fails if that node does not answer.
-#[derive(Debug)]
-struct OneNode {
-    origin: Origin,
-}
-
-impl OneNode {
-    fn ask(
-        self,
-        cx: &mut Cx<'_>,
-        key: OpHandle,
-        node: NodeId,
-        body: MaintenanceMessage,
-        deadline: Instant,
-    ) -> Survey<Self> {
-        let id = RpcId(key.0);
-        let message = Message::Maintenance { id, body };
-        Survey::start(cx, self, vec![node], &message, deadline)
-    }
-}
-
-/// Converts the node's answer into the reply to the operator. Returns `None` for other messages.
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "only three messages are such answers"
-)]
-fn reply_of(cx: &Cx<'_>, answer: &MaintenanceMessage) -> Option<MaintenanceReply> {
-    match answer {
-        MaintenanceMessage::QuarantinePage { records, next } => {
-            Some(MaintenanceReply::Quarantine(QuarantinePage {
-                rows: records
-                    .iter()
-                    .filter_map(|(id, value)| salvage::row(cx, id, value))
-                    .collect(),
-                next: (!next.is_empty()).then(|| next.clone()),
-            }))
+fn report_scrubs(cx: &Cx<'_>, answers: &Gather<AskScrub>) -> Response {
+    let row = |node| {
+        let progress = answers.answer(node).copied().unwrap_or_default();
+        ScrubStatus {
+            node: cx.cluster.name(node),
+            silent: !answers.has_answered(node),
+            wished: progress.wished,
+            fulfilled: progress.fulfilled,
+            passes: progress.passes,
+            running: progress.running,
+            reached_millionths: progress.reached_millionths,
+            records: progress.records,
+            bytes: progress.bytes,
+            damaged: progress.damaged,
+            ended_ms_ago: progress.ended_ms_ago,
         }
-        MaintenanceMessage::Discarded { count } => Some(MaintenanceReply::Discard(*count)),
-        MaintenanceMessage::Drained { .. } => Some(MaintenanceReply::Drain),
-        _ => None,
-    }
-}
-
-impl Question for OneNode {
-    type Found = MaintenanceMessage;
-
-    fn read_maintenance(answer: MaintenanceMessage) -> Option<MaintenanceMessage> {
-        Some(answer)
-    }
-
-    fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, MaintenanceMessage>) {
-        let answer = found.values().next();
-        let response = match answer.and_then(|answer| reply_of(cx, answer)) {
-            Some(reply) => Response::Maintenance(reply),
-            None => {
-                let names = cx.cluster.names(asked.iter().copied()).join(", ");
-                let message = format!("{names} does not answer; ask again");
-                Response::Error(ErrorBody::new(ErrorCode::Unavailable, message))
-            }
-        };
-        cx.reply(self.origin, response);
-    }
-}
-
-fn row(node: String, progress: &ScrubProgress) -> ScrubStatus {
-    ScrubStatus {
-        node,
-        silent: false,
-        wished: progress.wished,
-        fulfilled: progress.fulfilled,
-        passes: progress.passes,
-        running: progress.running,
-        reached_millionths: progress.reached_millionths,
-        records: progress.records,
-        bytes: progress.bytes,
-        damaged: progress.damaged,
-        ended_ms_ago: progress.ended_ms_ago,
-    }
+    };
+    let mut rows: Vec<_> = answers.asked().map(row).collect();
+    rows.sort_by(|a, b| a.node.cmp(&b.node));
+    Response::Maintenance(MaintenanceReply::Scrub(rows))
 }

@@ -2,107 +2,87 @@
 
 use std::collections::BTreeMap;
 
-use quorate_gossip::{Instant, State};
+use quorate_gossip::State;
 use quorate_ring::{Member, NodeId, Ring};
 use quorate_wire::{ClusterStatus, NodeState, NodeStatus, Response};
 
 use crate::{
     cluster::Cluster,
-    message::{Message, RpcId},
-    replica::OpHandle,
+    message::call::AskStatus,
     runtime::{
         context::{Cx, Origin},
-        operation::survey::{Question, Survey},
+        gather::Gather,
+        survey::survey,
     },
 };
 
-/// What each member reports about itself.
-#[derive(Debug)]
-pub(crate) struct AllStatus {
-    origin: Origin,
+/// Starts the survey.
+pub(crate) fn begin(cx: &mut Cx<'_>, origin: Origin) {
+    let members = admitted_members(cx.cluster);
+    let deadline = cx.now.mono + cx.limits.status_wait;
+    survey(cx, origin, members, &AskStatus, deadline, report);
 }
 
-impl AllStatus {
-    pub(crate) fn survey(
-        cx: &mut Cx<'_>,
-        key: OpHandle,
-        origin: Origin,
-        asked: Vec<NodeId>,
-        deadline: Instant,
-    ) -> Survey<Self> {
-        let message = Message::Status { id: RpcId(key.0) };
-        Survey::start(cx, Self { origin }, asked, &message, deadline)
-    }
-}
-
-impl Question for AllStatus {
-    type Found = NodeStatus;
-
-    fn read_status(status: NodeStatus) -> Option<NodeStatus> {
-        Some(status)
-    }
-
-    fn reply(self, cx: &mut Cx<'_>, _: &[NodeId], mut found: BTreeMap<NodeId, NodeStatus>) {
-        let mut nodes: Vec<NodeStatus> = Vec::new();
-        let members = members(cx.cluster);
-        let has_sites = members.iter().any(|member| member.site != members[0].site);
-        for member in members {
-            let mut row = found.remove(&member.id).unwrap_or_default();
-            row.draining |= cx.cluster.draining.contains(&member.id);
-            let is_barred = cx.cluster.is_barred(member.id);
-            row.applicant = is_barred && cx.cluster.is_pending(&member.name);
-            let state = if !is_barred {
-                cx.cluster.gossip.state(member.id).unwrap_or(State::Up)
-            } else if cx.cluster.is_applying(member.id) {
-                State::Up
-            } else {
-                State::Down
-            };
-            row.rebuilding |= cx.cluster.config.suspends(member.id);
-            row.name.clone_from(&member.name);
-            row.address.clone_from(&member.address);
-            row.zone.clone_from(&member.zone);
-            if has_sites {
-                row.site.clone_from(&member.site);
-            }
-            row.weight = member.weight;
-            row.owned_millionths = owned(cx, member.id);
-            if has_left(cx.cluster, member.id) && row.hints_held == 0 {
-                // Omit a node that has left the ring and holds no hints.
-                continue;
-            }
-            row.state = match state {
-                State::Suspect => NodeState::Suspect,
-                State::Down => NodeState::Down,
-                State::Up => state_of_live(cx, member.id),
-            };
-            if row.id.is_none()
-                && let Some((update, _)) = cx.cluster.gossip.row(member.id)
-                && update.uuid.get() != 0
-            {
-                row.id = Some(update.uuid.to_string());
-            }
-            nodes.push(row);
-        }
-        nodes.sort_by(|a, b| a.name.cmp(&b.name));
-        let kept: Vec<_> = nodes
-            .iter()
-            .flat_map(|node| node.hints_for.clone())
-            .collect();
-        for node in &mut nodes {
-            let for_it = kept.iter().filter(|(name, _)| *name == node.name);
-            node.hints_owed = for_it.map(|(_, count)| count).sum();
-        }
-        let reply = ClusterStatus {
-            cluster_name: cx.cluster.name.clone(),
-            cluster_id: format!("{:032x}", cx.cluster.id),
-            epoch: cx.cluster.ring.epoch().get(),
-            ring_state: cx.cluster.config.phase,
-            nodes,
-            under_replicated: cx.cluster.catalogue.under_replicated(&cx.cluster.ring),
+fn report(cx: &Cx<'_>, answers: &Gather<AskStatus>) -> Response {
+    let mut nodes: Vec<NodeStatus> = Vec::new();
+    let members = members(cx.cluster);
+    let has_sites = members.iter().any(|member| member.site != members[0].site);
+    for member in members {
+        let mut row = answers.answer(member.id).cloned().unwrap_or_default();
+        row.draining |= cx.cluster.draining.contains(&member.id);
+        let is_barred = cx.cluster.is_barred(member.id);
+        row.applicant = is_barred && cx.cluster.is_pending(&member.name);
+        let state = if !is_barred {
+            cx.cluster.gossip.state(member.id).unwrap_or(State::Up)
+        } else if cx.cluster.is_applying(member.id) {
+            State::Up
+        } else {
+            State::Down
         };
-        cx.reply(self.origin, Response::Status(reply));
+        row.rebuilding |= cx.cluster.config.suspends(member.id);
+        row.name.clone_from(&member.name);
+        row.address.clone_from(&member.address);
+        row.zone.clone_from(&member.zone);
+        if has_sites {
+            row.site.clone_from(&member.site);
+        }
+        row.weight = member.weight;
+        row.owned_millionths = owned(cx, member.id);
+        if has_left(cx.cluster, member.id) && row.hints_held == 0 {
+            // Omit a node that has left the ring and holds no hints.
+            continue;
+        }
+        row.state = match state {
+            State::Suspect => NodeState::Suspect,
+            State::Down => NodeState::Down,
+            State::Up => state_of_live(cx, member.id),
+        };
+        if row.id.is_none()
+            && let Some((update, _)) = cx.cluster.gossip.row(member.id)
+            && update.uuid.get() != 0
+        {
+            row.id = Some(update.uuid.to_string());
+        }
+        nodes.push(row);
     }
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let kept: Vec<_> = nodes
+        .iter()
+        .flat_map(|node| node.hints_for.clone())
+        .collect();
+    for node in &mut nodes {
+        let for_it = kept.iter().filter(|(name, _)| *name == node.name);
+        node.hints_owed = for_it.map(|(_, count)| count).sum();
+    }
+    let reply = ClusterStatus {
+        cluster_name: cx.cluster.name.clone(),
+        cluster_id: format!("{:032x}", cx.cluster.id),
+        epoch: cx.cluster.ring.epoch().get(),
+        ring_state: cx.cluster.config.phase,
+        nodes,
+        under_replicated: cx.cluster.catalogue.under_replicated(&cx.cluster.ring),
+    };
+    Response::Status(reply)
 }
 
 /// All members: in the ring, joining or leaving it, and pending.
@@ -121,10 +101,9 @@ pub(crate) fn members(cluster: &Cluster) -> Vec<Member> {
 }
 
 /// The members that can be asked: all but the barred ones.
-pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<Member> {
-    let mut members = members(cluster);
-    members.retain(|member| !cluster.is_barred(member.id));
-    members
+pub(crate) fn admitted_members(cluster: &Cluster) -> Vec<NodeId> {
+    let members = members(cluster).into_iter().map(|member| member.id);
+    members.filter(|node| !cluster.is_barred(*node)).collect()
 }
 
 /// True if the node has left the ring in an orderly way.

@@ -16,8 +16,11 @@ use quorate_wire::{
 use crate::{
     effect::api::HostStatus,
     message::{
-        ForwardRequest, Message, Principal, Role, RpcId, gc::GcMessage,
-        maintenance::MaintenanceMessage, ring::RingMessage,
+        ForwardRequest, Message, Principal, Role, RpcId,
+        fetch::Fetch,
+        gc::GcMessage,
+        maintenance::{Drain, MaintenanceMessage},
+        ring::RingMessage,
     },
     model::gc_epoch::GcEpoch,
     node::fixture::{Fixture, node, record_key},
@@ -27,7 +30,10 @@ use crate::{
 /// Counts the `Fetch` messages that the node has sent to find out whether a write was applied.
 fn questions(fixture: &mut Fixture) -> usize {
     let questions = fixture.take(|message| match message {
-        Message::Fetch { full_max, .. } if *full_max != Some(0) => Some(()),
+        Message::Fetch {
+            request: Fetch { full_max, .. },
+            ..
+        } if *full_max != Some(0) => Some(()),
         _ => None,
     });
     questions.len()
@@ -193,7 +199,7 @@ fn a_drained_node_serves_other_nodes_and_no_clients() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let id = RpcId(1);
-    let body = MaintenanceMessage::Drain { on: true };
+    let body = MaintenanceMessage::Drain(Drain { on: true });
     fixture.hear(2, Message::Maintenance { id, body });
     let get = fixture.get(&key, 1);
     assert_eq!(fixture.code(get), "overloaded");

@@ -27,14 +27,14 @@ use crate::{
     cluster::buckets::Bucket,
     effect::{event::Event, notice::Notice},
     message::{
-        Class, Message,
+        Class, Message, RpcId,
         feed::{FeedMessage, LogAnswer, LogRequest},
     },
     model::quorum::Quorum,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation, Spawned},
+        operation::{Flow, Input, Operation, Tags},
         resend::Resend,
     },
     serve::{KEYS_PAGE_MAX, get, validate::invalid},
@@ -79,7 +79,7 @@ pub(crate) struct FeedOp {
     handed: BTreeSet<u64>,
     /// The distinct majorities of the partitions that the consumer follows.
     quorums: Arc<BTreeSet<Quorum>>,
-    round: u8,
+    round: RpcId,
     round_began: Instant,
     step: PageStep,
     resend: Resend,
@@ -158,7 +158,7 @@ impl FeedOp {
             cursor,
             is_first,
             quorums: Arc::default(),
-            round: 0,
+            round: key.rpc(),
             round_began: cx.now.mono,
             step: PageStep::Paused(deadline),
             resend: Resend::new(cx.limits.replica_limit_min),
@@ -191,7 +191,7 @@ impl FeedOp {
     }
 
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
-        self.round = self.round.wrapping_add(1);
+        self.round = self.round.next_round();
         self.is_notified = false;
         self.first_read += std::mem::take(&mut self.names).wanted.len();
         self.answers.clear();
@@ -240,7 +240,7 @@ impl FeedOp {
                     log.node,
                     Class::Data,
                     Message::Feed {
-                        id: self.key.rpc(self.round),
+                        id: self.round,
                         body,
                     },
                 );
@@ -252,13 +252,7 @@ impl FeedOp {
         self.quorums.iter().all(|quorum| quorum.is_met(&counts))
     }
 
-    fn take_log(
-        &mut self,
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        answer: LogAnswer,
-        spawn: &mut Spawned,
-    ) -> Flow {
+    fn take_log(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: LogAnswer) -> Flow {
         let (PageStep::Asking(until), Some(log)) = (
             &self.step,
             self.cursor.logs.iter().find(|log| log.node == from),
@@ -293,7 +287,7 @@ impl FeedOp {
             .iter()
             .all(|log| has_answered(log.node) || !cx.cluster.reaches(log.node))
         {
-            return self.begin_reads(cx, spawn);
+            return self.begin_reads(cx);
         }
         // A log that misses the first round may cost a resync later, so that round waits longer.
         if !self.is_first && self.is_majority(has_answered) {
@@ -304,7 +298,7 @@ impl FeedOp {
         self.wait()
     }
 
-    fn begin_reads(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+    fn begin_reads(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.is_first && !self.is_majority(|node| self.answers.contains_key(&node)) {
             return self.fail_without_majority(cx);
         }
@@ -314,11 +308,11 @@ impl FeedOp {
             open: 0,
             until: cx.now.mono + self.step_time(cx),
         };
-        self.read(cx, spawn)
+        self.read(cx)
     }
 
     /// Starts reads while the page has room. Ends the round when none is open.
-    fn read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+    fn read(&mut self, cx: &mut Cx<'_>) -> Flow {
         let PageStep::Reading {
             started,
             open,
@@ -338,14 +332,13 @@ impl FeedOp {
                 number: self.first_read + *started,
                 bytes: 0,
             };
-            if let Ok(read) = get::for_feed(
+            if let Ok(()) = get::for_feed(
                 cx,
                 origin,
                 wanted.key.clone(),
                 wanted.notifiers.clone(),
                 deadline,
             ) {
-                spawn.push(read);
                 *open += 1;
             }
             *started += 1;
@@ -357,13 +350,7 @@ impl FeedOp {
         }
     }
 
-    fn take_read(
-        &mut self,
-        cx: &mut Cx<'_>,
-        number: usize,
-        answer: Response,
-        spawn: &mut Spawned,
-    ) -> Flow {
+    fn take_read(&mut self, cx: &mut Cx<'_>, number: usize, answer: Response) -> Flow {
         let (PageStep::Reading { open, .. }, Some(at)) =
             (&mut self.step, number.checked_sub(self.first_read))
         else {
@@ -390,7 +377,7 @@ impl FeedOp {
                 self.page.digests.extend(digest);
             }
         }
-        self.read(cx, spawn)
+        self.read(cx)
     }
 
     /// Moves the cursor. Then answers, or goes on until there is something to tell.
@@ -504,28 +491,18 @@ impl FeedOp {
         cx.reply(self.origin, Response::Error(error));
         Flow::Over
     }
-}
 
-impl Operation for FeedOp {
-    fn wait(&self) -> Flow {
-        Flow::Until(match self.step {
-            PageStep::Asking(until) => until.min(self.resend.due()),
-            PageStep::Reading { .. } => self.deadline,
-            PageStep::Queued(until) | PageStep::Paused(until) => until,
-        })
-    }
-
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
         if matches!((&self.step, &notice), (PageStep::Queued(_), Notice::Due)) {
             self.begin_round(cx);
             self.wait()
         } else if let Notice::Answered(number, answer) = notice {
-            self.take_read(cx, number, *answer, spawn)
+            self.take_read(cx, number, *answer)
         } else if let Notice::Feed(from, round, answer) = notice
             && round == self.round
         {
             match answer {
-                FeedMessage::Log(answer) => self.take_log(cx, from, answer, spawn),
+                FeedMessage::Log(answer) => self.take_log(cx, from, answer),
                 FeedMessage::Notify => self.notified(cx),
                 FeedMessage::Gone => {
                     let why = format!(
@@ -540,7 +517,7 @@ impl Operation for FeedOp {
                 | FeedMessage::Ask(_) => self.wait(),
             }
         } else if matches!(self.step, PageStep::Asking(until) if until <= cx.now.mono) {
-            self.begin_reads(cx, spawn)
+            self.begin_reads(cx)
         } else {
             self.wait()
         }
@@ -566,10 +543,6 @@ impl Operation for FeedOp {
         self.wait()
     }
 
-    fn origin(&self) -> Option<Origin> {
-        Some(self.origin)
-    }
-
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         let message = "the page of the feed was not complete in time; try again";
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
@@ -585,5 +558,29 @@ impl Operation for FeedOp {
             Ok(()) => self.wait(),
             Err(error) => self.fail(cx, error),
         }
+    }
+}
+
+impl Operation for FeedOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Notice(notice) => self.notice(cx, notice),
+            Input::Timeout => self.timeout(cx),
+            Input::Cancel => self.on_cancel(cx),
+            Input::Replan => self.replan(cx),
+            Input::Reply(_) | Input::Refresh => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(match self.step {
+            PageStep::Asking(until) => until.min(self.resend.due()),
+            PageStep::Reading { .. } => self.deadline,
+            PageStep::Queued(until) | PageStep::Paused(until) => until,
+        })
+    }
+
+    fn tags(&self) -> Tags {
+        Tags::cancellable(self.origin)
     }
 }

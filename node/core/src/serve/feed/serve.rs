@@ -79,8 +79,8 @@ impl Feeds {
             | FeedMessage::Notify
             | FeedMessage::Log(_)
             | FeedMessage::Gone => {
-                let (key, round) = OpHandle::of(id);
-                cx.out.notify(key, Notice::Feed(from, round, body));
+                cx.out
+                    .notify(OpHandle::of(id), Notice::Feed(from, id, body));
             }
         }
     }

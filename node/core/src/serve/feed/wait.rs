@@ -28,7 +28,7 @@ use super::{
 use crate::{
     effect::notice::Notice,
     message::{
-        Class, Message,
+        Class, Message, RpcId,
         feed::{FeedMessage, Interest},
     },
     model::{
@@ -38,7 +38,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation, Spawned},
+        operation::{Flow, Input, Operation, Tags},
     },
     serve::{
         get,
@@ -77,6 +77,7 @@ pub(crate) struct WaitOp {
     /// What the caller has seen of a key. `None` if that was in an earlier bucket or cluster.
     known: Option<Context>,
     round: u8,
+    rpc: RpcId,
     confirmed: Nodes,
     is_notified: bool,
     /// The next round does not begin before this instant.
@@ -147,6 +148,7 @@ impl WaitOp {
             record_key,
             known,
             round: 0,
+            rpc: key.rpc(),
             confirmed: Nodes::new(),
             is_notified: false,
             earliest: cx.now.mono,
@@ -170,6 +172,7 @@ impl WaitOp {
             return;
         }
         (self.round, self.is_notified) = (self.round.wrapping_add(1), false);
+        self.rpc = self.rpc.next_round();
         // The first notifications are those of one write, at each of its owners.
         self.earliest =
             now + PAUSE_MAX.min(Duration::from_millis(self.round.saturating_sub(4).into()) * 10);
@@ -224,18 +227,12 @@ impl WaitOp {
         };
         for node in owners {
             let body = request(interest);
-            cx.out.send(
-                node,
-                Class::Data,
-                Message::Feed {
-                    id: self.key.rpc(self.round),
-                    body,
-                },
-            );
+            cx.out
+                .send(node, Class::Data, Message::Feed { id: self.rpc, body });
         }
     }
 
-    fn confirm(&mut self, cx: &mut Cx<'_>, from: NodeId, spawn: &mut Spawned) -> Flow {
+    fn confirm(&mut self, cx: &mut Cx<'_>, from: NodeId) -> Flow {
         self.confirmed.push(from);
         if !matches!(self.step, WaitStep::Watching(_)) {
             return self.wait();
@@ -247,24 +244,24 @@ impl WaitOp {
                 .missing(has_confirmed)
                 .all(|node| !cx.cluster.reaches(node));
         if is_enough {
-            self.read(cx, spawn)
+            self.read(cx)
         } else {
             self.wait()
         }
     }
 
-    fn read(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+    fn read(&mut self, cx: &mut Cx<'_>) -> Flow {
         if !matches!(self.step, WaitStep::Watching(_)) {
             return self.wait();
         }
         self.step = WaitStep::Reading;
         self.examined = 0;
         self.enough = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
-        self.spawn_read(cx, None, spawn)
+        self.spawn_read(cx, None)
     }
 
     /// Starts the read, or the rest of it after a `short` page.
-    fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>, spawn: &mut Spawned) -> Flow {
+    fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>) -> Flow {
         let origin = Origin::Query {
             query: self.key,
             number: 0,
@@ -278,11 +275,11 @@ impl WaitOp {
                     Some(page) => QueryOp::resume(cx, key, origin, query, page, self.deadline),
                     None => QueryOp::start(cx, key, origin, query, self.deadline),
                 };
-                op.map(|op| (key, Box::new(op) as Box<dyn Operation>))
+                op.map(|op| cx.spawn(key, op))
             }
         };
         match read {
-            Ok(read) => spawn.push(read),
+            Ok(()) => {}
             Err(error) => return self.end(cx, Response::Error(error)),
         }
         self.wait()
@@ -314,7 +311,7 @@ impl WaitOp {
         is_same.then(|| got.siblings.iter().collect())
     }
 
-    fn take_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply, spawn: &mut Spawned) -> Flow {
+    fn take_page(&mut self, cx: &mut Cx<'_>, mut page: QueryReply) -> Flow {
         self.examined = self.examined.saturating_add(page.examined);
         page.examined = self.examined;
         let is_part =
@@ -322,7 +319,7 @@ impl WaitOp {
         if !is_part {
             self.take_answer(cx, Response::Found(page))
         } else if cx.now.mono < self.enough {
-            self.spawn_read(cx, Some(page), spawn)
+            self.spawn_read(cx, Some(page))
         } else {
             // Nobody knows whether the rest has changed. The cursor tells the caller so.
             self.end(cx, Response::Found(page))
@@ -396,35 +393,24 @@ impl WaitOp {
         cx.reply(self.origin, response);
         Flow::Over
     }
-}
 
-impl Operation for WaitOp {
-    fn wait(&self) -> Flow {
-        Flow::Until(match self.step {
-            WaitStep::Queued(at) | WaitStep::Watching(at) => at,
-            WaitStep::Sleeping(at) => at.min(self.renewal),
-            // The read answers by the deadline, and its error says more.
-            WaitStep::Reading => self.deadline + PAUSE_MAX,
-        })
-    }
-
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
         if let Notice::Answered(_, answer) = notice {
             if let Response::Found(page) = *answer {
-                return self.take_page(cx, page, spawn);
+                return self.take_page(cx, page);
             }
             self.take_answer(cx, *answer)
         } else if let Notice::Feed(from, round, answer) = notice {
-            match (round == self.round, answer == FeedMessage::Notify) {
+            match (round == self.rpc, answer == FeedMessage::Notify) {
                 (true, true) => self.notified(cx),
-                (true, false) => self.confirm(cx, from, spawn),
+                (true, false) => self.confirm(cx, from),
                 (false, _) => self.wait(),
             }
         } else if matches!(self.step, WaitStep::Queued(_)) {
             self.watch(cx);
             self.wait()
         } else {
-            self.read(cx, spawn)
+            self.read(cx)
         }
     }
 
@@ -442,10 +428,6 @@ impl Operation for WaitOp {
         self.wait()
     }
 
-    fn origin(&self) -> Option<Origin> {
-        Some(self.origin)
-    }
-
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         let message = "given up by whoever asked for it";
         self.end(
@@ -456,5 +438,30 @@ impl Operation for WaitOp {
 
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.notified(cx)
+    }
+}
+
+impl Operation for WaitOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Notice(notice) => self.notice(cx, notice),
+            Input::Timeout => self.timeout(cx),
+            Input::Cancel => self.on_cancel(cx),
+            Input::Replan => self.replan(cx),
+            Input::Reply(_) | Input::Refresh => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(match self.step {
+            WaitStep::Queued(at) | WaitStep::Watching(at) => at,
+            WaitStep::Sleeping(at) => at.min(self.renewal),
+            // The read answers by the deadline, and its error says more.
+            WaitStep::Reading => self.deadline + PAUSE_MAX,
+        })
+    }
+
+    fn tags(&self) -> Tags {
+        Tags::cancellable(self.origin)
     }
 }

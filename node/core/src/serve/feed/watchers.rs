@@ -26,7 +26,7 @@ type WatcherKey = (BucketId, Option<u64>, NodeId, OpHandle);
 
 fn key_of(from: NodeId, id: RpcId, interest: Interest) -> WatcherKey {
     let token = (interest.first == interest.last).then_some(interest.first);
-    (interest.bucket, token, from, OpHandle::of(id).0)
+    (interest.bucket, token, from, OpHandle::of(id))
 }
 
 #[derive(Debug)]

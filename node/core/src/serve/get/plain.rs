@@ -10,6 +10,7 @@
 //! repair in the background. A repair is always a merge.
 
 mod answers;
+mod call;
 mod digest;
 mod fallback;
 mod hedge;
@@ -24,13 +25,14 @@ use quorate_gossip::Instant;
 use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 
+use self::call::{Answer, FetchedCopy, ReadCall};
 use crate::{
     cluster::{hybrid_clock::no_time, owners::SiteScope},
     effect::{
         event::Event,
         notice::{Notice, ReadOutcome, Repaired},
     },
-    message::{Class, Message, RpcId, hint::HintMessage},
+    message::fetch::Fetch,
     model::{
         gc_epoch::GcEpoch,
         quorum::{FallbackReads, Nodes, Quorum, Threshold},
@@ -39,13 +41,11 @@ use crate::{
     replica::{DamageId, Done, Held, Job, OpHandle, Stored},
     runtime::{
         context::{Cx, Origin},
-        operation::{FetchAnswer, Flow, Operation, Spawned},
+        gather::Gather,
+        operation::{Claim, Flow, Input, Operation, Slots, Tags, cancelled},
     },
     serve::version,
-    storage::{
-        RecordKey, feed::state_digest, format::Record, gc_epochs::slot_of,
-        identity::state::Lifecycle,
-    },
+    storage::{RecordKey, feed::state_digest, identity::state::Lifecycle},
 };
 
 /// The recipient of a read's result.
@@ -79,53 +79,6 @@ pub(crate) struct ReadRules {
     pub(crate) trusts_absence: bool,
 }
 
-/// The record of a node that answered.
-#[derive(Debug)]
-enum FetchedCopy {
-    Nothing,
-    Full(Arc<Stored>),
-    /// The record without its large values.
-    Digest(Box<Record>),
-}
-
-impl FetchedCopy {
-    /// Returns the versions and clock of the fetched record. Large values may have been left out.
-    fn outline(&self) -> Option<&VersionSet> {
-        match self {
-            Self::Nothing => None,
-            Self::Full(stored) => Some(&stored.record.version_set),
-            Self::Digest(record) => Some(&record.version_set),
-        }
-    }
-}
-
-/// The state of the request to one replica or fallback.
-#[derive(Debug)]
-enum FetchState {
-    Waiting {
-        sent: Instant,
-        /// True if the request asked for the full record, not for a digest without large values.
-        full: bool,
-        /// When to ask another replica as well (a hedge), if this node is still silent. None to
-        /// never hedge.
-        hedge: Option<Instant>,
-    },
-    Answered {
-        known: FetchedCopy,
-        counts: bool,
-    },
-    Failed,
-}
-
-impl FetchState {
-    const fn known(&self) -> Option<&FetchedCopy> {
-        match self {
-            Self::Answered { known, .. } => Some(known),
-            Self::Waiting { .. } | Self::Failed => None,
-        }
-    }
-}
-
 #[derive(Debug)]
 enum ReadPhase {
     Gathering,
@@ -152,7 +105,9 @@ pub(crate) struct ReadOp {
     /// The nodes whose answers count as a fallback's in a sloppy quorum: the fallback nodes that were
     /// asked for hints, and replicas whose data is not trusted yet (see `take_as_fallback`).
     fallbacks: Vec<NodeId>,
-    asked: BTreeMap<NodeId, FetchState>,
+    calls: Gather<ReadCall, Answer>,
+    /// The hedges that were due up to this instant have been handled.
+    hedged_until: Option<Instant>,
     /// A record that replicas need not send, because this node has it.
     known: Option<Arc<Stored>>,
     phase: ReadPhase,
@@ -224,7 +179,8 @@ impl ReadOp {
             record_key,
             rules,
             fallbacks: Vec::new(),
-            asked: BTreeMap::new(),
+            calls: Gather::new(key),
+            hedged_until: None,
             known: None,
             phase: ReadPhase::Gathering,
             late: deadline,
@@ -341,45 +297,42 @@ impl ReadOp {
     fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, full: bool) {
         let sent = cx.now.mono;
         let hedge = self.hedge_at(cx, node);
-        let waiting = FetchState::Waiting { sent, full, hedge };
-        self.asked.insert(node, waiting);
         self.late = sent + cx.rpc_timeout(node);
         self.wake = hedge
             .map_or(self.late, |at| at.min(self.late))
             .min(self.wake);
-        if self.fallbacks.contains(&node) {
-            let body = HintMessage::Ask {
+        let mut call = ReadCall {
+            fetch: Fetch {
                 key: self.record_key.clone(),
-            };
-            let id = RpcId(self.key.0);
-            return cx.out.send(node, Class::Data, Message::Hint { id, body });
-        }
-        if node == cx.cluster.me {
-            cx.submit(self.key, &self.record_key, Job::Read);
-            return;
-        }
-        cx.peers.asks(node, sent);
-        let message = Message::Fetch {
-            id: RpcId(self.key.0),
-            epoch: cx.cluster.ring.epoch(),
-            key: self.record_key.clone(),
-            full_max: (!full).then_some(cx.limits.full_max),
-            known: self.known.as_deref().map(Stored::fingerprint),
+                full_max: (!full).then_some(cx.limits.full_max),
+                known: None,
+            },
+            is_fallback: self.fallbacks.contains(&node),
+            hedge,
         };
-        cx.out.send(node, Class::Data, message);
+        if call.is_fallback {
+            self.calls.ask(cx, node, call);
+        } else if node == cx.cluster.me {
+            // A job returns the decoded record, which a message to this node would not.
+            cx.submit(self.key, &self.record_key, Job::Read);
+            self.calls.expect(cx, node, call);
+        } else {
+            call.fetch.known = self.known.as_deref().map(Stored::fingerprint);
+            cx.peers.asks(node, sent);
+            self.calls.ask(cx, node, call);
+        }
     }
 
     /// Records the answer of a node. `counts` says whether it may count towards the quorum.
-    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, known: FetchedCopy, counts: bool) -> Flow {
+    fn took(&mut self, cx: &mut Cx<'_>, node: NodeId, copy: FetchedCopy, counts: bool) -> Flow {
         if let (ReadFor::Client { origin, .. }, FetchedCopy::Full(stored)) =
-            (&mut self.reader, &known)
+            (&mut self.reader, &copy)
             && let Err(error) = cx.hold_for(origin, stored)
         {
             return self.end(cx, Err(error));
         }
         let counts = counts || self.take_as_fallback(cx, node);
-        self.asked
-            .insert(node, FetchState::Answered { known, counts });
+        self.calls.record(node, Answer::Copy { copy, counts });
         match self.phase {
             ReadPhase::Gathering => self.check(cx),
             ReadPhase::Repairing { .. } => self.may_hold(cx, node),
@@ -388,7 +341,7 @@ impl ReadOp {
 
     /// Records that a node has no usable copy of the key.
     fn failed(&mut self, cx: &mut Cx<'_>, node: NodeId) -> Flow {
-        self.asked.insert(node, FetchState::Failed);
+        self.calls.record(node, Answer::Failed);
         match self.phase {
             ReadPhase::Gathering => self.check(cx),
             ReadPhase::Repairing { .. } => {
@@ -401,8 +354,8 @@ impl ReadOp {
     /// True if `node` has sent an answer that counts towards the quorum.
     fn counts(&self, node: NodeId) -> bool {
         matches!(
-            self.asked.get(&node),
-            Some(FetchState::Answered { counts: true, .. })
+            self.calls.answer(node),
+            Some(Answer::Copy { counts: true, .. })
         )
     }
 
@@ -413,7 +366,7 @@ impl ReadOp {
 
     /// Returns the number of answers that count towards the quorum.
     fn counted(&self) -> usize {
-        self.asked.keys().filter(|node| self.counts(**node)).count()
+        self.calls.asked().filter(|node| self.counts(*node)).count()
     }
 
     /// Returns the number of answers from fallbacks that count towards the quorum.
@@ -429,9 +382,19 @@ impl ReadOp {
         self.counted() - self.fallbacks_answered()
     }
 
-    fn is_waiting(&self) -> bool {
-        let waiting = |asked: &FetchState| matches!(asked, FetchState::Waiting { .. });
-        self.asked.values().any(waiting)
+    /// Returns the copies that the nodes have sent.
+    fn copies(&self) -> impl Iterator<Item = (NodeId, &FetchedCopy)> {
+        let answers = self.calls.answers();
+        answers.filter_map(|(node, answer)| Some((node, answer.copy()?)))
+    }
+
+    /// Returns the versions and clocks of those copies.
+    fn outlines(&self) -> impl Iterator<Item = &VersionSet> {
+        self.copies().filter_map(|(_, copy)| copy.outline())
+    }
+
+    fn has_failed(&self, node: NodeId) -> bool {
+        matches!(self.calls.answer(node), Some(Answer::Failed))
     }
 
     /// Asks more nodes if answers are lacking. Otherwise merges the answers, and repairs or
@@ -439,11 +402,12 @@ impl ReadOp {
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let lacking = self.lacking(cx);
         if lacking > 0 {
-            let is_expected = |(node, asked): &(&NodeId, &FetchState)| {
-                matches!(asked, FetchState::Waiting { .. }) && !self.is_away(cx, **node)
-            };
-            let expected = self.asked.iter().filter(is_expected).count();
-            if expected < lacking && !self.ask_another(cx) && !self.is_waiting() {
+            let expected = self
+                .calls
+                .pending()
+                .filter(|node| !self.is_away(cx, *node))
+                .count();
+            if expected < lacking && !self.ask_another(cx) && self.calls.is_complete() {
                 return self.short(cx);
             }
             return self.wait();
@@ -453,8 +417,7 @@ impl ReadOp {
             .iter()
             .find(|node| !self.has_answered(**node))
         {
-            let has_failed = matches!(self.asked.get(notifier), Some(FetchState::Failed));
-            return if has_failed || !cx.cluster.reaches(*notifier) {
+            return if self.has_failed(*notifier) || !cx.cluster.reaches(*notifier) {
                 self.short(cx)
             } else {
                 self.wait()
@@ -499,8 +462,7 @@ impl ReadOp {
         let seen = self.seen().filter(|seen| !seen.is_empty())?.clone();
         let mut found = Clock::new();
         let mut is_folded = false;
-        let known = self.asked.values().filter_map(FetchState::known);
-        for outline in known.filter_map(FetchedCopy::outline) {
+        for outline in self.outlines() {
             found.join(outline.clock());
             is_folded |= outline
                 .counter()
@@ -512,11 +474,11 @@ impl ReadOp {
         while self.ask_another(cx) {}
         let owners = cx.cluster.owners(&self.record_key);
         for node in cx.by_speed(&owners) {
-            if !self.asked.contains_key(&node) {
+            if !self.calls.is_asked(node) {
                 self.ask(cx, node, !self.has_full());
             }
         }
-        if self.is_waiting() {
+        if !self.calls.is_complete() {
             return Some(self.wait());
         }
         let later = |(actor, n): (Actor, u64)| {
@@ -545,7 +507,7 @@ impl ReadOp {
     }
 
     fn has_answered(&self, node: NodeId) -> bool {
-        matches!(self.asked.get(&node), Some(FetchState::Answered { .. }))
+        matches!(self.calls.answer(node), Some(Answer::Copy { .. }))
     }
 
     /// Discards all answers, and starts the read again.
@@ -554,7 +516,7 @@ impl ReadOp {
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
         cx.repairs.stop_waiting(self.key);
         self.outdated_repairs = self.own_repairs;
-        self.asked.clear();
+        self.calls.restart();
         self.phase = ReadPhase::Gathering;
         self.own_suspect = self.is_recovery();
         self.damage = cx.replica.damage(&self.record_key);
@@ -577,7 +539,7 @@ impl ReadOp {
         if self.fallbacks_answered() > 0 && self.knows_nothing() {
             return self.end(cx, Err(self.cannot_know(cx)));
         }
-        let failed = |node: &NodeId| self.asked.contains_key(node) || !cx.cluster.reaches(*node);
+        let failed = |node: &NodeId| self.calls.is_asked(*node) || !cx.cluster.reaches(*node);
         let others = self.quorum.missing(|node| self.counts(node)).filter(failed);
         let message = format!(
             "{} of {} replicas of key {} answered in time, r={} needed (no usable answer from {}). \
@@ -625,11 +587,63 @@ impl ReadOp {
         };
         Ok(GetReply {
             digest: feed_digest(self.notifiers(), &self.record_key, merged),
-            asked: u8::try_from(self.asked.len()).unwrap_or(u8::MAX),
+            asked: u8::try_from(self.calls.asked().count()).unwrap_or(u8::MAX),
             answered: u8::try_from(self.counted()).unwrap_or(u8::MAX),
             fallbacks: u8::try_from(self.fallbacks_answered()).unwrap_or(u8::MAX),
             ..got_at(cx, &self.record_key, merged, now_ms)
         })
+    }
+
+    /// Handles the result of a job of the local replica.
+    fn on_local(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
+        match done {
+            // The cluster has not accepted this node's data directory yet, so ignore the local record.
+            // It may hold a deleted value whose tombstone the other replicas have collected.
+            Done::Read(_) if !cx.may_acknowledge() => self.failed(cx, cx.cluster.me),
+            Done::Read(held) => {
+                let me = cx.cluster.me;
+                let alone =
+                    cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.needed() == 1;
+                let counts = cx.replica.counts() || alone;
+                match held {
+                    Held::Absent => self.took(cx, me, FetchedCopy::Nothing, counts),
+                    Held::Present(stored) => {
+                        let suspect = stored.record.suspect;
+                        self.own_suspect |= suspect;
+                        self.took(cx, me, FetchedCopy::Full(stored), !suspect && counts)
+                    }
+                    Held::Unreadable => {
+                        self.own_suspect = true;
+                        self.failed(cx, me)
+                    }
+                }
+            }
+            Done::Refused(refusal) => match self.phase {
+                ReadPhase::Gathering => self.failed(cx, cx.cluster.me),
+                ReadPhase::Repairing { .. } => self.not_repaired(cx, cx.cluster.me, refusal.name()),
+            },
+            Done::Stored { .. } => self.repaired_here(cx),
+            Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_) => self.wait(),
+        }
+    }
+
+    /// Handles the client's cancellation.
+    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
+        cx.replica.withdraw(&self.record_key, self.key);
+        self.end(cx, Err(cancelled()))
+    }
+
+    /// Restarts the read after a ring change, if the owners differ or a repair is under way.
+    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let quorum =
+            cx.cluster
+                .quorum_for(&self.record_key, self.rules.threshold, self.rules.scope);
+        if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
+            self.spread = self.spread_now(cx);
+            return self.wait();
+        }
+        self.quorum = quorum;
+        self.restart(cx)
     }
 }
 
@@ -674,109 +688,37 @@ fn got_at(cx: &Cx<'_>, key: &RecordKey, state: &VersionSet, now_ms: u64) -> GetR
 }
 
 impl Operation for ReadOp {
-    fn wait(&self) -> Flow {
-        self.sleep()
-    }
-
-    fn on_fetched(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: FetchAnswer) -> Flow {
-        self.replica_answered(cx, from, answer)
-    }
-
-    fn on_hint(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: HintMessage) -> Flow {
-        self.answer_of_fallback(cx, from, answer)
-    }
-
-    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, _: RpcId) -> Flow {
-        if let Some(&FetchState::Waiting { full, .. }) = self.asked.get(&from) {
-            self.ask(cx, from, full);
-        }
-        self.wait()
-    }
-
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.time_passed(cx)
-    }
-
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
-        match notice {
-            // The cluster has not accepted this node's data directory yet, so ignore the local record.
-            // It may hold a deleted value whose tombstone the other replicas have collected.
-            Notice::Local(Done::Read(_)) if !cx.may_acknowledge() => self.failed(cx, cx.cluster.me),
-            Notice::Local(Done::Read(held)) => {
-                let me = cx.cluster.me;
-                let alone =
-                    cx.replica.lifecycle() == Lifecycle::Isolated && self.quorum.needed() == 1;
-                let counts = cx.replica.counts() || alone;
-                match held {
-                    Held::Absent => self.took(cx, me, FetchedCopy::Nothing, counts),
-                    Held::Present(stored) => {
-                        let suspect = stored.record.suspect;
-                        self.own_suspect |= suspect;
-                        self.took(cx, me, FetchedCopy::Full(stored), !suspect && counts)
-                    }
-                    Held::Unreadable => {
-                        self.own_suspect = true;
-                        self.failed(cx, me)
-                    }
-                }
-            }
-            Notice::Local(Done::Refused(refusal)) => match self.phase {
-                ReadPhase::Gathering => self.failed(cx, cx.cluster.me),
-                ReadPhase::Repairing { .. } => self.not_repaired(cx, cx.cluster.me, refusal.name()),
-            },
-            Notice::Local(Done::Stored { .. }) => self.repaired_here(cx),
-            Notice::Repaired(Repaired { replica, refusal }) => match refusal {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.on_reply(cx, reply),
+            Input::Notice(Notice::Local(done)) => self.on_local(cx, done),
+            Input::Notice(Notice::Repaired(Repaired { replica, refusal })) => match refusal {
                 None => self.repaired(cx, replica),
                 Some(why) => self.not_repaired(cx, replica, why),
             },
-            Notice::Local(Done::Coordinated { .. } | Done::GcRequest(_) | Done::Strong(_))
-            | Notice::Read(_)
-            | Notice::SlowRead
-            | Notice::Page(_)
-            | Notice::Rows(..)
-            | Notice::Feed(..)
-            | Notice::Due
-            | Notice::Answered(..) => self.wait(),
+            Input::Notice(_) => self.wait(),
+            Input::Timeout => self.on_timeout(cx),
+            Input::Cancel => self.on_cancel(cx),
+            Input::Replan => self.replan(cx),
+            Input::Refresh => self.restart(cx),
         }
     }
 
-    fn origin(&self) -> Option<Origin> {
-        match &self.reader {
-            ReadFor::Client { origin, .. } => Some(*origin),
-            ReadFor::Inner(_) | ReadFor::Recovery => None,
+    fn wait(&self) -> Flow {
+        Flow::Until(self.wake.min(self.deadline))
+    }
+
+    fn tags(&self) -> Tags {
+        let of_reader = match self.reader {
+            ReadFor::Client { origin, .. } => Tags::cancellable(origin),
+            ReadFor::Inner(_) | ReadFor::Recovery => Tags::default(),
+        };
+        let recovery = || Claim::Recovery(self.record_key.clone());
+        Tags {
+            slots: Slots::of(self.record_key.token),
+            claim: self.is_recovery().then(recovery),
+            counts_copies: true,
+            ..of_reader
         }
-    }
-
-    /// Handles the client's cancellation.
-    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
-        cx.replica.withdraw(&self.record_key, self.key);
-        let message = "given up by whoever asked for it";
-        self.end(cx, Err(ErrorBody::new(ErrorCode::Unavailable, message)))
-    }
-
-    /// Restarts the read after a ring change, if the owners differ or a repair is under way.
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let quorum =
-            cx.cluster
-                .quorum_for(&self.record_key, self.rules.threshold, self.rules.scope);
-        if quorum == self.quorum && matches!(self.phase, ReadPhase::Gathering) {
-            self.spread = self.spread_now(cx);
-            return self.wait();
-        }
-        self.quorum = quorum;
-        self.restart(cx)
-    }
-
-    /// Restarts the read if its key lies in `slot`, a token range in which tombstones were just collected.
-    fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
-        if slot_of(self.record_key.token) == slot {
-            self.restart(cx)
-        } else {
-            self.wait()
-        }
-    }
-
-    fn counts_copies(&self) -> bool {
-        true
     }
 }

@@ -8,7 +8,10 @@
 use bytes::Bytes;
 use quorate_wire::{BucketOptions, Limit};
 
-use crate::cluster::buckets::tests::ring_for;
+use crate::{
+    cluster::buckets::tests::ring_for,
+    message::fetch::{Fetch, Fetched},
+};
 use crate::{
     effect::event::Event,
     message::{BucketId, Message, ReplicaState, RpcId, Verdict, gc::GcMessage},
@@ -57,16 +60,22 @@ fn fetch(fixture: &mut Fixture, key: &str, full_max: Option<u32>) -> (ReplicaSta
     let fetch = Message::Fetch {
         id: RpcId(1),
         epoch: fixture.config().epoch,
-        key: record_key,
-        full_max,
-        known: None,
+        request: Fetch {
+            key: record_key,
+            full_max,
+            known: None,
+        },
     };
     fixture.hear(2, fetch);
     let answers = fixture.take(|message| match message {
         Message::Fetched {
-            state,
-            suspect,
-            digest,
+            reply:
+                Fetched {
+                    state,
+                    suspect,
+                    digest,
+                    ..
+                },
             ..
         } => Some((state.clone(), *suspect, *digest)),
         _ => None,

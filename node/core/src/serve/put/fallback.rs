@@ -166,7 +166,7 @@ impl WriteOp {
         };
         // Change the message id, so that a duplicate acknowledgement of the fallback's first hint
         // does not count for the second. The pending copies are resent with the new id.
-        self.round = self.round.wrapping_add(1);
+        self.rpc = self.rpc.next_round();
         for node in self.waiting.keys() {
             self.send(cx, *node);
         }

@@ -24,7 +24,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation},
+        operation::{Flow, Input, Operation, Reply, ReplyBody, Tags, cancelled},
     },
     serve::put::timing::LATE_MS,
     storage::{RecordKey, gc_epochs::slot_of},
@@ -117,18 +117,19 @@ impl Coordinators {
 }
 
 /// Asks one coordinator after the other, until one of them answers the write.
+///
+/// This is no `Gather`: an earlier attempt is never cancelled, and the request changes with each one.
 #[derive(Debug)]
 pub(crate) struct ForwardOp {
-    key: OpHandle,
     origin: Origin,
     principal: Principal,
     write: WriteRequest,
     coordinators: Coordinators,
-    /// The number of the next forwarding attempt. Attempts are numbered, because a node's refusal of
-    /// one attempt says nothing about other attempts at the same node.
-    round: u8,
-    /// The attempts that may have applied the write, each with its number and its node.
-    tried: Vec<(u8, NodeId)>,
+    /// The id of the next attempt. Each has its own, because a node's refusal of one attempt says nothing
+    /// about other attempts at the same node.
+    next_id: RpcId,
+    /// The attempts that may have applied the write, each with its id and its node.
+    tried: Vec<(RpcId, NodeId)>,
     /// The nodes that have refused to coordinate the write.
     refused: Vec<NodeId>,
     /// The answer, unless the next ring brings another coordinator before `again`.
@@ -147,12 +148,11 @@ impl ForwardOp {
         deadline: Instant,
     ) -> Self {
         Self {
-            key,
             origin,
             principal: write.principal,
             write: write.request,
             coordinators,
-            round: 0,
+            next_id: key.rpc(),
             tried: Vec::new(),
             refused: Vec::new(),
             held_back: None,
@@ -178,6 +178,22 @@ impl ForwardOp {
         Err(cx.cluster.unavailable(record_key.bucket, "w", 1, owners))
     }
 
+    /// Ends the calling operation, and forwards `write` in its place. The result goes to `origin`.
+    pub(crate) fn take_over(
+        cx: &mut Cx<'_>,
+        origin: Origin,
+        write: ClientWrite,
+        coordinators: Coordinators,
+        deadline: Instant,
+    ) -> Flow {
+        let handle = cx.out.op_key();
+        match Self::new(handle, origin, write, coordinators, deadline).start(cx) {
+            Ok(op) => cx.spawn(handle, op),
+            Err(error) => cx.reply(origin, Response::Error(error)),
+        }
+        Flow::Over
+    }
+
     /// If this node is the best coordinator, records an attempt here, and returns the origin to which the
     /// attempt's result must be sent. The caller then executes the write itself; no message is sent.
     pub(crate) fn attempt_here(&mut self, cx: &Cx<'_>) -> Option<Origin> {
@@ -190,11 +206,11 @@ impl ForwardOp {
     fn record_attempt(&mut self, cx: &Cx<'_>, node: NodeId) -> RpcId {
         self.write.retry |= !self.tried.is_empty();
         self.write.resent |= !self.tried.is_empty();
-        let round = self.round;
-        self.round = round.wrapping_add(1);
-        self.tried.push((round, node));
+        let id = self.next_id;
+        self.next_id = id.next_round();
+        self.tried.push((id, node));
         self.again = cx.now.mono + self.time_for(cx, node);
-        self.key.rpc(round)
+        id
     }
 
     /// Sends the write to the next coordinator. False if there is none.
@@ -340,39 +356,37 @@ impl ForwardOp {
         self.unknown(message)
     }
 
+    /// True if the write is the proposal of a strong read.
+    const fn serves_read(&self) -> bool {
+        matches!(self.write.update, Update::Read | Update::Expire)
+    }
+
     /// Returns the error for a write that may have been applied. If the operation only serves a
     /// strong read, the error is `unavailable`.
     fn unknown(&self, message: String) -> ErrorBody {
-        if matches!(self.write.update, Update::Read | Update::Expire) {
+        if self.serves_read() {
             let key = &self.coordinators.record_key;
             let message = format!("the replicas of key {key} have not agreed in time; try again");
             return ErrorBody::new(ErrorCode::Unavailable, message);
         }
         ErrorBody::new(ErrorCode::UnknownOutcome, message)
     }
-}
 
-/// True for the errors with which a strong key refuses an operation because of its state.
-const fn is_condition(code: ErrorCode) -> bool {
-    matches!(code, ErrorCode::Conflict | ErrorCode::NotFound)
-}
-
-impl Operation for ForwardOp {
-    fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
-    }
-
-    /// Accepts answers to all attempts, since every coordinator that was asked may still answer.
-    fn expects(&self, _: u8) -> bool {
-        true
-    }
-
-    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, id: RpcId) -> Flow {
-        let question = (OpHandle::of(id).1, from);
-        if self.tried.contains(&question) {
-            // The node did not execute the write, because by its own ring it is not a replica of the key.
-            self.tried.retain(|tried| *tried != question);
-            self.again = cx.now.mono + AFTER_STALE;
+    fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        let attempt = (reply.id, reply.from);
+        if !self.tried.contains(&attempt) {
+            return self.wait();
+        }
+        match reply.body {
+            ReplyBody::Message(Message::Forwarded { id, response }) => {
+                return self.on_forwarded(cx, reply.from, id, response);
+            }
+            ReplyBody::Message(_) => {}
+            ReplyBody::Stale => {
+                // The node did not execute the write, because by its own ring it is not a replica of the key.
+                self.tried.retain(|tried| *tried != attempt);
+                self.again = cx.now.mono + AFTER_STALE;
+            }
         }
         self.wait()
     }
@@ -384,21 +398,17 @@ impl Operation for ForwardOp {
         id: RpcId,
         mut response: Response,
     ) -> Flow {
-        let question = (OpHandle::of(id).1, from);
-        if !self.tried.contains(&question) {
-            return self.wait();
-        }
+        let attempt = (id, from);
         if self.coordinators.is_strong
             && matches!(&response, Response::Error(error) if is_condition(error.code))
         {
             // For a strong key, only a retry stores its failed condition as the operation's outcome. So
             // a conflict from the last attempt is final. Ignore a conflict from an earlier attempt,
             // because a later attempt may still succeed.
-            if self.tried.last() != Some(&question) {
+            if self.tried.last() != Some(&attempt) {
                 return self.wait();
             }
-            cx.reply(self.origin, response);
-            return Flow::Over;
+            return cx.finish(self.origin, response);
         }
         if let Response::Error(error) = &response
             && matches!(
@@ -406,7 +416,7 @@ impl Operation for ForwardOp {
                 ErrorCode::Overloaded | ErrorCode::Unavailable | ErrorCode::CounterFull
             )
         {
-            self.tried.retain(|tried| *tried != question);
+            self.tried.retain(|tried| *tried != attempt);
             self.refused.push(from);
             if self.choose(cx).is_some_and(|next| self.times(next) == 0) {
                 self.next(cx);
@@ -437,21 +447,20 @@ impl Operation for ForwardOp {
             response = Response::Error(if doubtful { self.doubt(error) } else { error });
         }
         if matches!(response, Response::Error(_)) && self.may_have_switched(cx, from) {
-            (self.held_back, self.again) = (Some(response), cx.now.mono + RING_WAIT);
+            self.held_back = Some(response);
+            self.again = cx.now.mono + RING_WAIT;
             return self.wait();
         }
-        cx.reply(self.origin, response);
-        Flow::Over
+        cx.finish(self.origin, response)
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if let Some(response) = self.held_back.take() {
             if now < self.deadline && self.next(cx) {
                 return self.wait();
             }
-            cx.reply(self.origin, response);
-            return Flow::Over;
+            return cx.finish(self.origin, response);
         }
         if self.deadline <= now {
             let tried: BTreeSet<NodeId> = self.tried.iter().map(|(_, node)| *node).collect();
@@ -469,9 +478,7 @@ impl Operation for ForwardOp {
                  the cause may be other replicas{full}. The write may have been applied. Retry \
                  with the same operation id"
             );
-            let error = self.unknown(message);
-            cx.reply(self.origin, Response::Error(error));
-            return Flow::Over;
+            return cx.fail(self.origin, self.unknown(message));
         }
         if self.again <= now && !self.next(cx) {
             self.again = self.deadline;
@@ -479,12 +486,8 @@ impl Operation for ForwardOp {
         self.wait()
     }
 
-    fn is_forwarded(&self) -> bool {
-        self.coordinators.fallbacks == Fallbacks::ThisNode
-    }
-
     /// Looks up the owners again after a ring change.
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn replan(&mut self, cx: &Cx<'_>) -> Flow {
         if let Ok(bucket) = cx.cluster.catalogue.find(&self.write.bucket) {
             let record_key = cx
                 .cluster
@@ -495,6 +498,38 @@ impl Operation for ForwardOp {
             self.again = cx.now.mono;
         }
         self.wait()
+    }
+}
+
+/// True for the errors with which a strong key refuses an operation because of its state.
+const fn is_condition(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::Conflict | ErrorCode::NotFound)
+}
+
+impl Operation for ForwardOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.on_reply(cx, reply),
+            Input::Timeout => self.on_timeout(cx),
+            Input::Cancel => cx.fail(self.origin, cancelled()),
+            Input::Replan => self.replan(cx),
+            Input::Notice(_) | Input::Refresh => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(self.again.min(self.deadline))
+    }
+
+    fn tags(&self) -> Tags {
+        // A write cannot be cancelled, since a coordinator may have applied it.
+        if self.serves_read() {
+            return Tags::cancellable(self.origin);
+        }
+        Tags {
+            is_forwarded: self.coordinators.fallbacks == Fallbacks::ThisNode,
+            ..Tags::default()
+        }
     }
 }
 

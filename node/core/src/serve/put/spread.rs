@@ -58,7 +58,7 @@ impl WriteOp {
         let message = Message::Relay(Box::new(Relay {
             coordinator: cx.cluster.me,
             onward: owners.into_vec(),
-            id: self.key.rpc(self.round),
+            id: self.rpc,
             epoch: cx.cluster.ring.epoch(),
             key: self.write.record_key.clone(),
             record: delta.unwrap_or(&sent.0).clone(),
@@ -96,7 +96,7 @@ impl WriteOp {
         };
         let (bytes, gc_epoch) = sent;
         let record_key = &self.write.record_key;
-        let id = self.key.rpc(self.round);
+        let id = self.rpc;
         let message = match self.fallbacks.get(&node) {
             None => cx
                 .cluster

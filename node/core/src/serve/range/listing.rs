@@ -27,7 +27,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation},
+        operation::{Flow, Input, Operation, Reply, ReplyBody},
     },
     storage::{RecordKey, format},
 };
@@ -51,7 +51,7 @@ struct MergedKey {
 
 #[derive(Debug)]
 pub(crate) struct ScanOp {
-    key: OpHandle,
+    rpc: RpcId,
     origin: Origin,
     bucket: Bucket,
     r: Option<u8>,
@@ -140,7 +140,7 @@ impl ScanOp {
         } = listing;
         let first = after.as_ref().map_or(0, |key| key.token);
         let mut op = Self {
-            key,
+            rpc: key.rpc(),
             origin,
             bucket,
             r,
@@ -201,7 +201,7 @@ impl ScanOp {
                 continue;
             }
             let message = Message::Scan(ScanRequest {
-                id: RpcId(self.key.0),
+                id: self.rpc,
                 epoch: cx.cluster.ring.epoch(),
                 bucket: self.bucket.id,
                 first: self.first,
@@ -217,12 +217,12 @@ impl ScanOp {
         self.again = cx.now.mono + cx.limits.replica_limit_max;
     }
 
-    /// Asks for the next partitions under a new operation key, so that late answers for the previous
+    /// Asks for the next partitions under a new request id, so that late answers for the previous
     /// partitions are ignored. Such an answer would look as if its replica had no keys in the new range.
     fn ask_anew(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.key = cx.out.op_key();
+        self.rpc = self.rpc.next_round();
         self.ask(cx);
-        Flow::Renamed(self.key, self.again.min(self.deadline))
+        self.wait()
     }
 
     fn merge(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -323,12 +323,6 @@ impl ScanOp {
         cx.reply(self.origin, Response::Keys(reply));
         Flow::Over
     }
-}
-
-impl Operation for ScanOp {
-    fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
-    }
 
     fn on_stale(&mut self, cx: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
         self.again = cx.now.mono;
@@ -379,6 +373,30 @@ impl Operation for ScanOp {
     /// After a ring change, asks the new owners for the partitions that were being listed.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.ask_anew(cx)
+    }
+}
+
+impl Operation for ScanOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(Reply {
+                from,
+                body: ReplyBody::Message(Message::Scanned { id, items, end, .. }),
+                ..
+            }) if id == self.rpc => self.on_scanned(cx, from, items, end),
+            Input::Reply(Reply {
+                from,
+                id,
+                body: ReplyBody::Stale,
+            }) => self.on_stale(cx, from, id),
+            Input::Timeout => self.timeout(cx),
+            Input::Replan => self.replan(cx),
+            Input::Reply(_) | Input::Notice(_) | Input::Cancel | Input::Refresh => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(self.again.min(self.deadline))
     }
 }
 

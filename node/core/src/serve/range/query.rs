@@ -27,12 +27,12 @@ use crate::{
     },
     model::{
         quorum::{Nodes, Quorum},
-        versions::{Clock, listed_digest},
+        versions::listed_digest,
     },
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation, Spawned},
+        operation::{Flow, Input, Operation, Reply, ReplyBody, Tags},
         resend::Resend,
     },
     serve::{
@@ -238,13 +238,7 @@ impl QueryOp {
         matches!(self.end_of(node), Some(RowsEnd::Over | RowsEnd::Stopped))
     }
 
-    fn take_rows(
-        &mut self,
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        answer: RowsAnswer,
-        spawn: &mut Spawned,
-    ) -> Flow {
+    fn take_rows(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RowsAnswer) -> Flow {
         if answer.step != self.step.0 || !self.asked.contains_key(&from) || self.counts(from) {
             return self.wait();
         }
@@ -262,7 +256,7 @@ impl QueryOp {
             .all(|quorum| quorum.is_met(|node| self.counts(node)))
         {
             self.choose_candidates(cx);
-            return self.examine(cx, spawn);
+            return self.examine(cx);
         }
         let is_building = |node| self.end_of(node) == Some(&RowsEnd::Building);
         let is_lost = |node| !self.counts(node) && (is_building(node) || !cx.cluster.reaches(node));
@@ -355,7 +349,7 @@ impl QueryOp {
     }
 
     /// Moves the candidates that are known into the page, in order. Then ends the page, or goes on.
-    fn examine(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) -> Flow {
+    fn examine(&mut self, cx: &mut Cx<'_>) -> Flow {
         while let Some(candidate) = self.candidates.pop_front_if(|first| first.got.is_some()) {
             if let Err(error) = self.take(candidate) {
                 return self.fail(cx, error);
@@ -365,7 +359,7 @@ impl QueryOp {
             }
         }
         if !self.candidates.is_empty() {
-            self.read_candidates(cx, spawn);
+            self.read_candidates(cx);
             return self.wait();
         }
         self.reached = self.stop.take();
@@ -434,7 +428,7 @@ impl QueryOp {
     }
 
     /// Starts gets for the next candidates that need one.
-    fn read_candidates(&mut self, cx: &mut Cx<'_>, spawn: &mut Spawned) {
+    fn read_candidates(&mut self, cx: &mut Cx<'_>) {
         let first = self.page.examined as usize;
         // Answers wait in memory for those before them, so the gets must not run far ahead.
         let window = self.candidates.iter().zip(first..).take(READS_MAX);
@@ -450,10 +444,9 @@ impl QueryOp {
                 bytes: 0,
             };
             let record = candidate.record.clone();
-            let rules = (self.plan.rules, Clock::new());
-            match get::start(cx, origin, record, rules, self.deadline) {
-                Ok(read) => spawn.push(read),
-                Err(error) => cx.reply(origin, Response::Error(error)),
+            let rules = self.plan.rules;
+            if let Err(error) = get::start(cx, origin, record, rules, self.deadline) {
+                cx.reply(origin, Response::Error(error));
             }
         }
     }
@@ -545,53 +538,13 @@ impl QueryOp {
         };
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
-}
 
-/// Hashes what a waiter compares. The dot of a strong item changes without a write.
-/// Versions repeat in another cluster, but bucket ids do not.
-fn digest_of(item: &FoundItem, record: &RecordKey) -> u64 {
-    let dots = || listed_digest(&item.siblings);
-    let state = xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots));
-    xxh3_64_with_seed(&record.bucket.0.to_le_bytes(), state)
-}
-
-/// True if a page has room for more items, and its range may have more.
-pub(crate) fn is_short(request: &QueryRequest, page: &QueryReply) -> bool {
-    page.cursor.is_some()
-        && page.items.len() < request.limit as usize
-        && page.items.iter().map(FoundItem::bytes).sum::<usize>() < PAGE_BYTES
-}
-
-fn bytes_of(got: &GetReply) -> usize {
-    let values = got
-        .siblings
-        .iter()
-        .filter_map(|version| version.value.as_ref());
-    let types = got
-        .siblings
-        .iter()
-        .filter_map(|version| version.content_type.as_ref());
-    values
-        .map(Bytes::len)
-        .chain(types.map(|text| text.as_str().len()))
-        .sum()
-}
-
-impl Operation for QueryOp {
-    fn wait(&self) -> Flow {
-        let end = self.reached.as_ref().map_or(self.deadline, |_| self.enough);
-        if self.asked.is_empty() {
-            return Flow::Until(end);
-        }
-        Flow::Until(self.resend.due().min(end))
-    }
-
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, spawn: &mut Spawned) -> Flow {
+    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
         if let Notice::Rows(from, answer) = notice {
-            self.take_rows(cx, from, answer, spawn)
+            self.take_rows(cx, from, answer)
         } else if let Notice::Answered(number, answer) = notice {
             match self.take_answer(cx, number, *answer) {
-                Ok(()) => self.examine(cx, spawn),
+                Ok(()) => self.examine(cx),
                 Err(error) => self.fail(cx, error),
             }
         } else {
@@ -634,10 +587,6 @@ impl Operation for QueryOp {
         self.wait()
     }
 
-    fn origin(&self) -> Option<Origin> {
-        Some(self.origin)
-    }
-
     fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
         let message = "given up by whoever asked for it";
         self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
@@ -652,5 +601,64 @@ impl Operation for QueryOp {
             return self.wait();
         }
         self.next_step(cx)
+    }
+}
+
+/// Hashes what a waiter compares. The dot of a strong item changes without a write.
+/// Versions repeat in another cluster, but bucket ids do not.
+fn digest_of(item: &FoundItem, record: &RecordKey) -> u64 {
+    let dots = || listed_digest(&item.siblings);
+    let state = xxh3_64_with_seed(&item.sort, item.version.unwrap_or_else(dots));
+    xxh3_64_with_seed(&record.bucket.0.to_le_bytes(), state)
+}
+
+/// True if a page has room for more items, and its range may have more.
+pub(crate) fn is_short(request: &QueryRequest, page: &QueryReply) -> bool {
+    page.cursor.is_some()
+        && page.items.len() < request.limit as usize
+        && page.items.iter().map(FoundItem::bytes).sum::<usize>() < PAGE_BYTES
+}
+
+fn bytes_of(got: &GetReply) -> usize {
+    let values = got
+        .siblings
+        .iter()
+        .filter_map(|version| version.value.as_ref());
+    let types = got
+        .siblings
+        .iter()
+        .filter_map(|version| version.content_type.as_ref());
+    values
+        .map(Bytes::len)
+        .chain(types.map(|text| text.as_str().len()))
+        .sum()
+}
+
+impl Operation for QueryOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(Reply {
+                from,
+                id,
+                body: ReplyBody::Stale,
+            }) => self.on_stale(cx, from, id),
+            Input::Notice(notice) => self.notice(cx, notice),
+            Input::Timeout => self.timeout(cx),
+            Input::Cancel => self.on_cancel(cx),
+            Input::Replan => self.replan(cx),
+            Input::Reply(_) | Input::Refresh => self.wait(),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        let end = self.reached.as_ref().map_or(self.deadline, |_| self.enough);
+        if self.asked.is_empty() {
+            return Flow::Until(end);
+        }
+        Flow::Until(self.resend.due().min(end))
+    }
+
+    fn tags(&self) -> Tags {
+        Tags::cancellable(self.origin)
     }
 }

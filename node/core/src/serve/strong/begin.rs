@@ -21,7 +21,6 @@ use crate::{
     cluster::{buckets::Bucket, hybrid_clock::no_time},
     message::RpcId,
     model::{quorum::Nodes, versions::strong::apply},
-    replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
         operation::{Operation, Operations},
@@ -36,7 +35,7 @@ use crate::{
 /// The time limit of a Paxos proposal that this node starts without a client's request.
 const SETTLING: Duration = Duration::from_secs(5);
 
-/// Starts a client's read, and returns its operation. The result is not older than the `notifiers`' states.
+/// Starts a client's read. The result is not older than the `notifiers`' states.
 pub(crate) fn read(
     cx: &mut Cx<'_>,
     origin: Origin,
@@ -44,11 +43,12 @@ pub(crate) fn read(
     record_key: RecordKey,
     notifiers: Nodes,
     deadline: Instant,
-) -> Result<(OpHandle, Box<dyn Operation>), ErrorBody> {
+) -> Result<(), ErrorBody> {
     check_reach(cx, &record_key)?;
     let key = cx.out.op_key();
     let op = StrongReadOp::start(cx, key, origin, bucket, record_key, notifiers, deadline);
-    Ok((key, Box::new(op)))
+    cx.spawn(key, op);
+    Ok(())
 }
 
 /// Starts a validated write to a strong key. `original` is the client's request, in case another

@@ -9,24 +9,24 @@
 //! a random pause that doubles. If the lost proposal has won after all, their operation ids keep
 //! them from taking effect twice.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
 use quorate_wire::{ErrorBody, ErrorCode, Limit, Response, WriteReply};
 
-use super::{got, majorities, report_step, seal};
+use super::{got, majorities, report_step, resend_timer, seal};
 use crate::{
     cluster::hybrid_clock,
     effect::{
         event::{AgreementStep, Event},
-        notice::Notice,
+        notice::{MissingBase, Notice},
     },
-    message::{Class, Message, RpcId, strong::StrongMessage},
+    message::strong::{StrongRequest, StrongVote},
     model::{
         gc_epoch::GcEpoch,
-        quorum::Quorum,
+        quorum::{Nodes, Quorum},
         versions::{
             VersionSet,
             strong::{
@@ -38,19 +38,18 @@ use crate::{
     replica::{Agreed, Done, Job, OpHandle, Proposal, Refusal, Stored, Voted},
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation, Spawned},
+        gather::Gather,
+        operation::{Claim, Flow, Input, Operation, Reply, Slots, Tags},
         resend::Resend,
     },
-    serve::version,
-    storage::{RecordKey, format, gc_epochs::slot_of},
+    serve::{peers::repair_lagging, version},
+    storage::{RecordKey, format},
 };
 
 /// After losing a Paxos round, the proposer pauses for a random time up to this limit, which
 /// doubles with each loss.
 const PAUSE: Duration = Duration::from_millis(4);
 const PAUSE_MAX: Duration = Duration::from_millis(512);
-/// The pause before a request is resent to an owner that has refused it because the rings differed.
-const AFTER_STALE: Duration = Duration::from_millis(5);
 
 /// A client's write to a strong key that the proposer has not answered yet.
 #[derive(Debug)]
@@ -85,12 +84,16 @@ impl PendingWrite {
 
 #[derive(Debug)]
 enum ProposalPhase {
-    /// The local replica is computing the key's new state from these writes.
-    Applying(Vec<PendingWrite>),
+    /// The local replica is computing the key's new state from these writes. `until` is their first
+    /// deadline.
+    Applying {
+        writes: Vec<PendingWrite>,
+        until: Instant,
+    },
     /// Phase 1 of Paxos: the proposer waits for promises.
     Preparing {
         round: Round,
-        promised: BTreeSet<NodeId>,
+        /// The newest state among the promises.
         newest: VersionSet,
     },
     /// Phase 2 of Paxos: the proposer waits until a quorum has accepted the new state.
@@ -98,10 +101,25 @@ enum ProposalPhase {
         writes: Vec<(PendingWrite, OpAnswer)>,
         ballot: Ballot,
         stored: Arc<Stored>,
-        accepted: BTreeSet<NodeId>,
     },
     /// The proposer pauses after losing a Paxos round.
-    Backoff,
+    Backoff { until: Instant },
+}
+
+impl ProposalPhase {
+    /// Between two proposals: the next one may begin at once.
+    const IDLE: Self = Self::Backoff {
+        until: Instant::START,
+    };
+}
+
+/// An acceptor's vote in either phase.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Vote {
+    /// It has promised the round, or accepted the state.
+    Granted,
+    /// It has promised a higher round.
+    Refused,
 }
 
 /// This node's proposer for one strong key.
@@ -114,10 +132,11 @@ pub(crate) struct ProposeOp {
     quorum: Quorum,
     waiting: Vec<PendingWrite>,
     phase: ProposalPhase,
-    /// Owners that have promised a higher Paxos round than the current one.
-    refused: BTreeSet<NodeId>,
+    /// The votes of the current phase.
+    votes: Gather<StrongRequest, Vote>,
     /// Identifies, by ballot hash, the operations that the key's record remembered at the last proposal.
     known: Option<Arc<[u64]>>,
+    /// The highest Paxos round that an acceptor has named in a refusal.
     above: Option<Round>,
     /// The growing pause after a lost Paxos round.
     after_loss: Resend,
@@ -125,10 +144,6 @@ pub(crate) struct ProposeOp {
     has_far_promises: bool,
     /// The GC epoch when the key's state was read.
     gc_epoch: GcEpoch,
-    /// A counter in the id of every message; not the Paxos round. It rises with each phase, so that
-    /// answers to earlier phases do not count.
-    round: u8,
-    resend: Resend,
 }
 
 impl ProposeOp {
@@ -143,15 +158,13 @@ impl ProposeOp {
             quorum: majorities(cx, &record_key),
             record_key,
             waiting: vec![write],
-            phase: ProposalPhase::Backoff,
-            refused: BTreeSet::new(),
+            phase: ProposalPhase::IDLE,
+            votes: Gather::new(key),
             known: None,
             above: None,
             after_loss: Resend::new(PAUSE).at_most(PAUSE_MAX),
             has_far_promises: false,
             gc_epoch: GcEpoch::ZERO,
-            round: 0,
-            resend: Resend::new(Duration::ZERO),
         };
         op.apply(cx, None);
         op
@@ -182,9 +195,9 @@ impl ProposeOp {
         };
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         let deadlines = writes.iter().map(|write| write.deadline);
-        self.resend
-            .set_due(deadlines.fold(cx.now.mono + cx.limits.timeout_max, Instant::min));
-        self.phase = ProposalPhase::Applying(writes);
+        let until = deadlines.fold(cx.now.mono + cx.limits.timeout_max, Instant::min);
+        self.phase = ProposalPhase::Applying { writes, until };
+        self.votes.restart();
         cx.submit(self.key, &self.record_key, Job::Propose(Box::new(proposal)));
     }
 
@@ -194,102 +207,65 @@ impl ProposeOp {
             return self.start_backoff(cx);
         };
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
-        self.phase = ProposalPhase::Preparing {
-            round,
-            promised: BTreeSet::new(),
-            newest: VersionSet::new(),
-        };
-        self.next_phase(cx);
+        let newest = VersionSet::new();
+        self.begin_phase(cx, ProposalPhase::Preparing { round, newest });
         report_step(cx, AgreementStep::Prepared);
         cx.submit(self.key, &self.record_key, Job::Promise(round));
-        self.send(cx, None);
+        let me = cx.cluster.me;
+        let others = self.quorum.owners().iter().filter(|node| **node != me);
+        let key = self.record_key.clone();
+        self.votes
+            .ask_all(cx, others.copied(), &StrongRequest::Prepare { key, round });
         self.wait()
     }
 
-    /// Resets the refusals and the resend timer, and invalidates the answers to the previous phase.
-    fn next_phase(&mut self, cx: &Cx<'_>) {
-        self.refused.clear();
-        self.round = self.round.wrapping_add(1);
-        let reached = self
-            .quorum
-            .voters()
-            .filter(|node| cx.cluster.reaches(*node));
-        let rpc_timeout = reached.map(|node| cx.rpc_timeout(node)).max();
-        self.resend = Resend::new(rpc_timeout.unwrap_or(cx.limits.replica_limit_max) * 2);
-        self.resend.start(cx.now.mono);
+    /// Begins a Paxos phase, in which no earlier vote counts.
+    fn begin_phase(&mut self, cx: &Cx<'_>, phase: ProposalPhase) {
+        self.phase = phase;
+        self.votes.restart();
+        self.votes
+            .set_timer(cx, resend_timer(cx, self.quorum.voters()));
     }
 
-    /// Sends the current phase's `Prepare` or `Accept` to the owners that have not answered. An `Accept`
-    /// has the `delta` if there is one, and else the whole state.
-    fn send(&self, cx: &mut Cx<'_>, delta: Option<&Bytes>) {
-        let (answered, is_promise) = match &self.phase {
-            ProposalPhase::Preparing { promised, .. } => (promised, true),
-            ProposalPhase::Accepting { accepted, .. } => (accepted, false),
-            ProposalPhase::Applying(_) | ProposalPhase::Backoff => return,
+    /// Starts phase 2: asks all other owners to accept the state that the local replica has proposed.
+    /// The first request has only the `delta`, if there is one. A repetition has the whole state.
+    fn send_accepts(&mut self, cx: &mut Cx<'_>, state: &Bytes, delta: Option<&Bytes>) {
+        let accept = |record: &Bytes| StrongRequest::Accept {
+            key: self.record_key.clone(),
+            record: record.clone(),
+            gc_epoch: self.gc_epoch,
         };
         let me = cx.cluster.me;
-        let missing: Vec<NodeId> = self
-            .quorum
-            .missing(|node| node == me || answered.contains(&node) || self.refused.contains(&node))
-            .filter(|node| !is_promise || self.quorum.owners().contains(node))
-            .collect();
-        for node in missing {
-            self.ask(cx, node, delta);
+        for node in self.quorum.voters().filter(|node| *node != me) {
+            self.votes.ask(cx, node, accept(delta.unwrap_or(state)));
+            self.votes.expect(cx, node, accept(state));
         }
     }
 
-    fn ask(&self, cx: &mut Cx<'_>, node: NodeId, delta: Option<&Bytes>) {
-        let id = self.key.rpc(self.round);
-        if let Some(body) = self.question(cx, delta) {
-            cx.out.send(node, Class::Data, Message::Strong { id, body });
-        }
-    }
-
-    fn question(&self, cx: &Cx<'_>, delta: Option<&Bytes>) -> Option<StrongMessage> {
-        let epoch = cx.cluster.ring.epoch();
-        let key = self.record_key.clone();
-        match &self.phase {
-            ProposalPhase::Preparing { round, .. } => Some(StrongMessage::Prepare {
-                epoch,
-                key,
-                round: *round,
-            }),
-            ProposalPhase::Accepting { stored, .. } => Some(StrongMessage::Accept {
-                epoch,
-                key,
-                record: delta.unwrap_or(&stored.bytes).clone(),
-                gc_epoch: self.gc_epoch,
-            }),
-            ProposalPhase::Applying(_) | ProposalPhase::Backoff => None,
-        }
+    /// Returns the owners that have given this vote in the current phase.
+    fn voters(&self, vote: Vote) -> Nodes {
+        let votes = self.votes.answers().filter(|(_, given)| **given == vote);
+        votes.map(|(node, _)| node).collect()
     }
 
     /// Records a promise, an acceptance or a refusal.
     fn voted(&mut self, cx: &mut Cx<'_>, from: NodeId, voted: &Voted) -> Flow {
         match (&mut self.phase, voted) {
-            (
-                ProposalPhase::Preparing {
-                    promised, newest, ..
-                },
-                Voted::Promised(stored),
-            ) => {
-                promised.insert(from);
+            (ProposalPhase::Preparing { newest, .. }, Voted::Promised(stored)) => {
+                self.votes.record(from, Vote::Granted);
                 newest.sync(&stored.record.version_set).ok();
             }
-            (
-                ProposalPhase::Accepting {
-                    accepted, ballot, ..
-                },
-                Voted::Accepted(theirs),
-            ) if theirs.round == ballot.round && *ballot <= *theirs => {
-                accepted.insert(from);
+            (ProposalPhase::Accepting { ballot, .. }, Voted::Accepted(theirs))
+                if theirs.round == ballot.round && *ballot <= *theirs =>
+            {
+                self.votes.record(from, Vote::Granted);
             }
             (
                 ProposalPhase::Preparing { .. } | ProposalPhase::Accepting { .. },
                 Voted::Refused(promised),
             ) => {
                 self.above = self.above.max(Some(*promised));
-                self.refused.insert(from);
+                self.votes.record(from, Vote::Refused);
             }
             _ => {}
         }
@@ -299,50 +275,42 @@ impl ProposeOp {
     /// Moves on if the current phase has its quorum, and gives up the Paxos round if no quorum is possible.
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
         let me = cx.cluster.me;
+        let granted = self.voters(Vote::Granted);
+        let refused = self.voters(Vote::Refused);
         // Once an owner has refused, do not wait for owners that are out of reach. A higher round
         // is more likely to succeed.
-        let is_lost = |node| {
-            !self.refused.is_empty() && (self.refused.contains(&node) || !cx.cluster.reaches(node))
-        };
+        let is_lost =
+            |node| !refused.is_empty() && (refused.contains(&node) || !cx.cluster.reaches(node));
         match &mut self.phase {
-            ProposalPhase::Preparing {
-                promised,
-                round,
-                newest,
-            } => {
+            ProposalPhase::Preparing { round, newest } => {
                 let quorum = self.quorum.first_ring();
                 // The proposer's own promise is required. Later writes skip phase 1 only while its
                 // record holds that promise.
-                if promised.contains(&me) && quorum.is_met(|node| promised.contains(&node)) {
+                if granted.contains(&me) && quorum.is_met(|node| granted.contains(&node)) {
                     let prepared = (*round, std::mem::take(newest), self.gc_epoch);
                     self.apply(cx, Some(prepared));
                 } else if is_lost(me) || !quorum.can_be_met(is_lost) {
                     return self.start_backoff(cx);
                 }
             }
-            ProposalPhase::Accepting { accepted, .. } => {
-                if self.quorum.is_met(|node| accepted.contains(&node)) {
+            ProposalPhase::Accepting { .. } => {
+                if self.quorum.is_met(|node| granted.contains(&node)) {
                     return self.agreed(cx);
                 }
                 if !self.quorum.can_be_met(is_lost) {
                     return self.start_backoff(cx);
                 }
             }
-            ProposalPhase::Applying(_) | ProposalPhase::Backoff => {}
+            ProposalPhase::Applying { .. } | ProposalPhase::Backoff { .. } => {}
         }
         self.wait()
     }
 
     /// Answers the writes of a state that a quorum has accepted, and proposes the waiting ones.
     fn agreed(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let phase = std::mem::replace(&mut self.phase, ProposalPhase::Backoff);
-        if let ProposalPhase::Accepting {
-            writes,
-            stored,
-            accepted,
-            ..
-        } = phase
-        {
+        let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
+        if let ProposalPhase::Accepting { writes, stored, .. } = phase {
+            let accepted = self.voters(Vote::Granted);
             let state = &stored.record.version_set;
             self.known = Some(marks(state));
             for (write, answer) in writes {
@@ -377,16 +345,17 @@ impl ProposeOp {
             .map(|node| cx.cluster.gossip.round_trip(node))
             .max()
             .unwrap_or_default();
-        self.resend
-            .set_due(cx.now.mono + travel + cx.jitter(self.after_loss.double() + 2 * travel));
+        let until = cx.now.mono + travel + cx.jitter(self.after_loss.double() + 2 * travel);
+        self.phase = ProposalPhase::Backoff { until };
         self.wait()
     }
 
     /// Puts the writes of the current proposal back in front of the waiting ones.
     fn take_back(&mut self) {
-        let phase = std::mem::replace(&mut self.phase, ProposalPhase::Backoff);
+        self.votes.restart();
+        let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
         let mut writes = match phase {
-            ProposalPhase::Applying(writes) => writes,
+            ProposalPhase::Applying { writes, .. } => writes,
             ProposalPhase::Accepting { writes, .. } => {
                 let mut writes: Vec<PendingWrite> =
                     writes.into_iter().map(|(write, _)| write).collect();
@@ -396,7 +365,7 @@ impl ProposeOp {
                 }
                 writes
             }
-            ProposalPhase::Preparing { .. } | ProposalPhase::Backoff => return,
+            ProposalPhase::Preparing { .. } | ProposalPhase::Backoff { .. } => return,
         };
         writes.append(&mut self.waiting);
         self.waiting = writes;
@@ -408,9 +377,9 @@ impl ProposeOp {
         let mut late = Vec::new();
         late.extend(self.waiting.extract_if(.., |write| write.deadline <= now));
         match &mut self.phase {
-            ProposalPhase::Applying(_)
+            ProposalPhase::Applying { .. }
             | ProposalPhase::Preparing { .. }
-            | ProposalPhase::Backoff => {}
+            | ProposalPhase::Backoff { .. } => {}
             ProposalPhase::Accepting { writes, .. } => {
                 let over = writes.extract_if(.., |(write, _)| write.deadline <= now);
                 late.extend(over.map(|(write, _)| PendingWrite {
@@ -427,11 +396,7 @@ impl ProposeOp {
 
     fn late(&self, cx: &Cx<'_>, sent: bool) -> ErrorBody {
         let key = &self.record_key;
-        let answered = match &self.phase {
-            ProposalPhase::Preparing { promised, .. } => promised.clone(),
-            ProposalPhase::Accepting { accepted, .. } => accepted.clone(),
-            ProposalPhase::Applying(_) | ProposalPhase::Backoff => BTreeSet::new(),
-        };
+        let answered = self.voters(Vote::Granted);
         let silent = self.quorum.missing(|node| answered.contains(&node));
         let silent = cx.cluster.names(silent).join(", ");
         if sent {
@@ -454,7 +419,7 @@ impl ProposeOp {
         command: &StrongCommand,
         answer: OpAnswer,
         state: &VersionSet,
-        accepted: &BTreeSet<NodeId>,
+        accepted: &[NodeId],
     ) -> Response {
         let shown = self.record_key.to_string();
         let error = |code, message| Response::Error(ErrorBody::new(code, message));
@@ -508,99 +473,47 @@ impl ProposeOp {
             resent: false,
         })
     }
-}
 
-fn refused(why: OpRefusal, key: &str) -> ErrorBody {
-    let (code, message) = match why {
-        OpRefusal::Condition => (
-            ErrorCode::Conflict,
-            format!(
-                "the condition does not hold for key {key}, and nothing was applied; read it again"
-            ),
-        ),
-        OpRefusal::NoNumber => (
-            ErrorCode::Conflict,
-            format!("the value of key {key} is no integer; nothing was applied"),
-        ),
-        OpRefusal::Range => (
-            ErrorCode::Conflict,
-            format!("the sum for key {key} does not fit 64 bits; nothing was applied"),
-        ),
-        OpRefusal::NoValue => (
-            ErrorCode::NotFound,
-            format!("key {key} has no value to renew; nothing was applied"),
-        ),
-        OpRefusal::TooLarge => (
-            ErrorCode::InvalidArgument,
-            format!(
-                "the value of key {key} would exceed the bucket's maximum; nothing was applied"
-            ),
-        ),
-    };
-    ErrorBody::new(code, message)
-}
-
-impl Operation for ProposeOp {
-    fn wait(&self) -> Flow {
-        let waiting = self.waiting.iter().map(|write| write.deadline);
-        let writes = match &self.phase {
-            ProposalPhase::Accepting { writes, .. } => &writes[..],
-            ProposalPhase::Applying(_)
-            | ProposalPhase::Preparing { .. }
-            | ProposalPhase::Backoff => &[],
+    fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        let Some((from, vote)) = self.votes.accept(cx, reply) else {
+            return self.wait();
         };
-        let deadlines = writes
-            .iter()
-            .map(|(write, _)| write.deadline)
-            .chain(waiting);
-        Flow::Until(deadlines.fold(self.resend.due(), Instant::min))
-    }
-
-    fn proposes(&self) -> Option<&RecordKey> {
-        Some(&self.record_key)
-    }
-
-    fn on_stale(&mut self, cx: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
-        let soon = cx.now.mono + AFTER_STALE;
-        self.resend.set_due(self.resend.due().min(soon));
-        self.wait()
-    }
-
-    fn on_base_missing(&mut self, cx: &mut Cx<'_>, from: NodeId, _: Option<&Stored>) -> Flow {
-        self.ask(cx, from, None);
-        self.wait()
-    }
-
-    fn on_strong(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: StrongMessage) -> Flow {
-        let voted = match answer {
-            StrongMessage::Promised { record, gc_epoch } => {
-                if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
-                    cx.send_gc_epoch(from, self.record_key.token);
+        let voted = match vote {
+            StrongVote::Promised { record, gc_epoch } => {
+                if !cx.check_gc_epoch(from, self.record_key.token, gc_epoch) {
                     return self.wait();
                 }
-
                 match format::decode(&self.record_key, &record) {
                     Ok(decoded) => Voted::Promised(Arc::new(Stored::new(decoded, record))),
                     Err(_) => return self.wait(),
                 }
             }
-            StrongMessage::Accepted { round, n } => Voted::Accepted(Ballot { round, n }),
-            StrongMessage::Refused { promised } => Voted::Refused(promised),
-            StrongMessage::Prepare { .. } | StrongMessage::Accept { .. } => return self.wait(),
+            StrongVote::Accepted { round, n } => Voted::Accepted(Ballot { round, n }),
+            StrongVote::Refused { promised } => Voted::Refused(promised),
         };
         self.voted(cx, from, &voted)
     }
 
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice, _: &mut Spawned) -> Flow {
+    fn on_missing_base(&self, cx: &mut Cx<'_>, missing: &MissingBase) -> Flow {
+        if self.votes.owns(missing.id) {
+            self.votes.resend_to(cx, missing.replica);
+        } else {
+            repair_lagging(cx, &self.record_key, missing);
+        }
+        self.wait()
+    }
+
+    /// Handles the result of a job of the local replica.
+    fn on_local(&mut self, cx: &mut Cx<'_>, done: Done) -> Flow {
         let me = cx.cluster.me;
-        match notice {
-            Notice::Local(Done::Strong(Agreed::Proposed {
+        match done {
+            Done::Strong(Agreed::Proposed {
                 stored,
                 delta,
                 answers,
                 known,
-            })) => {
-                let ProposalPhase::Applying(writes) = &mut self.phase else {
+            }) => {
+                let ProposalPhase::Applying { writes, .. } = &mut self.phase else {
                     return self.wait();
                 };
                 let mut writes = std::mem::take(writes);
@@ -612,17 +525,17 @@ impl Operation for ProposeOp {
                 let Some(ballot) = stored.record.version_set.ballot() else {
                     return self.wait();
                 };
-                self.phase = ProposalPhase::Accepting {
+                let state = stored.bytes.clone();
+                let phase = ProposalPhase::Accepting {
                     writes,
                     ballot,
                     stored,
-                    accepted: BTreeSet::new(),
                 };
-                self.next_phase(cx);
-                self.send(cx, delta.as_ref());
+                self.begin_phase(cx, phase);
+                self.send_accepts(cx, &state, delta.as_ref());
                 self.wait()
             }
-            Notice::Local(Done::Strong(Agreed::Unprepared { above, known })) => {
+            Done::Strong(Agreed::Unprepared { above, known }) => {
                 self.take_back();
                 for write in &mut self.waiting {
                     write.arrived_after(&known);
@@ -635,7 +548,7 @@ impl Operation for ProposeOp {
                 }
                 self.prepare(cx, above)
             }
-            Notice::Local(Done::Strong(Agreed::Voted(voted))) => {
+            Done::Strong(Agreed::Voted(voted)) => {
                 let is_current = match (&voted, &self.phase) {
                     (Voted::Promised(stored), ProposalPhase::Preparing { round, .. }) => stored
                         .record
@@ -651,81 +564,47 @@ impl Operation for ProposeOp {
             }
             // Tombstones were collected after the promises were given, so the promised states may
             // be outdated.
-            Notice::Local(Done::Refused(Refusal::StaleGcEpoch)) => {
+            Done::Refused(Refusal::StaleGcEpoch) => {
                 self.take_back();
                 self.proceed(cx)
             }
-            Notice::Local(Done::Refused(refusal)) => self.refused(cx, &refusal),
-            Notice::Local(_)
-            | Notice::Read(_)
-            | Notice::Repaired(_)
-            | Notice::SlowRead
-            | Notice::Rows(..)
-            | Notice::Feed(..)
-            | Notice::Due
-            | Notice::Answered(..)
-            | Notice::Page(_) => self.wait(),
+            Done::Refused(refusal) => self.refused(cx, &refusal),
+            Done::Read(_) | Done::Coordinated { .. } | Done::Stored { .. } | Done::GcRequest(_) => {
+                self.wait()
+            }
         }
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if matches!(self.phase, ProposalPhase::Applying(_))
-            && self.resend.is_due(cx.now.mono)
+    fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let now = cx.now.mono;
+        if let ProposalPhase::Applying { until, .. } = self.phase
+            && until <= now
             && cx.replica.withdraw(&self.record_key, self.key)
         {
             // The disk has not read the record by the first deadline. The other writes are proposed again.
             self.take_back();
         }
         self.expire(cx);
-        let is_idle = match &self.phase {
-            ProposalPhase::Accepting { writes, .. } => writes.is_empty(),
-            ProposalPhase::Applying(_) => false,
-            ProposalPhase::Preparing { .. } | ProposalPhase::Backoff => true,
-        };
-        if is_idle && self.waiting.is_empty() {
-            return Flow::Over;
+        if let ProposalPhase::Backoff { until } = self.phase
+            && (until <= now || self.waiting.is_empty())
+        {
+            return self.proceed(cx);
         }
-        if self.resend.is_due(cx.now.mono) {
-            if let ProposalPhase::Backoff = self.phase {
-                return self.proceed(cx);
-            }
-            if !self.refused.is_empty() && !matches!(self.phase, ProposalPhase::Applying(_)) {
+        if self.wait() != Flow::Over && self.votes.tick(cx) {
+            if !self.voters(Vote::Refused).is_empty() {
                 // An owner has refused this Paxos round, and those that could still complete a quorum
-                // have not answered. Give up the round.
+                // have not answered.
                 return self.start_backoff(cx);
             }
-            self.resend.back_off(cx.now.mono);
-            self.send(cx, None);
+            self.votes.resend(cx);
         }
         self.wait()
     }
 
-    /// Starts over with the new owners, because a ring change may have ended the Paxos round.
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.quorum = majorities(cx, &self.record_key);
-        self.restart(cx)
-    }
-
-    fn refresh(&mut self, cx: &mut Cx<'_>, slot: u8) -> Flow {
-        if slot_of(self.record_key.token) == slot {
-            self.restart(cx)
-        } else {
-            self.wait()
-        }
-    }
-
-    fn is_forwarded(&self) -> bool {
-        true
-    }
-
-    fn expects(&self, round: u8) -> bool {
-        round == self.round
-    }
-}
-
-impl ProposeOp {
+    /// Starts over, because a ring change may have ended the Paxos round, or GC has outdated its state.
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if matches!(self.phase, ProposalPhase::Applying(_)) {
+        self.quorum = majorities(cx, &self.record_key);
+        if matches!(self.phase, ProposalPhase::Applying { .. }) {
             // The local replica is still applying the writes, so wait for its result. If the Paxos
             // round has ended meanwhile, the acceptors will refuse that result.
             return self.wait();
@@ -768,5 +647,72 @@ impl ProposeOp {
             cx.reply(write.origin, Response::Error(error));
         }
         Flow::Over
+    }
+}
+
+fn refused(why: OpRefusal, key: &str) -> ErrorBody {
+    let (code, message) = match why {
+        OpRefusal::Condition => (
+            ErrorCode::Conflict,
+            format!(
+                "the condition does not hold for key {key}, and nothing was applied; read it again"
+            ),
+        ),
+        OpRefusal::NoNumber => (
+            ErrorCode::Conflict,
+            format!("the value of key {key} is no integer; nothing was applied"),
+        ),
+        OpRefusal::Range => (
+            ErrorCode::Conflict,
+            format!("the sum for key {key} does not fit 64 bits; nothing was applied"),
+        ),
+        OpRefusal::NoValue => (
+            ErrorCode::NotFound,
+            format!("key {key} has no value to renew; nothing was applied"),
+        ),
+        OpRefusal::TooLarge => (
+            ErrorCode::InvalidArgument,
+            format!(
+                "the value of key {key} would exceed the bucket's maximum; nothing was applied"
+            ),
+        ),
+    };
+    ErrorBody::new(code, message)
+}
+
+impl Operation for ProposeOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.on_vote(cx, reply),
+            Input::Notice(Notice::Local(done)) => self.on_local(cx, done),
+            Input::Notice(Notice::MissingBase(missing)) => self.on_missing_base(cx, &missing),
+            Input::Notice(_) | Input::Cancel => self.wait(),
+            Input::Timeout => self.on_timeout(cx),
+            Input::Replan | Input::Refresh => self.restart(cx),
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        let waiting = self.waiting.iter().map(|write| write.deadline);
+        let deadline = match &self.phase {
+            ProposalPhase::Applying { until, .. } | ProposalPhase::Backoff { until } => {
+                waiting.chain([*until]).min()
+            }
+            ProposalPhase::Preparing { .. } => waiting.min(),
+            ProposalPhase::Accepting { writes, .. } => waiting
+                .chain(writes.iter().map(|(write, _)| write.deadline))
+                .min(),
+        };
+        // A proposer without writes has nothing to wait for.
+        deadline.map_or(Flow::Over, |deadline| self.votes.wait(deadline))
+    }
+
+    fn tags(&self) -> Tags {
+        Tags {
+            slots: Slots::of(self.record_key.token),
+            claim: Some(Claim::Proposer(self.record_key.clone())),
+            is_forwarded: true,
+            ..Tags::default()
+        }
     }
 }

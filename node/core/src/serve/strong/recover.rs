@@ -4,23 +4,23 @@
 //! So all other owners first promise a new round, which ends every earlier round. Then the newest
 //! state among them replaces the record.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Phase};
 
+use super::resend_timer;
 use crate::{
-    message::{Class, Message, strong::StrongMessage},
+    message::strong::{StrongRequest, StrongVote},
     model::{
         gc_epoch::GcEpoch,
-        quorum::Quorum,
         versions::{VersionSet, strong::Round},
     },
     replica::{Caller, DamageId, Job, OpHandle},
     runtime::{
         context::Cx,
-        operation::{Flow, Operation},
-        resend::Resend,
+        gather::Gather,
+        operation::{Claim, Flow, Input, Operation, Reply, Slots, Tags},
     },
     storage::{RecordKey, format},
 };
@@ -28,19 +28,16 @@ use crate::{
 /// The time limit of one attempt. The next access to the key starts another attempt.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// One attempt to recover a strong key.
 #[derive(Debug)]
 pub(crate) struct RecoveryOp {
-    key: OpHandle,
     record_key: RecordKey,
     damage: DamageId,
     /// All owners except this node.
-    others: Quorum,
+    others: Vec<NodeId>,
     round: Round,
-    promised: BTreeSet<NodeId>,
-    newest: VersionSet,
-    gc_epoch: GcEpoch,
-    rpc: u8,
-    resend: Resend,
+    /// The state that each owner held when it promised `round`.
+    promises: Gather<StrongRequest, VersionSet>,
     deadline: Instant,
 }
 
@@ -54,105 +51,83 @@ impl RecoveryOp {
         if others.is_empty() || !ready || !others.iter().all(|node| cx.cluster.reaches(*node)) {
             return None;
         }
-        let damage = cx.replica.damage(&record_key)?;
-        let rpc_timeout = others.iter().map(|node| cx.rpc_timeout(*node)).max()?;
         let mut op = Self {
-            key,
-            damage,
-            others: Quorum::all_of(others),
+            damage: cx.replica.damage(&record_key)?,
+            others,
             round: Round::first(cx.replica.gc_epoch(record_key.token).get()),
             record_key,
-            promised: BTreeSet::new(),
-            newest: VersionSet::new(),
-            gc_epoch: GcEpoch::ZERO,
-            rpc: 0,
-            resend: Resend::new(rpc_timeout * 2),
+            promises: Gather::new(key),
             deadline: cx.now.mono + TIMEOUT,
         };
         op.prepare(cx, op.round);
         Some(op)
     }
 
+    /// Asks all other owners to promise a Paxos round higher than `above`.
     fn prepare(&mut self, cx: &mut Cx<'_>, above: Round) {
         if let Ok(round) = cx.replica.next_round(above, cx.cluster.ring.epoch()) {
             self.round = round;
         }
-        self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
-        self.rpc = self.rpc.wrapping_add(1);
-        self.promised.clear();
-        self.newest = VersionSet::new();
-        self.ask(cx);
+        let prepare = StrongRequest::Prepare {
+            key: self.record_key.clone(),
+            round: self.round,
+        };
+        let others = self.others.iter().copied();
+        self.promises.restart();
+        self.promises
+            .set_timer(cx, resend_timer(cx, others.clone()));
+        self.promises.ask_all(cx, others, &prepare);
     }
 
-    fn ask(&mut self, cx: &mut Cx<'_>) {
-        self.resend.start(cx.now.mono);
-        for node in self.others.missing(|node| self.promised.contains(&node)) {
-            let key = self.record_key.clone();
-            let body = StrongMessage::Prepare {
-                epoch: cx.cluster.ring.epoch(),
-                key,
-                round: self.round,
-            };
-            let id = self.key.rpc(self.rpc);
-            cx.out.send(node, Class::Data, Message::Strong { id, body });
+    fn on_vote(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        match self.promises.accept(cx, reply) {
+            Some((from, StrongVote::Promised { record, gc_epoch })) => {
+                if cx.check_gc_epoch(from, self.record_key.token, gc_epoch)
+                    && let Ok(decoded) = format::decode(&self.record_key, &record)
+                {
+                    self.promises.record(from, decoded.version_set);
+                }
+            }
+            Some((_, StrongVote::Refused { promised })) => self.prepare(cx, promised),
+            Some((_, StrongVote::Accepted { .. })) | None => {}
         }
+        if !self.promises.is_complete() {
+            return self.wait();
+        }
+        let mut newest = VersionSet::new();
+        for (_, state) in self.promises.answers() {
+            newest.sync(state).ok();
+        }
+        let job = Job::Recover(self.damage, self.round, newest);
+        cx.submit_for(Caller::Nobody, &self.record_key, job);
+        Flow::Over
     }
 }
 
 impl Operation for RecoveryOp {
-    fn wait(&self) -> Flow {
-        Flow::Until(self.resend.due().min(self.deadline))
-    }
-
-    fn on_strong(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: StrongMessage) -> Flow {
-        match answer {
-            StrongMessage::Promised { record, gc_epoch } => {
-                if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
-                    cx.send_gc_epoch(from, self.record_key.token);
-                } else if let Ok(decoded) = format::decode(&self.record_key, &record) {
-                    self.promised.insert(from);
-                    self.newest.sync(&decoded.version_set).ok();
-                }
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(reply) => self.on_vote(cx, reply),
+            Input::Timeout if cx.now.mono < self.deadline => {
+                self.promises.resend_if_due(cx);
+                self.wait()
             }
-            StrongMessage::Refused { promised } => self.prepare(cx, promised),
-            StrongMessage::Prepare { .. }
-            | StrongMessage::Accept { .. }
-            | StrongMessage::Accepted { .. } => {}
+            // The time is up, or the promises may be of former owners, or may hold deleted values.
+            Input::Timeout | Input::Replan | Input::Refresh => Flow::Over,
+            Input::Notice(_) | Input::Cancel => self.wait(),
         }
-        if !self.others.is_met(|node| self.promised.contains(&node)) {
-            return self.wait();
-        }
-        let state = std::mem::take(&mut self.newest);
-        let job = Job::Recover(self.damage, self.round, state);
-        cx.submit_for(Caller::Nobody, &self.record_key, job);
-        Flow::Over
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.deadline <= cx.now.mono {
-            return Flow::Over;
-        }
-        if self.resend.is_due(cx.now.mono) {
-            self.resend.double();
-            self.ask(cx);
-        }
-        self.wait()
+    fn wait(&self) -> Flow {
+        self.promises.wait(self.deadline)
     }
 
-    /// Gives up after a ring change, because the promises may come from former owners.
-    fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
-        Flow::Over
-    }
-
-    fn refresh(&mut self, _: &mut Cx<'_>, slot: u8) -> Flow {
-        if crate::storage::gc_epochs::slot_of(self.record_key.token) == slot {
-            return Flow::Over;
+    fn tags(&self) -> Tags {
+        Tags {
+            slots: Slots::of(self.record_key.token),
+            claim: Some(Claim::Recovery(self.record_key.clone())),
+            ..Tags::default()
         }
-        self.wait()
-    }
-
-    fn expects(&self, round: u8) -> bool {
-        round == self.rpc
     }
 }
 
@@ -161,7 +136,11 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
-    use crate::node::fixture::{Fixture, node, record, record_key};
+    use crate::{
+        message::Message,
+        node::fixture::{Fixture, node, record, record_key},
+        runtime::operation::ReplyBody,
+    };
 
     #[test]
     fn a_record_is_recovered_only_when_all_other_owners_have_promised() {
@@ -174,14 +153,15 @@ mod tests {
         let record = record(&record_key, VersionSet::new());
         let mut recover = RecoveryOp::start(cx, key, record_key).expect("the damage is known");
         for (owner, is_over) in [(2, false), (2, false), (3, true)] {
-            let body = StrongMessage::Promised {
+            let id = key.rpc().next_round();
+            let vote = StrongVote::Promised {
                 record: record.clone(),
                 gc_epoch: GcEpoch::ZERO,
             };
-            assert_eq!(
-                recover.on_strong(cx, node(owner), body) == Flow::Over,
-                is_over
-            );
+            let body = ReplyBody::Message(Message::StrongVoted { id, vote });
+            let from = node(owner);
+            let flow = recover.on_vote(cx, Reply { from, id, body });
+            assert_eq!(flow == Flow::Over, is_over);
         }
     }
 }

@@ -5,29 +5,24 @@ use quorate_ring::NodeId;
 
 use crate::{
     effect::event::Event,
-    message::{Class, Message, RpcId, strong::StrongMessage},
+    message::{
+        Class, Message, RpcId,
+        strong::{StrongRequest, StrongVote},
+    },
     model::{gc_epoch::GcEpoch, versions::strong::Round},
     replica::{Agreed, Caller, Done, Job, Refusal, Voted},
-    runtime::{context::Cx, operation::Operations},
+    runtime::context::Cx,
     storage::{RecordKey, format},
 };
 
-/// Handles a proposer's request, or passes an acceptor's answer to the local proposer. A node that
-/// may not vote yet stays silent, so that the proposer asks again.
-pub(crate) fn message(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    from: NodeId,
-    id: RpcId,
-    body: StrongMessage,
-) {
-    let (record_key, round, job) = match body {
-        StrongMessage::Prepare { key, round, .. } => (key, Some(round), Job::Promise(round)),
-        StrongMessage::Accept {
+/// Handles a proposer's request. A node that may not vote yet stays silent, so that the proposer asks again.
+pub(crate) fn request(cx: &mut Cx<'_>, from: NodeId, id: RpcId, request: StrongRequest) {
+    let (record_key, round, job) = match request {
+        StrongRequest::Prepare { key, round } => (key, Some(round), Job::Promise(round)),
+        StrongRequest::Accept {
             key,
             record,
             gc_epoch,
-            ..
         } => match format::decode_with_base(&key, &record) {
             Ok((decoded, base)) => {
                 let round = decoded.version_set.ballot().map(|ballot| ballot.round);
@@ -36,11 +31,6 @@ pub(crate) fn message(
             }
             Err(_) => return cx.out.event(Event::DamagedMessage { from }),
         },
-        StrongMessage::Promised { .. }
-        | StrongMessage::Accepted { .. }
-        | StrongMessage::Refused { .. } => {
-            return operations.answer(id, |op| op.on_strong(cx, from, body));
-        }
     };
 
     let Some(round) = round.filter(|_| cx.may_vote(&record_key)) else {
@@ -77,13 +67,14 @@ pub(crate) fn voted(cx: &mut Cx<'_>, to: NodeId, id: RpcId, record_key: &RecordK
 }
 
 fn answer(cx: &mut Cx<'_>, to: NodeId, id: RpcId, voted: Voted, record_key: &RecordKey) {
-    let body = match voted {
-        Voted::Promised(stored) => StrongMessage::Promised {
+    let vote = match voted {
+        Voted::Promised(stored) => StrongVote::Promised {
             record: stored.bytes.clone(),
             gc_epoch: cx.replica.gc_epoch(record_key.token),
         },
-        Voted::Accepted(ballot) => StrongMessage::accepted(ballot),
-        Voted::Refused(promised) => StrongMessage::Refused { promised },
+        Voted::Accepted(ballot) => StrongVote::accepted(ballot),
+        Voted::Refused(promised) => StrongVote::Refused { promised },
     };
-    cx.out.send(to, Class::Data, Message::Strong { id, body });
+    cx.out
+        .send(to, Class::Data, Message::StrongVoted { id, vote });
 }

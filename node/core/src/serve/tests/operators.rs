@@ -8,7 +8,7 @@ use quorate_wire::{
 use quorate_ring::{NodeUuid, Ring};
 
 use super::*;
-use crate::cluster::buckets::tests::ring_for;
+use crate::{cluster::buckets::tests::ring_for, message::hint::HeldHints};
 use crate::{
     message::{
         ScanRequest, ScannedKey,
@@ -126,11 +126,11 @@ fn explain_waits_for_the_hints_of_other_members() {
     }
     for (from, message) in sent {
         if let Message::Hint { id, .. } = message {
-            let body = HintMessage::Held {
+            let body = HintMessage::Held(HeldHints {
                 complete: true,
                 hints: vec![(node(1), fixture.record("cart", "milk"))],
                 gc_epoch: GcEpoch::ZERO,
-            };
+            });
             fixture.answer(from, Message::Hint { id, body });
         }
     }

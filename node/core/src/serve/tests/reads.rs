@@ -3,6 +3,7 @@
 use super::*;
 use crate::{
     effect::event::Event,
+    message::fetch::{Fetch, Fetched},
     model::{
         gc_epoch::GcEpoch,
         versions::{Minter, VersionSet, tests::sample::uuid},
@@ -13,11 +14,13 @@ use crate::{
 fn marked(id: RpcId, state: ReplicaState, suspect: bool, digest: bool) -> Message {
     Message::Fetched {
         id,
-        state,
-        suspect,
-        digest,
-        gc_epoch: GcEpoch::ZERO,
-        accepted: false,
+        reply: Fetched {
+            state,
+            suspect,
+            digest,
+            gc_epoch: GcEpoch::ZERO,
+            accepted: false,
+        },
     }
 }
 
@@ -145,9 +148,11 @@ fn about_cart(fixture: &mut Fixture, record: Option<Bytes>) {
         None => Message::Fetch {
             id,
             epoch,
-            key,
-            full_max: None,
-            known: None,
+            request: Fetch {
+                key,
+                full_max: None,
+                known: None,
+            },
         },
     };
     fixture.hear(2, message);

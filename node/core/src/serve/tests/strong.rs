@@ -11,9 +11,10 @@ use crate::{
     maintain::gc::GcCandidate,
     message::{
         feed::{FeedMessage, LogAnswer},
+        fetch::Fetched,
         gc::{Candidate, GcReadiness, Goal},
         query::{QueryMessage, RowSource, RowsRequest},
-        strong::StrongMessage,
+        strong::{StrongRequest, StrongVote},
     },
     model::{
         gc_epoch::GcEpoch,
@@ -48,9 +49,9 @@ fn decode(fixture: &Fixture, key: &str, record: &Bytes) -> VersionSet {
         .version_set
 }
 
-fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongMessage))> {
+fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongRequest))> {
     fixture.take(|message| match message {
-        Message::Strong { id, body } => Some((*id, body.clone())),
+        Message::Strong { id, request, .. } => Some((*id, request.clone())),
         _ => None,
     })
 }
@@ -60,17 +61,17 @@ fn questions(fixture: &mut Fixture) -> Vec<(NodeId, (RpcId, StrongMessage))> {
 fn agree(fixture: &mut Fixture, key: &str) -> Vec<Bytes> {
     let mut proposed = Vec::new();
     while let Some((from, (id, question))) = questions(fixture).pop() {
-        let body = if let StrongMessage::Accept { record, .. } = question {
+        let vote = if let StrongRequest::Accept { record, .. } = question {
             let ballot = decode(fixture, key, &record).ballot().unwrap();
             proposed.push(record);
-            StrongMessage::accepted(ballot)
+            StrongVote::accepted(ballot)
         } else {
-            StrongMessage::Promised {
+            StrongVote::Promised {
                 record: record(&locate(fixture, key).0, VersionSet::new()),
                 gc_epoch: GcEpoch::ZERO,
             }
         };
-        fixture.answer(from, Message::Strong { id, body });
+        fixture.answer(from, Message::StrongVoted { id, vote });
     }
     proposed
 }
@@ -105,11 +106,13 @@ fn show(fixture: &mut Fixture, state: ReplicaState, accepted: bool, digest: bool
         from,
         Message::Fetched {
             id,
-            state,
-            suspect,
-            digest,
-            gc_epoch,
-            accepted,
+            reply: Fetched {
+                state,
+                suspect,
+                digest,
+                gc_epoch,
+                accepted,
+            },
         },
     );
     from
@@ -120,13 +123,13 @@ fn a_proposer_that_most_owners_refuse_begins_a_higher_round_soon() {
     let (mut fixture, key) = first_owner();
     fixture.put(&key, |write| "strong".clone_into(&mut write.bucket));
     for (from, (id, question)) in questions(&mut fixture) {
-        let StrongMessage::Prepare { round, .. } = question else {
+        let StrongRequest::Prepare { round, .. } = question else {
             panic!("promises come first");
         };
         let stamp = Stamp::next(round.stamp);
         let promised = Round { stamp, ..round };
-        let body = StrongMessage::Refused { promised };
-        fixture.answer(from, Message::Strong { id, body });
+        let vote = StrongVote::Refused { promised };
+        fixture.answer(from, Message::StrongVoted { id, vote });
     }
     fixture.pass(20);
     assert_eq!(questions(&mut fixture).len(), 2);
@@ -199,8 +202,8 @@ fn a_read_that_a_later_write_overtakes_does_not_wait_for_its_timer() {
     let (from, (id, _)) = questions(&mut fixture).remove(0);
     let mut later = decode(&fixture, &key, &record).ballot().unwrap();
     later.n += 1;
-    let body = StrongMessage::accepted(later);
-    fixture.answer(from, Message::Strong { id, body });
+    let vote = StrongVote::accepted(later);
+    fixture.answer(from, Message::StrongVoted { id, vote });
     agree(&mut fixture, &key);
     assert_eq!(fixture.got(get).version, Some(1));
 }
@@ -351,8 +354,8 @@ fn a_read_shows_a_value_that_expires_while_the_owners_agree_on_it() {
     // A refusal of the repair makes this node propose the state again.
     let (from, (id, _)) = questions(&mut fixture).remove(0);
     let promised = decode(&fixture, &key, &record).ballot().unwrap().round;
-    let body = StrongMessage::Refused { promised };
-    fixture.answer(from, Message::Strong { id, body });
+    let vote = StrongVote::Refused { promised };
+    fixture.answer(from, Message::StrongVoted { id, vote });
     fixture.pass(150);
     agree(&mut fixture, &key);
     assert_eq!(fixture.got(get).siblings.len(), 1);
@@ -373,12 +376,11 @@ fn repaired() -> ([Fixture; 2], RecordKey) {
         let (mut fixture, _) = first_owner();
         let id = RpcId(1);
         let epoch = fixture.config().epoch;
-        let body = StrongMessage::Prepare {
-            epoch,
+        let request = StrongRequest::Prepare {
             key: record_key.clone(),
             round,
         };
-        fixture.hear(2, Message::Strong { id, body });
+        fixture.hear(2, Message::Strong { id, epoch, request });
         let copy = fixture
             .node
             .shared
@@ -471,11 +473,13 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
             };
             let answer = Message::Fetched {
                 id,
-                state,
-                suspect: false,
-                digest: false,
-                gc_epoch: GcEpoch::ZERO,
-                accepted: true,
+                reply: Fetched {
+                    state,
+                    suspect: false,
+                    digest: false,
+                    gc_epoch: GcEpoch::ZERO,
+                    accepted: true,
+                },
             };
             fixture.answer(from, answer);
         }
@@ -498,16 +502,16 @@ fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
             .into_iter()
             .find(|(to, _)| *to == node(3))
             .unwrap();
-        let body = if let StrongMessage::Accept { record, .. } = question {
-            StrongMessage::accepted(decode(&fixture, &key, &record).ballot().unwrap())
+        let vote = if let StrongRequest::Accept { record, .. } = question {
+            StrongVote::accepted(decode(&fixture, &key, &record).ballot().unwrap())
         } else {
             let record = record(&locate(&fixture, &key).0, VersionSet::new());
-            StrongMessage::Promised {
+            StrongVote::Promised {
                 record,
                 gc_epoch: GcEpoch::ZERO,
             }
         };
-        fixture.hear(3, Message::Strong { id, body });
+        fixture.hear(3, Message::StrongVoted { id, vote });
     }
     assert!(fixture.reply(put).is_none());
     fixture.pass(500);

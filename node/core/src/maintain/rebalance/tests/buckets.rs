@@ -2,12 +2,12 @@
 
 use quorate_wire::{BucketChange, BucketOptions, Response};
 
-use crate::cluster::buckets::tests::ring_for;
 use crate::{
     cluster::buckets::Catalogue,
     message::{Message, RpcId, ring::RingMessage},
     node::fixture::{Fixture, member, node},
 };
+use crate::{cluster::buckets::tests::ring_for, message::ring::Confirm};
 
 /// Makes the node propose to drop a bucket, and then learn that another node dropped it first. The node
 /// learns this from a configuration `later` epochs after that drop. Returns its answer to the client.
@@ -79,7 +79,7 @@ fn a_change_waits_for_a_live_node_outside_the_ring() {
     let confirms = fixture.take(|message| {
         let Message::Ring {
             id,
-            message: RingMessage::Confirm { epoch },
+            message: RingMessage::Confirm(Confirm { epoch }),
         } = message
         else {
             return None;
@@ -113,9 +113,9 @@ fn a_node_confirms_a_change_only_once_it_knows_the_bucket() {
     let ring = |message| Message::Ring { id, message };
     fixture.hear(
         2,
-        ring(RingMessage::Confirm {
+        ring(RingMessage::Confirm(Confirm {
             epoch: config.epoch,
-        }),
+        })),
     );
     fixture.hold_disk();
     fixture.adopt(&config);

@@ -11,7 +11,7 @@ use crate::{
     cluster::Cluster,
     message::{
         Class, Message, RpcId,
-        sync::{PairReport, TreeMessage},
+        sync::{PairReport, Roots, TreeMessage},
     },
     runtime::context::Cx,
     storage::trie::Prefix,
@@ -28,12 +28,12 @@ impl AntiEntropy {
             }
             self.next_tick = now;
         }
-        let body = TreeMessage::Roots {
+        let body = TreeMessage::Roots(Roots {
             ready: self.is_ready() && cx.replica.hints().is_complete(),
             hints: cx.replica.hints().count() as u64,
             repair_seq: self.repair_seq,
             pairs: self.pairs(cx.cluster.me, now),
-        };
+        });
         cx.out
             .send(from, Class::Control, Message::Tree { id, body });
     }

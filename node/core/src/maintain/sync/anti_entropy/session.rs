@@ -641,9 +641,9 @@ impl Session {
             | TreeMessage::AskChunks { .. }
             | TreeMessage::Pull { .. }
             | TreeMessage::Push { .. }
-            | TreeMessage::AskRoots { .. }
+            | TreeMessage::AskRoots(_)
             | TreeMessage::Agreed { .. }
-            | TreeMessage::Roots { .. } => SessionStatus::Failed("an answer of the wrong kind"),
+            | TreeMessage::Roots(_) => SessionStatus::Failed("an answer of the wrong kind"),
         }
     }
 

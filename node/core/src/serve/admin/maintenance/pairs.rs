@@ -4,123 +4,58 @@
 //! of two nodes are taken at slightly different moments, so they may differ during writes although
 //! nothing is wrong. `quorate_wire::ConvergenceWait` draws a conclusion from several replies.
 
-use std::collections::BTreeMap;
-
 use quorate_ring::{NodeId, Placement};
 use quorate_wire::{MaintenanceReply, PairStatus, RepairReport, Response};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    message::{
-        Message, RpcId,
-        sync::{PairReport, TreeMessage},
-    },
-    replica::OpHandle,
-    runtime::{
-        context::{Cx, Origin},
-        operation::survey::{Question, Survey},
-    },
+    message::sync::{AskRoots, PairReport, Roots},
+    runtime::{context::Cx, gather::Gather},
 };
 
 /// Maximum number of reasons that a reply gives for replicas not being in sync.
 const REASONS_MAX: usize = 20;
 
-#[derive(Debug)]
-pub(crate) struct Roots {
-    ready: bool,
-    hints: u64,
-    repair_seq: u64,
-    pairs: Vec<PairReport>,
-}
-
-#[derive(Debug)]
-pub(crate) struct RepairStatus {
-    origin: Origin,
-    /// If set, the reply covers only the replica pairs of buckets with this replica count (placement).
+/// Builds the report. With a `placement`, it covers only the replicas of buckets that are placed so.
+pub(super) fn report(
+    cx: &Cx<'_>,
+    answers: &Gather<AskRoots>,
     placement: Option<Placement>,
-}
-
-impl RepairStatus {
-    /// Asks all members for their Merkle roots. With `compare`, each member also starts
-    /// anti-entropy with its peers.
-    pub(crate) fn survey(
-        cx: &mut Cx<'_>,
-        key: OpHandle,
-        origin: Origin,
-        placement: Option<Placement>,
-        compare: bool,
-    ) -> Survey<Self> {
-        let members = cx.cluster.ring.members().iter().map(|member| member.id);
-        let members = members.collect();
-        let message = Message::Tree {
-            id: RpcId(key.0),
-            body: TreeMessage::AskRoots { compare },
+) -> Response {
+    let is_settled = |(_, roots): (NodeId, &Roots)| roots.ready && roots.hints == 0;
+    let pairs = answers.answers().flat_map(|(_, roots)| &roots.pairs);
+    let roots: Vec<u8> = pairs.flat_map(|pair| pair.root.to_le_bytes()).collect();
+    let mut reply = RepairReport {
+        settled: answers.is_complete() && answers.answers().all(is_settled),
+        epoch: cx.cluster.config.epoch.get(),
+        digest: xxh3_64(&roots),
+        ..RepairReport::default()
+    };
+    for node in answers.asked() {
+        let name = cx.cluster.name(node);
+        let Some(roots) = answers.answer(node) else {
+            reply.reasons.push(format!("{name} does not answer"));
+            reply.silent.push(name);
+            continue;
         };
-        let deadline = cx.now.mono + cx.limits.status_wait;
-        Survey::start(cx, Self { origin, placement }, members, &message, deadline)
-    }
-}
-
-impl Question for RepairStatus {
-    type Found = Roots;
-
-    fn read_tree(answer: TreeMessage) -> Option<Roots> {
-        let TreeMessage::Roots {
-            ready,
-            hints,
-            repair_seq,
-            pairs,
-        } = answer
-        else {
-            return None;
-        };
-        Some(Roots {
-            ready,
-            hints,
-            repair_seq,
-            pairs,
-        })
-    }
-
-    fn reply(self, cx: &mut Cx<'_>, asked: &[NodeId], found: BTreeMap<NodeId, Roots>) {
-        let is_settled = |roots: &Roots| roots.ready && roots.hints == 0;
-        let pairs = found.values().flat_map(|roots| &roots.pairs);
-        let roots: Vec<u8> = pairs.flat_map(|pair| pair.root.to_le_bytes()).collect();
-        let mut reply = RepairReport {
-            settled: found.len() == asked.len() && found.values().all(is_settled),
-            epoch: cx.cluster.config.epoch.get(),
-            digest: xxh3_64(&roots),
-            ..RepairReport::default()
-        };
-        for node in asked {
-            let name = cx.cluster.name(*node);
-            let Some(roots) = found.get(node) else {
-                reply.reasons.push(format!("{name} does not answer"));
-                reply.silent.push(name);
-                continue;
-            };
-            reply.hints += roots.hints;
-            if roots.hints > 0 {
-                let hints = roots.hints;
-                reply.reasons.push(format!("{name} holds {hints} hints"));
-            }
-            if !roots.ready {
-                let reason = format!("{name} is still reading what it stores");
-                reply.reasons.push(reason);
-            }
-            for pair in &roots.pairs {
-                if self.placement.is_none_or(|only| only == pair.placement) {
-                    compare(cx, *node, pair, roots.repair_seq, &found, &mut reply);
-                }
+        reply.hints += roots.hints;
+        if roots.hints > 0 {
+            let hints = roots.hints;
+            reply.reasons.push(format!("{name} holds {hints} hints"));
+        }
+        if !roots.ready {
+            let reason = format!("{name} is still reading what it stores");
+            reply.reasons.push(reason);
+        }
+        for pair in &roots.pairs {
+            if placement.is_none_or(|only| only == pair.placement) {
+                compare(cx, node, pair, roots.repair_seq, answers, &mut reply);
             }
         }
-        reply.converged = reply.reasons.is_empty();
-        reply.reasons.truncate(REASONS_MAX);
-        cx.reply(
-            self.origin,
-            Response::Maintenance(MaintenanceReply::Repair(reply)),
-        );
     }
+    reply.converged = reply.reasons.is_empty();
+    reply.reasons.truncate(REASONS_MAX);
+    Response::Maintenance(MaintenanceReply::Repair(reply))
 }
 
 /// Adds `node`'s report on one pair of replicas to the reply. Both nodes report each pair; the
@@ -130,10 +65,10 @@ fn compare(
     node: NodeId,
     pair: &PairReport,
     repair_seq: u64,
-    found: &BTreeMap<NodeId, Roots>,
+    answers: &Gather<AskRoots>,
     reply: &mut RepairReport,
 ) {
-    let theirs = found.get(&pair.peer);
+    let theirs = answers.answer(pair.peer);
     let mirror = theirs.and_then(|theirs| {
         let mut pairs = theirs.pairs.iter();
         pairs.find(|their| their.peer == node && their.placement == pair.placement)

@@ -4,9 +4,10 @@
 //! the quarantined record.
 
 use bytes::Bytes;
-use quorate_wire::QuarantineRow;
+use quorate_wire::{MaintenanceReply, QuarantinePage, QuarantineRow};
 
 use crate::{
+    message::maintenance::QuarantinedRecords,
     runtime::context::Cx,
     serve::version,
     storage::{
@@ -15,9 +16,19 @@ use crate::{
     },
 };
 
+pub(super) fn report(cx: &Cx<'_>, page: &QuarantinedRecords) -> MaintenanceReply {
+    let records = page.records.iter();
+    MaintenanceReply::Quarantine(QuarantinePage {
+        rows: records
+            .filter_map(|(id, value)| row(cx, id, value))
+            .collect(),
+        next: (!page.next.is_empty()).then(|| page.next.clone()),
+    })
+}
+
 /// Describes a quarantined record. Returns `None` if its store key is invalid, or the cluster's time
 /// is unknown.
-pub(super) fn row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<QuarantineRow> {
+fn row(cx: &Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<QuarantineRow> {
     let quarantined = Quarantined::parse(store_key)?;
     let bucket = cx.cluster.catalogue.name(quarantined.key.bucket);
     let (key, sort) = quarantined.key.parts();

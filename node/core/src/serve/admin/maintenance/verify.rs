@@ -22,7 +22,7 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Operation},
+        operation::{Flow, Input, Operation, Reply, ReplyBody},
     },
     serve::admin::status,
     storage::RecordKey,
@@ -270,12 +270,6 @@ impl VerifyOp {
         let reply = MaintenanceReply::Verify(Box::new(verified));
         cx.reply(self.origin, Response::Maintenance(reply));
     }
-}
-
-impl Operation for VerifyOp {
-    fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
-    }
 
     fn on_maintenance(
         &mut self,
@@ -326,6 +320,26 @@ impl Operation for VerifyOp {
             self.look = LOOKS;
         }
         self.check(cx)
+    }
+}
+
+impl Operation for VerifyOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match input {
+            Input::Reply(Reply {
+                from,
+                body: ReplyBody::Message(Message::Maintenance { body, .. }),
+                ..
+            }) => self.on_maintenance(cx, from, body),
+            Input::Timeout => self.timeout(cx),
+            Input::Reply(_) | Input::Notice(_) | Input::Cancel | Input::Replan | Input::Refresh => {
+                self.wait()
+            }
+        }
+    }
+
+    fn wait(&self) -> Flow {
+        Flow::Until(self.again.min(self.deadline))
     }
 }
 

@@ -8,15 +8,15 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_ring::NodeId;
 
-use super::{FetchState, FetchedCopy, ReadOp};
+use super::{FetchedCopy, ReadOp, call::ReadReply};
 use crate::{
     effect::event::Event,
-    message::{ReplicaState, hint::HintMessage},
+    message::{ReplicaState, fetch::Fetched, hint::HeldHints},
     model::versions::VersionSet,
     replica::Stored,
     runtime::{
         context::Cx,
-        operation::{FetchAnswer, Flow, Operation as _},
+        operation::{Flow, Operation as _, Reply},
     },
     storage::format::{self, Record},
 };
@@ -25,27 +25,32 @@ use crate::{
 const AFTER_BEHIND: Duration = Duration::from_millis(5);
 
 impl ReadOp {
-    pub(super) fn replica_answered(
-        &mut self,
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        answer: FetchAnswer,
-    ) -> Flow {
-        let Some(&FetchState::Waiting { full, .. }) = self.asked.get(&from) else {
+    pub(super) fn on_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        let Some((from, reply)) = self.calls.accept(cx, reply) else {
             return self.wait();
         };
-        let FetchAnswer {
+        let gc_epoch = match &reply {
+            ReadReply::Record(fetched) => fetched.gc_epoch,
+            ReadReply::Hints(held) => held.gc_epoch,
+        };
+        if !cx.check_gc_epoch(from, self.record_key.token, gc_epoch) {
+            return self.ask_soon(cx);
+        }
+        match reply {
+            ReadReply::Record(fetched) => self.replica_answered(cx, from, fetched),
+            ReadReply::Hints(held) => self.fallback_answered(cx, from, &held),
+        }
+    }
+
+    fn replica_answered(&mut self, cx: &mut Cx<'_>, from: NodeId, fetched: Fetched) -> Flow {
+        let Fetched {
             state,
             suspect,
             digest,
-            gc_epoch,
             ..
-        } = answer;
-        if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
-            // Ignore the answer: it predates a tombstone collection, and may hold a deleted value.
-            cx.send_gc_epoch(from, self.record_key.token);
-            return self.ask_soon(cx);
-        }
+        } = fetched;
+        let request = self.calls.request(from);
+        let full = request.is_some_and(|request| request.call.is_full());
         if digest && full {
             // This digest answers an earlier request. The node has since been asked for its full
             // record.
@@ -106,29 +111,9 @@ impl ReadOp {
     }
 
     /// Handles a fallback's answer, which holds its hints for the key.
-    pub(super) fn answer_of_fallback(
-        &mut self,
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        answer: HintMessage,
-    ) -> Flow {
-        let (
-            Some(FetchState::Waiting { .. }),
-            HintMessage::Held {
-                complete,
-                hints,
-                gc_epoch,
-            },
-        ) = (self.asked.get(&from), answer)
-        else {
-            return self.wait();
-        };
-        if gc_epoch < cx.replica.gc_epoch(self.record_key.token) {
-            cx.send_gc_epoch(from, self.record_key.token);
-            return self.ask_soon(cx);
-        }
+    fn fallback_answered(&mut self, cx: &mut Cx<'_>, from: NodeId, held: &HeldHints) -> Flow {
         let mut merged = VersionSet::new();
-        for (_, bytes) in &hints {
+        for (_, bytes) in &held.hints {
             let decoded = format::decode(&self.record_key, bytes);
             match decoded {
                 Ok(record) if merged.sync(&record.version_set).is_ok() => {}
@@ -139,12 +124,12 @@ impl ReadOp {
             }
         }
         if merged.clock().is_empty() {
-            return self.took(cx, from, FetchedCopy::Nothing, complete);
+            return self.took(cx, from, FetchedCopy::Nothing, held.complete);
         }
         let record = Record::of(merged);
         let bytes = format::encode(&self.record_key, &record);
         let stored = Arc::new(Stored::new(record, bytes));
-        self.took(cx, from, FetchedCopy::Full(stored), complete)
+        self.took(cx, from, FetchedCopy::Full(stored), held.complete)
     }
 
     /// Returns the decoded record of an earlier answer with exactly these bytes, to avoid decoding twice.

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use quorate_ring::NodeId;
 
-use super::{FetchState, FetchedCopy, ReadOp};
+use super::{FetchedCopy, ReadOp};
 use crate::{
     model::versions::{Clock, EqualDotsDiffer, VersionSet},
     replica::Stored,
@@ -26,8 +26,7 @@ use crate::{
 impl ReadOp {
     /// Returns the full records received so far.
     pub(super) fn full(&self) -> impl Iterator<Item = &Arc<Stored>> {
-        let known = self.asked.values().filter_map(FetchState::known);
-        known.filter_map(|known| match known {
+        self.copies().filter_map(|(_, copy)| match copy {
             FetchedCopy::Full(stored) => Some(stored),
             FetchedCopy::Nothing | FetchedCopy::Digest(_) => None,
         })
@@ -56,8 +55,9 @@ impl ReadOp {
                 **record == *outline
             }
         };
-        let mut known = self.asked.values().filter_map(FetchState::known);
-        known.all(&mut same).then(|| Arc::clone(first))
+        self.copies()
+            .all(|(_, copy)| same(copy))
+            .then(|| Arc::clone(first))
     }
 
     /// Merges all answers. If a digest has versions whose values are missing, asks its replica for
@@ -71,11 +71,11 @@ impl ReadOp {
             merged.sync(&stored.record.version_set)?;
         }
         let mut missing = Vec::new();
-        for (node, asked) in &self.asked {
-            if let Some(FetchedCopy::Digest(record)) = asked.known() {
+        for (node, copy) in self.copies() {
+            if let FetchedCopy::Digest(record) = copy {
                 match merged.with_digest(&record.version_set)? {
                     Some(more) => merged = more,
-                    None => missing.push((*node, record.version_set.clock())),
+                    None => missing.push((node, record.version_set.clock())),
                 }
             }
         }

@@ -9,7 +9,7 @@
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use super::{FetchState, FetchedCopy, ReadOp};
+use super::{Answer, ReadOp};
 use crate::{
     model::{quorum::Quorum, versions::VersionSet},
     runtime::context::Cx,
@@ -19,11 +19,11 @@ impl ReadOp {
     /// True if a node is out of reach, silent for too long, or has sent an answer that does not
     /// count towards the quorum.
     pub(super) fn is_away(&self, cx: &Cx<'_>, node: NodeId) -> bool {
-        match self.asked.get(&node) {
-            Some(FetchState::Answered { counts, .. }) => !counts,
-            Some(FetchState::Failed) => false,
-            Some(FetchState::Waiting { .. }) if self.overdue <= cx.now.mono => true,
-            Some(FetchState::Waiting { .. }) | None => !cx.cluster.reaches(node),
+        match self.calls.answer(node) {
+            Some(Answer::Copy { counts, .. }) => !counts,
+            Some(Answer::Failed) => false,
+            None if self.calls.is_asked(node) && self.overdue <= cx.now.mono => true,
+            None => !cx.cluster.reaches(node),
         }
     }
 
@@ -36,14 +36,13 @@ impl ReadOp {
         // A replica that is listed in `fallbacks` has answered, but its data is not trusted. Treat it
         // as away; its answer counts as a fallback's.
         let is_away = |node| self.fallbacks.contains(&node) || self.is_away(cx, node);
-        let has_failed = |node| matches!(self.asked.get(&node), Some(FetchState::Failed));
         let away = self
             .quorum
             .voters()
-            .filter(|node| !has_failed(*node) && is_away(*node));
+            .filter(|node| !self.has_failed(*node) && is_away(*node));
         let room = self
             .quorum
-            .room_for_stand_ins(|node| !has_failed(node) && !is_away(node));
+            .room_for_stand_ins(|node| !self.has_failed(node) && !is_away(node));
         room.min(away.count())
     }
 
@@ -86,8 +85,7 @@ impl ReadOp {
     /// True if the read can succeed only with a value from a fallback, and no node has sent a value.
     pub(super) fn knows_nothing(&self) -> bool {
         let has_value = |outline: &VersionSet| outline.live_values(0).next().is_some();
-        let known = self.asked.values().filter_map(FetchState::known);
-        self.needs_a_value() && !known.filter_map(FetchedCopy::outline).any(has_value)
+        self.needs_a_value() && !self.outlines().any(has_value)
     }
 
     /// Returns the fallbacks within reach, in the sites that this read asks.
@@ -108,7 +106,7 @@ impl ReadOp {
             return None;
         }
         let mut fallbacks = self.fallbacks_in_reach(cx).into_iter();
-        fallbacks.find(|node| !self.asked.contains_key(node))
+        fallbacks.find(|node| !self.calls.is_asked(*node))
     }
 
     /// Returns the error for a read that only fallbacks have answered, none of them with a value.

@@ -10,9 +10,9 @@
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
 
-use super::{FetchState, ReadOp, ReadPhase};
+use super::{ReadOp, ReadPhase};
 use crate::{
-    message::{Class, Message, RpcId},
+    message::{Class, call::Call as _, fetch::Fetch},
     model::quorum::Nodes,
     runtime::{
         context::Cx,
@@ -21,8 +21,11 @@ use crate::{
 };
 
 impl ReadOp {
-    pub(super) fn sleep(&self) -> Flow {
-        Flow::Until(self.wake.min(self.deadline))
+    /// Returns the pending nodes that have not been hedged, each with the instant at which it will be.
+    fn hedges(&self) -> impl Iterator<Item = (NodeId, Instant)> {
+        let requests = self.calls.requests();
+        let hedges = requests.filter_map(|(node, request)| Some((node, request.call.hedge?)));
+        hedges.filter(|(_, at)| self.hedged_until < Some(*at))
     }
 
     /// Sends a read to a replica that gets no other reads, to measure its latency again. The answer
@@ -34,29 +37,25 @@ impl ReadOp {
         let Some(node) = cx.peers.due(&up, now) else {
             return;
         };
-        let rpc = RpcId(cx.out.op_key().0);
+        let rpc = cx.out.op_key().rpc();
         cx.peers.tries(node, rpc, now);
-        let message = Message::Fetch {
-            id: rpc,
-            epoch: cx.cluster.ring.epoch(),
+        let fetch = Fetch {
             key: self.record_key.clone(),
             full_max: Some(0),
             known: None,
         };
+        let message = fetch.message(rpc, cx.cluster.ring.epoch());
         cx.out.send(node, Class::Data, message);
     }
 
     /// Returns when the read must next check for silent nodes.
     fn next_wake(&self, now: Instant) -> Instant {
-        let hedges = self.asked.values().filter_map(|asked| match asked {
-            FetchState::Waiting { hedge, .. } => *hedge,
-            FetchState::Answered { .. } | FetchState::Failed => None,
-        });
+        let hedges = self.hedges().map(|(_, at)| at);
         let overdue = Some(self.overdue).filter(|at| now < *at);
         hedges.chain(overdue).fold(self.late, Instant::min)
     }
 
-    pub(super) fn time_passed(&mut self, cx: &mut Cx<'_>) -> Flow {
+    pub(super) fn on_timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         if self.deadline <= now {
             cx.replica.withdraw(&self.record_key, self.key);
@@ -87,15 +86,9 @@ impl ReadOp {
     /// allows it.
     fn hedge(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let mut slow = Vec::new();
-        for (node, asked) in &mut self.asked {
-            if let FetchState::Waiting { hedge, .. } = asked
-                && hedge.take_if(|at| *at <= now).is_some()
-            {
-                slow.push(*node);
-            }
-        }
-        for node in slow {
+        let slow: Vec<_> = self.hedges().filter(|(_, at)| *at <= now).collect();
+        self.hedged_until = Some(now);
+        for (node, _) in slow {
             if node != cx.cluster.me {
                 cx.peers.took_long(node, cx.limits);
             }
@@ -109,10 +102,8 @@ impl ReadOp {
 
     fn is_late(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        for (node, asked) in &self.asked {
-            if let FetchState::Waiting { sent, .. } = asked {
-                cx.peers.silent(*node, now.since(*sent));
-            }
+        for (node, request) in self.calls.requests() {
+            cx.peers.silent(node, now.since(request.since));
         }
         if !self.ask_another(cx) {
             self.ask_again(cx);
@@ -124,7 +115,7 @@ impl ReadOp {
     pub(super) fn next(&self, cx: &Cx<'_>) -> Option<NodeId> {
         cx.by_speed(self.quorum.owners())
             .into_iter()
-            .find(|node| !self.asked.contains_key(node))
+            .find(|node| !self.calls.is_asked(*node))
             .filter(|_| !self.is_recovery())
     }
 
@@ -144,11 +135,10 @@ impl ReadOp {
 
     /// Repeats the request to every silent node, since messages may have been lost.
     pub(super) fn ask_again(&mut self, cx: &mut Cx<'_>) {
-        let waiting = |(node, asked): (&NodeId, &FetchState)| match asked {
-            FetchState::Waiting { full, .. } => Some((*node, *full)),
-            FetchState::Answered { .. } | FetchState::Failed => None,
-        };
-        let silent: Vec<_> = self.asked.iter().filter_map(waiting).collect();
+        let requests = self.calls.requests();
+        let silent: Vec<_> = requests
+            .map(|(node, request)| (node, request.call.is_full()))
+            .collect();
         let rpc_timeout = silent.iter().map(|(node, _)| cx.rpc_timeout(*node)).max();
         for (node, full) in silent {
             if node != cx.cluster.me {
@@ -177,10 +167,10 @@ impl ReadOp {
     /// Records the latency of an answer. The answer counts as quick if it came before its hedge was
     /// due.
     pub(super) fn answered(&self, cx: &mut Cx<'_>, node: NodeId) {
-        if let Some(FetchState::Waiting { sent, hedge, .. }) = self.asked.get(&node) {
-            let elapsed = cx.now.mono.since(*sent);
+        if let Some(request) = self.calls.request(node) {
+            let elapsed = cx.now.mono.since(request.since);
             cx.peers.answered(node, elapsed);
-            if hedge.is_some() {
+            if self.hedges().any(|(unhedged, _)| unhedged == node) {
                 cx.peers.was_quick(node, elapsed, cx.limits);
             }
         }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode};
 
-use super::{FetchState, FetchedCopy, ReadOp, ReadPhase};
+use super::{Answer, FetchedCopy, ReadOp, ReadPhase};
 use crate::{
     effect::event::{Event, Mark},
     model::{
@@ -52,15 +52,12 @@ impl ReadOp {
         };
         let mut holders = BTreeSet::new();
         let mut stale = Vec::new();
-        for (node, asked) in &self.asked {
-            if let FetchState::Answered { known, .. } = asked
-                && !self.fallbacks.contains(node)
-                && self.spread.has_voter(*node)
-            {
-                if behind(known) {
-                    stale.push(*node);
+        for (node, copy) in self.copies() {
+            if !self.fallbacks.contains(&node) && self.spread.has_voter(node) {
+                if behind(copy) {
+                    stale.push(node);
                 } else {
-                    holders.insert(*node);
+                    holders.insert(node);
                 }
             }
         }
@@ -226,7 +223,7 @@ impl ReadOp {
         if self.fallbacks.contains(&node) || !self.spread.has_voter(node) {
             return self.wait();
         }
-        let known = self.asked.get(&node).and_then(FetchState::known);
+        let known = self.calls.answer(node).and_then(Answer::copy);
         let outline = known.and_then(FetchedCopy::outline);
         let holds = |outline: &VersionSet| {
             outline.includes(merged) && !self.misses_an_expiry(outline, merged)

@@ -1,0 +1,139 @@
+//! Typed calls between nodes: each request names the type of its reply.
+//!
+//! The table at the end of this file says which [`Message`] carries each of the two.
+
+use std::fmt::Debug;
+
+use bytes::Bytes;
+use quorate_ring::RingEpoch;
+use quorate_wire::{CompactionStatus, CredentialUse, NodeStatus};
+
+use crate::message::{
+    Class, Message, RpcId,
+    fetch::{Fetch, Fetched},
+    hint::{FetchHints, HeldHints, HintCounts, HintMessage},
+    maintenance::{
+        AskCompaction, AskScrub, Discard, Drain, ListQuarantine, MaintenanceMessage,
+        QuarantinedRecords, ScrubProgress,
+    },
+    ring::{Confirm, RingMessage},
+    strong::{StrongRequest, StrongVote},
+    sync::{AskRoots, Roots, TreeMessage},
+};
+
+/// A request to another node. It may arrive more than once.
+pub(crate) trait Call: Debug + Send + 'static {
+    /// What the node answers.
+    type Reply: Debug + Send;
+
+    /// Returns the traffic class of the request.
+    fn class(&self) -> Class;
+
+    /// Returns the request as a message. `epoch` is the sender's at this moment, so a repeated request may
+    /// have a later one.
+    fn message(&self, id: RpcId, epoch: RingEpoch) -> Message;
+
+    /// Returns the reply in a message. `None` if the message is of another kind.
+    fn reply(message: Message) -> Option<Self::Reply>;
+}
+
+/// Asks a node for its row of `cluster status`.
+#[derive(Clone, Debug)]
+pub(crate) struct AskStatus;
+
+/// Asks a node for the totals of the hints that it keeps.
+#[derive(Clone, Debug)]
+pub(crate) struct CountHints;
+
+/// Asks a node which credentials have connections to it.
+#[derive(Clone, Debug)]
+pub(crate) struct ListCredentials;
+
+/// Asks a node to merge these staged ring changes into its own, and to store the result.
+#[derive(Clone, Debug)]
+pub(crate) struct StoreStaged(pub(crate) Bytes);
+
+/// Implements [`Call`]. A row has three lines: the types and the traffic class, the message of the request,
+/// and the pattern of the reply.
+macro_rules! calls {
+    ($(
+        $call:ty => $reply:ty, $class:ident,
+            |$id:pat_param, $epoch:pat_param, $request:pat_param| $message:expr,
+            $pattern:pat => $value:expr;
+    )*) => {$(
+        impl Call for $call {
+            type Reply = $reply;
+
+            fn class(&self) -> Class {
+                Class::$class
+            }
+
+            fn message(&self, $id: RpcId, $epoch: RingEpoch) -> Message {
+                let $request = self.clone();
+                $message
+            }
+
+            fn reply(message: Message) -> Option<$reply> {
+                if let $pattern = message { Some($value) } else { None }
+            }
+        }
+    )*};
+}
+
+calls! {
+    Fetch => Fetched, Data,
+        |id, epoch, request| Message::Fetch { id, epoch, request },
+        Message::Fetched { reply, .. } => reply;
+
+    FetchHints => HeldHints, Data,
+        |id, _, request| Message::Hint { id, body: HintMessage::Ask(request) },
+        Message::Hint { body: HintMessage::Held(reply), .. } => reply;
+
+    StrongRequest => StrongVote, Data,
+        |id, epoch, request| Message::Strong { id, epoch, request },
+        Message::StrongVoted { vote, .. } => vote;
+
+    StoreStaged => (), Control,
+        |id, _, request| Message::Ring { id, message: RingMessage::Staged(request.0) },
+        Message::Ring { message: RingMessage::StagedIs(_), .. } => ();
+
+    Confirm => (), Control,
+        |id, _, request| Message::Ring { id, message: RingMessage::Confirm(request) },
+        Message::Ring { message: RingMessage::Confirmed, .. } => ();
+
+    AskStatus => NodeStatus, Control,
+        |id, _, _| Message::Status { id },
+        Message::StatusReport { status, .. } => *status;
+
+    CountHints => HintCounts, Control,
+        |id, _, _| Message::Hint { id, body: HintMessage::Count },
+        Message::Hint { body: HintMessage::Counted(reply), .. } => reply;
+
+    AskRoots => Roots, Control,
+        |id, _, request| Message::Tree { id, body: TreeMessage::AskRoots(request) },
+        Message::Tree { body: TreeMessage::Roots(reply), .. } => reply;
+
+    AskScrub => ScrubProgress, Control,
+        |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Scrub(request) },
+        Message::Maintenance { body: MaintenanceMessage::Scrubbing(reply), .. } => reply;
+
+    AskCompaction => CompactionStatus, Control,
+        |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Compact(request) },
+        Message::Maintenance { body: MaintenanceMessage::Compacting(reply), .. } => *reply;
+
+    Drain => (), Control,
+        |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Drain(request) },
+        Message::Maintenance { body: MaintenanceMessage::Drained { .. }, .. } => ();
+
+    ListQuarantine => QuarantinedRecords, Control,
+        |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::ListQuarantine(request) },
+        Message::Maintenance { body: MaintenanceMessage::QuarantinePage(reply), .. } => reply;
+
+    Discard => u64, Control,
+        |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Discard(request) },
+        Message::Maintenance { body: MaintenanceMessage::Discarded { count }, .. } => count;
+
+    ListCredentials => Vec<CredentialUse>, Control,
+        |id, _, _| Message::Maintenance { id, body: MaintenanceMessage::ListCredentials },
+        Message::Maintenance { body: MaintenanceMessage::Credentials(reply), .. } => reply;
+}

@@ -1,0 +1,120 @@
+//! Which replies a `Gather` counts, and when it asks again.
+
+use super::*;
+use crate::{
+    message::{
+        Message,
+        maintenance::{Discard, MaintenanceMessage},
+    },
+    node::fixture::{node, sent, shared},
+    runtime::context::Shared,
+};
+
+const OPERATION: OpHandle = OpHandle(5);
+const CALL: Discard = Discard { keys: Vec::new() };
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Returns a round in which nodes 2 and 3 are pending.
+fn asking() -> (Shared, Gather<Discard>) {
+    let mut shared = shared(4);
+    let mut gather = Gather::new(OPERATION);
+    gather.ask_all(&mut shared.cx(), [node(2), node(3)], &CALL);
+    gather.set_timer(&shared.cx(), Resend::new(PAUSE));
+    assert_eq!(recipients(&mut shared), [node(2), node(3)]);
+    (shared, gather)
+}
+
+fn recipients(shared: &mut Shared) -> Vec<NodeId> {
+    sent(&mut shared.out)
+        .into_iter()
+        .map(|(to, _)| to)
+        .collect()
+}
+
+fn reply(from: usize, id: RpcId, count: u64) -> Reply {
+    let body = MaintenanceMessage::Discarded { count };
+    Reply {
+        from: node(from),
+        id,
+        body: ReplyBody::Message(Message::Maintenance { id, body }),
+    }
+}
+
+#[test]
+fn only_the_first_reply_of_a_node_that_was_asked_counts() {
+    let (mut shared, mut gather) = asking();
+    for (from, count) in [(2, 7), (2, 8), (4, 9)] {
+        gather.collect(&mut shared.cx(), reply(from, gather.id, count));
+    }
+    assert!(gather.pending().eq([node(3)]));
+    assert_eq!(gather.take_answers(), [(node(2), 7)].into());
+}
+
+#[test]
+fn a_reply_of_another_type_does_not_count() {
+    let (mut shared, gather) = asking();
+    let mut other = reply(2, gather.id, 0);
+    other.body = ReplyBody::Message(Message::Status { id: gather.id });
+    assert_eq!(gather.accept(&mut shared.cx(), other), None);
+}
+
+#[test]
+fn a_late_reply_counts_in_none_of_a_thousand_later_rounds() {
+    let (mut shared, mut gather) = asking();
+    let cx = &mut shared.cx();
+    let first = gather.id;
+    let secondary = Gather::<Discard>::secondary(OPERATION).id;
+    assert_eq!(OpHandle::of(secondary), OPERATION);
+    for _ in 0..1_000 {
+        gather.restart();
+        gather.ask(cx, node(2), CALL);
+        gather.collect(cx, reply(2, first, 1));
+        gather.collect(cx, reply(2, secondary, 2));
+        gather.collect(cx, reply(2, gather.id, 3));
+        assert_eq!(gather.answer(node(2)), Some(&3));
+        assert_eq!(OpHandle::of(gather.id), OPERATION);
+    }
+}
+
+#[test]
+fn a_node_is_asked_again_with_backoff_until_its_answer_is_recorded() {
+    let (mut shared, mut gather) = asking();
+    gather.collect(&mut shared.cx(), reply(2, gather.id, 0));
+    assert!(
+        gather
+            .accept(&mut shared.cx(), reply(3, gather.id, 0))
+            .is_some()
+    );
+    let mut resent = Vec::new();
+    for pauses in 1..10 {
+        shared.cluster.now.mono = shared.cluster.now.mono + PAUSE;
+        gather.resend_if_due(&mut shared.cx());
+        resent.extend(recipients(&mut shared).into_iter().map(|to| (pauses, to)));
+    }
+    assert_eq!(resent, [1, 3, 7].map(|pauses| (pauses, node(3))));
+}
+
+#[test]
+fn a_stale_request_is_repeated_at_once_if_it_is_still_pending() {
+    let (mut shared, mut gather) = asking();
+    gather.record(node(2), 0);
+    for from in 2..=4 {
+        let mut refusal = reply(from, gather.id, 0);
+        refusal.body = ReplyBody::Stale;
+        gather.collect(&mut shared.cx(), refusal);
+    }
+    assert_eq!(recipients(&mut shared), [node(3)]);
+    assert!(!gather.is_complete());
+}
+
+#[test]
+fn a_restart_cancels_the_requests_and_the_timer() {
+    let (mut shared, mut gather) = asking();
+    let now = shared.cluster.now.mono;
+    let deadline = now + 5 * PAUSE;
+    assert_eq!(gather.wait(deadline), Flow::Until(now + PAUSE));
+    gather.restart();
+    gather.resend(&mut shared.cx());
+    assert_eq!(recipients(&mut shared), []);
+    assert_eq!(gather.wait(deadline), Flow::Until(deadline));
+}

@@ -1,0 +1,129 @@
+//! What goes into a step of an operation, and what comes out.
+
+use quorate_gossip::Instant;
+use quorate_ring::NodeId;
+use quorate_wire::{ErrorBody, ErrorCode};
+
+use super::origin::Origin;
+use crate::{
+    effect::{api::RequestId, notice::Notice},
+    message::{Message, RpcId, call::Call},
+    storage::{RecordKey, gc_epochs::slot_of},
+};
+
+/// Everything that can happen to an operation.
+#[derive(Debug)]
+pub(crate) enum Input {
+    /// A node has replied to one of the operation's requests.
+    Reply(Reply),
+    /// Another part of this node has finished work for the operation.
+    Notice(Notice),
+    /// The instant in the operation's last [`Flow`] has come.
+    Timeout,
+    /// The client no longer waits. It must still get exactly one response, now or later.
+    Cancel,
+    /// The node has adopted a new cluster configuration, so keys may have other owners.
+    Replan,
+    /// The GC epoch has risen in the operation's [`Slots`]. Records that it has read may hold deleted values,
+    /// and peers refuse them.
+    Refresh,
+}
+
+/// A node's reply. It may be late, or a duplicate: a `Gather` drops those.
+#[derive(Debug)]
+pub(crate) struct Reply {
+    pub(crate) from: NodeId,
+    /// The id of the request.
+    pub(crate) id: RpcId,
+    pub(crate) body: ReplyBody,
+}
+
+/// What a node has replied.
+#[derive(Debug)]
+pub(crate) enum ReplyBody {
+    Message(Message),
+    /// The node has refused the request, because their configurations differed. This node has the newer one
+    /// by now, and the operation has had its [`Input::Replan`].
+    Stale,
+}
+
+impl Reply {
+    /// Returns the content, if this is the reply to a call of type `C`.
+    pub(crate) fn of<C: Call>(self) -> Option<C::Reply> {
+        match self.body {
+            ReplyBody::Message(message) => C::reply(message),
+            ReplyBody::Stale => None,
+        }
+    }
+}
+
+/// Whether an operation goes on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Flow {
+    /// It goes on, and wants a timeout at this instant.
+    Until(Instant),
+    Over,
+}
+
+/// What the node must know of an operation in order to find it without a search.
+#[derive(Debug, Default)]
+pub(crate) struct Tags {
+    /// The client's request whose cancellation causes an [`Input::Cancel`].
+    pub(crate) request: Option<RequestId>,
+    /// The slots whose GC epochs cause an [`Input::Refresh`].
+    pub(crate) slots: Slots,
+    pub(crate) claim: Option<Claim>,
+    /// True if the operation serves another node's client. A node that shuts down waits for it.
+    pub(crate) is_forwarded: bool,
+    /// True if local writes count towards a quorum. Their results are then held back while the node may not
+    /// acknowledge writes.
+    pub(crate) counts_copies: bool,
+}
+
+impl Tags {
+    /// Returns the tags of an operation that `origin` can cancel, if that is a client.
+    pub(crate) fn cancellable(origin: Origin) -> Self {
+        let request = if let Origin::Client { id, .. } = origin {
+            Some(id)
+        } else {
+            None
+        };
+        Self {
+            request,
+            ..Self::default()
+        }
+    }
+}
+
+/// The slots (256ths of the token space, each with its own GC epoch) from which an operation holds records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Slots {
+    #[default]
+    None,
+    One(u8),
+    All,
+}
+
+impl Slots {
+    /// Returns the slot of one token.
+    pub(crate) const fn of(token: u64) -> Self {
+        Self::One(slot_of(token))
+    }
+}
+
+/// A role that only one operation of a node has for a key.
+#[derive(Debug)]
+pub(crate) enum Claim {
+    /// The Paxos proposer of a strong key.
+    Proposer(RecordKey),
+    /// The recovery of a damaged record.
+    Recovery(RecordKey),
+}
+
+/// Returns the error with which a read answers [`Input::Cancel`].
+pub(crate) fn cancelled() -> ErrorBody {
+    ErrorBody::new(
+        ErrorCode::Unavailable,
+        "the request was cancelled by its client",
+    )
+}

@@ -1,0 +1,102 @@
+//! What a read asks of a node, and what it keeps of the reply.
+
+use std::sync::Arc;
+
+use quorate_gossip::Instant;
+use quorate_ring::RingEpoch;
+
+use crate::{
+    message::{
+        Class, Message, RpcId,
+        call::Call,
+        fetch::{Fetch, Fetched},
+        hint::{FetchHints, HeldHints},
+    },
+    model::versions::VersionSet,
+    replica::Stored,
+    storage::format::Record,
+};
+
+/// A read's request to one node.
+#[derive(Debug)]
+pub(super) struct ReadCall {
+    pub(super) fetch: Fetch,
+    /// True if the node is asked for its hints of the key, and not for its record.
+    pub(super) is_fallback: bool,
+    /// When to ask another replica as well, if this node is still silent. `None` to never hedge.
+    pub(super) hedge: Option<Instant>,
+}
+
+impl ReadCall {
+    /// True if the reply may not leave out large values.
+    pub(super) const fn is_full(&self) -> bool {
+        self.fetch.full_max.is_none()
+    }
+}
+
+#[derive(Debug)]
+pub(super) enum ReadReply {
+    Record(Fetched),
+    Hints(HeldHints),
+}
+
+impl Call for ReadCall {
+    type Reply = ReadReply;
+
+    fn class(&self) -> Class {
+        Class::Data
+    }
+
+    fn message(&self, id: RpcId, epoch: RingEpoch) -> Message {
+        if self.is_fallback {
+            let key = self.fetch.key.clone();
+            return FetchHints { key }.message(id, epoch);
+        }
+        self.fetch.message(id, epoch)
+    }
+
+    fn reply(message: Message) -> Option<ReadReply> {
+        if let Message::Fetched { reply, .. } = message {
+            return Some(ReadReply::Record(reply));
+        }
+        FetchHints::reply(message).map(ReadReply::Hints)
+    }
+}
+
+/// A node's answer to a read.
+#[derive(Debug)]
+pub(super) enum Answer {
+    /// The node's copy. It is merged even if it does not count towards the quorum.
+    Copy { copy: FetchedCopy, counts: bool },
+    /// The node has no usable copy.
+    Failed,
+}
+
+impl Answer {
+    pub(super) const fn copy(&self) -> Option<&FetchedCopy> {
+        match self {
+            Self::Copy { copy, .. } => Some(copy),
+            Self::Failed => None,
+        }
+    }
+}
+
+/// The record of a node that answered.
+#[derive(Debug)]
+pub(super) enum FetchedCopy {
+    Nothing,
+    Full(Arc<Stored>),
+    /// The record without its large values.
+    Digest(Box<Record>),
+}
+
+impl FetchedCopy {
+    /// Returns the versions and clock of the fetched record. Large values may have been left out.
+    pub(super) fn outline(&self) -> Option<&VersionSet> {
+        match self {
+            Self::Nothing => None,
+            Self::Full(stored) => Some(&stored.record.version_set),
+            Self::Digest(record) => Some(&record.version_set),
+        }
+    }
+}
