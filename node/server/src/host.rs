@@ -5,7 +5,8 @@
 //! releases the lock before it encodes the node's answers and messages into lanes (the send buffers of
 //! QUIC streams). So the messages of two threads may overtake each other, which the protocols tolerate.
 //!
-//! No code touches the disk or awaits while it holds the lock.
+//! No code touches the disk or awaits while it holds the lock. Nor does a request visit the other requests,
+//! the connections or the buckets there.
 
 mod gauges;
 mod grants;
@@ -13,6 +14,7 @@ mod load;
 mod membership;
 mod op_ids;
 mod relay;
+mod requests;
 pub(crate) mod resident;
 mod revocation;
 pub(crate) mod service;
@@ -36,7 +38,7 @@ use quorate_client::tls::{Alpn, Credentials, Expiry, TlsError};
 use quorate_core::{
     cluster::access::AccessTable,
     effect::{
-        api::{Compaction, HostStatus, Moment, Output, RequestId},
+        api::{Compaction, HostStatus, Moment, Output},
         event::Event,
     },
     message::{Class, Message, Principal},
@@ -45,21 +47,20 @@ use quorate_core::{
 };
 use quorate_gossip::Instant;
 use quorate_ring::{ClusterConfig, Member, NodeId, Phase};
-use quorate_wire::{CredentialId, Frame, Hello, Limit, Request, Response};
-use rustc_hash::FxHashMap;
+use quorate_wire::{CredentialId, Frame, Hello, Request, Response};
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::sleep_until,
 };
 use tokio_util::sync::CancellationToken;
 
+use self::requests::{OpenRequest, OpenRequests, Recipient};
 use crate::{
     access::{Connections, token::TokenVerifier},
     disk::{
         readers::{ReadResult, Readers},
         store_thread::Store,
     },
-    memory::{estimates::BucketSlot, pool::Permit},
     net::{
         buffers::Buffers,
         clients::Clients,
@@ -67,8 +68,7 @@ use crate::{
         link::Link,
     },
     observe::{
-        audit::AuditEntry,
-        metrics::{Metrics, Op},
+        metrics::Metrics,
         recent_events::{Names, RecentEvents},
         report::report,
     },
@@ -122,11 +122,13 @@ struct HostState {
     reading: usize,
     /// The messages and answers that the node has produced under the lock, to be sent after it is released.
     outgoing: Vec<Outgoing>,
+    /// True if the clients must get the ring, after the lock is released.
+    ring_changed: bool,
     /// The state of the disk at the last check.
     disk: DiskState,
     /// The total time that the node's state machine has spent processing inputs.
     busy: Duration,
-    waiting: FxHashMap<u64, OpenRequest>,
+    open: OpenRequests,
     next_request: u64,
     shares: shares::RequestShares,
     /// The instant at which the timer task will next wake up.
@@ -139,41 +141,6 @@ struct HostState {
 enum Outgoing {
     Message(Arc<Link>, Class, Message),
     Answer(OpenRequest, Response),
-}
-
-/// A request that has no answer yet.
-struct OpenRequest {
-    /// Its part of the user's share, or the limit that has refused it.
-    permit: Result<Permit, Limit>,
-    asker: Recipient,
-    op: Op,
-    bucket: Option<BucketSlot>,
-    since: Instant,
-    audit: Option<Box<AuditEntry>>,
-    scope: Option<Box<grants::ScopedRequest>>,
-}
-
-/// The receiver of an answer.
-enum Recipient {
-    Lane {
-        batch: Arc<ClientBatch>,
-        frame: u64,
-    },
-    Task(oneshot::Sender<Response>),
-    /// The request was cancelled, so nobody gets the answer.
-    Nobody,
-}
-
-impl Recipient {
-    /// Returns true if the request arrived on the client stream `of`, with a frame id in `frames`.
-    fn is_among(&self, of: &ClientBatch, frames: &BTreeMap<u64, usize>) -> bool {
-        match self {
-            Self::Lane { batch, frame } => {
-                Arc::ptr_eq(&batch.lane, &of.lane) && frames.contains_key(frame)
-            }
-            Self::Task(_) | Self::Nobody => false,
-        }
-    }
 }
 
 /// The future answer to a request from an HTTP or Redis task. Dropping it cancels the request.
@@ -292,9 +259,10 @@ impl Host {
                 reads: Vec::new(),
                 reading: 0,
                 outgoing: Vec::new(),
+                ring_changed: false,
                 disk: DiskState::default(),
                 busy: Duration::ZERO,
-                waiting: FxHashMap::default(),
+                open: OpenRequests::default(),
                 next_request: 0,
                 shares: shares::RequestShares::new(&parts.buffers.budget.limits()),
                 armed: None,
@@ -340,10 +308,15 @@ impl Host {
             inner.armed = next;
         }
         let outgoing = mem::take(&mut inner.outgoing);
+        let ring_changed = mem::take(&mut inner.ring_changed);
         let end = self.clock.mono();
         inner.busy += end.since(now.mono);
         drop(inner);
 
+        if ring_changed {
+            self.clients
+                .send_ring(|| self.inner().node.view().ring_reply());
+        }
         for outgoing in outgoing {
             self.send(outgoing, end);
         }
@@ -418,13 +391,8 @@ impl Host {
                 self.carry_out(inner);
             }
             if !cancelled.is_empty() {
-                let mut ids = BTreeSet::new();
-                for (id, waiting) in &mut inner.waiting {
-                    if waiting.asker.is_among(batch, cancelled) {
-                        waiting.asker = Recipient::Nobody;
-                        ids.insert(RequestId(*id));
-                    }
-                }
+                let cancel = |frame: &u64| inner.open.cancel_frame(&batch.lane, *frame);
+                let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
                 self.metrics.cancels.inc_by(ids.len() as u64);
                 inner.node.handle_cancel(now, &ids);
             }
@@ -465,12 +433,9 @@ impl Host {
     /// Cancels a request because no task waits for its answer.
     fn cancel(&self, id: u64) {
         self.input(|inner, now| {
-            if let Some(waiting) = inner.waiting.get_mut(&id) {
-                waiting.asker = Recipient::Nobody;
+            if let Some(id) = inner.open.cancel(id) {
                 self.metrics.cancels.inc();
-                inner
-                    .node
-                    .handle_cancel(now, &BTreeSet::from([RequestId(id)]));
+                inner.node.handle_cancel(now, &BTreeSet::from([id]));
             }
         });
     }
@@ -515,7 +480,6 @@ impl Host {
     /// Drains the outputs of the node's state machine. Called after each single input, while that
     /// input's data is still in the CPU cache.
     fn carry_out(&self, inner: &mut HostState) {
-        let mut ring_changed = false;
         while let Some(output) = inner.node.poll_output() {
             match output {
                 Output::Send { to, class, message } => {
@@ -532,8 +496,8 @@ impl Host {
                     }
                 }
                 Output::Reply { id, response } => {
-                    if let Some(waiting) = inner.waiting.remove(&id.0) {
-                        inner.outgoing.push(Outgoing::Answer(waiting, response));
+                    if let Some(request) = inner.open.remove(id.0) {
+                        inner.outgoing.push(Outgoing::Answer(request, response));
                     }
                 }
                 Output::Store(write @ Command::Write { .. }) => inner.store.write(write),
@@ -542,7 +506,7 @@ impl Host {
                     inner.reads.push(read);
                 }
                 Output::Event(event) => {
-                    ring_changed |=
+                    inner.ring_changed |=
                         matches!(event, Event::RingChanged { .. } | Event::MemberMoved { .. });
                     let name = |node| inner.node.view().name_of(node);
                     report(&event, &name, &self.metrics);
@@ -571,10 +535,6 @@ impl Host {
                     }
                 }
             }
-        }
-        if ring_changed {
-            self.clients
-                .tell(&Response::Ring(inner.node.view().ring_reply()));
         }
     }
 
@@ -756,9 +716,7 @@ impl Host {
 
     /// The size of the largest value that a bucket takes. `None` if there is no such bucket.
     pub(super) fn value_bytes_max(&self, bucket: &str) -> Option<usize> {
-        let buckets = self.inner().node.view().buckets();
-        let info = buckets.iter().find(|info| info.name == bucket)?;
-        Some(info.value_bytes_max as usize)
+        Some(self.bucket(bucket)?.value_bytes_max as usize)
     }
 
     pub(super) fn is_rebuilding(&self) -> bool {

@@ -227,6 +227,12 @@ impl<'a> View<'a> {
         name.map_or_else(|| format!("{:016x}", bucket.0), ToOwned::to_owned)
     }
 
+    /// The settings of a bucket, if this node knows it.
+    #[must_use]
+    pub fn bucket(self, name: &str) -> Option<Arc<BucketInfo>> {
+        Some(self.shared.cluster.catalogue.find(name).ok()?.info)
+    }
+
     /// The buckets that this node knows.
     #[must_use]
     pub fn buckets(self) -> Vec<BucketInfo> {

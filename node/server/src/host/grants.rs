@@ -63,13 +63,13 @@ impl Host {
         self.access.store(access.clone());
         self.access_changed.send_replace(());
         let refused: Vec<_> = inner
-            .waiting
+            .open
             .iter()
             .filter_map(|(id, open)| Some((*id, open.scope.as_ref()?.refusal(&access)?)))
             .collect();
         let ids: BTreeSet<_> = refused.iter().map(|(id, _)| RequestId(*id)).collect();
         for (id, error) in refused {
-            if let Some(open) = inner.waiting.remove(&id) {
+            if let Some(open) = inner.open.remove(id) {
                 inner
                     .outgoing
                     .push(Outgoing::Answer(open, Response::Error(error)));

@@ -54,10 +54,7 @@ impl Host {
         let (sender, answer) = oneshot::channel();
         let id = self.input(|inner, now| {
             let id = inner.begin(now, Recipient::Task(sender), from, request);
-            inner
-                .waiting
-                .entry(id)
-                .and_modify(|open| open.op = Op::Admin);
+            inner.open.count_as(id, Op::Admin);
             id
         });
         PendingResponse {

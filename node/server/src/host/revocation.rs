@@ -7,11 +7,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_core::effect::api::RequestId;
 use quorate_wire::{CredentialId, CredentialUse};
 use tokio::time::sleep;
 
-use super::{Host, Recipient};
+use super::Host;
 use crate::{
     access::user::{BadCredential, Proof, User},
     net::lane::Lane,
@@ -103,27 +102,13 @@ impl Host {
 
     /// True if the admin at `address` waits for the answer to a revocation that may be its own.
     pub(crate) fn awaits_own_revocation(&self, address: SocketAddr) -> bool {
-        let inner = self.inner();
-        let mut entries = inner
-            .waiting
-            .values()
-            .filter_map(|open| open.audit.as_ref());
-        entries.any(|entry| entry.may_lock_out(address))
+        self.inner().open.has_own_revocation(address)
     }
 
     /// Cancels the requests on all streams of the QUIC connection that `lane` belongs to.
     pub(crate) fn cancel_connection(&self, lane: &Lane) {
         self.input(|inner, now| {
-            let mut ids = BTreeSet::new();
-            for (id, open) in &mut inner.waiting {
-                // The lanes of one connection share their pool.
-                if let Recipient::Lane { batch, .. } = &open.asker
-                    && Arc::ptr_eq(&batch.lane.pool, &lane.pool)
-                {
-                    open.asker = Recipient::Nobody;
-                    ids.insert(RequestId(*id));
-                }
-            }
+            let ids = inner.open.cancel_connection(lane);
             inner.node.handle_cancel(now, &ids);
         });
     }

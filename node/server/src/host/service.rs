@@ -1,5 +1,7 @@
 //! Reads what the node can do for clients now, and passes its addresses for clients to its peers.
 
+use std::sync::Arc;
+
 use quorate_core::message::ClientProtocol;
 use quorate_ring::{Member, NodeId};
 use quorate_wire::BucketInfo;
@@ -72,14 +74,13 @@ impl Host {
 
     /// False only if this node knows the bucket, and it has another mode.
     pub(crate) fn may_be_strong(&self, bucket: &str) -> bool {
-        let buckets = self.known_buckets();
-        let info = buckets.iter().find(|info| info.name == bucket);
-        info.is_none_or(|info| info.mode == quorate_wire::Mode::Strong)
+        self.bucket(bucket)
+            .is_none_or(|info| info.mode == quorate_wire::Mode::Strong)
     }
 
-    /// The buckets that this node knows.
-    pub(crate) fn known_buckets(&self) -> Vec<BucketInfo> {
-        self.inner().node.view().buckets()
+    /// Returns the settings of a bucket, if this node knows it.
+    pub(crate) fn bucket(&self, name: &str) -> Option<Arc<BucketInfo>> {
+        self.inner().node.view().bucket(name)
     }
 
     /// True if clients may send their tokens to this member: it is not barred, and the certificate that it

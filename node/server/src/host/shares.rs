@@ -69,7 +69,7 @@ impl HostState {
                 .push(Outgoing::Answer(open, Response::Error(overloaded(limit))));
             return id;
         }
-        self.waiting.insert(id, open);
+        self.open.insert(id, open);
         self.node.handle_request(now, RequestId(id), from, request);
         id
     }

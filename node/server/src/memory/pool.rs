@@ -129,6 +129,9 @@ impl BytePool {
         };
         if shares.len() == shares.capacity() {
             shares.retain(|_, share| share.strong_count() > 0);
+            // Without spare room, each new share would cause another sweep.
+            let live = shares.len();
+            shares.reserve(live);
         }
         let share = Self::within(self.max, parent, self.turns);
         shares.insert(user.into(), Arc::downgrade(&share));

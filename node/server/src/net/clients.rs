@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use bytes::BytesMut;
-use quorate_wire::Response;
+use quorate_wire::{Response, RingReply};
 
 use super::lane::Lane;
 
@@ -23,18 +23,23 @@ impl Clients {
         // Remove disconnected clients whenever the list would have to grow.
         if lanes.len() == lanes.capacity() {
             lanes.retain(|lane| lane.strong_count() > 0);
+            // Without spare room, each new client would cause another sweep.
+            let live = lanes.len();
+            lanes.reserve(live);
         }
         lanes.push(Arc::downgrade(lane));
     }
 
-    /// Sends a response to every client.
-    pub(crate) fn tell(&self, response: &Response) {
+    /// Sends every client the ring that `current` returns. It is called under the list's lock, so that an
+    /// older ring cannot overtake a newer one.
+    pub(crate) fn send_ring(&self, current: impl FnOnce() -> RingReply) {
+        let lanes = self.0.lock().expect("a panic ends the process");
+        let response = Response::Ring(current());
         let mut frame = BytesMut::new();
         if let Err(error) = response.append_to(&mut frame, 0) {
             tracing::warn!(%error, "the ring cannot be sent to clients");
             return;
         }
-        let lanes = self.0.lock().expect("a panic ends the process");
         for lane in lanes.iter().filter_map(Weak::upgrade) {
             // Skip clients that are gone or whose send buffer is full.
             let _ = lane.offer(|buffer| {
@@ -49,7 +54,6 @@ impl Clients {
 mod tests {
     use super::*;
     use crate::memory::pool::BytePool;
-    use quorate_wire::RingReply;
 
     #[test]
     fn everyone_who_is_there_is_told_and_nobody_else_is_remembered() {
@@ -64,7 +68,7 @@ mod tests {
         for _ in 0..100 {
             clients.add(&lane());
         }
-        clients.tell(&Response::Ring(RingReply::default()));
+        clients.send_ring(RingReply::default);
         assert!(stays.take().is_some());
         assert!(clients.0.lock().unwrap().len() < 10);
     }

@@ -146,9 +146,9 @@ impl AuditEntry {
         })
     }
 
-    /// True if this request has come from `address`, and may revoke its own sender.
-    pub(crate) fn may_lock_out(&self, address: SocketAddr) -> bool {
-        self.may_lock_out && self.address == Some(address)
+    /// Returns the sender's address, if this request may revoke its own sender.
+    pub(crate) fn may_lock_out(&self) -> Option<SocketAddr> {
+        self.address.filter(|_| self.may_lock_out)
     }
 
     pub(crate) fn answered(self, response: &Response) {

@@ -7,8 +7,9 @@
 //! Unlike the logs, the entries name keys: a reader gets only those of the buckets that it may
 //! list anyway. Events that happen with every request are left out; metrics count those.
 
-use std::{collections::VecDeque, sync::Mutex};
+use std::sync::Mutex;
 
+use lru::LruCache;
 use quorate_core::{effect::event::Event, message::BucketId, storage::RecordKey};
 use quorate_gossip::{Event as Membership, State};
 use quorate_ring::NodeId;
@@ -29,9 +30,10 @@ pub(crate) struct RecentEvent {
 }
 
 /// The recent events of one node.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct RecentEvents {
-    kept: Mutex<VecDeque<RecentEvent>>,
+    /// The entries, by their [`identity`].
+    kept: Mutex<LruCache<String, RecentEvent>>,
     /// Publishes the sequence number of the newest event, to wake the clients that stream events.
     newest: watch::Sender<u64>,
 }
@@ -53,6 +55,15 @@ impl Names<'_> {
     }
 }
 
+impl Default for RecentEvents {
+    fn default() -> Self {
+        Self {
+            kept: Mutex::new(LruCache::unbounded()),
+            newest: watch::Sender::default(),
+        }
+    }
+}
+
 impl RecentEvents {
     /// Adds an entry for an event, if operators want to know of its kind.
     pub(crate) fn tell(
@@ -66,25 +77,29 @@ impl RecentEvents {
             return;
         };
         let mut kept = self.kept.lock().expect("a panic ends the process");
-        let number = kept.back().map_or(1, |entry| entry.number + 1);
-        let earlier = kept.iter().rposition(|entry| repeats(&json, &entry.json));
-        let earlier = earlier.and_then(|at| kept.remove(at));
+        let number = *self.newest.borrow() + 1;
+        let identity = identity(&json);
+        let earlier = kept.pop(&identity);
         let times = earlier.and_then(|entry| entry.json["times"].as_u64());
         json["times"] = json!(times.unwrap_or(0) + 1);
         json["number"] = json!(number);
         json["at"] = json!(rfc3339(wall_ms()));
         json["seen_by"] = json!(node);
         if kept.len() == KEPT {
-            kept.pop_front();
+            kept.pop_lru();
         }
-        kept.push_back(RecentEvent { number, json });
+        kept.put(identity, RecentEvent { number, json });
         self.newest.send_replace(number);
     }
 
     /// Returns all events whose sequence number is above `after`.
     pub(crate) fn since(&self, after: u64) -> Vec<RecentEvent> {
         let kept = self.kept.lock().expect("a panic ends the process");
-        let late = kept.iter().filter(|entry| after < entry.number);
+        let late = kept
+            .iter()
+            .rev()
+            .map(|(_, entry)| entry)
+            .filter(|entry| after < entry.number);
         late.cloned().collect()
     }
 
@@ -94,10 +109,11 @@ impl RecentEvents {
     }
 }
 
-/// Whether the two entries are equal except for their `count`.
-fn repeats(new: &Value, old: &Value) -> bool {
-    let mut fields = new.as_object().into_iter().flatten();
-    fields.all(|(name, value)| name == "count" || old[name] == *value)
+/// Returns what all repetitions of an event have in common: everything but their `count`.
+fn identity(json: &Value) -> String {
+    let mut common = json.clone();
+    common["count"] = Value::Null;
+    common.to_string()
 }
 
 fn told(event: &Event, names: &Names<'_>) -> Option<Value> {

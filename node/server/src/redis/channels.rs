@@ -232,6 +232,9 @@ impl Channels {
         let mut table = self.table();
         if table.backlogs.len() == table.backlogs.capacity() {
             table.backlogs.retain(|backlog| backlog.strong_count() > 0);
+            // Without spare room, each new subscriber would cause another sweep.
+            let live = table.backlogs.len();
+            table.backlogs.reserve(live);
         }
         table.backlogs.push(Arc::downgrade(&backlog));
         table.mailboxes += 1;

@@ -85,8 +85,7 @@ impl Standing {
     /// Returns the bucket of a database, if it exists.
     pub(super) fn bucket(&self, database: u32) -> Option<BucketInfo> {
         let name = &self.buckets[database as usize];
-        let mut known = self.host.known_buckets().into_iter();
-        known.find(|bucket| bucket.name == *name)
+        self.host.bucket(name).map(Arc::unwrap_or_clone)
     }
 
     /// Fails with the reason why a client of this database should use another node.

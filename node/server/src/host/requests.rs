@@ -1,0 +1,207 @@
+//! The table of the requests that have no answer yet, and who gets each answer.
+//!
+//! It is used under the node's lock. So it has an index for each question that a single client can raise: a
+//! cancellation or a closed connection costs the same, however many requests others have open.
+
+use std::{collections::BTreeSet, net::SocketAddr, ops::RangeInclusive, ptr, sync::Arc};
+
+use quorate_core::effect::api::RequestId;
+use quorate_gossip::Instant;
+use quorate_wire::{Limit, Response};
+use rustc_hash::FxHashMap;
+use tokio::sync::oneshot;
+
+use super::grants::ScopedRequest;
+use crate::{
+    memory::{estimates::BucketSlot, pool::Permit},
+    net::{codec::ClientBatch, lane::Lane},
+    observe::{audit::AuditEntry, metrics::Op},
+};
+
+/// A request that has no answer yet.
+pub(super) struct OpenRequest {
+    /// Its part of the user's share, or the limit that has refused it.
+    pub(super) permit: Result<Permit, Limit>,
+    pub(super) asker: Recipient,
+    pub(super) op: Op,
+    pub(super) bucket: Option<BucketSlot>,
+    pub(super) since: Instant,
+    pub(super) audit: Option<Box<AuditEntry>>,
+    pub(super) scope: Option<Box<ScopedRequest>>,
+}
+
+impl OpenRequest {
+    fn frame(&self) -> Option<ClientFrame> {
+        match &self.asker {
+            Recipient::Lane { batch, frame } => Some(ClientFrame::new(&batch.lane, *frame)),
+            Recipient::Task(_) | Recipient::Nobody => None,
+        }
+    }
+
+    fn may_lock_out(&self) -> Option<SocketAddr> {
+        self.audit.as_ref()?.may_lock_out()
+    }
+}
+
+/// The receiver of an answer.
+pub(super) enum Recipient {
+    Lane {
+        batch: Arc<ClientBatch>,
+        frame: u64,
+    },
+    Task(oneshot::Sender<Response>),
+    /// The request was cancelled, so nobody gets the answer.
+    Nobody,
+}
+
+/// Names a frame of a QUIC client. Connection and stream are addresses in memory, which stay unique because
+/// an open request keeps its lane alive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct ClientFrame {
+    connection: usize,
+    stream: usize,
+    id: u64,
+}
+
+impl ClientFrame {
+    fn new(lane: &Lane, id: u64) -> Self {
+        Self {
+            // The lanes of one connection share their pool.
+            connection: Arc::as_ptr(&lane.pool).addr(),
+            stream: ptr::from_ref(lane).addr(),
+            id,
+        }
+    }
+}
+
+/// The open requests of all ports, by the id under which the node knows them.
+#[derive(Default)]
+pub(super) struct OpenRequests {
+    by_id: FxHashMap<u64, OpenRequest>,
+    /// The requests of QUIC clients, until they are cancelled. A client may use a frame's id twice.
+    by_frame: BTreeSet<(ClientFrame, u64)>,
+    /// The revocations that may lock out their own sender, by that sender.
+    own_revocations: BTreeSet<(SocketAddr, u64)>,
+}
+
+impl OpenRequests {
+    pub(super) fn insert(&mut self, id: u64, request: OpenRequest) {
+        self.by_frame
+            .extend(request.frame().map(|frame| (frame, id)));
+        self.own_revocations
+            .extend(request.may_lock_out().map(|sender| (sender, id)));
+        self.by_id.insert(id, request);
+    }
+
+    pub(super) fn remove(&mut self, id: u64) -> Option<OpenRequest> {
+        let request = self.by_id.remove(&id)?;
+        if let Some(frame) = request.frame() {
+            self.by_frame.remove(&(frame, id));
+        }
+        if let Some(sender) = request.may_lock_out() {
+            self.own_revocations.remove(&(sender, id));
+        }
+        Some(request)
+    }
+
+    /// Visits all requests. Only a change of the cluster's configuration may cost that much.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&u64, &OpenRequest)> {
+        self.by_id.iter()
+    }
+
+    /// Sets the kind under which the metrics count a request.
+    pub(super) fn count_as(&mut self, id: u64, op: Op) {
+        self.by_id.entry(id).and_modify(|request| request.op = op);
+    }
+
+    /// True if `sender` waits for the answer to a revocation that may be its own.
+    pub(super) fn has_own_revocation(&self, sender: SocketAddr) -> bool {
+        self.own_revocations
+            .range((sender, 0)..=(sender, u64::MAX))
+            .next()
+            .is_some()
+    }
+
+    /// Lets the answer to a request go to nobody. Returns `None` if the request is not open.
+    pub(super) fn cancel(&mut self, id: u64) -> Option<RequestId> {
+        let mut request = self.remove(id)?;
+        request.asker = Recipient::Nobody;
+        self.insert(id, request);
+        Some(RequestId(id))
+    }
+
+    /// Cancels the requests that came in frames with this id on the stream of `lane`, and returns them.
+    pub(super) fn cancel_frame(&mut self, lane: &Lane, id: u64) -> BTreeSet<RequestId> {
+        let frame = ClientFrame::new(lane, id);
+        self.cancel_frames(frame..=frame)
+    }
+
+    /// Cancels the requests on all streams of the connection that `lane` belongs to, and returns them.
+    pub(super) fn cancel_connection(&mut self, lane: &Lane) -> BTreeSet<RequestId> {
+        let first = ClientFrame {
+            stream: 0,
+            ..ClientFrame::new(lane, 0)
+        };
+        let last = ClientFrame {
+            stream: usize::MAX,
+            ..ClientFrame::new(lane, u64::MAX)
+        };
+        self.cancel_frames(first..=last)
+    }
+
+    fn cancel_frames(&mut self, frames: RangeInclusive<ClientFrame>) -> BTreeSet<RequestId> {
+        let (first, last) = frames.into_inner();
+        let found = self.by_frame.range((first, 0)..=(last, u64::MAX));
+        let ids: Vec<u64> = found.map(|(_, id)| *id).collect();
+        ids.into_iter().filter_map(|id| self.cancel(id)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::pool::BytePool;
+
+    fn request(lane: &Arc<Lane>, frame: u64) -> OpenRequest {
+        let batch = Arc::new(ClientBatch {
+            lane: lane.clone(),
+            leases: None,
+        });
+        OpenRequest {
+            permit: Err(Limit::Waiters),
+            asker: Recipient::Lane { batch, frame },
+            op: Op::Admin,
+            bucket: None,
+            since: Instant::START,
+            audit: None,
+            scope: None,
+        }
+    }
+
+    #[test]
+    fn a_cancellation_reaches_only_its_own_stream_or_connection() {
+        let pool = BytePool::new(1);
+        let [stream, neighbour, foreign] =
+            [pool.clone(), pool, BytePool::new(1)].map(|pool| Arc::new(Lane::new(pool)));
+        let mut open = OpenRequests::default();
+        open.insert(1, request(&stream, 7));
+        open.insert(2, request(&stream, 7));
+        open.insert(3, request(&stream, 8));
+        open.insert(4, request(&neighbour, 7));
+        open.insert(5, request(&foreign, 7));
+        assert_eq!(
+            open.cancel_frame(&stream, 7),
+            BTreeSet::from([1, 2].map(RequestId))
+        );
+        assert_eq!(
+            open.cancel_connection(&stream),
+            BTreeSet::from([3, 4].map(RequestId))
+        );
+        assert!(matches!(open.remove(4).unwrap().asker, Recipient::Nobody));
+        assert!(matches!(
+            open.remove(5).unwrap().asker,
+            Recipient::Lane { .. }
+        ));
+        assert!(open.by_frame.is_empty());
+    }
+}
