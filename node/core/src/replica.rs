@@ -11,7 +11,6 @@
 //!
 //! Not decided here: who may access a key, how large quorums are, where a key lives.
 
-mod admission;
 mod answer;
 mod cache;
 mod collect;
@@ -28,7 +27,6 @@ mod job;
 mod location;
 pub(crate) mod naming;
 mod ownership;
-mod renew;
 mod strong;
 mod vote;
 mod withdraw;
@@ -76,8 +74,8 @@ pub(crate) use self::{
     held::{Held, Stored},
     hints::HintSum,
     job::{
-        Caller, Counting, Done, Effect, FoldVote, GcRequest, Intent, Job, Merge, Omissions,
-        OpHandle, Precondition, RecordChange, Refusal,
+        Caller, Done, FoldVote, GcRequest, Intent, Job, Merge, Omissions, OpHandle, RecordChange,
+        Refusal,
     },
     location::Location,
     vote::{Agreed, Proposal, Voted},
@@ -118,6 +116,10 @@ pub(crate) struct Replica {
     /// so they must become duplicates when they leave the list of their share.
     unanswered: BTreeMap<Dot, Answer>,
     pub(crate) fallback_shards: FallbackShards,
+    /// See [`Limits::counter_listed`].
+    counter_listed: usize,
+    /// See [`Limits::counter_shards_max`].
+    counter_shards_max: usize,
     /// For each Merkle leaf, how many writes of its records are in progress.
     writing: BTreeMap<u32, usize>,
     /// The store commands in progress, by command id: their purpose, record, and size in bytes.
@@ -157,6 +159,8 @@ impl Replica {
             occupancy: Occupancy::default(),
             indexed: BTreeMap::new(),
             unanswered: BTreeMap::new(),
+            counter_listed: limits.counter_listed,
+            counter_shards_max: limits.counter_shards_max,
             fallback_shards: FallbackShards::new(limits.hints_max),
             writing: BTreeMap::new(),
             tickets: <_>::default(),
@@ -788,7 +792,7 @@ impl Replica {
             self.refuse_for(caller, location.clone(), Refusal::BaseMissing);
             return Waits::No;
         }
-        if merge.incoming.strong().is_some() || local.is_some_and(|held| held.strong().is_some()) {
+        if merge.incoming.ballot().is_some() || local.is_some_and(|held| held.ballot().is_some()) {
             return self.copy(entry, location, merge);
         }
         let received = match self.receive(location, local, merge.incoming) {

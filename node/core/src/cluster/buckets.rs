@@ -33,7 +33,13 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::floors::{FLOOR_MAX, VersionHistory};
 use crate::{
     message::BucketId,
-    model::{quorum::QuorumSettings, versions::strong::apply::BucketFloor},
+    model::{
+        quorum::QuorumSettings,
+        versions::{
+            mode::{self, BucketRules},
+            strong::apply::BucketFloor,
+        },
+    },
 };
 
 /// Maximum number of buckets in a cluster.
@@ -74,17 +80,9 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// True if the last write wins: of concurrent writes only one is kept, and there are no
-    /// siblings.
-    #[must_use]
-    pub fn is_lww(&self) -> bool {
-        self.info.mode == Mode::Lww
-    }
-
-    /// True if the bucket is strongly consistent: a majority of the replicas agrees on each state of a key.
-    #[must_use]
-    pub fn is_strong(&self) -> bool {
-        self.info.mode == Mode::Strong
+    /// Returns the rules of the bucket's mode.
+    pub(crate) fn rules(&self) -> &'static BucketRules {
+        mode::of(&self.info)
     }
 
     /// Returns the index of that name.
@@ -217,10 +215,10 @@ fn place(info: &mut BucketInfo, ring: &Ring, placement: Placement) {
     let Some(rule) = ring.rules().get(&placement) else {
         return;
     };
-    let n = if info.mode == Mode::Strong {
-        rule.counts.total()
-    } else {
+    let n = if mode::of(info).has_tunable_quorums() {
         rule.counts.largest()
+    } else {
+        rule.counts.total()
     };
     QuorumSettings::of(info).scaled(n).apply_to(info);
     info.placed = Some(BucketPlacement {
@@ -377,12 +375,12 @@ impl Catalogue {
         self.by_id.get(&id).map(|info| info.name.as_str())
     }
 
-    /// Returns the bucket with this id, if it is strongly consistent.
+    /// Returns the bucket with this id, if the owners of its keys vote on each change.
     #[must_use]
-    pub fn strong(&self, id: BucketId) -> Option<Bucket> {
+    pub fn consensus_bucket(&self, id: BucketId) -> Option<Bucket> {
         let info = self.by_id.get(&id)?.clone();
         let bucket = Bucket { id, info };
-        bucket.is_strong().then_some(bucket)
+        bucket.rules().uses_consensus().then_some(bucket)
     }
 
     /// Returns a strongly consistent bucket's version floor: every write to a key gets a higher version.
@@ -391,12 +389,12 @@ impl Catalogue {
         entry.map(CatalogueEntry::floor).unwrap_or_default()
     }
 
-    /// True if there is a bucket in which the last write wins.
+    /// True if the writes of some bucket get timestamps from the hybrid clock.
     #[must_use]
-    pub fn has_lww(&self) -> bool {
+    pub fn needs_stamps(&self) -> bool {
         self.entries
             .values()
-            .any(|entry| entry.info.mode == Mode::Lww)
+            .any(|entry| mode::of(&entry.info).stamps_writes)
     }
 
     /// Returns the distinct placements (replication factors) of all buckets, in ascending order.
@@ -468,12 +466,13 @@ impl Catalogue {
         }
         info.sorted = options.sorted.unwrap_or(false);
         check_options(&info, options)?;
-        info.sloppy = info.mode != Mode::Strong;
+        info.sloppy = mode::of(&info).has_tunable_quorums();
         apply(&mut info, options);
         check(&info, replicas_limit)?;
         let sorted = if info.sorted { BucketId::SORTED } else { 0 };
         let mut entry = CatalogueEntry::new(self.new_id(author) | sorted, info);
-        let is_successor = entry.info.mode == Mode::Strong && self.history.may_have_had(name);
+        let is_successor =
+            mode::of(&entry.info).numbers_versions && self.history.may_have_had(name);
         let ceiling = is_successor.then(|| self.history.ceiling());
         entry.raise(&mut self.history, options.version_floor.max(ceiling));
         let info = BucketInfo::clone(&entry.info);
@@ -638,7 +637,7 @@ impl Catalogue {
         if name == DEFAULT_BUCKET {
             return Err(invalid("the bucket \"default\" always exists"));
         }
-        if info.mode == Mode::Strong {
+        if mode::of(&info).numbers_versions {
             self.history.record_drop(name);
         }
         self.entries.remove(name);
@@ -732,9 +731,7 @@ fn check_index(bucket: &BucketInfo, index: &IndexInfo) -> Result<(), ErrorBody> 
             shorten(pointer)
         )));
     }
-    if bucket.mode == Mode::Counter {
-        return Err(invalid("a bucket of counters has no indexes"));
-    }
+    mode::of(bucket).takes_indexes.map_err(invalid)?;
     if bucket.indexes.len() >= INDEXES_MAX {
         return Err(invalid(format!(
             "a bucket has at most {INDEXES_MAX} indexes"
@@ -752,7 +749,7 @@ fn check_options(info: &BucketInfo, options: &BucketOptions) -> Result<(), Error
     let quorums = [options.r, options.w, options.pr, options.pw];
     let siblings = options.siblings_warn.or(options.siblings_max);
     let set = quorums.iter().any(Option::is_some) || options.sloppy.is_some() || siblings.is_some();
-    if info.mode == Mode::Strong && set {
+    if set && !mode::of(info).has_tunable_quorums() {
         return Err(invalid(
             "a strong bucket has no quorum or sibling options: a majority of the replicas decides",
         ));

@@ -3,11 +3,14 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_ring::{NodeId, Partition, Ring, SiteOwners, Token};
-use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Mode, Sites};
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Sites};
 
 use super::{Cluster, buckets::Bucket};
 use crate::{
-    model::quorum::{FallbackReads, Quorum, Threshold},
+    model::{
+        quorum::{FallbackReads, Quorum, Threshold},
+        versions::mode,
+    },
     storage::{BucketId, RecordKey},
 };
 
@@ -157,7 +160,7 @@ impl Cluster {
             };
             let writes = Threshold::of_writes(&bucket.info);
             is_met(self.joint_quorum(&record_key, writes, SiteScope::local(self.me)))
-                || !bucket.is_strong()
+                || bucket.rules().has_tunable_quorums()
                     && is_met(self.quorum(&record_key, Threshold::of_reads(&bucket.info)))
         };
         let half = partitions.count() as usize / 2;
@@ -180,7 +183,7 @@ impl Cluster {
         };
         let partition = ring.partitions().of(Token::new(record_key.token));
         let site = self.site_of(scope.via);
-        if scope.count == 1 || bucket.mode == Mode::Strong {
+        if scope.count == 1 || !mode::of(bucket).has_tunable_quorums() {
             return Quorum::for_site(threshold, ring, partition, bucket, site);
         }
         let first = ring.serving(partition, bucket.placement(), site);
@@ -305,7 +308,7 @@ impl Cluster {
             .ring
             .serving(Partition(0), bucket.placement(), self.site());
         serving
-            .filter(|_| bucket.mode != Mode::Strong)
+            .filter(|_| mode::of(bucket).has_tunable_quorums())
             .map(|owners| owners.site)
     }
 }

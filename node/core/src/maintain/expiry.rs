@@ -92,7 +92,12 @@ impl Expiry {
             let Some(record_key) = self.due.pop_front() else {
                 return;
             };
-            if cx.cluster.catalogue.strong(record_key.bucket).is_none() {
+            if cx
+                .cluster
+                .catalogue
+                .consensus_bucket(record_key.bucket)
+                .is_none()
+            {
                 // The result is ignored: if the replica refuses the job, the next scan finds the
                 // record again.
                 cx.submit_for(Caller::Nobody, &record_key, Job::Expire { before_ms });

@@ -50,7 +50,12 @@ pub(crate) fn recover(
         return;
     }
     let key = cx.out.op_key();
-    if cx.cluster.catalogue.strong(record_key.bucket).is_some() {
+    if cx
+        .cluster
+        .catalogue
+        .consensus_bucket(record_key.bucket)
+        .is_some()
+    {
         if let Some(op) = RecoveryOp::start(cx, key, record_key.clone()) {
             operations.run(key, op);
         }

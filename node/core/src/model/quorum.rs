@@ -20,8 +20,10 @@
 use std::fmt;
 
 use quorate_ring::{NodeId, Partition, Placement, Ring, SiteOwners};
-use quorate_wire::{BucketInfo, Mode};
+use quorate_wire::BucketInfo;
 use smallvec::SmallVec;
+
+use crate::model::versions::mode;
 
 /// A few nodes, such as the owners of a key.
 pub type Nodes = SmallVec<[NodeId; 4]>;
@@ -220,10 +222,10 @@ impl Threshold {
     }
 
     fn of_bucket(bucket: &BucketInfo, configured: Self) -> Self {
-        if bucket.mode == Mode::Strong {
-            Self::Majority
-        } else {
+        if mode::of(bucket).has_tunable_quorums() {
             configured
+        } else {
+            Self::Majority
         }
     }
 
@@ -395,7 +397,7 @@ impl Quorum {
         bucket: &BucketInfo,
         site: &str,
     ) -> Self {
-        if bucket.mode == Mode::Strong {
+        if !mode::of(bucket).has_tunable_quorums() {
             return Self::new(threshold, ring, partition, bucket.placement());
         }
         Self::in_sites(threshold, ring.serving(partition, bucket.placement(), site))

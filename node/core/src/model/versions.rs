@@ -8,6 +8,8 @@
 //! rule. [`coordinate`] and [`receive`] are the only two functions that change a version set on a
 //! replica.
 //!
+//! What a write and a merge do depends on the bucket's [`mode`].
+//!
 //! The design follows "Dotted Version Vectors" (Preguiça, Baquero, Almeida, Fonte, Gonçalves) and
 //! the epoch actors of Riak.
 //!
@@ -15,24 +17,25 @@
 //! Time is used for display, for expiry, and to forget old operation ids. It never orders versions,
 //! except in buckets where the last write wins ([`Stamp`]).
 
+mod admission;
 mod clock;
 pub(crate) mod codec;
 mod context;
-pub mod counter;
 mod digest;
 mod dot;
 mod mint;
+pub mod mode;
 pub mod rules;
 mod stamp;
-pub mod strong;
 #[cfg(test)]
 pub(crate) mod tests;
 mod version_set;
 mod writers;
 
+pub(crate) use admission::{Admission, Precondition, Refusal};
 pub(crate) use digest::digest;
 pub use digest::listed_digest;
-pub(crate) use version_set::{ExpiredLimits, RecentOps};
+pub(crate) use version_set::RecentOps;
 
 pub use clock::Clock;
 pub use context::{BadContext, Context, ContextKey, SEEN_MAX};
@@ -41,6 +44,7 @@ pub use mint::{
     Coordinated, EPOCH_LEASE, LeaseExhausted, Minter, ReceiveError, Received, VersionWrite,
     coordinate, coordinate_under, receive, receive_under,
 };
+pub use mode::{counter, strong};
 pub use rules::Rule;
 pub use stamp::Stamp;
 pub use version_set::{

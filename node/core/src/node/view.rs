@@ -272,7 +272,8 @@ impl<'a> View<'a> {
             cluster.config.suspends(node)
                 || node == cluster.me && self.serves_its_site() && bucket.info.site_count() > 1
         };
-        let usable = |node| cluster.reaches(node) && !(bucket.is_strong() && abstains(node));
+        let usable =
+            |node| cluster.reaches(node) && !(bucket.rules().uses_consensus() && abstains(node));
         Some(cluster.has_quorum_for_most_keys(&bucket, usable))
     }
 

@@ -9,7 +9,7 @@ use super::{
     job::{ActiveKey, Caller, Done, GcRequest, Refusal},
     location::Location,
 };
-use crate::{model::versions::digest, storage::format::KeyVote};
+use crate::model::versions::digest;
 
 impl Replica {
     /// Deletes a tombstone or drops old clock entries, if the record is durable, is not suspected of
@@ -29,11 +29,7 @@ impl Replica {
             }
         };
         let version_set = &stored.record.version_set;
-        // A Paxos promise above the record's ballot means that a proposer is about to replace the
-        // tombstone. Deleting the record would lose that promise.
-        let ballot = version_set.ballot();
-        let open = |vote: KeyVote| ballot.is_none_or(|ballot| ballot.round < vote.promised);
-        if stored.record.vote.is_some_and(open) {
+        if stored.record.has_open_round() {
             return self.not_collected(location, caller);
         }
         // The record has changed since the owners voted to collect it. Collecting it would lose that write.

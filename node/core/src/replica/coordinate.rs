@@ -1,5 +1,5 @@
-//! Coordinates a write on this replica: merges the state of other replicas, checks preconditions and
-//! limits, and creates the new version.
+//! Coordinates a write on this replica: merges the state of other replicas, lets the mode apply the write,
+//! and makes the result the key's latest state.
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -7,14 +7,16 @@ use quorate_wire::Limit;
 use smallvec::SmallVec;
 
 use super::{
-    Replica, admission,
+    Replica,
     held::{Held, hold},
-    job::{ActiveKey, Caller, Done, Effect, Intent, Refusal, Waits},
+    job::{ActiveKey, Caller, Done, Intent, Refusal, Waits},
     location::Location,
-    renew,
 };
 use crate::{
-    model::versions::{Coordinated, ExpiredLimits, OpId, coordinate},
+    model::versions::{
+        Coordinated, OpId, VersionSet,
+        mode::{Effect, lww, set, siblings},
+    },
     storage::format,
 };
 
@@ -62,46 +64,24 @@ impl Replica {
         let mut changed = merged.as_ref().is_some_and(|(_, changed)| *changed);
         let local = merged.map(|(version_set, _)| version_set);
         let seen = local.as_deref();
-        let is_renewal = intent.effect == Effect::Renew;
-        if is_renewal {
-            renew::complete(seen, &mut intent)?;
+        let write = &intent.write;
+        let replaces = intent.effect.rules().replaces_context;
+        let is_known = seen.is_some_and(|local| local.knows(write.op).is_some());
+        let retry = (is_known && replaces).then(|| write.clone());
+        let mut named = SmallVec::<[OpId; 2]>::new();
+        if replaces {
+            named.extend_from_slice(&write.context.seen);
         }
-        let is_member = intent.effect == Effect::Member;
-        let others = seen
-            .filter(|_| is_member)
-            .and_then(|local| local.without_old_adds(&intent.write));
-        let others = others.as_ref().or(seen);
-        admission::check(seen, &intent)?;
-        let now_ms = intent.write.now_ms;
-        let kept = ExpiredLimits {
-            count: intent.siblings_max,
-            bytes: intent.siblings_bytes_max,
-        };
-        let rest = others.and_then(|local| local.without_spent(now_ms, kept));
-        let is_known = seen.is_some_and(|local| local.knows(intent.write.op).is_some());
-        let retry = is_known.then(|| intent.write.clone());
-        let mut named = SmallVec::<[OpId; 2]>::from_slice(&intent.write.context.seen);
-        named.push(intent.write.op);
-        let coordinated = match intent.effect {
-            Effect::Count(counting) => self.count(location, seen, &intent.write, counting)?,
-            // A renewal leaves no version, so it must not drop the tombstones that stand for other writes.
-            Effect::Renew => coordinate(seen, &mut self.minter, intent.write),
-            Effect::Version | Effect::Member => {
-                coordinate(rest.as_ref().or(others), &mut self.minter, intent.write)
-            }
-        };
-        match coordinated {
+        named.push(write.op);
+        match self.apply_effect(location, seen, intent)? {
             Coordinated::Minted {
                 dot,
-                mut version_set,
+                version_set,
                 rule,
             } => {
-                if is_renewal {
-                    version_set.renew_with(dot, now_ms);
-                }
                 // The owners are unlikely to include what a fallback holds.
                 let before =
-                    seen.filter(|_| !location.is_hint() && version_set.counter().is_none());
+                    seen.filter(|_| !location.is_hint() && !version_set.rules().computes_version());
                 let delta = before.map(|before| version_set.since(before, &named));
                 entry.latest = hold(&location.key, version_set, suspect);
                 let Held::Present(stored) = &entry.latest else {
@@ -118,14 +98,15 @@ impl Replica {
                 Ok((done, Waits::ForNextWrite))
             }
             Coordinated::AlreadyApplied => {
-                let (known, retry) = local.zip(retry).expect("the key knows the operation");
-                let mut known = known.into_owned();
-                changed |= known.learn_replaced(
-                    retry.op,
-                    &retry.context,
-                    retry.written_at_ms,
-                    retry.now_ms,
-                );
+                let mut known = local.expect("the key knows the operation").into_owned();
+                if let Some(retry) = retry {
+                    changed |= known.learn_replaced(
+                        retry.op,
+                        &retry.context,
+                        retry.written_at_ms,
+                        retry.now_ms,
+                    );
+                }
                 if changed {
                     entry.latest = hold(&location.key, known, suspect);
                 }
@@ -148,6 +129,28 @@ impl Replica {
             Coordinated::OpIdReused => Err(Refusal::OpIdReused),
             Coordinated::TooOld => Err(Refusal::TooOld),
             Coordinated::LeaseExhausted => Err(Refusal::Limit(Limit::EpochLease)),
+        }
+    }
+
+    /// Hands a write to its mode. `local` is the merged state of the key, or none if it is absent.
+    fn apply_effect(
+        &mut self,
+        location: &Location,
+        local: Option<&VersionSet>,
+        intent: Intent,
+    ) -> Result<Coordinated, Refusal> {
+        let write = intent.write;
+        let admission = &intent.admission;
+        let minter = &mut self.minter;
+        match intent.effect {
+            Effect::AddSibling => siblings::put(local, minter, write, admission),
+            Effect::Renew => siblings::renewal::renew(local, minter, write, admission),
+            Effect::AddMember => set::add(local, minter, write, admission),
+            Effect::Overwrite => lww::put(local, minter, write, admission),
+            Effect::Increment(counting) => {
+                self.count(location, local, &write, admission, Some(counting))
+            }
+            Effect::DeleteCounter => self.count(location, local, &write, admission, None),
         }
     }
 }

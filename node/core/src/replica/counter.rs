@@ -6,12 +6,12 @@ use super::{
     Replica,
     fallback_shards::LastWrite,
     held::hold,
-    job::{ActiveKey, Caller, Counting, FoldVote, Intent, Refusal, Waits},
+    job::{ActiveKey, Caller, FoldVote, Intent, Refusal, Waits},
     location::Location,
 };
 use crate::model::versions::{
-    Actor, Coordinated, Dot, ReceiveError, Received, Rule, VersionSet, VersionWrite,
-    counter::{Answer, Base, Counter, End, Increment, Uncounted},
+    Actor, Admission, Coordinated, Dot, ReceiveError, Received, Rule, VersionSet, VersionWrite,
+    counter::{Answer, Base, Counter, Counting, End, Increment, Uncounted},
     receive, receive_under,
 };
 
@@ -25,8 +25,10 @@ impl Replica {
         location: &Location,
         local: Option<&VersionSet>,
         write: &VersionWrite,
+        admission: &Admission,
         counting: Option<Counting>,
     ) -> Result<Coordinated, Refusal> {
+        admission.check(local, write)?;
         let mut counter = local
             .and_then(VersionSet::counter)
             .cloned()
@@ -60,12 +62,12 @@ impl Replica {
             counter.fresh_end(write.now_ms, counting.lifetime)
         });
         let (actor, rule) = self.counting_actor(location, local, &counter, fresh)?;
-        let dot = if let Some((increment, counting)) = increment.zip(counting) {
+        let dot = if let Some(increment) = increment {
             if write.now_ms == 0 && local.is_some_and(VersionSet::can_expire) {
                 // This increment might join a window that has ended.
                 return Err(Refusal::Limit(Limit::ClocksCompared));
             }
-            if !counter.has_room_for(actor, counting.shards_max) {
+            if !counter.has_room_for(actor, self.counter_shards_max) {
                 return Err(Refusal::CounterFull);
             }
             counter.enter_window(actor, fresh);
@@ -73,7 +75,7 @@ impl Replica {
                 actor,
                 (increment, at_ms),
                 write.repeated,
-                counting.listed,
+                self.counter_listed,
                 |dot| self.answer_to(dot),
             )?;
             self.unanswered.insert(dot, Answer::Open);

@@ -4,7 +4,6 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid};
-use quorate_wire::Limit;
 use smallvec::SmallVec;
 
 use super::{
@@ -13,13 +12,13 @@ use super::{
     location::Location,
     vote::{Agreed, Proposal, Voted},
 };
+pub(crate) use crate::model::versions::Refusal;
 use crate::{
     message::RpcId,
     model::{
         gc_epoch::GcEpoch,
         versions::{
-            Clock, Dot, ReceiveError, Rule, VersionSet, VersionWrite,
-            counter::{Base, Lifetime},
+            Admission, Clock, Dot, Rule, VersionSet, VersionWrite, counter::Base, mode::Effect,
             strong::Round,
         },
     },
@@ -132,41 +131,7 @@ pub(crate) struct Intent {
     /// The GC epoch when `base` was read. Collecting tombstones raises this counter, so an
     /// older value shows that `base` may hold deleted data.
     pub(crate) gc_epoch: GcEpoch,
-    /// If the key has this many live versions, a write must replace at least one of them.
-    pub(crate) siblings_max: usize,
-    /// Maximum total size of the key's live versions, in bytes.
-    pub(crate) siblings_bytes_max: usize,
-
-    /// True if disk space runs out. New values are refused, deletes are accepted.
-    pub(crate) disk_low: bool,
-    /// The write's condition. It is checked against the key's merged state, just before the new version
-    /// is created.
-    pub(crate) precondition: Precondition,
-}
-
-/// What a write does to a key that is not strong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Effect {
-    /// Adds a version, in place of those that the context covers.
-    Version,
-    /// Like `Version`, but also in place of the oldest adds of a member that has many.
-    Member,
-    /// Gives the key's value the write's expiry, and adds no version.
-    Renew,
-    /// Increments a counter, or with `None` deletes what the context has seen of it.
-    Count(Option<Counting>),
-}
-
-/// The arguments of an increment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Counting {
-    pub(crate) amount: i64,
-    /// How many of its last increments the shard lists.
-    pub(crate) listed: usize,
-    /// How many shards of this node the counter may have.
-    pub(crate) shards_max: usize,
-    /// How long a window lasts that this increment begins.
-    pub(crate) lifetime: Lifetime,
+    pub(crate) admission: Admission,
 }
 
 /// A request to vote on the fold of a counter.
@@ -177,16 +142,6 @@ pub(crate) struct FoldVote {
     pub(crate) part: u128,
     /// False for the vote after the fence.
     pub(crate) is_first: bool,
-}
-
-/// A condition for a write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Precondition {
-    None,
-    /// The key must have a live value, and the write's causal context must cover all its versions.
-    Match,
-    /// The key must have no live value.
-    Absent,
 }
 
 /// A job on one key.
@@ -277,61 +232,6 @@ impl Merge {
             bytes,
             ..self
         }
-    }
-}
-
-/// Why a job was refused. The key is unchanged.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Refusal {
-    /// The local record is unreadable. The caller should read the key from the other replicas, and
-    /// retry with their state as `Intent::base`.
-    Unreadable,
-    OpIdReused,
-    /// The write is so old that it may be a duplicate: the key's record no longer remembers the ids of
-    /// operations from that time.
-    TooOld,
-    TooManySiblings(usize),
-    /// A value of `bytes` would be added to live versions that already have `held` bytes.
-    SiblingsTooLarge {
-        held: usize,
-        bytes: usize,
-        bytes_max: usize,
-    },
-    PreconditionFailed,
-    /// A renewal has found no live value.
-    NoValue,
-    /// A renewal has found different values.
-    ValuesDiffer,
-    /// The counter has its maximum of shards or duplicates.
-    CounterFull,
-    /// The context of a counter's delete has seen more than this replica.
-    BehindContext,
-    /// The context of a counter's delete was read before the last vote on a fold.
-    OutdatedContext,
-    EqualDotsDiffer,
-    /// The state to merge was read before tombstones in its token range were collected. Read it again.
-    StaleGcEpoch,
-    /// The local state does not include the base of a delta. Send the whole record.
-    BaseMissing,
-    Limit(Limit),
-}
-
-impl From<ReceiveError> for Refusal {
-    fn from(error: ReceiveError) -> Self {
-        match error {
-            ReceiveError::EqualDotsDiffer(_) => Self::EqualDotsDiffer,
-            ReceiveError::LeaseExhausted(_) => Self::Limit(Limit::EpochLease),
-        }
-    }
-}
-
-impl Refusal {
-    /// The name of the refusal in messages between nodes.
-    pub(crate) fn name(&self) -> String {
-        if let Self::Limit(limit) = self {
-            return limit.to_string();
-        }
-        format!("{self:?}")
     }
 }
 

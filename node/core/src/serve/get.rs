@@ -31,7 +31,7 @@ pub(crate) fn rules(
     pr: Option<u8>,
 ) -> Result<ReadRules, ErrorBody> {
     let info = &bucket.info;
-    let threshold = if bucket.is_strong() {
+    let threshold = if bucket.rules().uses_consensus() {
         if r.is_some() || pr.is_some() {
             return Err(no_quorum_options(bucket));
         }
@@ -58,13 +58,13 @@ pub(crate) fn begin(
 ) -> Result<(), ErrorBody> {
     let (bucket, record_key) = locate(cx, &get.bucket, &get.key, &get.sort)?;
     let mut rules = rules(cx, &bucket, get.r, get.pr)?;
-    if bucket.is_strong() && get.sites.is_some() {
+    if get.sites.is_some() && !bucket.rules().has_tunable_quorums() {
         return Err(no_quorum_options(&bucket));
     }
     rules.scope.count = SiteScope::count(&bucket.info, get.sites)?;
     // Who asks several sites wants what their owners hold, and not what is within reach.
     rules.sloppy &= rules.scope.count == 1 || bucket.info.site_count() == 1;
-    let seen = if bucket.is_strong() {
+    let seen = if bucket.rules().uses_consensus() {
         Clock::new()
     } else {
         seen(cx, &record_key, get)?
@@ -125,7 +125,7 @@ fn start_with(
     notifiers: Nodes,
     deadline: Instant,
 ) -> Result<(), ErrorBody> {
-    if let Some(bucket) = cx.cluster.catalogue.strong(record_key.bucket) {
+    if let Some(bucket) = cx.cluster.catalogue.consensus_bucket(record_key.bucket) {
         return strong::begin::read(cx, origin, bucket, record_key, notifiers, deadline);
     }
     let key = cx.out.op_key();

@@ -45,11 +45,12 @@ use crate::{
         gc_epoch::GcEpoch,
         quorum::{Nodes, Quorum},
         versions::{
-            Dot, Stamp, VersionSet, VersionWrite,
-            counter::{Answer, Counter},
+            Admission, Dot, Precondition, Stamp, VersionSet, VersionWrite,
+            counter::Answer,
+            mode::{FirstRead, Retries},
         },
     },
-    replica::{Done, Effect, Held, Intent, Job, Location, OpHandle, Precondition, Refusal, Stored},
+    replica::{Done, Held, Intent, Job, Location, OpHandle, Refusal, Stored},
     runtime::{
         context::{Cx, Origin},
         operation::{Flow, Input, Operation, Operations, Reply, ReplyBody, Slots, Tags},
@@ -241,10 +242,12 @@ impl WriteOp {
     /// True if the write may create its version even when the preceding quorum read has failed.
     fn may_go_on(&self) -> bool {
         let write = &self.write;
-        // A last-write-wins write with a strict majority quorum must first read the highest timestamp
-        // of a majority. That makes the later write win even if the nodes' clocks differ.
-        let learns_stamp = write.bucket.is_lww() && !write.sloppy && self.quorum.overlaps_itself();
-        write.precondition == Precondition::None && !learns_stamp && write.effect != Effect::Renew
+        let must_read = match write.effect.rules().first_read {
+            FirstRead::No => false,
+            FirstRead::IfStrictMajority => !write.sloppy && self.quorum.overlaps_itself(),
+            FirstRead::Always => true,
+        };
+        write.precondition == Precondition::None && !must_read
     }
 
     /// Asks the local replica to create the new version. `base` is the result of the preceding quorum read,
@@ -256,18 +259,17 @@ impl WriteOp {
             FRESH
         };
         self.phase = WritePhase::Minting(cx.now.mono + rpc_timeout);
-        let lww = self.write.bucket.is_lww();
+        let rules = self.write.bucket.rules();
         // If the key's values can expire, `if-absent` cannot be decided without the cluster's time.
         let is_undecided = self.write.precondition == Precondition::Absent
             && base
                 .as_ref()
                 .is_some_and(|base| cx.time_for(base).is_none());
-        // Nor can a renewal tell a live value from an expired one.
-        let is_blind = self.write.effect == Effect::Renew && cx.cluster_time_ms().is_none();
+        let is_blind = self.write.effect.rules().needs_time && cx.cluster_time_ms().is_none();
         let stamp = if self.write.timing.lacks_time || is_undecided || is_blind {
             Err(Limit::ClocksCompared)
         } else {
-            lww.then(|| cx.stamp()).transpose()
+            rules.stamps_writes.then(|| cx.stamp()).transpose()
         };
         let stamp = match stamp {
             // Cap the timestamp at the time of the first attempt. Every coordinator of a retried
@@ -283,10 +285,7 @@ impl WriteOp {
         // If the cluster's time is unknown, use zero: no value then expires, and no operation id is
         // forgotten.
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
-        // An old date must not make a key forget other writes early. An increment replaces none, and a fold
-        // needs the same time on all its copies.
-        let is_increment = matches!(write.effect, Effect::Count(Some(_)));
-        let least_ms = if is_increment {
+        let least_ms = if write.effect.rules().keeps_date {
             sent_ms
         } else {
             sent_ms.max(now_ms)
@@ -301,10 +300,9 @@ impl WriteOp {
             sent_ms: write.timing.retry.then_some(sent_ms),
             expires_at_ms: write.timing.expires_at_ms,
             stamp,
-            // Each retry costs a counter a duplicate, so there only a known attempt makes one.
-            repeated: match write.effect {
-                Effect::Count(_) => write.is_resent,
-                Effect::Version | Effect::Member | Effect::Renew => write.timing.keeps_stamp,
+            repeated: match rules.retries {
+                Retries::Subtracted => write.is_resent,
+                Retries::Merged | Retries::Excluded => write.timing.keeps_stamp,
             },
             now_ms,
         };
@@ -313,11 +311,12 @@ impl WriteOp {
             effect: write.effect,
             base,
             gc_epoch,
-            siblings_max: write.bucket.info.siblings_max as usize,
-            siblings_bytes_max: cx.limits.siblings_bytes(write.bucket.info.siblings_max),
-
-            disk_low: cx.cluster.host_status.disk_low,
-            precondition: write.precondition.clone(),
+            admission: Admission {
+                precondition: write.precondition.clone(),
+                disk_low: cx.cluster.host_status.disk_low,
+                siblings_max: write.bucket.info.siblings_max as usize,
+                siblings_bytes_max: cx.limits.siblings_bytes(write.bucket.info.siblings_max),
+            },
         };
         let job = Job::Coordinate(Box::new(intent));
         cx.submit(self.key, self.minted_at(), job);
@@ -449,8 +448,7 @@ impl WriteOp {
         let own = *dot;
         let now_ms = cx.cluster_time_ms().unwrap_or(0);
         let siblings = version_set.shown_to_writer(self.write.op, own, now_ms);
-        // The retry of an increment gets a number even if the counter has expired since.
-        let is_increment = matches!(self.write.effect, Effect::Count(Some(_)));
+        let default_number = self.write.effect.rules().default_number;
         let reply = WriteReply {
             context,
             siblings: siblings
@@ -464,10 +462,7 @@ impl WriteOp {
             time_ms: now_ms,
             version: None,
             resent: self.write.is_resent,
-            number: version_set
-                .counter()
-                .and_then(Counter::value)
-                .or_else(|| is_increment.then_some(0)),
+            number: version_set.rules().number().or(default_number),
         };
         self.record_answer(cx, Answer::Acknowledged);
         cx.reply(self.origin, Response::Written(reply));
@@ -554,14 +549,12 @@ impl WriteOp {
                 delta,
             } => {
                 if let Some(dot) = dot {
-                    let counter = stored.record.version_set.counter();
-                    let shard = counter.and_then(|counter| counter.shards.get(&dot.actor));
                     cx.out.event(Event::Minted {
                         key: self.write.record_key.clone(),
                         dot,
                         op: self.write.op,
                         stamp: self.stamp_of(dot, &stored.record.version_set),
-                        end: shard.map(|shard| shard.end),
+                        end: stored.record.version_set.rules().window_end(dot),
                         rule,
                     });
                 }

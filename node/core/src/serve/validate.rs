@@ -1,13 +1,13 @@
 //! Checks the arguments of requests, and turns a write into the typed write of its bucket's mode.
 //!
 //! Every write passes [`validate`] once on each node that handles it. The checks that all modes
-//! share come first. Each mode then has one function, and one variant of [`ValidWrite`].
+//! share come first. The bucket's [`mode`] then says what the write does, or why it is refused.
 //!
 //! Not decided here: which node coordinates the write (`begin`), and whether its condition holds.
 
 use bytes::Bytes;
 use quorate_wire::{
-    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Mode, Update, WriteRequest,
+    Condition, ContentType, ErrorBody, ErrorCode, GetRequest, Update, WriteRequest,
     name::SORT_BYTES_MAX, request::SEEN_MAX,
 };
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -22,12 +22,11 @@ use crate::{
     model::{
         quorum::Threshold,
         versions::{
-            Clock, Context, OpId, Stamp,
-            counter::{End, Lifetime},
-            strong::apply,
+            Clock, Context, OpId, Precondition,
+            mode::{self, Effect, EffectOf, Protocol, TtlStart},
+            strong::{self, apply},
         },
     },
-    replica::{Counting, Effect, Precondition},
     runtime::context::Cx,
     serve::put::timing::Timing,
     storage::RecordKey,
@@ -127,9 +126,9 @@ pub(crate) fn validate(
         if request.condition == Condition::IfAbsent || request.if_version == Some(0) {
             return Err(invalid("a key without a value cannot be renewed"));
         }
-        // A forgotten ttl must not make a session last for ever. Other modes refuse every renewal.
+        // A forgotten ttl must not make a session last for ever.
         let has_ttl = request.ttl_ms.or(request.expires_at_ms).is_some() || bucket.info.ttl_ms != 0;
-        if !has_ttl && matches!(bucket.info.mode, Mode::Siblings | Mode::Strong) {
+        if !has_ttl && bucket.rules().takes_renewals {
             return Err(invalid(
                 "the bucket has no ttl, so a renewal needs one; 0 means no expiry",
             ));
@@ -160,20 +159,34 @@ pub(crate) fn validate(
         context,
         timing,
     };
-    if parts.bucket.is_strong() {
-        strong(parts, request, arrival).map(ValidWrite::Strong)
-    } else {
-        eventual(cx, parts, request).map(ValidWrite::Eventual)
+    match parts.bucket.rules().protocol {
+        Protocol::Eventual(effect_of) => {
+            eventual(parts, request, effect_of).map(ValidWrite::Eventual)
+        }
+        Protocol::Consensus => strong(parts, request, arrival).map(ValidWrite::Strong),
     }
 }
 
 fn eventual(
-    cx: &Cx<'_>,
     parts: CommonParts,
     request: &mut WriteRequest,
+    effect_of: EffectOf,
 ) -> Result<EventualWrite, ErrorBody> {
     let info = &parts.bucket.info;
-    let effect = effect(cx, &parts, request)?;
+    let rules = parts.bucket.rules();
+    if request.if_version.is_some() {
+        return Err(mode::refuse(
+            info,
+            "is not strong: it knows no versions, so no if_version",
+        ));
+    }
+    let is_blind = request.blind && request.context.is_none();
+    if is_blind && !rules.takes_blind_deletes {
+        let why =
+            "deletes only what was read, so a blind delete would remove nothing: leave out blind";
+        return Err(mode::refuse(info, why));
+    }
+    let effect = effect_of(info, request)?;
     let size = request.value.as_ref().map_or(0, Bytes::len);
     if size > info.value_bytes_max as usize {
         return Err(invalid(format!(
@@ -186,8 +199,8 @@ fn eventual(
     check_quorum("w", w, 1, info.n)?;
     check_quorum("pw", pw, 0, info.n)?;
     let timing = parts.timing;
-    // All nodes to which the write is forwarded must give it the same expiry. A counter has its own.
-    if !matches!(effect, Effect::Count(_)) {
+    // All nodes to which the write is forwarded must give it the same expiry.
+    if rules.ttl_start == TtlStart::FirstAttempt {
         request.expires_at_ms = timing.expires_at_ms;
     }
     Ok(EventualWrite {
@@ -199,8 +212,7 @@ fn eventual(
         effect,
         is_resent: request.resent,
         precondition: match request.condition {
-            // A renewal replaces nothing, so its context can only be a condition.
-            Condition::None if effect == Effect::Renew && request.context.is_some() => {
+            Condition::None if !effect.rules().replaces_context && request.context.is_some() => {
                 Precondition::Match
             }
             Condition::None => Precondition::None,
@@ -218,66 +230,6 @@ fn eventual(
     })
 }
 
-/// Returns what a write does in a bucket that is not strong, if the bucket's mode allows it.
-fn effect(cx: &Cx<'_>, parts: &CommonParts, request: &WriteRequest) -> Result<Effect, ErrorBody> {
-    let refuse = |why| {
-        Err(invalid(format!(
-            "bucket {:?} {why}",
-            parts.bucket.info.name
-        )))
-    };
-    let is_counter = parts.bucket.info.mode == Mode::Counter;
-    let has_ttl = request.ttl_ms.is_some() || request.expires_at_ms.is_some();
-    let creates = request.update == Update::Increment && request.condition == Condition::IfAbsent;
-    let is_blind = request.blind && request.context.is_none();
-    match request.update {
-        _ if request.if_version.is_some() => {
-            refuse("is not strong: it knows no versions, so no if_version")
-        }
-        _ if is_blind && !parts.bucket.is_lww() => refuse(
-            "deletes only what was read, so a blind delete would remove nothing: leave out blind",
-        ),
-        Update::Append | Update::Read | Update::Expire => {
-            refuse("is not strong: it knows no append")
-        }
-        Update::Increment if !is_counter => refuse(
-            "is not strong and has no counters: an increment needs the mode counter or strong",
-        ),
-        Update::Renew if parts.bucket.is_lww() => {
-            refuse("keeps the last write, and knows no renewals: put the value again with a ttl")
-        }
-        Update::Renew if is_counter => refuse("has counters, which only an increment renews"),
-        Update::Renew => Ok(Effect::Renew),
-        Update::Set if !is_counter => Ok(Effect::Version),
-        Update::Add if !is_counter => Ok(Effect::Member),
-        _ if has_ttl && !creates => refuse(
-            "has counters, which take their ttl from the bucket; only an increment with if-absent can \
-             have its own",
-        ),
-        _ if request.condition == Condition::IfMatch => {
-            refuse("has counters, which know no if-match")
-        }
-        Update::Increment => Ok(Effect::Count(Some(Counting {
-            amount: amount(request.value.as_deref())?,
-            listed: cx.limits.counter_listed,
-            shards_max: cx.limits.counter_shards_max,
-            lifetime: lifetime(&parts.bucket, request),
-        }))),
-        _ if request.value.is_some() => refuse("has counters: increment them, or delete them"),
-        Update::Set | Update::Add => Ok(Effect::Count(None)),
-    }
-}
-
-/// Returns how long a window of a counter lasts, if this increment begins one.
-fn lifetime(bucket: &Bucket, request: &WriteRequest) -> Lifetime {
-    let ttl_ms = request.ttl_ms.unwrap_or(bucket.info.ttl_ms);
-    match request.expires_at_ms {
-        Some(at_ms) => Lifetime::Until(End(at_ms)),
-        None if ttl_ms == 0 => Lifetime::Until(End::NEVER),
-        None => Lifetime::Ttl(ttl_ms),
-    }
-}
-
 fn strong(
     parts: CommonParts,
     request: &WriteRequest,
@@ -291,28 +243,16 @@ fn strong(
         return Err(no_quorum_options(&parts.bucket));
     }
     let is_from_client = !matches!(arrival, Arrival::Forwarded { .. });
-    let value = request.value.clone();
-    let update = match request.update {
-        Update::Set => apply::Update::Set(value),
-        // An empty suffix creates the item, and leaves a value as it is.
-        Update::Append | Update::Add => {
-            apply::Update::Append(value.ok_or_else(|| invalid("append needs a value"))?)
-        }
-        Update::Renew => apply::Update::Renew,
-        Update::Increment => apply::Update::Increment(amount(value.as_deref())?),
-        Update::Read | Update::Expire if is_from_client => {
-            return Err(invalid("clients read with a get"));
-        }
-        Update::Read => apply::Update::Read,
-        Update::Expire => apply::Update::Expire(request.if_version.unwrap_or_default()),
-    };
-    let condition = strong_condition(request, &parts.context)?;
+    if is_from_client && matches!(request.update, Update::Read | Update::Expire) {
+        return Err(invalid("clients read with a get"));
+    }
+    let update = strong::update(request)?;
+    let condition = strong::condition(request, &parts.context)?;
     let timing = parts.timing;
     let command = apply::StrongCommand {
         op: parts.op,
         request_hash: request_hash(request, request.condition),
-        keeps_expiry: request.ttl_ms.is_none()
-            && !matches!(request.update, Update::Set | Update::Add | Update::Renew),
+        keeps_expiry: strong::keeps_expiry(request),
         update,
         content_type: request.content_type.clone(),
         condition,
@@ -332,33 +272,6 @@ fn strong(
         command,
         lacks_time: timing.lacks_time,
     })
-}
-
-/// Returns a strong write's condition, which the request may state as a flag, a causal context, or an
-/// expected version number.
-fn strong_condition(
-    request: &WriteRequest,
-    context: &Context,
-) -> Result<apply::Condition, ErrorBody> {
-    let seen = context.stamp.map(Stamp::get);
-    Ok(match (request.condition, seen, request.if_version) {
-        (Condition::None, None, None) => apply::Condition::None,
-        (Condition::IfAbsent, None, None) | (Condition::None, None, Some(0)) => {
-            apply::Condition::Absent
-        }
-        // A read of a key that was never written returns a context with version 0.
-        (Condition::None | Condition::IfMatch, Some(0), None) => apply::Condition::New,
-        (Condition::None | Condition::IfMatch, Some(version), None)
-        | (Condition::None, None, Some(version)) => apply::Condition::Version(version),
-        _ => return Err(invalid("a write has only one condition")),
-    })
-}
-
-/// Parses the decimal operand of an increment.
-fn amount(value: Option<&[u8]>) -> Result<i64, ErrorBody> {
-    let text = value.and_then(|value| std::str::from_utf8(value).ok());
-    let amount = text.and_then(|text| text.parse().ok());
-    amount.ok_or_else(|| invalid("increment needs an integer of 64 bits"))
 }
 
 /// Returns the hash that tells a retry from another request with the same operation id. Never zero.

@@ -33,6 +33,7 @@ use crate::model::{
         Actor, Clock, Delta, Dot, ModeState, OpHash, OpId, RecentOp, RecentOps, Sibling, Stamp,
         VersionSet,
         codec::{self, Malformed, Reader},
+        strong::Strong,
     },
 };
 
@@ -50,7 +51,7 @@ const FLAG_DELTA: u8 = 8;
 /// Three bits of the flags byte hold the record's mode: siblings, last write wins, strong, or counter.
 const MODE_MASK: u8 = 0x70;
 const MODE_SIBLINGS: u8 = 0x00;
-const MODE_LATEST: u8 = 0x10;
+const MODE_LWW: u8 = 0x10;
 const MODE_STRONG: u8 = 0x20;
 const MODE_COUNTER: u8 = 0x30;
 const HAS_VALUE: u8 = 1;
@@ -90,6 +91,13 @@ pub struct Record {
 }
 
 impl Record {
+    /// True if this replica has promised a Paxos round above its state's, so a proposer is about to replace
+    /// that state. Deleting the record would lose the promise.
+    pub(crate) fn has_open_round(&self) -> bool {
+        let held = self.version_set.ballot().map(|ballot| ballot.round);
+        self.vote.is_some_and(|vote| held < Some(vote.promised))
+    }
+
     /// Wraps a key's state in a record to send to other replicas: not marked as possibly incomplete
     /// (`suspect`), and without a Paxos vote.
     #[must_use]
@@ -164,7 +172,7 @@ pub(crate) fn encode_reusing_buffer(key: &RecordKey, record: &mut Record) -> Byt
             None => {}
         }
     }
-    if record.version_set.strong().is_none() {
+    if own_page(record.version_set.mode()).is_none() {
         let recent = record.version_set.recent_ops_mut();
         recent.reuse_buffer(bytes.slice(next_piece..));
     }
@@ -194,10 +202,10 @@ fn pieces_of(version_set: &VersionSet) -> SmallVec<[Bytes; 2]> {
     let siblings = version_set.siblings();
     let count = siblings.len();
     let values = siblings.filter_map(|(_, sibling)| sibling.value.as_ref());
-    let (page, _) = version_set.recent_ops().parts();
-    let page = version_set
-        .strong()
-        .map_or_else(|| page.clone(), strong::page);
+    let page = match own_page(version_set.mode()) {
+        Some(state) => strong::page(state),
+        None => version_set.recent_ops().parts().0.clone(),
+    };
     let large = values.filter(|value| is_piece(value, count)).cloned();
     large
         .chain(Some(page).filter(|page| !page.is_empty()))
@@ -225,9 +233,12 @@ fn encode_with(key: &RecordKey, record: &Record, base: &Clock) -> Encoded {
     if !pieces.is_empty() {
         pieces::put_list(&mut out, &pieces);
     }
-    // The clock and the version of a counter follow from the state of its mode.
     let nothing = VersionSet::new();
-    let versions = version_set.counter().map_or(version_set, |_| &nothing);
+    let versions = if version_set.rules().computes_version() {
+        &nothing
+    } else {
+        version_set
+    };
     codec::put_clock(&mut out, versions.clock());
     codec::put_count(&mut out, versions.siblings().len());
     let mut ends = SmallVec::new();
@@ -279,18 +290,29 @@ fn bytes_likely(version_set: &VersionSet) -> usize {
     let (page, tail) = version_set.recent_ops().parts();
     let page = if page.is_empty() { 0 } else { page.len() + 16 };
     let recent = page + tail.len() * RECENT_BYTES + 8 + forgotten;
-    let mode = 8 + version_set.strong().map_or(0, strong::bytes_likely);
-    let mode = mode + version_set.counter().map_or(0, counter::bytes_likely);
+    let mode = 8 + match version_set.mode() {
+        ModeState::Siblings | ModeState::Lww { .. } => 0,
+        ModeState::Strong { state, .. } => strong::bytes_likely(state),
+        ModeState::Counter(state) => counter::bytes_likely(state),
+    };
     HEADER_BYTES + codec::clock_bytes(version_set.clock()) + 2 + values + recent + mode
+}
+
+/// Returns the state of a mode that lists its operations itself, and so fills the record's page of them.
+fn own_page(mode: &ModeState) -> Option<&Strong> {
+    match mode {
+        ModeState::Siblings | ModeState::Lww { .. } | ModeState::Counter(_) => None,
+        ModeState::Strong { state, .. } => Some(state),
+    }
 }
 
 /// Appends the state specific to the record's mode, and returns the mode's bits for the flags byte.
 fn put_mode(out: &mut BytesMut, mode: &ModeState) -> u8 {
     match mode {
         ModeState::Siblings => MODE_SIBLINGS,
-        ModeState::Latest { stamp } => {
+        ModeState::Lww { stamp } => {
             out.put_u64_le(stamp.get());
-            MODE_LATEST
+            MODE_LWW
         }
         ModeState::Strong { round, state } => {
             out.put_u64_le(round.get());
@@ -308,7 +330,7 @@ fn read_mode(reader: &mut Reader<'_>, code: u8, page: &mut Bytes) -> Result<Mode
     let mut stamp = || Ok(Stamp::new(u64::from_le_bytes(reader.array()?)));
     Ok(match code {
         MODE_SIBLINGS => ModeState::Siblings,
-        MODE_LATEST => ModeState::Latest { stamp: stamp()? },
+        MODE_LWW => ModeState::Lww { stamp: stamp()? },
         MODE_STRONG => ModeState::Strong {
             round: stamp()?,
             state: Box::new(strong::read_strong(reader, &std::mem::take(page))?),

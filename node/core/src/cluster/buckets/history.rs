@@ -1,9 +1,10 @@
 //! What the catalogue knows of the cluster's past: its incarnation, and the bound of its versions.
 
 use quorate_ring::RingEpoch;
-use quorate_wire::{Mode, VersionBound};
+use quorate_wire::VersionBound;
 
 use super::{COUNT_BITS, Catalogue};
+use crate::model::versions::mode;
 
 impl Catalogue {
     /// Makes the cluster's incarnation of a random number, unless it has one.
@@ -26,15 +27,15 @@ impl Catalogue {
     /// Raises the floor of each strong bucket above all versions so far. False if there is no such bucket.
     pub(crate) fn raise_floors(&mut self) -> bool {
         let ceiling = self.history.ceiling();
-        let mut has_strong = false;
+        let mut is_raised = false;
         for entry in self.entries.values_mut() {
-            if entry.info.mode == Mode::Strong {
+            if mode::of(&entry.info).numbers_versions {
                 entry.raise(&mut self.history, Some(ceiling));
-                has_strong = true;
+                is_raised = true;
             }
         }
         self.index();
-        has_strong
+        is_raised
     }
 
     /// Records that the change for `epoch` is forced.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     message::gc::{Candidate, Goal},
-    model::versions::{VersionSet, counter::Counter},
+    model::versions::VersionSet,
     storage::{RecordKey, gc_epochs::slot_of},
 };
 
@@ -25,12 +25,7 @@ impl GcCandidate {
     /// Returns the record as a GC candidate. `None` if it has a live value and no obsolete clock entry,
     /// shard or duplicate.
     pub(crate) fn of(record_key: &RecordKey, version_set: &VersionSet) -> Option<Self> {
-        let may_fold =
-            |counter: &Counter| counter.shards.len() > 1 || !counter.duplicates.is_empty();
-        let has_garbage = version_set.is_all_tombstones()
-            || !version_set.closed_epochs().is_empty()
-            || version_set.counter().is_some_and(may_fold);
-        has_garbage.then(|| Self {
+        version_set.has_garbage().then(|| Self {
             record_key: record_key.clone(),
             state: version_set.clone(),
         })

@@ -222,8 +222,12 @@ impl TombstoneGc {
                     let record_key = round.keys[key].candidate.record_key.clone();
                     // An owner of a strongly consistent key may object because of a Paxos promise to a
                     // proposer that has died. Run Paxos for the key again, or that promise blocks GC.
-                    let is_strong = cx.cluster.catalogue.strong(record_key.bucket).is_some();
-                    if round.refused.insert(key) && is_strong {
+                    let has_promises = cx
+                        .cluster
+                        .catalogue
+                        .consensus_bucket(record_key.bucket)
+                        .is_some();
+                    if round.refused.insert(key) && has_promises {
                         cx.out.emit(InternalEvent::Unsettled(record_key));
                     }
                 }

@@ -1,7 +1,11 @@
 //! Decides when a key is due for garbage collection.
 
 use super::queue::GcCandidate;
-use crate::{message::gc::Goal, model::versions::digest, runtime::context::Cx};
+use crate::{
+    message::gc::Goal,
+    model::versions::{digest, mode::Compaction},
+    runtime::context::Cx,
+};
 
 /// True if this node holds a hint for any key in this slot.
 pub(crate) fn holds_hint(cx: &Cx<'_>, slot: u8) -> bool {
@@ -32,14 +36,18 @@ pub(crate) fn proposal(cx: &Cx<'_>, candidate: &GcCandidate) -> Option<(u128, Go
     if is_deleted && is_old(cx, state.touched_at_ms()) {
         return Some((digest(state), Goal::Collect));
     }
-    if let Some(counter) = state.counter() {
-        let directory = |owner: &_| cx.cluster.config.directory(*owner);
-        let directories: Vec<_> = owners.iter().filter_map(directory).collect();
-        // The time of a fold never falls, so a wrong clock must not set it.
-        cx.cluster_time_ms()?;
-        let base = counter.propose(&directories, old_ms(cx)?)?;
-        return Some((counter.part(&base)?, Goal::Fold(Box::new(base))));
+    match state.rules().compaction() {
+        Compaction::Fold(counter) => {
+            let directory = |owner: &_| cx.cluster.config.directory(*owner);
+            let directories: Vec<_> = owners.iter().filter_map(directory).collect();
+            // The time of a fold never falls, so a wrong clock must not set it.
+            cx.cluster_time_ms()?;
+            let base = counter.propose(&directories, old_ms(cx)?)?;
+            Some((counter.part(&base)?, Goal::Fold(Box::new(base))))
+        }
+        Compaction::PruneClock => {
+            let is_long = cx.limits.closed_epochs_min <= state.closed_epochs().len();
+            (is_long && !is_deleted).then(|| (digest(state), Goal::Compact))
+        }
     }
-    let is_long = cx.limits.closed_epochs_min <= state.closed_epochs().len();
-    (is_long && !is_deleted).then(|| (digest(state), Goal::Compact))
 }

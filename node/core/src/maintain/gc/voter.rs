@@ -23,7 +23,7 @@ use crate::{
     },
     replica::{Caller, DamageId, Done, FoldVote, GcRequest, Held, Job},
     runtime::context::Cx,
-    storage::{RecordKey, format::KeyVote, identity::state::Lifecycle},
+    storage::{RecordKey, identity::state::Lifecycle},
 };
 
 /// Maximum number of GC vote and commit requests that wait for the local replica at once.
@@ -294,15 +294,8 @@ fn agrees(cx: &Cx<'_>, held: &Held, candidate: &Candidate) -> bool {
         Goal::Compact => true,
         Goal::Fold(_) => false,
     };
-    // A Paxos promise above the tombstone's round means that a proposer is about to replace it.
-    let open = |vote: KeyVote| {
-        version_set
-            .ballot()
-            .is_none_or(|held| held.round < vote.promised)
-    };
-    let settled = !stored.record.vote.is_some_and(open);
     let epoch = cx.cluster.ring.epoch().get();
-    settled
+    !stored.record.has_open_round()
         && floor_of(cx, &candidate.record_key, version_set) >> 32 <= epoch
         && ripe
         && !stored.record.suspect
@@ -318,8 +311,8 @@ fn floor_of(cx: &Cx<'_>, record_key: &RecordKey, version_set: &VersionSet) -> u6
         .ballot()
         .map_or(0, |ballot| ballot.round.stamp.get());
     version_set
-        .strong()
-        .map_or(0, |strong| floor.gc_epoch_for(strong.version).max(stamp))
+        .version_number()
+        .map_or(0, |version| floor.gc_epoch_for(version).max(stamp))
 }
 
 /// Whether this node can take part in garbage collection for an initiator with this ring epoch.

@@ -152,11 +152,7 @@ impl DeliverOp {
             return self.wait();
         };
         let refused = match verdict {
-            // The owner may have folded shards of a counter that the hint still has.
-            Verdict::Durable
-                if clock.dominates(stored.record.version_set.clock())
-                    || stored.record.version_set.counter().is_some() =>
-            {
+            Verdict::Durable if stored.record.version_set.is_confirmed_by(&clock) => {
                 silent.remove(&from);
                 if silent.is_empty() {
                     let record = stored.bytes.clone();

@@ -329,19 +329,6 @@ pub(crate) fn is_redundant(key: &Bytes, value: &Bytes, replica: &Bytes) -> bool 
         Some((decode(&record)?.version_set, decode(replica)?))
     });
     decoded.is_some_and(|(quarantined, replica)| {
-        let held = |dot| {
-            replica
-                .version_set
-                .siblings()
-                .any(|(known, _)| known == dot)
-        };
-        let has_all = match replica.version_set.counter().zip(quarantined.counter()) {
-            Some((live, old)) => live.includes(old),
-            None => {
-                replica.version_set.clock().dominates(quarantined.clock())
-                    && quarantined.siblings().all(|(dot, _)| held(dot))
-            }
-        };
-        !replica.suspect && has_all
+        !replica.suspect && replica.version_set.holds_all_of(&quarantined)
     })
 }

@@ -6,12 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_ring::{NodeId, Partition, Placement, Plan, Ring, Token};
-use quorate_wire::{BucketInfo, Mode};
+use quorate_wire::BucketInfo;
 
 use crate::{
     cluster::buckets::REPLICAS,
     message::ring::Progress,
-    model::quorum::{Quorum, QuorumSettings, Threshold},
+    model::{
+        quorum::{Quorum, QuorumSettings, Threshold},
+        versions::mode::{self, Protocol},
+    },
 };
 
 /// The facts that the warnings are based on.
@@ -38,7 +41,7 @@ pub(super) fn replica_bytes(
 
 /// Names the kinds of request that fail in this bucket without a write quorum.
 fn needs_w(bucket: &BucketInfo) -> &'static str {
-    if bucket.mode == Mode::Strong {
+    if mode::of(bucket).uses_consensus() {
         "reads and writes"
     } else {
         "writes"
@@ -54,7 +57,8 @@ pub(super) fn quorum_changes(
     let describe = |bucket: &BucketInfo, ring: &Ring| {
         let settings = QuorumSettings::of(bucket);
         let sites = ring.counts(bucket.placement());
-        let smaller = sites.filter(|(_, n)| *n < bucket.n && bucket.mode != Mode::Strong);
+        let smaller =
+            sites.filter(|(_, n)| *n < bucket.n && mode::of(bucket).has_tunable_quorums());
         let mut parts = vec![settings.to_string()];
         parts.extend(smaller.map(|(site, n)| format!("({site}: {})", settings.scaled(n))));
         parts.join(" ")
@@ -79,13 +83,15 @@ pub(super) fn site_losses(ring: &Ring, buckets: &[BucketInfo]) -> Vec<String> {
                     .is_some_and(|member| member.site == site)
             };
             let there = owners.iter().filter(is_there).count();
-            match bucket.mode {
+            match mode::of(bucket).protocol {
                 _ if there == 0 => {}
                 _ if there == owners.len() => gone.push(bucket.name.as_str()),
-                Mode::Strong if 2 * there >= owners.len() => stopped.push(bucket.name.as_str()),
-                Mode::Strong if has_the_majority => fragile.push(bucket.name.as_str()),
-                Mode::Strong => {}
-                Mode::Siblings | Mode::Lww | Mode::Counter => newest.push(bucket.name.as_str()),
+                Protocol::Consensus if 2 * there >= owners.len() => {
+                    stopped.push(bucket.name.as_str())
+                }
+                Protocol::Consensus if has_the_majority => fragile.push(bucket.name.as_str()),
+                Protocol::Consensus => {}
+                Protocol::Eventual(_) => newest.push(bucket.name.as_str()),
             }
         }
         let kinds = [

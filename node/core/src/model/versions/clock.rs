@@ -83,6 +83,12 @@ impl Clock {
         }
     }
 
+    /// True if a mode has computed this clock from its own state. That state can change without the clock, so
+    /// a greater clock does not prove a newer state.
+    pub(crate) fn is_computed(&self) -> bool {
+        self.iter().any(|(actor, _)| actor.is_synthetic())
+    }
+
     /// True if this clock covers everything the other one covers.
     #[must_use]
     pub fn dominates(&self, other: &Self) -> bool {

@@ -15,8 +15,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::{
     clock::Clock,
     codec::{self, Malformed, Reader},
-    counter::{FoldRound, Mark, Seen},
     dot::OpId,
+    mode::counter::state::{FoldRound, Mark, Seen},
     stamp::Stamp,
 };
 use crate::model::key::RecordKey;

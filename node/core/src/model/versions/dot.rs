@@ -21,6 +21,13 @@ pub struct Actor {
     pub epoch: u64,
 }
 
+impl Actor {
+    /// True for an entry of a clock that belongs to no node. A mode that computes its clock adds one.
+    pub(crate) fn is_synthetic(self) -> bool {
+        self.uuid == NodeUuid::ANY
+    }
+}
+
 /// The unique name of one write to one key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Dot {

@@ -235,9 +235,7 @@ pub fn coordinate_under(
         // The writer has read a version with this operation id, so the id is reused, and this is no retry.
         return Coordinated::OpIdReused;
     }
-    // A second copy does no harm if its timestamp is not above that of the first.
-    let is_harmless = write.stamp.is_some_and(|at| Some(at.ms()) <= write.sent_ms);
-    if !is_harmless && local.is_some_and(|local| write.may_be_forgotten(local)) {
+    if !write.is_idempotent() && local.is_some_and(|local| write.may_be_forgotten(local)) {
         return Coordinated::TooOld;
     }
     let fresh = match rule.map(|_| minter.fresh()).transpose() {
@@ -245,18 +243,7 @@ pub fn coordinate_under(
         Err(LeaseExhausted) => return Coordinated::LeaseExhausted,
     };
     let mut version_set = local.cloned().unwrap_or_default();
-    // The last-write-wins timestamp must be above everything that the writer has read. A first attempt
-    // must also be above all local versions. A retry keeps its timestamp: a higher one could replace a
-    // version that superseded the first attempt.
-    let before = if write.repeated {
-        write.context.stamp
-    } else {
-        version_set.stamp().max(write.context.stamp)
-    };
-    let least = before.map(Stamp::next);
-    let stamp = write
-        .stamp
-        .map(|stamp| least.map_or(stamp, |least| least.max(stamp)));
+    let stamp = write.stamp_over(&version_set);
     version_set.discard(&write.context, write.written_at_ms, write.now_ms);
     let dot = fresh.unwrap_or_else(|| next(version_set.clock(), minter.uuid));
     let sibling = Sibling {

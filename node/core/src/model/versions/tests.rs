@@ -1,5 +1,6 @@
 //! Tests of versions: examples, laws, comparisons with models, and client contexts.
 
+mod admission;
 mod codec;
 mod contexts;
 mod deltas;

@@ -8,18 +8,14 @@
 //! under two dots; a write that replaces one of these versions also replaces the other. An id
 //! belongs either to a live version or to `recent`, never to both.
 //!
-//! Each mode of a bucket is a variant of [`ModeState`], and has its rules in a file of its own.
+//! Each mode of a bucket is a variant of [`ModeState`], and has its rules in [`super::mode`].
 //!
 //! Not decided here: who mints dots, see [`super::coordinate`].
 
-mod counter;
 mod delta;
-mod latest;
-mod members;
 mod recent;
-mod renewal;
-mod siblings;
-mod strong;
+
+use std::borrow::Cow;
 
 use bytes::Bytes;
 use quorate_wire::ContentType;
@@ -31,10 +27,9 @@ pub(crate) use self::recent::RecentOps;
 use super::{
     clock::Clock,
     context::Context,
-    counter::Counter,
-    dot::{Actor, Dot, OpId, short_hash},
+    dot::{Dot, OpId, short_hash},
+    mode::{counter::state::Counter, strong::state::Strong},
     stamp::Stamp,
-    strong::Strong,
     writers::DatedOp,
 };
 
@@ -65,7 +60,7 @@ impl Sibling {
     }
 
     /// Returns true if the version is an expired value whose bytes were removed.
-    const fn is_expired_form(&self) -> bool {
+    pub(super) const fn is_expired_form(&self) -> bool {
         self.value.is_none() && self.expires_at_ms.is_some()
     }
 
@@ -83,7 +78,7 @@ impl Sibling {
 }
 
 /// The operations that wrote the versions which a merge discards. Usually there is one.
-type Superseded = SmallVec<[RecentOp; 2]>;
+pub(super) type Superseded = SmallVec<[RecentOp; 2]>;
 
 /// Merge error: one dot names two different versions, because a node minted it twice or a version was
 /// silently corrupted. The merge fails, because keeping either version could lose a value.
@@ -94,13 +89,6 @@ pub struct EqualDotsDiffer {
     pub dot: Dot,
 }
 
-/// Limits on the number and total size of expired values that a coordinator keeps.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ExpiredLimits {
-    pub(crate) count: usize,
-    pub(crate) bytes: usize,
-}
-
 /// How a record resolves concurrent writes (its bucket's mode), with the state that only this mode has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum ModeState {
@@ -108,7 +96,7 @@ pub enum ModeState {
     #[default]
     Siblings,
     /// The last write wins. There is exactly one version.
-    Latest {
+    Lww {
         /// The last-write-wins timestamp of the only version.
         stamp: Stamp,
     },
@@ -129,12 +117,12 @@ pub enum ModeState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VersionSet {
     /// The key's versions, strictly ascending by dot. `clock` covers every one of these dots.
-    siblings: Vec<(Dot, Sibling)>,
-    clock: Clock,
+    pub(super) siblings: Vec<(Dot, Sibling)>,
+    pub(super) clock: Clock,
     /// The recent write operations whose versions were superseded, kept to recognise retries. None of
     /// them has a live version.
-    recent: RecentOps,
-    mode: ModeState,
+    pub(super) recent: RecentOps,
+    pub(super) mode: ModeState,
 }
 
 /// What a write has added to a state.
@@ -161,10 +149,6 @@ impl VersionSet {
         clock: Clock,
         recent: RecentOps,
     ) -> Option<Self> {
-        if let ModeState::Counter(counter) = mode {
-            let is_bare = clock.is_empty() && recent == RecentOps::default();
-            return is_bare.then(|| Self::of_counter(*counter));
-        }
         let sorted = siblings.is_sorted_by(|(a, _), (b, _)| a < b);
         let covered = siblings
             .iter()
@@ -175,12 +159,7 @@ impl VersionSet {
             recent,
             mode,
         };
-        let fits_mode = match version_set.mode {
-            ModeState::Siblings | ModeState::Counter(_) => true,
-            ModeState::Latest { .. } => version_set.siblings.len() == 1,
-            ModeState::Strong { .. } => version_set.has_strong_shape(),
-        };
-        (sorted && covered && fits_mode).then_some(version_set)
+        (sorted && covered).then_some(version_set)?.decoded()
     }
 
     /// Returns how this record resolves concurrent writes, with the state that only this mode has.
@@ -252,24 +231,15 @@ impl VersionSet {
     #[must_use]
     pub fn may_have_forgotten(&self, op: OpId, sent_ms: u64) -> bool {
         let op = op.hash();
-        if let Some(counter) = self.counter() {
-            return counter.may_have_forgotten(op, sent_ms);
-        }
-        self.recent.may_have_dropped(DatedOp { at_ms: sent_ms, op })
+        self.rules()
+            .may_have_forgotten(self, DatedOp { at_ms: sent_ms, op })
     }
 
     /// Looks up an operation that was applied to this key. Returns 32 bits of its request hash, or zero
     /// if only its id is known. Returns `None` if the operation is unknown.
     #[must_use]
     pub fn knows(&self, op: OpId) -> Option<u32> {
-        if let Some(counter) = self.counter() {
-            return counter.amount_of(op.hash()).map(|_| 0);
-        }
-        let live = self.siblings.iter().find(|(_, sibling)| sibling.op == op);
-        if let Some((_, sibling)) = live {
-            return Some(short_hash(sibling.request_hash));
-        }
-        self.recent.find(op.hash()).map(|known| known.request_hash)
+        self.rules().knows(self, op)
     }
 
     /// Returns the context for a response that lists every version of this version set.
@@ -291,34 +261,15 @@ impl VersionSet {
     /// or a tombstone beside values) counts as shown: its absence from the list is the information.
     #[must_use]
     pub fn context(&self) -> Context {
-        if let Some(strong) = self.strong() {
-            return Self::strong_context(strong);
-        }
-        if let Some(counter) = self.counter() {
-            return Context {
-                clock: self.clock.clone(),
-                counter: Some(Box::new(counter.seen())),
-                ..Context::default()
-            };
-        }
-        let seen = self.siblings.iter().map(|(_, sibling)| sibling.op);
-        Context::new(self.clock.clone(), seen.collect()).with_stamp(self.stamp())
+        self.rules().context(self)
     }
 
     /// Returns the context for a reader who is shown the values that are live at `now_ms`.
     #[must_use]
     pub fn context_at(&self, now_ms: u64) -> Context {
-        let hash = |(dot, sibling): (Dot, &Sibling)| match self.counter() {
-            // The dot of a counter changes also when it is folded.
-            Some(_) => super::context::short_hash(sibling.value.as_deref().unwrap_or_default(), 0),
-            None => super::context::short_hash(
-                &dot.actor.uuid.get().to_le_bytes(),
-                dot.actor.epoch.rotate_left(32) ^ dot.n ^ sibling.renewed_at_ms.rotate_left(16),
-            ),
-        };
         let shown = self
             .shown_values(now_ms)
-            .map(hash)
+            .map(|(dot, sibling)| self.rules().shown_hash(dot, sibling))
             .reduce(|a, b| a.wrapping_add(b).max(1));
         Context {
             shown: shown.unwrap_or(0),
@@ -326,26 +277,15 @@ impl VersionSet {
         }
     }
 
-    /// Returns the `Stamp` that orders this state among the key's other states: the last-write-wins
-    /// timestamp, or a strong key's Paxos round. Returns `None` if the key keeps siblings.
-    #[must_use]
-    pub const fn stamp(&self) -> Option<Stamp> {
-        match self.mode {
-            ModeState::Siblings | ModeState::Counter(_) => None,
-            ModeState::Latest { stamp } | ModeState::Strong { round: stamp, .. } => Some(stamp),
-        }
-    }
-
     /// Returns a copy with every value replaced by one zero byte, for scans and digest reads. Empty values
-    /// stay, so that members can be told from other values. A counter stays whole.
+    /// stay, so that members can be told from other values. So does a computed value.
     #[must_use]
     pub fn without_values(&self) -> Self {
         let mut stripped = self.clone();
-        for (_, sibling) in stripped
-            .siblings
-            .iter_mut()
-            .filter(|_| self.counter().is_none())
-        {
+        if self.rules().computes_version() {
+            return stripped;
+        }
+        for (_, sibling) in &mut stripped.siblings {
             if let Some(value) = sibling.value.as_mut().filter(|value| !value.is_empty()) {
                 *value = Bytes::from_static(&[0]);
             }
@@ -361,7 +301,7 @@ impl VersionSet {
     /// If one dot names two different versions.
     pub fn with_digest(&self, digest: &Self) -> Result<Option<Self>, EqualDotsDiffer> {
         let mut other = digest.clone();
-        if other.counter().is_some() {
+        if other.rules().computes_version() {
             other.sync(self)?;
             return Ok(Some(other));
         }
@@ -390,28 +330,42 @@ impl VersionSet {
         Ok(merged.siblings.iter().all(whole).then_some(merged))
     }
 
-    /// Merges the state of another replica into this one. Returns true if this version set changed.
-    ///
-    /// # Errors
-    ///
-    /// If one dot names two different versions. Then nothing has changed.
-    pub fn sync(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
-        // A bucket's mode never changes, so the two modes differ only if one version set is empty.
-        let mode = if self.mode == ModeState::Siblings {
-            &other.mode
-        } else {
-            &self.mode
-        };
-        match mode {
-            ModeState::Siblings => self.sync_causal(other, Self::sync_siblings),
-            ModeState::Latest { .. } => self.sync_causal(other, Self::sync_latest),
-            ModeState::Strong { .. } => Ok(self.sync_strong(other)),
-            ModeState::Counter(_) => Ok(self.sync_counter(other)),
-        }
+    /// True if merging the other state would add nothing to this one, apart from operation ids.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        self.either(other).rules().includes(self, other)
     }
 
-    /// Merges clocks and operation ids, after `sync_versions` has decided which versions stay.
-    fn sync_causal(
+    /// True if this state [includes](Self::includes) `other`, and has replaced none of its versions.
+    pub(crate) fn holds_all_of(&self, other: &Self) -> bool {
+        self.rules().holds_all_of(self, other)
+    }
+
+    /// True if a replica that reports the clock `merged` after merging this state has kept all of it.
+    pub(crate) fn is_confirmed_by(&self, merged: &Clock) -> bool {
+        self.rules().is_confirmed_by(self, merged)
+    }
+
+    /// Returns the state that a client is shown at `now_ms`. A computed value changes when a part of it
+    /// expires. Stored values stay, and [`live_values`](Self::live_values) hides them.
+    #[must_use]
+    pub fn at(&self, now_ms: u64) -> Cow<'_, Self> {
+        let mut state = Cow::Borrowed(self);
+        if self.rules().computes_version() && self.expires_at_ms().is_some_and(|at| at <= now_ms) {
+            state.to_mut().expire(now_ms);
+        }
+        state
+    }
+
+    /// The index of the version with this dot.
+    pub(super) fn position(&self, dot: Dot) -> Option<usize> {
+        let found = self.siblings.binary_search_by_key(&dot, |(held, _)| *held);
+        found.ok()
+    }
+
+    /// Merges clocks and operation ids, after `sync_versions` has decided which versions stay. A merge ends
+    /// with [`sync_forgotten`](Self::sync_forgotten).
+    pub(super) fn sync_causal(
         &mut self,
         other: &Self,
         sync_versions: impl FnOnce(&mut Self, &Self, &mut Superseded) -> bool,
@@ -432,35 +386,21 @@ impl VersionSet {
                 changed |= self.recent.remember(known);
             }
         }
-        if matches!(self.mode, ModeState::Latest { .. }) {
-            changed |= self.recall_live();
-        }
-        self.recent.forget_oldest();
-        changed |= other.forgotten_ms() > self.forgotten_ms();
-        self.recent.forgotten_ms = self.forgotten_ms().max(other.forgotten_ms());
         Ok(changed)
+    }
+
+    /// Drops the operation ids beyond the limit. Returns true if `other` has forgotten later ones.
+    pub(super) fn sync_forgotten(&mut self, other: &Self) -> bool {
+        self.recent.forget_oldest();
+        let changed = other.forgotten_ms() > self.forgotten_ms();
+        self.recent.forgotten_ms = self.forgotten_ms().max(other.forgotten_ms());
+        changed
     }
 
     /// When the first of the values, or the first window of a counter, expires, in unix milliseconds.
     #[must_use]
     pub fn expires_at_ms(&self) -> Option<u64> {
-        if let Some(counter) = self.counter() {
-            return counter.windows().into_keys().next()?.at_ms();
-        }
-        let values = self.siblings.iter().map(|(_, sibling)| sibling);
-        let mortal = values.filter(|sibling| sibling.value.is_some());
-        mortal.filter_map(|sibling| sibling.expires_at_ms).min()
-    }
-
-    /// Returns the actors whose clock entries garbage collection may drop: they have no live version,
-    /// and their node has moved on to a newer actor. Dropping them is safe if all owners hold this same
-    /// state, and no older state can reach the owners any more.
-    #[must_use]
-    pub fn closed_epochs(&self) -> Vec<Actor> {
-        let live = |actor: &Actor| self.siblings.iter().any(|(dot, _)| dot.actor == *actor);
-        // The shards of a counter are folded instead.
-        let closed = self.clock.closed().filter(|_| self.counter().is_none());
-        closed.filter(|actor| !live(actor)).collect()
+        self.rules().expires_at_ms(self)
     }
 
     /// Returns a copy whose clock lacks the entries of retired actors, as listed by
@@ -482,8 +422,11 @@ impl VersionSet {
             sibling.written_at_ms.max(expires)
         });
         let recent = self.recent().map(|known| known.at_ms);
-        let strong = self.strong().map(|strong| strong.touched_ms);
-        written.chain(recent).chain(strong).max().unwrap_or(0)
+        written
+            .chain(recent)
+            .chain(self.rules().touched_at_ms())
+            .max()
+            .unwrap_or(0)
     }
 
     /// True if there are versions, and none has a value: all are tombstones or expired.
@@ -498,15 +441,7 @@ impl VersionSet {
     /// The version keeps its dot and loses only its value, so no dot is minted and the clock does
     /// not change. Each replica does this independently, and all reach the same state: if one
     /// replica has the value and another does not, the merge removes it.
-    pub fn expire(&mut self, before_ms: u64) -> bool {
-        if self.strong().is_some() {
-            // A strong value expires when a proposer writes a tombstone, so that all readers agree on
-            // the moment.
-            return false;
-        }
-        if self.counter().is_some() {
-            return self.change_counter(|counter| counter.expire(before_ms));
-        }
+    pub(super) fn expire_values(&mut self, before_ms: u64) -> bool {
         let mut changed = false;
         for (_, sibling) in &mut self.siblings {
             if sibling.expires_at_ms.is_some_and(|at| at <= before_ms) {
@@ -558,18 +493,10 @@ impl VersionSet {
         self.clock.join(&context.clock);
         self.recent.forget_oldest();
     }
-
-    /// Adds the first dot of an actor to the clock without adding a version.
-    pub(super) fn cover(&mut self, dot: Dot) {
-        if self.counter().is_some() {
-            self.change_counter(|counter| _ = counter.next_dot(dot.actor));
-        }
-        self.clock.insert(dot);
-    }
 }
 
 /// Returns the entry that remembers a discarded version's operation, so that a retry is recognised.
-fn superseded(sibling: &Sibling, at_ms: u64) -> RecentOp {
+pub(super) fn superseded(sibling: &Sibling, at_ms: u64) -> RecentOp {
     RecentOp {
         op: sibling.op.hash(),
         request_hash: short_hash(sibling.request_hash),

@@ -18,7 +18,7 @@ pub const WRITERS_MAX: usize = 4_096;
 
 /// An operation with a date, in unix milliseconds. A remembered one is never dated before its first attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct DatedOp {
+pub(crate) struct DatedOp {
     pub(super) at_ms: u64,
     pub(super) op: OpHash,
 }

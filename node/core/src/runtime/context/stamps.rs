@@ -62,7 +62,7 @@ impl Cx<'_> {
     /// Keeps the stored upper bound on last-write-wins timestamps ahead of the time. First reads the
     /// bound that an earlier process stored.
     pub(crate) fn lease_stamps(&mut self) {
-        if !self.cluster.catalogue.has_lww() {
+        if !self.cluster.catalogue.needs_stamps() {
             return;
         }
         self.correct_stamps();

@@ -151,7 +151,7 @@ fn agreement(cx: &Cx<'_>, record: &Record) -> Option<AgreementReport> {
     let version_set = &record.version_set;
     let vote = record.vote?;
     Some(AgreementReport {
-        version: version_set.strong()?.version,
+        version: version_set.version_number()?,
         round: round(cx, version_set.ballot()?.round),
         accepted: vote.accepted,
         promised: round(cx, vote.promised),
@@ -173,15 +173,15 @@ fn round(cx: &Cx<'_>, round: Round) -> RoundReport {
 
 fn shown(version_set: Option<&VersionSet>) -> Vec<Version> {
     let versions = version_set.into_iter().flat_map(VersionSet::siblings);
-    let is_counter = version_set.and_then(VersionSet::counter).is_some();
+    // The dot of a computed version names no write, so only its value tells an operator something.
+    let with_value = version_set.is_some_and(|set| set.rules().computes_version());
     versions
-        .map(|(dot, sibling)| version(dot, sibling, is_counter))
+        .map(|(dot, sibling)| version(dot, sibling, with_value))
         .collect()
 }
 
 fn clock(version_set: Option<&VersionSet>) -> Vec<(String, u64)> {
     let clock = version_set.into_iter().flat_map(|c| c.clock().iter());
-    // The base of a counter has an entry that belongs to no node.
-    let clock = clock.filter(|(actor, _)| actor.uuid != quorate_ring::NodeUuid::ANY);
+    let clock = clock.filter(|(actor, _)| !actor.is_synthetic());
     clock.map(|(actor, n)| (actor.to_string(), n)).collect()
 }

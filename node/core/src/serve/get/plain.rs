@@ -22,7 +22,7 @@ use std::{
 };
 
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, NodeUuid};
+use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Response};
 
 use self::call::{Answer, FetchedCopy, ReadCall};
@@ -464,9 +464,7 @@ impl ReadOp {
         let mut is_folded = false;
         for outline in self.outlines() {
             found.join(outline.clock());
-            is_folded |= outline
-                .counter()
-                .is_some_and(|counter| counter.base.upto_ms > 0);
+            is_folded |= outline.rules().may_have_dropped_nodes();
         }
         if found.dominates(&seen) {
             return None;
@@ -482,7 +480,7 @@ impl ReadOp {
             return Some(self.wait());
         }
         let later = |(actor, n): (Actor, u64)| {
-            let is_gone = is_folded && found.get(actor) == 0 || actor.uuid == NodeUuid::ANY;
+            let is_gone = is_folded && found.get(actor) == 0 || actor.is_synthetic();
             n <= found.get(actor) || actor.epoch < found.highest(actor.uuid).0 || is_gone
         };
         let all = Quorum::all_of(owners).is_met(|node| self.counts_as_replica(node));

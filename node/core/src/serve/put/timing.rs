@@ -7,9 +7,16 @@
 //!
 //! A date in the future is refused. If it were lowered or ignored, the write's retry would look new.
 
-use quorate_wire::{ErrorBody, ErrorCode, IdParts, Limit, Mode, WriteRequest};
+use quorate_wire::{ErrorBody, ErrorCode, IdParts, Limit, WriteRequest};
 
-use crate::{cluster::buckets::Bucket, model::versions::RECENT_WINDOW_MS, runtime::context::Cx};
+use crate::{
+    cluster::buckets::Bucket,
+    model::versions::{
+        RECENT_WINDOW_MS,
+        mode::{Retries, TtlStart},
+    },
+    runtime::context::Cx,
+};
 
 /// A write that starts this long after it was first sent counts as a retry: its sender may have given
 /// up on one node and asked another. In milliseconds.
@@ -74,22 +81,21 @@ impl Timing {
         let is_doubtful =
             id_date_ms.is_none() && Some(time_ms + AHEAD_MAX_MS) < in_id_ms && !is_checked;
         // An unconfirmed clock may be far ahead, and a counter is not folded before its dates have passed.
-        let caller_ms =
-            in_id_ms.filter(|_| confirmed_ms.is_none() && bucket.info.mode == Mode::Counter);
+        let caller_ms = in_id_ms
+            .filter(|_| confirmed_ms.is_none() && bucket.rules().retries == Retries::Subtracted);
         let issued_ms = named_ms.or(id_date_ms).or(caller_ms).unwrap_or(time_ms);
         let is_late = issued_ms.saturating_add(LATE_MS) < time_ms;
         let retry = write.retry || write.resent || is_late;
         // Without any time, a write counts as new, unless it may be a repetition and a second effect would
         // be a wrong answer. A second sibling is none.
-        let may_be_old = match bucket.info.mode {
-            Mode::Strong => retry,
-            Mode::Counter => write.resent,
-            Mode::Siblings | Mode::Lww => false,
+        let may_be_old = match bucket.rules().retries {
+            Retries::Excluded => retry,
+            Retries::Subtracted => write.resent,
+            Retries::Merged => false,
         };
         let sent_ms = in_id_ms.or(named_ms);
 
-        // Retrying must not extend a ttl. But that of a strong key is a lease, and begins at its proposer.
-        let is_extended = retry && !bucket.is_strong();
+        let is_extended = retry && bucket.rules().ttl_start != TtlStart::Proposal;
         let first_ms = if is_extended { issued_ms } else { time_ms };
         let begins_ms = confirmed_ms.map(|now_ms| now_ms.min(first_ms.saturating_add(1)));
         let ttl_ms = write.ttl_ms.unwrap_or(bucket.info.ttl_ms);
@@ -105,7 +111,8 @@ impl Timing {
             retry,
             keeps_stamp: write.resent || is_late || retry && id_date_ms.is_some(),
             expires_at_ms,
-            lacks_time: begins_ms.is_none() && (has_ttl || bucket.is_lww() || is_doubtful),
+            lacks_time: begins_ms.is_none()
+                && (has_ttl || bucket.rules().stamps_writes || is_doubtful),
         })
     }
 
@@ -132,9 +139,9 @@ fn clock_in_id(cx: &Cx<'_>, bucket: &Bucket, op_id: u128) -> Option<u64> {
     };
     let time_ms = cx.guessed_time_ms();
     // Only where a second effect would be a wrong answer is a fast clock worth a refusal.
-    let ahead_max_ms = match bucket.info.mode {
-        Mode::Strong | Mode::Counter => CLOCK_AHEAD_MAX_MS,
-        Mode::Siblings | Mode::Lww => AHEAD_MAX_MS,
+    let ahead_max_ms = match bucket.rules().retries {
+        Retries::Excluded | Retries::Subtracted => CLOCK_AHEAD_MAX_MS,
+        Retries::Merged => AHEAD_MAX_MS,
     };
     let credible = time_ms.saturating_sub(RECENT_WINDOW_MS)..=time_ms + ahead_max_ms;
     credible.contains(&clock_ms).then_some(clock_ms)

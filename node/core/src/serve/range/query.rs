@@ -172,7 +172,7 @@ impl QueryOp {
         let ring = &cx.cluster.ring;
         let threshold = self.plan.rules.threshold;
         match &self.plan.source {
-            RowSource::Items(key) if self.plan.bucket.is_strong() => {
+            RowSource::Items(key) if self.plan.bucket.rules().uses_consensus() => {
                 [strong::majorities(cx, key)].into()
             }
             RowSource::Items(key) => [cx.cluster.quorum(key, threshold)].into(),
@@ -190,7 +190,7 @@ impl QueryOp {
     fn check_reach(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         let may_count = |node| self.counts(node) || cx.cluster.reaches(node);
         match self.quorums.iter().find(|quorum| !quorum.is_met(may_count)) {
-            Some(_) if self.plan.bucket.is_strong() => Err(self.unanswered(cx)),
+            Some(_) if self.plan.bucket.rules().uses_consensus() => Err(self.unanswered(cx)),
             Some(short) => Err(cx.cluster.unavailable(
                 self.plan.bucket.id,
                 "r",
@@ -339,7 +339,7 @@ impl QueryOp {
         }
         let (full, _) = copies.iter().find(|(row, _)| !row.record.is_empty())?;
         let state = format::decode(key, &full.record).ok()?.version_set;
-        if !self.plan.bucket.is_strong() {
+        if !self.plan.bucket.rules().uses_consensus() {
             return plain::got(cx, key, &state).ok();
         }
         // The owners must agree on the end of a strong value before anybody sees it.

@@ -153,7 +153,7 @@ fn refusal(cx: &Cx<'_>, indexes: &Indexes, source: &RowSource) -> Option<RowsEnd
             .iter()
             .any(|gap| gap.overlaps(key.token, key.token))
     };
-    let is_strong = |key: &RecordKey| cx.cluster.catalogue.strong(key.bucket).is_some();
+    let is_strong = |key: &RecordKey| cx.cluster.catalogue.consensus_bucket(key.bucket).is_some();
     match source {
         _ if !cx.replica.counts() => refused("may lack records"),
         RowSource::Items(key) if has_gap(key) => refused("has lost records with a damaged block"),
@@ -175,7 +175,7 @@ fn row(cx: &Cx<'_>, request: &RowsRequest, store_key: &Bytes, skip: usize, value
         return row;
     };
     let held = cx.replica.decoded(&(&key).into(), value);
-    let is_strong = cx.cluster.catalogue.strong(key.bucket).is_some();
+    let is_strong = cx.cluster.catalogue.consensus_bucket(key.bucket).is_some();
     // A scan sees a write before the node hears that it is complete. Until then, this node answers gets with
     // the older state, so a later get could go back behind this row.
     if is_strong && cx.replica.is_storing(&key) {

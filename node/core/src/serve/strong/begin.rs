@@ -137,7 +137,7 @@ fn propose(
 /// Makes an owner run Paxos again on a key's current state, without a client's request. That deletes an
 /// expired value, and completes a Paxos round that its proposer has abandoned.
 pub(crate) fn settle(cx: &mut Cx<'_>, operations: &mut Operations, record_key: &RecordKey) {
-    let Some(bucket) = cx.cluster.catalogue.strong(record_key.bucket) else {
+    let Some(bucket) = cx.cluster.catalogue.consensus_bucket(record_key.bucket) else {
         return;
     };
     let mut write = internal_write(&bucket, record_key, Update::Read, None);

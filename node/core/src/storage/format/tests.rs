@@ -237,7 +237,7 @@ fn a_mode_is_refused_without_its_one_version_and_so_is_an_unknown_mode() {
     let stamped = [&[0, 0, 0][..], &[9; 8]].concat();
     let strong = [&stamped[..], &[0; 4]].concat();
     for (mode, body) in [
-        (MODE_LATEST, stamped),
+        (MODE_LWW, stamped),
         (MODE_STRONG, strong),
         (0x30, vec![0; 3]),
     ] {

@@ -327,9 +327,11 @@ fn directions(our: Option<&LeafKey>, their: Option<&LeafKey>) -> (bool, bool) {
             let below = theirs.dominates(&ours);
             // Transfer from the node whose clock is ahead. If the clocks are concurrent, or equal
             // although the versions differ, transfer in both directions.
-            // The notes and marks of a counter change without its clock.
-            let is_counter = ours.iter().any(|(actor, _)| actor.uuid == NodeUuid::ANY);
-            (!above || below || is_counter, !below || above || is_counter)
+            let is_unordered = ours.is_computed();
+            (
+                !above || below || is_unordered,
+                !below || above || is_unordered,
+            )
         }
     }
 }

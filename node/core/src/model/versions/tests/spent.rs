@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 
 use super::sample::{NOW_MS, coordinated, minter, put, write};
-use crate::model::versions::{Context, ExpiredLimits, Minter, VersionSet, receive};
+use crate::model::versions::{Context, Minter, VersionSet, mode::siblings::ExpiredLimits, receive};
 
 const KEPT: ExpiredLimits = ExpiredLimits {
     count: 2,

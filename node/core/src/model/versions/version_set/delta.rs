@@ -7,16 +7,12 @@
 //! as if it had merged the whole state. This is the causal delta-merging condition of "Delta State
 //! Replicated Data Types" (Almeida, Shoker, Baquero).
 //!
-//! A strong state is not merged. It is rebuilt exactly, from the state that the proposal was applied to.
-//!
 //! Not decided here: when a delta is worth sending, and what follows if its base is missing.
-
-use std::{mem, sync::Arc};
 
 use bytes::Bytes;
 
 use super::{Delta, ModeState, VersionSet};
-use crate::model::versions::{clock::Clock, dot::OpId, strong::Strong};
+use crate::model::versions::{clock::Clock, dot::OpId};
 
 impl VersionSet {
     /// Returns the delta of the write that made this state from `before`. `named` has the ids of that write
@@ -26,6 +22,16 @@ impl VersionSet {
     /// version always knows which operations it replaced.
     #[must_use]
     pub fn since(&self, before: &Self, named: &[OpId]) -> Delta {
+        self.rules().since(self, before, named)
+    }
+
+    /// Returns the delta of the versions and operation ids, with `mode` as the state of its mode.
+    pub(in crate::model::versions) fn delta(
+        &self,
+        before: &Self,
+        named: &[OpId],
+        mode: ModeState,
+    ) -> Delta {
         let mut siblings = self.siblings.clone();
         for (dot, sibling) in &mut siblings {
             if before.clock.covers(*dot) {
@@ -39,54 +45,23 @@ impl VersionSet {
                 recent.remember(known);
             }
         }
-        let mode = match (&self.mode, self.ballot()) {
-            (ModeState::Strong { round, state }, Some(ballot)) => ModeState::Strong {
-                round: *round,
-                state: Box::new(Strong {
-                    ops: state.applied_under(ballot).to_vec(),
-                    writers: Arc::default(),
-                    ..**state
-                }),
-            },
-            (mode, _) => mode.clone(),
-        };
         let outline = Self {
             siblings,
             clock: self.clock.clone(),
             recent,
             mode,
         };
-        // A proposal with so many operations that none of the older ones is left needs no base.
-        let is_whole = self.strong().is_some() && outline == *self;
-        let base = if is_whole {
-            Clock::new()
-        } else {
-            before.clock.clone()
-        };
+        let base = before.clock.clone();
         Delta { base, outline }
     }
 
-    /// Completes the outline of a delta from the `local` state, so that it can be merged into that state.
-    /// Returns false if `local` does not include `base`; the outline must then be dropped. A whole state has
-    /// an empty base, and needs nothing.
-    #[must_use]
-    pub fn complete(&mut self, base: &Clock, local: Option<&Self>) -> bool {
-        if base.is_empty() {
-            return true;
-        }
-        let Some(local) = local else {
-            return false;
-        };
-        if let ModeState::Strong { state, .. } = &mut self.mode {
-            // The clock of a strong state is the dot of its ballot, and one ballot names one state.
-            let Some(before) = local.strong().filter(|_| local.clock == *base) else {
-                return false;
-            };
-            let proposed = mem::replace(&mut state.ops, before.ops.clone());
-            state.writers = Arc::clone(&before.writers);
-            state.list(&proposed);
-            return true;
-        }
+    /// Takes the values that this outline lacks from `local`. False if `local` does not include `base`.
+    pub(in crate::model::versions) fn complete_values(
+        &mut self,
+        base: &Clock,
+        local: &Self,
+    ) -> bool {
+        let has_stamp = self.stamp().is_some();
         if !local.clock.dominates(base) {
             return false;
         }
@@ -107,7 +82,7 @@ impl VersionSet {
                 // The value has expired here, so the merge removes it.
                 Some(None) => {}
                 // The version is superseded here, so the merge drops it.
-                None if self.mode == ModeState::Siblings => {}
+                None if !has_stamp => {}
                 // Timestamps decide which version stays, so this one might, without its value.
                 None => return false,
             }
@@ -118,9 +93,6 @@ impl VersionSet {
     /// Returns how many operations this state remembers, apart from those of its live siblings.
     #[must_use]
     pub fn remembered(&self) -> usize {
-        self.recent.len()
-            + self
-                .strong()
-                .map_or(0, |strong| strong.ops.len() + strong.writers.len())
+        self.rules().remembered(self)
     }
 }

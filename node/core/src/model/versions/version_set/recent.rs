@@ -49,7 +49,7 @@ pub(crate) struct RecentOps {
     /// The ids since the last fold, strictly ascending by hash. An entry overrides that of the page.
     tail: Vec<RecentOp>,
     /// The ids of operations sent up to this time, in unix milliseconds, may have been dropped.
-    pub(super) forgotten_ms: u64,
+    pub(crate) forgotten_ms: u64,
 }
 
 impl PartialEq for RecentOps {
@@ -71,7 +71,7 @@ impl RecentOps {
     }
 
     /// Returns a list without ids that has forgotten as much as this one.
-    pub(super) fn emptied(&self) -> Self {
+    pub(crate) fn emptied(&self) -> Self {
         Self {
             forgotten_ms: self.forgotten_ms,
             ..Self::default()
@@ -89,12 +89,12 @@ impl RecentOps {
     }
 
     /// Returns an upper bound of the number of ids.
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.page.len() + self.tail.len()
     }
 
     /// Returns all operations, ascending by hash.
-    pub(super) fn iter(&self) -> impl Iterator<Item = RecentOp> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = RecentOp> {
         let mut page = self.page.iter().peekable();
         let mut tail = self.tail.iter().peekable();
         iter::from_fn(move || {
@@ -105,19 +105,19 @@ impl RecentOps {
         })
     }
 
-    pub(super) fn find(&self, op: OpHash) -> Option<RecentOp> {
+    pub(crate) fn find(&self, op: OpHash) -> Option<RecentOp> {
         match self.tail.binary_search_by(|known| known.op.cmp(&op)) {
             Ok(index) => Some(self.tail[index]),
             Err(_) => self.page.find(op),
         }
     }
 
-    pub(super) fn holds(&self, op: OpHash) -> bool {
+    pub(crate) fn holds(&self, op: OpHash) -> bool {
         self.find(op).is_some()
     }
 
     /// True if an operation that is not found may have been dropped.
-    pub(super) fn may_have_dropped(&self, wanted: DatedOp) -> bool {
+    pub(crate) fn may_have_dropped(&self, wanted: DatedOp) -> bool {
         let paged = self.page.iter_from(wanted.op);
         let later = paged.take_while(|known| known.op.follows(wanted.op));
         let mut known = later.chain(self.tail.iter().copied());
@@ -125,7 +125,7 @@ impl RecentOps {
     }
 
     /// Removes an operation because it has a live version. Returns true if it was listed.
-    pub(super) fn remove(&mut self, op: OpHash) -> bool {
+    pub(crate) fn remove(&mut self, op: OpHash) -> bool {
         let is_listed = self.holds(op);
         if self.page.find(op).is_some() {
             self.unfold();
@@ -138,7 +138,7 @@ impl RecentOps {
     ///
     /// `now_ms` is zero on a node that does not know the cluster's time. Its clock may be far behind, and
     /// the next fold would then forget the newest ids first.
-    pub(super) fn date_for(&self, issued_ms: u64, now_ms: u64) -> u64 {
+    pub(crate) fn date_for(&self, issued_ms: u64, now_ms: u64) -> u64 {
         if now_ms != 0 {
             return issued_ms;
         }
@@ -148,7 +148,7 @@ impl RecentOps {
     }
 
     /// Forgets the ids that are older than [`RECENT_WINDOW_MS`].
-    pub(super) fn forget_expired(&mut self, now_ms: u64) {
+    pub(crate) fn forget_expired(&mut self, now_ms: u64) {
         let since = now_ms.saturating_sub(RECENT_WINDOW_MS);
         let times = self.page.times_ms();
         if times.is_some_and(|(oldest, _)| oldest.saturating_add(PAGE_GRACE_MS) < since) {
@@ -159,7 +159,7 @@ impl RecentOps {
     }
 
     /// Adds the ids that another replica remembers. Returns true if the list changed.
-    pub(super) fn merge(&mut self, theirs: &Self) -> bool {
+    pub(crate) fn merge(&mut self, theirs: &Self) -> bool {
         if self.page.is_empty() && !theirs.page.is_empty() {
             // The usual case is a delta that meets a whole list. Sharing the page makes that cheap.
             let ours = mem::replace(&mut self.tail, theirs.tail.clone());
@@ -182,7 +182,7 @@ impl RecentOps {
     }
 
     /// Adds one id. Returns true if the list changed.
-    pub(super) fn remember(&mut self, known: RecentOp) -> bool {
+    pub(crate) fn remember(&mut self, known: RecentOp) -> bool {
         match self.tail.binary_search_by(|held| held.op.cmp(&known.op)) {
             Ok(index) => {
                 let held = &mut self.tail[index];
@@ -203,7 +203,7 @@ impl RecentOps {
 
     /// Folds the tail into a new page if that is due. A fold forgets the oldest ids beyond the limits, and
     /// records the time up to which ids were forgotten.
-    pub(super) fn forget_oldest(&mut self) {
+    pub(crate) fn forget_oldest(&mut self) {
         if !self.is_fold_due() {
             return;
         }

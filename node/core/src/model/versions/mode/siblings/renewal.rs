@@ -6,12 +6,63 @@
 //! A renewal still takes a dot, which only the clock keeps. Hints, read repair, anti-entropy and sessions
 //! compare clocks, and so notice a missing renewal like any other write.
 
-use super::{Sibling, VersionSet, superseded};
-use crate::model::versions::dot::Dot;
+use std::mem;
+
+use crate::model::versions::{
+    admission::{Admission, Precondition, Refusal},
+    dot::Dot,
+    mint::{Coordinated, Minter, VersionWrite, coordinate},
+    mode::interface::{FirstRead, WriteRules},
+    version_set::{Sibling, VersionSet, superseded},
+};
+
+/// A renewal must find the value, and tell whether it has expired.
+pub(crate) const RENEW: WriteRules = WriteRules {
+    first_read: FirstRead::Always,
+    needs_time: true,
+    replaces_context: false,
+    ..WriteRules::PUT
+};
+
+/// Applies a renewal to `local`, the merged state of its key. All live values must be equal.
+pub(crate) fn renew(
+    local: Option<&VersionSet>,
+    minter: &mut Minter,
+    mut write: VersionWrite,
+    admission: &Admission,
+) -> Result<Coordinated, Refusal> {
+    let local = local.ok_or(Refusal::NoValue)?;
+    let now_ms = write.now_ms;
+    // The write takes a dot, but has no value, and replaces none.
+    let seen = mem::take(&mut write.context).clock;
+    write.value = None;
+    if local.knows(write.op).is_none() {
+        let mut live = local.live_values(now_ms).map(|(_, sibling)| sibling);
+        let first = live.next().ok_or(Refusal::NoValue)?;
+        if admission.precondition == Precondition::Match
+            && local.siblings().any(|(dot, _)| !seen.covers(dot))
+        {
+            return Err(Refusal::PreconditionFailed);
+        }
+        if live.any(|other| other.value != first.value || other.content_type != first.content_type)
+        {
+            return Err(Refusal::ValuesDiffer);
+        }
+    }
+    // A renewal leaves no version, so it must not drop the tombstones that stand for other writes.
+    let mut coordinated = coordinate(Some(local), minter, write);
+    if let Coordinated::Minted {
+        dot, version_set, ..
+    } = &mut coordinated
+    {
+        version_set.renew_with(*dot, now_ms);
+    }
+    Ok(coordinated)
+}
 
 impl Sibling {
     /// When the value expires, in unix milliseconds; `u64::MAX` if it never does.
-    pub(super) fn end_ms(&self) -> u64 {
+    pub(in crate::model::versions) fn end_ms(&self) -> u64 {
         self.expires_at_ms.unwrap_or(u64::MAX)
     }
 
@@ -84,7 +135,7 @@ impl VersionSet {
 
     /// True if this state has removed a value as expired which `other` has renewed. A digest or a delta of
     /// `other` cannot bring that value back.
-    pub(super) fn lacks_renewed_value(&self, other: &Self) -> bool {
+    pub(in crate::model::versions) fn lacks_renewed_value(&self, other: &Self) -> bool {
         let mut expired = self.siblings().filter(|(_, ours)| ours.is_expired_form());
         expired.any(|(_, ours)| {
             other

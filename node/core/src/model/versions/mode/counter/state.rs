@@ -1,12 +1,11 @@
-//! Counters: integers that count on both sides of a network partition, count a retry once, and can be
-//! deleted.
+//! The state of a counter, and how it counts, merges and deletes.
 //!
 //! | part | content | merge |
 //! |---|---|---|
 //! | [`Shard`] of an actor | its count of dots `n`, total, [`End`] and last increments | higher `n` |
-//! | [`Mark`] of a share | the `n` and total that a delete saw | higher `n` |
+//! | [`Mark`] of a shard | the `n` and total that a delete saw | higher `n` |
 //! | [`Duplicate`] of an operation | the dots under which it was applied | union |
-//! | [`Base`] | for each end, the sum of the shares and notes that were folded | higher round |
+//! | [`Base`] | for each end, the sum of the shards and duplicates that were folded | higher round |
 //! | `voted`, `wiped`, `deleted_ms`, `expired` | two rounds and two times | maximum |
 //!
 //! ```text
@@ -20,12 +19,7 @@
 //! increment that was applied twice is never taken out of a shard: its [`Duplicate`] subtracts it. Sums wrap
 //! at 64 bits. No rule assumes a quorum.
 //!
-//! Not decided here: when an actor ends ([`super::rules`]), and how owners agree on a fold (`gc`).
-
-mod fold;
-#[cfg(test)]
-mod tests;
-mod window;
+//! Not decided here: when an actor ends (`versions::rules`), and how owners agree on a fold (`gc`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,11 +28,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-pub use self::{
-    fold::Base,
-    window::{End, Lifetime, Windows},
-};
-use super::{
+use crate::model::versions::{
     dot::{Actor, Dot, OpHash},
     writers::{self, DatedOp, Retention, WRITERS_MAX},
 };
@@ -50,6 +40,37 @@ pub const DUPLICATES_MAX: usize = 2_048;
 const LISTED_MAX: usize = 1_024;
 /// A counter with more shards than this has smaller writer tables, so that its record stays bounded.
 const FULL_TABLES_MAX: usize = 4;
+
+/// When increments expire, in unix milliseconds. The default has always passed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct End(pub u64);
+
+impl End {
+    /// The end of increments without a ttl.
+    pub const NEVER: Self = Self(u64::MAX);
+
+    /// Returns the time in unix milliseconds, or `None` for [`NEVER`](Self::NEVER).
+    #[must_use]
+    pub fn at_ms(self) -> Option<u64> {
+        (self != Self::NEVER).then_some(self.0)
+    }
+}
+
+/// The sum of each window.
+pub type Windows = BTreeMap<End, i64>;
+
+/// The sum of all that was folded.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Base {
+    /// The round of the last fold; zero if there was none.
+    pub round: FoldRound,
+    /// The sums. Empty if every folded increment was deleted or had expired.
+    pub sums: Windows,
+    /// The shards that the last fold took, ascending. Merges drop them. Older states are fenced off.
+    pub names: Vec<Actor>,
+    /// The duplicates up to this time, in unix milliseconds, are folded, and are never made again.
+    pub upto_ms: u64,
+}
 
 /// Names one attempt to fold. No two attempts have the same round, and later ones have higher rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -115,13 +136,13 @@ pub struct Shard {
 
 impl Shard {
     /// True if some increment of this shard is not deleted.
-    fn is_live(&self) -> bool {
+    pub(super) fn is_live(&self) -> bool {
         self.listed
             .last()
             .is_some_and(|last| self.deleted.n < last.n)
     }
 
-    fn net(&self) -> i64 {
+    pub(super) fn net(&self) -> i64 {
         self.now.total.wrapping_sub(self.deleted.total)
     }
 
@@ -164,7 +185,7 @@ impl Shard {
         Ok(missing)
     }
 
-    fn touched_ms(&self) -> u64 {
+    pub(super) fn touched_ms(&self) -> u64 {
         let times = self.listed.iter().map(|listed| listed.at_ms);
         times.fold(self.forgotten_ms, u64::max)
     }
@@ -275,14 +296,6 @@ impl Counter {
         times.fold(self.base.upto_ms.max(self.deleted_ms), u64::max)
     }
 
-    /// True if merging `other` would change nothing.
-    #[must_use]
-    pub fn includes(&self, other: &Self) -> bool {
-        let mut merged = self.clone();
-        merged.merge(other);
-        merged == *self
-    }
-
     /// True if the shard of `actor` may soon need more duplicates than the counter has room for.
     pub fn lacks_duplicates_for(&self, actor: Actor, answer: impl Fn(Dot) -> Answer) -> bool {
         let room = DUPLICATES_MAX.saturating_sub(self.duplicates.len());
@@ -366,7 +379,7 @@ impl Counter {
     /// True if an increment that is neither listed nor a duplicate may have been applied nevertheless. It was
     /// not sent before `at_ms`.
     #[must_use]
-    pub fn may_have_forgotten(&self, op: OpHash, at_ms: u64) -> bool {
+    pub fn may_have_dropped(&self, op: OpHash, at_ms: u64) -> bool {
         let forgotten = self.shards.values().map(|shard| shard.forgotten_ms);
         let mut listed = self.shards.values().flat_map(|shard| shard.listed.iter());
         at_ms <= forgotten.fold(self.base.upto_ms, u64::max)
@@ -385,7 +398,7 @@ impl Counter {
         at_ms: u64,
         is_resent: bool,
     ) -> Result<(), Uncounted> {
-        let is_old = is_resent && self.may_have_forgotten(increment.op, at_ms);
+        let is_old = is_resent && self.may_have_dropped(increment.op, at_ms);
         match self.amount_of(increment.op) {
             Some(amount) if amount == increment.amount => Err(Uncounted::Known),
             Some(_) => Err(Uncounted::Reused),

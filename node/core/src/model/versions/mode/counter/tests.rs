@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::{collection::vec, prelude::*, sample::select};
 use quorate_ring::NodeUuid;
 
-use super::*;
+use super::{state::*, *};
 use crate::{
-    model::versions::{Minter, VersionSet, digest, receive},
+    model::versions::{Minter, OpHash, VersionSet, digest, receive},
     storage::{BucketId, RecordKey, format},
 };
 

@@ -4,30 +4,16 @@
 //! to count without hearing of each other, or if the ttl has become shorter. One end for the whole counter
 //! would not do: a merge would give the counts of an expired window the end of the next one.
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
-
-use super::{Counter, Duplicate, Increment, Shard};
+use super::state::{Counter, Duplicate, End, Increment, Shard, Windows};
 use crate::model::versions::dot::{Actor, Dot};
 
-/// When increments expire, in unix milliseconds. The default has always passed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct End(pub u64);
-
-impl End {
-    /// The end of increments without a ttl.
-    pub const NEVER: Self = Self(u64::MAX);
-
-    /// Returns the time in unix milliseconds, or `None` for [`NEVER`](Self::NEVER).
-    #[must_use]
-    pub fn at_ms(self) -> Option<u64> {
-        (self != Self::NEVER).then_some(self.0)
-    }
+/// The arguments of an increment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Counting {
+    pub(crate) amount: i64,
+    /// How long a window lasts that this increment begins.
+    pub(crate) lifetime: Lifetime,
 }
-
-/// The sum of each window.
-pub type Windows = BTreeMap<End, i64>;
 
 /// How long a new window lasts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_wire::ContentType;
 
-use super::{Ballot, KnownOp, OpOutcome, OpRefusal, Strong};
+use super::state::{Ballot, KnownOp, OpOutcome, OpRefusal, Strong};
 use crate::model::versions::{
     dot::{OpId, short_hash},
     version_set::{RECENT_WINDOW_MS, Sibling, VersionSet},

@@ -5,15 +5,132 @@
 //! versions have no value to lose, so the coordinator drops them whenever it creates a version. The clock
 //! still covers them, so a merge drops them on the other replicas too.
 
+pub(crate) mod renewal;
+
 use std::cmp::Reverse;
 
 use bytes::Bytes;
+use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
 
-use super::{ExpiredLimits, ModeState, Sibling, Superseded, VersionSet, superseded};
+use super::interface::{BucketRules, Effect, Protocol, RecordRules, Retries, TtlStart, not_taken};
 use crate::model::versions::{
+    admission::{Admission, Refusal},
     context::Context,
     dot::{Dot, OpId},
+    mint::{Coordinated, Minter, VersionWrite, coordinate},
+    version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded},
 };
+
+pub(super) const BUCKET: BucketRules = BucketRules {
+    protocol: Protocol::Eventual(effect),
+    retries: Retries::Merged,
+    ttl_start: TtlStart::FirstAttempt,
+    stamps_writes: false,
+    numbers_versions: false,
+    takes_renewals: true,
+    takes_blind_deletes: false,
+    takes_indexes: Ok(()),
+};
+
+/// A record with siblings follows the default rules.
+pub(super) struct Siblings;
+
+impl RecordRules for Siblings {}
+
+/// Limits on the number and total size of expired values that a coordinator keeps.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExpiredLimits {
+    pub(crate) count: usize,
+    pub(crate) bytes: usize,
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a mode refuses each update that it does not name"
+)]
+fn effect(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+    match request.update {
+        Update::Set => Ok(Effect::AddSibling),
+        Update::Add => Ok(Effect::AddMember),
+        Update::Renew => Ok(Effect::Renew),
+        other => Err(not_taken(bucket, other)),
+    }
+}
+
+/// Applies a put or delete to `local`, the merged state of its key.
+pub(crate) fn put(
+    local: Option<&VersionSet>,
+    minter: &mut Minter,
+    write: VersionWrite,
+    admission: &Admission,
+) -> Result<Coordinated, Refusal> {
+    // All adds of a set's member count as one value. But blind puts of the empty value must not pile up.
+    let is_empty = write.value.as_ref().is_some_and(Bytes::is_empty);
+    let members_max = if is_empty { usize::MAX } else { 1 };
+    admission.check_with(local, &write, |local| {
+        check_siblings(local, &write, admission, members_max)
+    })?;
+    Ok(add_admitted(local, minter, write, admission))
+}
+
+/// Adds the version of a write that has passed its checks, and drops the dead versions.
+pub(super) fn add_admitted(
+    local: Option<&VersionSet>,
+    minter: &mut Minter,
+    write: VersionWrite,
+    admission: &Admission,
+) -> Coordinated {
+    let kept = ExpiredLimits {
+        count: admission.siblings_max,
+        bytes: admission.siblings_bytes_max,
+    };
+    let pruned = local.and_then(|local| local.without_spent(write.now_ms, kept));
+    coordinate(pruned.as_ref().or(local), minter, write)
+}
+
+/// Refuses a value that would create too many siblings, or too large ones. Only live versions
+/// count. A write that replaces at least as much as it adds always passes.
+/// Of the empty values that stay, at most `members_max` count.
+pub(super) fn check_siblings(
+    local: &VersionSet,
+    write: &VersionWrite,
+    admission: &Admission,
+    members_max: usize,
+) -> Result<(), Refusal> {
+    let Some(bytes) = write.value.as_ref().map(Bytes::len) else {
+        return Ok(());
+    };
+    let clock = &write.context.clock;
+    let mut count = 0;
+    let mut held = 0;
+    let mut replaced = 0;
+    let mut replaced_bytes = 0;
+    let mut members_counted = 0..members_max;
+    for (dot, sibling) in local.live_values(write.now_ms) {
+        if sibling.is_member() && !clock.covers(dot) && members_counted.next().is_none() {
+            continue;
+        }
+        let size = sibling.value.as_ref().map_or(0, Bytes::len);
+        count += 1;
+        held += size;
+        if clock.covers(dot) {
+            replaced += 1;
+            replaced_bytes += size;
+        }
+    }
+    if count >= admission.siblings_max && replaced == 0 {
+        return Err(Refusal::TooManySiblings(count));
+    }
+    let left = held - replaced_bytes;
+    if replaced < count && left + bytes > admission.siblings_bytes_max && bytes > replaced_bytes {
+        return Err(Refusal::SiblingsTooLarge {
+            held: left,
+            bytes,
+            bytes_max: admission.siblings_bytes_max,
+        });
+    }
+    Ok(())
+}
 
 impl VersionSet {
     /// Adds a version under a new dot, as a sibling of the existing versions.
@@ -24,12 +141,18 @@ impl VersionSet {
         self.siblings.insert(index, (dot, sibling));
     }
 
+    pub(super) fn sync_siblings(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
+        let mut changed = self.sync_causal(other, Self::keep_concurrent)?;
+        changed |= self.sync_forgotten(other);
+        Ok(changed)
+    }
+
     /// Merges the versions, and adds the discarded ones to `gone`. Returns true if the versions changed.
     ///
     /// A version survives if both sides have it. It also survives if the side without it has neither
     /// seen its dot nor superseded its operation. If several versions belong to one operation, the one
     /// with the lowest dot survives.
-    pub(super) fn sync_siblings(&mut self, other: &Self, gone: &mut Superseded) -> bool {
+    fn keep_concurrent(&mut self, other: &Self, gone: &mut Superseded) -> bool {
         let renewals = self.renewals_with(other);
         let mut new = Vec::new();
         let mut expired = false;
@@ -70,12 +193,6 @@ impl VersionSet {
         kept < before || added > 0 || expired || renewed
     }
 
-    /// The index of the version with this dot.
-    pub(super) fn position(&self, dot: Dot) -> Option<usize> {
-        let found = self.siblings.binary_search_by_key(&dot, |(held, _)| *held);
-        found.ok()
-    }
-
     /// True if this state has superseded the version: its clock covers `dot`, or it lists `op` as
     /// superseded. Call it only for a version that this state does not hold.
     fn has_superseded(&self, dot: Dot, op: OpId) -> bool {
@@ -108,8 +225,7 @@ impl VersionSet {
         is_news
     }
 
-    /// Returns a copy without tombstones and expired values. Returns `None` if there is nothing to drop,
-    /// and in the other modes, which have only one version.
+    /// Returns a copy without tombstones and expired values. Returns `None` if there is nothing to drop.
     ///
     /// The most recently expired values stay, as many as `kept` allows. If this node's wall clock is
     /// ahead, they may not really have expired.
@@ -117,7 +233,7 @@ impl VersionSet {
     pub(crate) fn without_spent(&self, now_ms: u64, kept: ExpiredLimits) -> Option<Self> {
         let is_spent = |(_, sibling): &&(_, Sibling)| !sibling.is_live_value(now_ms);
         let mut spent: Vec<_> = self.siblings.iter().filter(is_spent).collect();
-        if spent.is_empty() || self.mode != ModeState::Siblings {
+        if spent.is_empty() {
             return None;
         }
         // Sort the most recently expired values first, because they are kept. Tombstones sort last, and
@@ -156,7 +272,7 @@ impl VersionSet {
     /// Removes the duplicate versions of retried writes, and keeps the one with the lowest dot.
     /// Different values under one operation id are a client's mistake, and all stay, so that no value
     /// is lost. An expired version has no value left, so its request hash is compared instead.
-    pub(super) fn collapse(&mut self) {
+    pub(in crate::model::versions) fn collapse(&mut self) {
         let siblings = &mut self.siblings;
         let mut index = 1;
         while index < siblings.len() {

@@ -8,15 +8,37 @@ use std::cmp::Reverse;
 
 use bytes::Bytes;
 
-use super::{Sibling, VersionSet};
+use super::siblings::{add_admitted, check_siblings};
 use crate::model::versions::{
+    admission::{Admission, Refusal},
     dot::{Dot, OpId},
-    mint::VersionWrite,
+    mint::{Coordinated, Minter, VersionWrite},
+    version_set::{Sibling, VersionSet},
 };
 
 /// A member keeps its newest adds, this many. An older add is lost only if removes have seen all of these,
 /// and it has begun before them.
 const ADDS_KEPT: usize = 8;
+
+/// Applies an add to `local`, the merged state of its item.
+pub(crate) fn add(
+    local: Option<&VersionSet>,
+    minter: &mut Minter,
+    write: VersionWrite,
+    admission: &Admission,
+) -> Result<Coordinated, Refusal> {
+    // Adds limit their own number, so earlier ones do not count as siblings.
+    admission.check_with(local, &write, |local| {
+        check_siblings(local, &write, admission, 0)
+    })?;
+    let pruned = local.and_then(|local| local.without_old_adds(&write));
+    Ok(add_admitted(
+        pruned.as_ref().or(local),
+        minter,
+        write,
+        admission,
+    ))
+}
 
 impl Sibling {
     /// True for the empty value without a type, which says that an item is a member of its set.
@@ -62,7 +84,7 @@ impl VersionSet {
     }
 
     /// Returns a copy without the adds that `add` replaces: the oldest beyond the limit, and earlier ones
-    /// that would outlive it. Returns `None` if there are none, and in the other modes.
+    /// that would outlive it. Returns `None` if there are none.
     #[must_use]
     pub(crate) fn without_old_adds(&self, add: &VersionWrite) -> Option<Self> {
         let mut adds: Vec<_> = self

@@ -4,26 +4,17 @@
 //! The owners agree only on that *part*. The rest of the counter may change all the time.
 
 use quorate_ring::NodeUuid;
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Counter, Duplicate, FoldRound, Increment, Shard, Windows};
+use super::state::{Base, Counter, Duplicate, FoldRound, Increment, Shard};
 use crate::model::versions::dot::Actor;
 
-/// The sum of all that was folded.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Base {
-    /// The round of the last fold; zero if there was none.
-    pub round: FoldRound,
-    /// The sums. Empty if every folded increment was deleted or had expired.
-    pub sums: Windows,
-    /// The shards that the last fold took, ascending. Merges drop them. Older states are fenced off.
-    pub names: Vec<Actor>,
-    /// The duplicates up to this time, in unix milliseconds, are folded, and are never made again.
-    pub upto_ms: u64,
-}
-
 impl Counter {
+    /// True if there may be something to fold, once it is old enough.
+    pub(crate) fn may_fold(&self) -> bool {
+        self.shards.len() > 1 || !self.duplicates.is_empty()
+    }
+
     /// Returns the actor under which a data directory goes on counting, if it has a shard.
     #[must_use]
     pub fn newest_of(&self, uuid: NodeUuid) -> Option<Actor> {

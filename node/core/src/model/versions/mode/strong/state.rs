@@ -1,14 +1,4 @@
-//! Strong keys: one register per key, whose owners agree on each of its states.
-//!
-//! The protocol is `CASPaxos` (Rystsov, 2018): one Paxos per key over the whole state. A proposer gets
-//! promises from a majority of the owners, applies an operation to the newest state among them, and
-//! has the result accepted by a majority. A [`Ballot`] names one proposal forever, and the state
-//! with the greatest ballot is the newest.
-//!
-//! This module defines the state, and `apply` applies operations to it. `replica::strong` promises and
-//! accepts, and the crate's module `strong` proposes and reads.
-
-pub mod apply;
+//! The state of a strong key: its ballot, its version number, and the outcomes of its recent operations.
 
 use std::sync::Arc;
 
@@ -17,7 +7,7 @@ use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{
+use crate::model::versions::{
     dot::{Actor, OpHash},
     stamp::Stamp,
     writers::{self, DatedOp},
@@ -79,7 +69,7 @@ pub struct Ballot {
 impl Ballot {
     /// Returns a 64-bit hash of the ballot (its *mark*). A key stores it with each of its recent
     /// operations, to identify the proposal that contained the operation.
-    fn mark(self) -> u64 {
+    pub(super) fn mark(self) -> u64 {
         let mut out = BytesMut::with_capacity(40);
         out.put_u64_le(self.round.stamp.get());
         out.put_u128_le(self.round.actor.uuid.get());
@@ -152,7 +142,7 @@ pub struct KnownOp {
 }
 
 impl KnownOp {
-    const fn dated(&self) -> DatedOp {
+    pub(super) const fn dated(&self) -> DatedOp {
         DatedOp {
             at_ms: self.sent_ms,
             op: self.op,

@@ -1,0 +1,136 @@
+//! Decides whether a coordinator may apply a write to the merged state of its key, and names the refusals.
+//!
+//! An operation that was already applied always passes, because its answer is the version that it wrote.
+
+use quorate_wire::Limit;
+
+use super::{
+    mint::{ReceiveError, VersionWrite},
+    version_set::VersionSet,
+};
+
+/// The condition and the limits that a write must meet.
+#[derive(Debug)]
+pub(crate) struct Admission {
+    pub(crate) precondition: Precondition,
+    /// True if disk space runs out.
+    pub(crate) disk_low: bool,
+    /// If the key has this many live versions, a write must replace at least one of them.
+    pub(crate) siblings_max: usize,
+    /// Maximum total size of the key's live versions, in bytes.
+    pub(crate) siblings_bytes_max: usize,
+}
+
+/// A condition for a write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Precondition {
+    None,
+    /// The key must have a live value, and the write's causal context must cover all its versions.
+    Match,
+    /// The key must have no live value.
+    Absent,
+}
+
+impl Admission {
+    /// Checks the disk and the precondition. `local` is none if the key is absent.
+    pub(crate) fn check(
+        &self,
+        local: Option<&VersionSet>,
+        write: &VersionWrite,
+    ) -> Result<(), Refusal> {
+        self.check_with(local, write, |_| Ok(()))
+    }
+
+    /// Like [`check`](Self::check), for a mode that also limits how a key grows.
+    pub(super) fn check_with(
+        &self,
+        local: Option<&VersionSet>,
+        write: &VersionWrite,
+        check_growth: impl FnOnce(&VersionSet) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
+        if local.is_some_and(|local| local.knows(write.op).is_some()) {
+            return Ok(());
+        }
+        // A delete is accepted on a full disk, because it frees space later.
+        if self.disk_low && write.value.is_some() {
+            return Err(Refusal::Limit(Limit::DiskFull));
+        }
+        let Some(local) = local else {
+            return match self.precondition {
+                Precondition::Match => Err(Refusal::PreconditionFailed),
+                Precondition::None | Precondition::Absent => Ok(()),
+            };
+        };
+        check_growth(local)?;
+        let clock = &write.context.clock;
+        let live = local.live_values(write.now_ms).next().is_some();
+        let holds = match self.precondition {
+            Precondition::None => true,
+            Precondition::Match => local.siblings().all(|(dot, _)| clock.covers(dot)),
+            Precondition::Absent => !live,
+        };
+        if holds {
+            Ok(())
+        } else if write.may_be_forgotten(local) {
+            // Its own first attempt may be why the condition fails.
+            Err(Refusal::TooOld)
+        } else {
+            Err(Refusal::PreconditionFailed)
+        }
+    }
+}
+
+/// Why a replica has refused a write, a merge or another job. The key is unchanged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Refusal {
+    /// The local record is unreadable. The caller should read the key from the other replicas, and
+    /// retry with their state as `Intent::base`.
+    Unreadable,
+    OpIdReused,
+    /// The write is so old that it may be a duplicate: the key's record no longer remembers the ids of
+    /// operations from that time.
+    TooOld,
+    TooManySiblings(usize),
+    /// A value of `bytes` would be added to live versions that already have `held` bytes.
+    SiblingsTooLarge {
+        held: usize,
+        bytes: usize,
+        bytes_max: usize,
+    },
+    PreconditionFailed,
+    /// A renewal has found no live value.
+    NoValue,
+    /// A renewal has found different values.
+    ValuesDiffer,
+    /// The counter has its maximum of shards or duplicates.
+    CounterFull,
+    /// The context of a counter's delete has seen more than this replica.
+    BehindContext,
+    /// The context of a counter's delete was read before the last vote on a fold.
+    OutdatedContext,
+    EqualDotsDiffer,
+    /// The state to merge was read before tombstones in its token range were collected. Read it again.
+    StaleGcEpoch,
+    /// The local state does not include the base of a delta. Send the whole record.
+    BaseMissing,
+    Limit(Limit),
+}
+
+impl From<ReceiveError> for Refusal {
+    fn from(error: ReceiveError) -> Self {
+        match error {
+            ReceiveError::EqualDotsDiffer(_) => Self::EqualDotsDiffer,
+            ReceiveError::LeaseExhausted(_) => Self::Limit(Limit::EpochLease),
+        }
+    }
+}
+
+impl Refusal {
+    /// The name of the refusal in messages between nodes.
+    pub(crate) fn name(&self) -> String {
+        if let Self::Limit(limit) = self {
+            return limit.to_string();
+        }
+        format!("{self:?}")
+    }
+}

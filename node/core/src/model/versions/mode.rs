@@ -1,0 +1,176 @@
+//! The modes of a bucket. Each has its rules in one module, and this file chooses among them.
+//!
+//! | module | concurrent writes | in the literature |
+//! |---|---|---|
+//! | `siblings` | are all kept | multi-value register (a CRDT) |
+//! | `set` | an add wins over a remove | observed-remove set (a CRDT), on the items of a bucket with siblings |
+//! | `lww` | the latest timestamp wins | last-writer-wins register (a CRDT) |
+//! | [`counter`] | add up | PN-counter (a CRDT) |
+//! | [`strong`] | are put in one order | linearizable register (`CASPaxos`) |
+//!
+//! The rest of the node does not test for a mode. It asks `BucketRules`, `WriteRules` or `RecordRules`.
+//!
+//! # Adding a mode
+//!
+//! Write a module that answers those three, and applies and merges its writes. Add its variants to [`Mode`],
+//! [`ModeState`] and `Effect`. The compiler then asks for an arm in each `match` here, in
+//! `replica::coordinate`, and in `storage::format`.
+
+pub mod counter;
+mod interface;
+pub(crate) mod lww;
+pub(crate) mod set;
+pub(crate) mod siblings;
+pub mod strong;
+
+use quorate_wire::{BucketInfo, Mode};
+
+pub(crate) use self::interface::{
+    BucketRules, Compaction, Effect, EffectOf, FirstRead, Protocol, Retries, TtlStart, refuse,
+};
+use self::interface::{RecordRules, WriteRules};
+use super::{
+    clock::Clock,
+    dot::{Actor, Dot},
+    stamp::Stamp,
+    version_set::{EqualDotsDiffer, ModeState, VersionSet},
+};
+
+/// Returns the rules of a bucket's mode.
+pub(crate) const fn of(bucket: &BucketInfo) -> &'static BucketRules {
+    match bucket.mode {
+        Mode::Siblings => &siblings::BUCKET,
+        Mode::Lww => &lww::BUCKET,
+        Mode::Counter => &counter::BUCKET,
+        Mode::Strong => &strong::BUCKET,
+    }
+}
+
+impl Effect {
+    /// Returns what this write demands of its coordinator.
+    pub(crate) const fn rules(self) -> WriteRules {
+        match self {
+            Self::AddSibling | Self::AddMember | Self::DeleteCounter => WriteRules::PUT,
+            Self::Renew => siblings::renewal::RENEW,
+            Self::Overwrite => lww::OVERWRITE,
+            Self::Increment(_) => counter::INCREMENT,
+        }
+    }
+}
+
+impl VersionSet {
+    /// Returns the rules of this record's mode.
+    pub(crate) fn rules(&self) -> &dyn RecordRules {
+        match &self.mode {
+            ModeState::Siblings => &siblings::Siblings,
+            ModeState::Lww { .. } => &lww::Lww,
+            ModeState::Counter(counter) => counter.as_ref(),
+            ModeState::Strong { state, .. } => state.as_ref(),
+        }
+    }
+
+    /// Of two states of a key, returns one that has the bucket's mode. An empty state has the default mode.
+    pub(super) fn either<'a>(&'a self, other: &'a Self) -> &'a Self {
+        if self.mode == ModeState::default() {
+            other
+        } else {
+            self
+        }
+    }
+
+    /// Finishes a state that was just decoded. Returns `None` if it violates an invariant of its mode.
+    pub(super) fn decoded(self) -> Option<Self> {
+        match self.mode {
+            ModeState::Siblings => Some(self),
+            ModeState::Lww { .. } => (self.siblings.len() == 1).then_some(self),
+            ModeState::Counter(_) => self.decoded_counter(),
+            ModeState::Strong { .. } => self.has_strong_shape().then_some(self),
+        }
+    }
+
+    /// Returns the `Stamp` that orders this state among the key's other states: the last-write-wins
+    /// timestamp, or a strong key's Paxos round. Returns `None` if the key keeps siblings.
+    #[must_use]
+    pub const fn stamp(&self) -> Option<Stamp> {
+        match self.mode {
+            ModeState::Siblings | ModeState::Counter(_) => None,
+            ModeState::Lww { stamp } | ModeState::Strong { round: stamp, .. } => Some(stamp),
+        }
+    }
+
+    /// Merges the state of another replica into this one. Returns true if this version set changed.
+    ///
+    /// # Errors
+    ///
+    /// If one dot names two different versions. Then nothing has changed.
+    pub fn sync(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
+        match self.either(other).mode {
+            ModeState::Siblings => self.sync_siblings(other),
+            ModeState::Lww { .. } => self.sync_lww(other),
+            ModeState::Counter(_) => Ok(self.sync_counter(other)),
+            ModeState::Strong { .. } => Ok(self.sync_strong(other)),
+        }
+    }
+
+    /// Completes the outline of a delta from the `local` state, so that it can be merged into that state.
+    /// Returns false if `local` does not include `base`; the outline must then be dropped. A whole state has
+    /// an empty base, and needs nothing.
+    #[must_use]
+    pub fn complete(&mut self, base: &Clock, local: Option<&Self>) -> bool {
+        if base.is_empty() {
+            return true;
+        }
+        let Some(local) = local else {
+            return false;
+        };
+        match &mut self.mode {
+            ModeState::Siblings | ModeState::Lww { .. } => self.complete_values(base, local),
+            ModeState::Counter(_) => false,
+            ModeState::Strong { state, .. } => state.complete(base, local),
+        }
+    }
+
+    /// Removes what expired at or before `before_ms`. Returns true if the state changed.
+    pub fn expire(&mut self, before_ms: u64) -> bool {
+        match self.mode {
+            ModeState::Siblings | ModeState::Lww { .. } => self.expire_values(before_ms),
+            ModeState::Counter(_) => self.change_counter(|counter| counter.expire(before_ms)),
+            // A proposer writes a tombstone instead, so that all readers agree on the moment.
+            ModeState::Strong { .. } => false,
+        }
+    }
+
+    /// Adds the first dot of an actor to the clock without adding a version.
+    pub(super) fn cover(&mut self, dot: Dot) {
+        match self.mode {
+            ModeState::Siblings | ModeState::Lww { .. } | ModeState::Strong { .. } => {}
+            ModeState::Counter(_) => self.open_shard(dot.actor),
+        }
+        self.clock.insert(dot);
+    }
+
+    /// Returns the actors whose clock entries garbage collection may drop: they have no live version,
+    /// and their node has moved on to a newer actor. Dropping them is safe if all owners hold this same
+    /// state, and no older state can reach the owners any more.
+    #[must_use]
+    pub fn closed_epochs(&self) -> Vec<Actor> {
+        let is_live = |actor: &Actor| self.siblings.iter().any(|(dot, _)| dot.actor == *actor);
+        match self.rules().compaction() {
+            Compaction::PruneClock => self
+                .clock
+                .closed()
+                .filter(|actor| !is_live(actor))
+                .collect(),
+            Compaction::Fold(_) => Vec::new(),
+        }
+    }
+
+    /// True if garbage collection may be able to delete this record, or to shrink it.
+    pub(crate) fn has_garbage(&self) -> bool {
+        self.is_all_tombstones()
+            || match self.rules().compaction() {
+                Compaction::PruneClock => !self.closed_epochs().is_empty(),
+                Compaction::Fold(counter) => counter.may_fold(),
+            }
+    }
+}

@@ -1,0 +1,254 @@
+//! Counters: integers that count on both sides of a network partition, count a retry once, and can be
+//! deleted. A write needs what its node remembers of earlier ones, so `replica::counter` applies it.
+//!
+//! The [`Counter`] is the whole state; version and clock are computed from it.
+//! So the rest of the node sees one version: the decimal value, or a tombstone. The dot of that version
+//! holds a hash of the whole state. Digests, Merkle trees and read repair compare dots, and thus notice
+//! duplicates and marks too, which change without the clock.
+//!
+//! The version expires with the counter's last window. Its value changes when an earlier window ends, so
+//! whoever shows it to a client takes it from [`VersionSet::at`].
+
+mod fold;
+pub(in crate::model::versions) mod state;
+#[cfg(test)]
+mod tests;
+pub(super) mod window;
+
+use quorate_ring::NodeUuid;
+use quorate_wire::{BucketInfo, Condition, ErrorBody, Update, WriteRequest};
+
+pub(crate) use self::window::Counting;
+pub use self::{
+    state::{
+        Answer, Base, Counter, DUPLICATES_MAX, Duplicate, End, FoldRound, Increment, Listed, Mark,
+        Seen, Shard, Uncounted, Windows,
+    },
+    window::Lifetime,
+};
+use super::interface::{
+    BucketRules, Compaction, Effect, Protocol, RecordRules, Retries, TtlStart, WriteRules, amount,
+    not_taken, refuse,
+};
+use crate::model::versions::{
+    clock::Clock,
+    context::{Context, short_hash},
+    dot::{Actor, Dot, OpId},
+    version_set::{ModeState, RecentOps, Sibling, VersionSet},
+    writers::DatedOp,
+};
+
+pub(super) const BUCKET: BucketRules = BucketRules {
+    protocol: Protocol::Eventual(effect),
+    retries: Retries::Subtracted,
+    ttl_start: TtlStart::Window,
+    stamps_writes: false,
+    numbers_versions: false,
+    takes_renewals: false,
+    takes_blind_deletes: false,
+    takes_indexes: Err("a bucket of counters has no indexes"),
+};
+
+pub(super) const INCREMENT: WriteRules = WriteRules {
+    // A fold needs the same time on all copies of an increment.
+    keeps_date: true,
+    // A retry gets a number even if the counter has expired since.
+    default_number: Some(0),
+    ..WriteRules::PUT
+};
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a mode refuses each update that it does not name"
+)]
+fn effect(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+    match request.update {
+        Update::Increment => {
+            check_options(bucket, request)?;
+            Ok(Effect::Increment(Counting {
+                amount: amount(request)?,
+                lifetime: lifetime(bucket, request),
+            }))
+        }
+        Update::Set | Update::Add => {
+            check_options(bucket, request)?;
+            if request.value.is_some() {
+                return Err(refuse(
+                    bucket,
+                    "has counters: increment them, or delete them",
+                ));
+            }
+            Ok(Effect::DeleteCounter)
+        }
+        Update::Renew => Err(refuse(
+            bucket,
+            "has counters, which only an increment renews",
+        )),
+        other => Err(not_taken(bucket, other)),
+    }
+}
+
+fn check_options(bucket: &BucketInfo, request: &WriteRequest) -> Result<(), ErrorBody> {
+    let has_ttl = request.ttl_ms.is_some() || request.expires_at_ms.is_some();
+    let creates = request.update == Update::Increment && request.condition == Condition::IfAbsent;
+    if has_ttl && !creates {
+        let why = "has counters, which take their ttl from the bucket; only an increment with \
+                   if-absent can have its own";
+        return Err(refuse(bucket, why));
+    }
+    if request.condition == Condition::IfMatch {
+        return Err(refuse(bucket, "has counters, which know no if-match"));
+    }
+    Ok(())
+}
+
+/// Returns how long a window of a counter lasts, if this increment begins one.
+fn lifetime(bucket: &BucketInfo, request: &WriteRequest) -> Lifetime {
+    let ttl_ms = request.ttl_ms.unwrap_or(bucket.ttl_ms);
+    match request.expires_at_ms {
+        Some(at_ms) => Lifetime::Until(End(at_ms)),
+        None if ttl_ms == 0 => Lifetime::Until(End::NEVER),
+        None => Lifetime::Ttl(ttl_ms),
+    }
+}
+
+impl RecordRules for Counter {
+    fn computes_version(&self) -> bool {
+        true
+    }
+
+    fn knows(&self, _: &VersionSet, op: OpId) -> Option<u32> {
+        self.amount_of(op.hash()).map(|_| 0)
+    }
+
+    fn may_have_forgotten(&self, _: &VersionSet, dated: DatedOp) -> bool {
+        self.may_have_dropped(dated.op, dated.at_ms)
+    }
+
+    fn context(&self, set: &VersionSet) -> Context {
+        Context {
+            clock: set.clock.clone(),
+            counter: Some(Box::new(self.seen())),
+            ..Context::default()
+        }
+    }
+
+    /// Hashes the value, because a fold changes the dot too.
+    fn shown_hash(&self, _: Dot, sibling: &Sibling) -> u32 {
+        short_hash(sibling.value.as_deref().unwrap_or_default(), 0)
+    }
+
+    fn number(&self) -> Option<i64> {
+        self.value()
+    }
+
+    fn expires_at_ms(&self, _: &VersionSet) -> Option<u64> {
+        self.windows().into_keys().next()?.at_ms()
+    }
+
+    fn window_end(&self, dot: Dot) -> Option<End> {
+        self.shards.get(&dot.actor).map(|shard| shard.end)
+    }
+
+    fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
+        !set.clone().sync_counter(other)
+    }
+
+    fn holds_all_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
+        set.includes(other)
+    }
+
+    /// Takes the replica's word. Its clock rightly lacks the shards that it has folded.
+    fn is_confirmed_by(&self, _: &VersionSet, _: &Clock) -> bool {
+        true
+    }
+
+    fn compaction(&self) -> Compaction<'_> {
+        Compaction::Fold(self)
+    }
+
+    fn may_have_dropped_nodes(&self) -> bool {
+        self.base.upto_ms > 0
+    }
+}
+
+impl VersionSet {
+    /// Makes the state of a key in a counter bucket.
+    #[must_use]
+    pub fn of_counter(counter: Counter) -> Self {
+        // The base has an entry in the clock, under a UUID that no node has. So the clock is never empty,
+        // and a state whose shards were folded does not look older than one that still has them.
+        let round = counter.base.round;
+        let actor = Actor {
+            uuid: NodeUuid::ANY,
+            epoch: round.epoch,
+        };
+        let mut state = Self::new();
+        let n = round.number.saturating_add(1);
+        state.clock.insert(Dot { actor, n });
+        for (actor, shard) in &counter.shards {
+            let actor = *actor;
+            let n = shard.now.n;
+            state.clock.insert(Dot { actor, n });
+        }
+        let last_end = counter.windows().into_keys().next_back();
+        let version = Sibling {
+            value: counter.value().map(|value| value.to_string().into()),
+            op: OpId {
+                principal: 0,
+                id: 0,
+            },
+            request_hash: 0,
+            renewed_at_ms: 0,
+            written_at_ms: counter.touched_ms(),
+            expires_at_ms: last_end.and_then(End::at_ms),
+            content_type: None,
+        };
+        let n = counter.hash();
+        Self {
+            siblings: vec![(Dot { actor, n }, version)],
+            clock: state.clock,
+            recent: RecentOps::default(),
+            mode: ModeState::Counter(Box::new(counter)),
+        }
+    }
+
+    /// Returns the state of a counter. `None` for other modes, and for absent keys.
+    #[must_use]
+    pub fn counter(&self) -> Option<&Counter> {
+        let ModeState::Counter(counter) = &self.mode else {
+            return None;
+        };
+        Some(counter)
+    }
+
+    /// Changes the counter, which is empty if the key is absent. Returns true if its state has changed.
+    pub(crate) fn change_counter(&mut self, change: impl FnOnce(&mut Counter)) -> bool {
+        let mut counter = self.counter().cloned().unwrap_or_default();
+        change(&mut counter);
+        let is_changed = self.counter() != Some(&counter);
+        if is_changed {
+            *self = Self::of_counter(counter);
+        }
+        is_changed
+    }
+
+    /// Computes the version and the clock of a decoded counter. `None` if the record had its own.
+    pub(super) fn decoded_counter(self) -> Option<Self> {
+        let ModeState::Counter(counter) = self.mode else {
+            return None;
+        };
+        let is_bare = self.clock.is_empty() && self.recent == RecentOps::default();
+        is_bare.then(|| Self::of_counter(*counter))
+    }
+
+    /// Gives a new actor its shard, with one dot and no increment.
+    pub(super) fn open_shard(&mut self, actor: Actor) {
+        self.change_counter(|counter| _ = counter.next_dot(actor));
+    }
+
+    pub(super) fn sync_counter(&mut self, other: &Self) -> bool {
+        let theirs = other.counter();
+        theirs.is_some_and(|theirs| self.change_counter(|ours| ours.merge(theirs)))
+    }
+}

@@ -1,0 +1,268 @@
+//! The questions that the rest of the node asks a mode: about a bucket, about a write, and about a record.
+
+use quorate_wire::{BucketInfo, ErrorBody, ErrorCode, Update, WriteRequest};
+
+use super::counter::{
+    state::{Counter, End},
+    window::Counting,
+};
+use crate::model::versions::{
+    clock::Clock,
+    context::{self, Context},
+    dot::{Dot, OpId, short_hash},
+    version_set::{Delta, Sibling, VersionSet},
+    writers::DatedOp,
+};
+
+/// What a mode decides for a whole bucket.
+#[derive(Debug)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "a table of independent answers"
+)]
+pub(crate) struct BucketRules {
+    pub(crate) protocol: Protocol,
+    pub(crate) retries: Retries,
+    pub(crate) ttl_start: TtlStart,
+    /// True if each write gets a timestamp from the hybrid clock.
+    pub(crate) stamps_writes: bool,
+    /// True if keys have version numbers. These never repeat, not even in a later bucket of the same name.
+    pub(crate) numbers_versions: bool,
+    /// True if a value can get a new ttl without being written again.
+    pub(crate) takes_renewals: bool,
+    /// True if a delete without a context removes whatever is there.
+    pub(crate) takes_blind_deletes: bool,
+    /// `Err` says why the bucket can have no secondary index.
+    pub(crate) takes_indexes: Result<(), &'static str>,
+}
+
+impl BucketRules {
+    /// True if the owners vote on each change of a key, also on its expiry and on the repair of a record.
+    pub(crate) const fn uses_consensus(&self) -> bool {
+        matches!(self.protocol, Protocol::Consensus)
+    }
+
+    /// True if users choose R and W, which count in each site. Otherwise every request needs a majority of
+    /// the owners in all sites.
+    pub(crate) const fn has_tunable_quorums(&self) -> bool {
+        matches!(self.protocol, Protocol::Eventual(_))
+    }
+}
+
+/// How the replicas of a key come to hold the same state.
+#[derive(Debug)]
+pub(crate) enum Protocol {
+    /// One replica applies a write, and the others merge its state, as in Dynamo.
+    Eventual(EffectOf),
+    /// A majority agrees on each state, by Paxos.
+    Consensus,
+}
+
+/// Returns what a request does to its key, or the error of a mode that does not take it.
+pub(crate) type EffectOf = fn(&BucketInfo, &WriteRequest) -> Result<Effect, ErrorBody>;
+
+/// What becomes of a retry whose first attempt was applied elsewhere.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Retries {
+    /// It is applied too, and a merge drops one copy. At worst a reader sees a second sibling.
+    Merged,
+    /// It is applied too, and the record keeps an entry that subtracts it. These entries take room, so only
+    /// a write whose sender knows of an earlier attempt counts as a retry.
+    Subtracted,
+    /// It is never applied.
+    Excluded,
+}
+
+/// When a ttl begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TtlStart {
+    /// When the write was first sent, so that a retry does not extend it.
+    FirstAttempt,
+    /// When the write is proposed, as a lease must.
+    Proposal,
+    /// With the first write after the key's last expiry. Later writes join that window.
+    Window,
+}
+
+/// What a write does to a key of an eventually consistent bucket. Each variant belongs to one mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Effect {
+    /// Adds a value or a tombstone, in place of the siblings that the context covers.
+    AddSibling,
+    /// Gives the key's value the write's expiry, and adds no version.
+    Renew,
+    /// Makes an item a member of its set.
+    AddMember,
+    /// Replaces the only version, unless that has a later timestamp.
+    Overwrite,
+    /// Adds to a counter.
+    Increment(Counting),
+    /// Deletes the increments that the context has seen.
+    DeleteCounter,
+}
+
+/// What an [`Effect`] demands of the coordinator.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteRules {
+    pub(crate) first_read: FirstRead,
+    /// True if a node that does not know the cluster's time must refuse the write.
+    pub(crate) needs_time: bool,
+    /// True if the write replaces what its context covers. Otherwise a context is a condition.
+    pub(crate) replaces_context: bool,
+    /// True if the key remembers the write under the time of its first attempt. Otherwise it takes the
+    /// present, so that an old date cannot make it forget the replaced writes early.
+    pub(crate) keeps_date: bool,
+    /// The number in the reply if the key has none.
+    pub(crate) default_number: Option<i64>,
+}
+
+impl WriteRules {
+    /// The rules of an ordinary put or delete.
+    pub(super) const PUT: Self = Self {
+        first_read: FirstRead::No,
+        needs_time: false,
+        replaces_context: true,
+        keeps_date: false,
+        default_number: None,
+    };
+}
+
+/// Whether a write must read a quorum first, although it has no condition and is no retry.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum FirstRead {
+    No,
+    /// Only if its quorum is strict and a majority, so that the read finds all earlier such writes.
+    IfStrictMajority,
+    Always,
+}
+
+/// How garbage collection shrinks a record that is not deleted.
+#[derive(Debug)]
+pub(crate) enum Compaction<'a> {
+    /// It drops the [closed epochs](VersionSet::closed_epochs) from the clock, while the key is idle.
+    PruneClock,
+    /// It folds the old shards of this counter, which may be busy meanwhile.
+    Fold(&'a Counter),
+}
+
+/// What a mode says about one record. `self` is the mode's own state within `set`.
+///
+/// The defaults are those of a dotted version vector set. [`VersionSet`] documents the methods that it
+/// offers under the same name.
+pub(crate) trait RecordRules {
+    /// True if the version and the clock are computed from the mode's state. They are then not stored, and
+    /// the record is always sent whole: never as a delta, and never without its value.
+    fn computes_version(&self) -> bool {
+        false
+    }
+
+    fn knows(&self, set: &VersionSet, op: OpId) -> Option<u32> {
+        if let Some((_, live)) = set.siblings().find(|(_, sibling)| sibling.op == op) {
+            return Some(short_hash(live.request_hash));
+        }
+        set.recent.find(op.hash()).map(|known| known.request_hash)
+    }
+
+    fn may_have_forgotten(&self, set: &VersionSet, op: DatedOp) -> bool {
+        set.recent.may_have_dropped(op)
+    }
+
+    fn remembered(&self, set: &VersionSet) -> usize {
+        set.recent.len()
+    }
+
+    fn context(&self, set: &VersionSet) -> Context {
+        let seen = set.siblings().map(|(_, sibling)| sibling.op);
+        Context::new(set.clock.clone(), seen.collect()).with_stamp(set.stamp())
+    }
+
+    /// Hashes a value that a reader is shown. A client that waits for a change compares these hashes.
+    fn shown_hash(&self, dot: Dot, sibling: &Sibling) -> u32 {
+        context::short_hash(
+            &dot.actor.uuid.get().to_le_bytes(),
+            dot.actor.epoch.rotate_left(32) ^ dot.n ^ sibling.renewed_at_ms.rotate_left(16),
+        )
+    }
+
+    /// Returns the number for the reply to a write, if the key is one.
+    fn number(&self) -> Option<i64> {
+        None
+    }
+
+    fn expires_at_ms(&self, set: &VersionSet) -> Option<u64> {
+        let values = set
+            .siblings()
+            .filter(|(_, sibling)| sibling.value.is_some());
+        values
+            .filter_map(|(_, sibling)| sibling.expires_at_ms)
+            .min()
+    }
+
+    /// Returns when the write with this dot expires, if it has joined a [window](TtlStart::Window).
+    fn window_end(&self, _dot: Dot) -> Option<End> {
+        None
+    }
+
+    fn since(&self, set: &VersionSet, before: &VersionSet, named: &[OpId]) -> Delta {
+        set.delta(before, named, set.mode.clone())
+    }
+
+    /// Here `self` may also belong to `other`, if `set` is empty.
+    fn includes(&self, set: &VersionSet, other: &VersionSet) -> bool {
+        set.clock.dominates(&other.clock)
+    }
+
+    fn holds_all_of(&self, set: &VersionSet, other: &VersionSet) -> bool {
+        set.clock.dominates(&other.clock)
+            && other.siblings().all(|(dot, _)| set.position(dot).is_some())
+    }
+
+    fn is_confirmed_by(&self, set: &VersionSet, merged: &Clock) -> bool {
+        merged.dominates(&set.clock)
+    }
+
+    /// Returns when the mode's state last changed, in unix milliseconds, if the versions do not tell.
+    fn touched_at_ms(&self) -> Option<u64> {
+        None
+    }
+
+    fn compaction(&self) -> Compaction<'_> {
+        Compaction::PruneClock
+    }
+
+    /// True if compaction may have dropped all actors of some node from the clock.
+    fn may_have_dropped_nodes(&self) -> bool {
+        false
+    }
+}
+
+/// Returns the error for a request that does not fit the bucket. `why` continues "bucket NAME".
+pub(crate) fn refuse(bucket: &BucketInfo, why: &str) -> ErrorBody {
+    invalid(format!("bucket {:?} {why}", bucket.name))
+}
+
+/// Returns the error for an update that only other modes take.
+pub(super) fn not_taken(bucket: &BucketInfo, update: Update) -> ErrorBody {
+    let why = match update {
+        Update::Append | Update::Read | Update::Expire => "is not strong: it knows no append",
+        Update::Increment => {
+            "is not strong and has no counters: an increment needs the mode counter or strong"
+        }
+        Update::Set | Update::Add | Update::Renew => "has a mode that does not take this write",
+    };
+    refuse(bucket, why)
+}
+
+/// Parses the decimal operand of an increment.
+pub(super) fn amount(request: &WriteRequest) -> Result<i64, ErrorBody> {
+    let text = request
+        .value
+        .as_deref()
+        .and_then(|value| str::from_utf8(value).ok());
+    let amount = text.and_then(|text| text.parse().ok());
+    amount.ok_or_else(|| invalid("increment needs an integer of 64 bits"))
+}
+
+pub(super) fn invalid(message: impl Into<String>) -> ErrorBody {
+    ErrorBody::new(ErrorCode::InvalidArgument, message)
+}

@@ -1,0 +1,168 @@
+//! The mode in which the last write wins: only the version with the highest (stamp, dot) is kept.
+//!
+//! Each write gets a timestamp (`Stamp`) above everything that it has seen. So if a state's clock covers
+//! a dot, the state's timestamp is at least that dot's. The state with the greater clock is therefore
+//! the later one in this mode too, and clocks never decide between concurrent writes.
+
+use std::{cmp::Ordering, mem};
+
+use quorate_wire::{BucketInfo, ErrorBody, Update, WriteRequest};
+
+use super::interface::{
+    BucketRules, Effect, FirstRead, Protocol, RecordRules, Retries, TtlStart, WriteRules,
+    not_taken, refuse,
+};
+use crate::model::versions::{
+    admission::{Admission, Refusal},
+    dot::Dot,
+    mint::{Coordinated, Minter, VersionWrite, coordinate},
+    stamp::Stamp,
+    version_set::{EqualDotsDiffer, ModeState, Sibling, Superseded, VersionSet, superseded},
+};
+
+pub(super) const BUCKET: BucketRules = BucketRules {
+    protocol: Protocol::Eventual(effect),
+    retries: Retries::Merged,
+    ttl_start: TtlStart::FirstAttempt,
+    stamps_writes: true,
+    numbers_versions: false,
+    takes_renewals: false,
+    takes_blind_deletes: true,
+    takes_indexes: Ok(()),
+};
+
+/// A write that has read the highest timestamp of a majority wins over all earlier writes, even if the
+/// nodes' clocks differ.
+pub(super) const OVERWRITE: WriteRules = WriteRules {
+    first_read: FirstRead::IfStrictMajority,
+    ..WriteRules::PUT
+};
+
+/// Apart from its merge, a last-write-wins record follows the default rules.
+pub(super) struct Lww;
+
+impl RecordRules for Lww {}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "a mode refuses each update that it does not name"
+)]
+fn effect(bucket: &BucketInfo, request: &WriteRequest) -> Result<Effect, ErrorBody> {
+    match request.update {
+        Update::Set | Update::Add => Ok(Effect::Overwrite),
+        Update::Renew => Err(refuse(
+            bucket,
+            "keeps the last write, and knows no renewals: put the value again with a ttl",
+        )),
+        other => Err(not_taken(bucket, other)),
+    }
+}
+
+/// Applies a put or delete to `local`, the merged state of its key.
+pub(crate) fn put(
+    local: Option<&VersionSet>,
+    minter: &mut Minter,
+    write: VersionWrite,
+    admission: &Admission,
+) -> Result<Coordinated, Refusal> {
+    admission.check(local, &write)?;
+    Ok(coordinate(local, minter, write))
+}
+
+impl VersionWrite {
+    /// True if a second copy of this write can do no harm, because its timestamp is not above the first's.
+    pub(in crate::model::versions) fn is_idempotent(&self) -> bool {
+        self.stamp.is_some_and(|at| Some(at.ms()) <= self.sent_ms)
+    }
+
+    /// Returns the timestamp under which this write enters `local`, if it has one.
+    ///
+    /// That is above everything that the writer has read. A first attempt is also above the local version. A
+    /// retry is not: it could then replace a version that has superseded its first attempt.
+    pub(in crate::model::versions) fn stamp_over(&self, local: &VersionSet) -> Option<Stamp> {
+        let own = self.stamp?;
+        let before = if self.repeated {
+            self.context.stamp
+        } else {
+            local.stamp().max(self.context.stamp)
+        };
+        let least = before.map(Stamp::next);
+        least.max(Some(own))
+    }
+}
+
+/// Returns a version's rank: its timestamp, then its dot. The version with the greatest rank wins.
+const fn rank_of(stamp: Stamp, dot: Dot) -> (Stamp, Dot) {
+    (stamp, dot)
+}
+
+impl VersionSet {
+    /// Returns the rank of the only version, or `None` if there is no version.
+    fn rank(&self) -> Option<(Stamp, Dot)> {
+        let (dot, _) = self.siblings.first()?;
+        Some(rank_of(self.stamp()?, *dot))
+    }
+
+    /// Adds a version under a new dot, and keeps the version with the greatest rank. The new version loses
+    /// if it is the late retry of a write that has been replaced.
+    pub(in crate::model::versions) fn add_latest(
+        &mut self,
+        dot: Dot,
+        sibling: Sibling,
+        stamp: Stamp,
+    ) {
+        let issued_ms = sibling.written_at_ms;
+        self.clock.insert(dot);
+        let mut losers = vec![(dot, sibling)];
+        if Some(rank_of(stamp, dot)) > self.rank() {
+            self.mode = ModeState::Lww { stamp };
+            mem::swap(&mut self.siblings, &mut losers);
+        }
+        for (_, loser) in &losers {
+            self.recent.remember(superseded(loser, issued_ms));
+        }
+        self.recall_live();
+        self.recent.forget_oldest();
+    }
+
+    pub(super) fn sync_lww(&mut self, other: &Self) -> Result<bool, EqualDotsDiffer> {
+        let mut changed = self.sync_causal(other, Self::keep_latest)?;
+        changed |= self.recall_live();
+        changed |= self.sync_forgotten(other);
+        Ok(changed)
+    }
+
+    /// Keeps the version with the greater rank, and adds the other one to `gone`. Returns true if this
+    /// version set's version changed.
+    fn keep_latest(&mut self, other: &Self, gone: &mut Superseded) -> bool {
+        let lost = |(_, loser): &(Dot, Sibling)| superseded(loser, loser.written_at_ms);
+        match self.rank().cmp(&other.rank()) {
+            Ordering::Less => {
+                gone.extend(self.siblings.iter().map(lost));
+                self.siblings.clone_from(&other.siblings);
+                self.mode = other.mode.clone();
+                true
+            }
+            Ordering::Equal => {
+                // Both replicas have the same version. Drop its value if the other replica has expired it.
+                let is_expired = other.siblings().any(|(_, theirs)| theirs.is_expired_form());
+                is_expired
+                    && self
+                        .siblings
+                        .iter_mut()
+                        .any(|(_, ours)| ours.value.take().is_some())
+            }
+            Ordering::Greater => {
+                gone.extend(other.siblings.iter().map(lost));
+                false
+            }
+        }
+    }
+
+    /// Removes the live version's operation from the list of superseded operations; true if it was listed. It
+    /// is listed if a retried write created two versions, and the second one is the last write.
+    fn recall_live(&mut self) -> bool {
+        let live = self.siblings.first().map(|(_, live)| live.op.hash());
+        live.is_some_and(|op| self.recent.remove(op))
+    }
+}

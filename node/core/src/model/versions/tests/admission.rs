@@ -1,0 +1,126 @@
+//! Which writes each mode admits.
+
+use quorate_wire::Limit;
+
+use super::sample::{coordinated, minter, put, write};
+use crate::model::versions::{
+    Admission, Coordinated, Minter, Precondition, Refusal, Stamp, VersionSet, VersionWrite,
+    mode::{lww, set, siblings},
+};
+
+type Apply =
+    fn(Option<&VersionSet>, &mut Minter, VersionWrite, &Admission) -> Result<Coordinated, Refusal>;
+
+struct Intent {
+    apply: Apply,
+    write: VersionWrite,
+    admission: Admission,
+}
+
+fn intent(id: u128, value: Option<&str>, disk_low: bool, siblings_max: usize) -> Intent {
+    Intent {
+        apply: siblings::put,
+        write: write(id, value),
+        admission: Admission {
+            precondition: Precondition::None,
+            disk_low,
+            siblings_max,
+            siblings_bytes_max: 10,
+        },
+    }
+}
+
+fn check(local: Option<&VersionSet>, intent: &Intent) -> Result<(), Refusal> {
+    (intent.apply)(
+        local,
+        &mut minter(2),
+        intent.write.clone(),
+        &intent.admission,
+    )
+    .map(drop)
+}
+
+#[test]
+fn with_little_space_new_data_is_refused_and_a_delete_is_not() {
+    let refused = check(None, &intent(1, Some("milk"), true, 100)).unwrap_err();
+    assert_eq!(refused, Refusal::Limit(Limit::DiskFull));
+    check(None, &intent(2, None, true, 100)).unwrap();
+    check(None, &intent(3, Some("milk"), false, 100)).unwrap();
+}
+
+#[test]
+fn a_write_done_already_is_answered_however_little_space_there_is() {
+    let done = put(None, &mut minter(1), 1, &[], Some("milk"));
+    check(Some(&done), &intent(1, Some("milk"), true, 1)).unwrap();
+}
+
+#[test]
+fn where_the_last_write_wins_one_version_is_not_too_many() {
+    let one = put(None, &mut minter(1), 1, &[], Some("milk"));
+    let mut second = intent(2, Some("eggs"), false, 1);
+    second.apply = lww::put;
+    second.write.stamp = Some(Stamp::at_ms(1));
+    check(Some(&one), &second).unwrap();
+}
+
+#[test]
+fn beyond_the_limit_of_siblings_only_a_write_that_has_seen_one_is_let_in() {
+    let mut minter = minter(1);
+    let one = put(None, &mut minter, 1, &[], Some("milk"));
+    let two = put(Some(&one), &mut minter, 2, &[], Some("eggs"));
+    let mut third = intent(3, Some("tea"), false, 2);
+    let refused = check(Some(&two), &third).unwrap_err();
+    assert_eq!(refused, Refusal::TooManySiblings(2));
+    third.write.context = one.context();
+    check(Some(&two), &third).unwrap();
+}
+
+#[test]
+fn beyond_the_limit_of_bytes_only_a_write_that_replaces_as_many_is_let_in() {
+    let mut minter = minter(1);
+    let one = put(None, &mut minter, 1, &[], Some("milk"));
+    let two = put(Some(&one), &mut minter, 2, &[], Some("eggs"));
+    let too_large = |held, bytes| {
+        Err(Refusal::SiblingsTooLarge {
+            held,
+            bytes,
+            bytes_max: 10,
+        })
+    };
+    let mut third = intent(3, Some("tea"), false, 100);
+    assert_eq!(check(Some(&two), &third), too_large(8, 3));
+    check(Some(&one), &third).unwrap();
+    third.write.context = one.context();
+    check(Some(&two), &third).unwrap();
+    let mut large = intent(4, Some("chocolate"), false, 100);
+    large.write.context = one.context();
+    assert_eq!(check(Some(&two), &large), too_large(4, 9));
+    large.write.context = two.context();
+    check(Some(&two), &large).unwrap();
+}
+
+#[test]
+fn the_adds_of_a_member_are_one_sibling_and_never_refuse_another() {
+    let mut minter = minter(1);
+    let one = put(None, &mut minter, 1, &[], Some(""));
+    let two = put(Some(&one), &mut minter, 2, &[], Some(""));
+    check(Some(&two), &intent(3, Some("tea"), false, 2)).unwrap();
+    let mut third = intent(3, Some(""), false, 1);
+    assert_eq!(check(Some(&two), &third), Err(Refusal::TooManySiblings(2)));
+    third.apply = set::add;
+    check(Some(&two), &third).unwrap();
+}
+
+#[test]
+fn only_live_versions_count_as_siblings() {
+    let mut minter = minter(1);
+    let mut expiring = write(1, Some("milk"));
+    expiring.expires_at_ms = Some(expiring.now_ms);
+    let one = coordinated(None, &mut minter, expiring);
+    let two = put(Some(&one), &mut minter, 2, &[], None);
+    check(Some(&two), &intent(3, Some("tea"), false, 1)).unwrap();
+    let three = put(Some(&two), &mut minter, 3, &[], Some("tea"));
+    let refused = check(Some(&three), &intent(4, Some("eggs"), false, 1));
+    assert_eq!(refused, Err(Refusal::TooManySiblings(1)));
+    check(Some(&three), &intent(5, None, false, 1)).unwrap();
+}
