@@ -63,7 +63,7 @@ async fn time_etcd(address: String) {
     time("etcd's watch", put, seen).await;
 }
 
-/// Returns the processor time that the process `id` has used so far.
+/// Returns the CPU time that the process `id` has used so far.
 fn used(id: &str) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{id}/stat")).unwrap();
     let ticks = stat.split(' ').skip(13).take(2);

@@ -123,7 +123,7 @@ def main():
     parser.add_argument("--seconds", type=int, default=6, help="length of each measurement of latency")
     parser.add_argument("--rate", type=int, default=300, help="puts a second, for latency")
     parser.add_argument("--values", type=int, default=2_000, help="values of 10 kB, for the bytes")
-    parser.add_argument("--keys", type=int, default=100_000, help="keys that are written during the cut")
+    parser.add_argument("--keys", type=int, default=100_000, help="keys that are written during the network partition")
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args()
     if not args.inside:

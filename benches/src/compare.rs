@@ -69,7 +69,7 @@ impl Quantity {
         match self {
             Self::Throughput => "throughput".to_owned(),
             Self::Latency { .. } => self.name().replace("p999", "p99.9"),
-            Self::CpuPerOp => "processor per op".to_owned(),
+            Self::CpuPerOp => "CPU per op".to_owned(),
         }
     }
 

@@ -149,7 +149,7 @@ async fn floods(
     let all = options.connections;
     let step = options.duration / 12;
     for (name, count, bytes, manner) in [
-        ("strangers", all, "GET /".to_owned(), Returns),
+        ("unauthenticated", all, "GET /".to_owned(), Returns),
         ("waiters", all, head("GET", "never?wait=1h", 0), Returns),
         (
             "busy readers",

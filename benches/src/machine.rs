@@ -36,7 +36,7 @@ pub(crate) fn fdatasync_p50(dir: &Path) -> io::Result<Duration> {
     Ok(times[SYNCS / 2])
 }
 
-/// Describes the machine: processor, memory, kernel and load.
+/// Describes the machine: CPU, memory, kernel and load.
 pub(crate) fn environment() -> Value {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {

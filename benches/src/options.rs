@@ -197,7 +197,7 @@ pub(crate) struct RunOptions {
     #[arg(long, default_value = "quorate")]
     pub(crate) target: TargetStore,
     /// Another store to measure afterwards with the same load, and to compare; repeatable. Append
-    /// `?pid=P,...` to measure the processor time of its processes.
+    /// `?pid=P,...` to measure the CPU time of its processes.
     #[arg(long)]
     pub(crate) also: Vec<TargetStore>,
     /// Where to write the HTML report, one self-contained file.

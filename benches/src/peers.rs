@@ -122,7 +122,7 @@ fn settings(options: &PeersOptions) -> Result<String, ErrorBody> {
         "Servers and clients on one machine: {} cores of {}, Linux {}, `fdatasync` in {}, load average {} \
          before the start.",
         machine["cores"],
-        machine["cpu"].as_str().unwrap_or("an unknown processor"),
+        machine["cpu"].as_str().unwrap_or("an unknown CPU"),
         machine["kernel"].as_str().unwrap_or_default(),
         units::time(sync.as_secs_f64() * 1e6),
         machine["load_before"],

@@ -319,7 +319,7 @@ impl RunReport {
         if let Some(cpu) = self.cpu_us_per_op() {
             let [nodes, own] = [cpu, self.per_op(self.own_cpu)].map(units::time);
             lines.push(format!(
-                "processor: {nodes} per op in all nodes together, {own} in this process"
+                "CPU: {nodes} per op in all nodes together, {own} in this process"
             ));
             let memory = self.used.iter();
             let memory =

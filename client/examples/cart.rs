@@ -1,4 +1,4 @@
-//! A shopping cart that takes items on both sides of a cut network, and loses none.
+//! A shopping cart that takes items on both sides of a partitioned network, and loses none.
 //!
 //! Start a cluster with `quorate dev`, then: `cargo run --example cart -- anna milk eggs`
 

@@ -147,7 +147,7 @@ impl Link {
     }
 
     /// Returns the error of the last connection attempt during the backoff after it; otherwise `None`.
-    pub(crate) fn resting(&self, now: Instant) -> Option<DialError> {
+    pub(crate) fn backoff_error(&self, now: Instant) -> Option<DialError> {
         let tries = self.tries();
         let (error, until) = tries.failed.as_ref()?;
         (now < *until).then(|| error.clone())
@@ -213,7 +213,7 @@ impl Link {
     /// Whether the maintenance task should connect to the node.
     pub(crate) fn wants_dial(&self, now: Instant) -> bool {
         self.wanted.load(Ordering::Relaxed)
-            && self.resting(now).is_none()
+            && self.backoff_error(now).is_none()
             && self.lane().is_none()
             && self.dialling.try_lock().is_ok()
     }

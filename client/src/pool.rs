@@ -276,7 +276,7 @@ impl Pool {
         if let Some(lane) = link.lane() {
             return Ok(lane);
         }
-        if let Some(error) = link.resting(Instant::now()) {
+        if let Some(error) = link.backoff_error(Instant::now()) {
             return Err(error);
         }
         let epoch = self.epoch();

@@ -24,7 +24,7 @@ use crate::tls::{Credentials, TlsError};
 pub struct Profile {
     /// The host:port of some nodes; the client learns the others from the ring.
     pub nodes: Vec<String>,
-    /// The certificate of the cluster's authority.
+    /// The certificate of the cluster's CA.
     pub ca: PathBuf,
     /// The client's certificate.
     pub cert: PathBuf,

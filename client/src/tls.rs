@@ -1,7 +1,7 @@
 //! Mutual TLS: loads certificates, and decides which peers are accepted.
 //!
 //! Every connection needs certificates of the same cluster on both sides. Clients and nodes share
-//! the authority, and differ by the role in their certificate. The role must fit the protocol:
+//! the CA, and differ by the role in their certificate. The role must fit the protocol:
 //! `quorate/1` for clients, `quorate-peer/1` between nodes. The node decides what each role may do.
 //!
 //! Only TLS 1.3 is allowed. Early data could be replayed, and resumption would skip the check of
@@ -106,9 +106,9 @@ pub enum TlsError {
     /// Certificate and key do not match, or one of them is unusable.
     #[error("the certificates cannot be used: {0}")]
     Rustls(#[from] rustls::Error),
-    /// The certificate of the authority cannot be used.
+    /// The certificate of the CA cannot be used.
     #[error("the certificate authority cannot be used: {0}")]
-    Authority(#[from] rustls::server::VerifierBuilderError),
+    Ca(#[from] rustls::server::VerifierBuilderError),
     /// The crypto provider lacks the cipher suite that QUIC starts with.
     #[error("the crypto provider does not do QUIC: {0}")]
     Provider(#[from] NoInitialCipherSuite),
@@ -137,11 +137,11 @@ fn protocol(alpn: Alpn) -> &'static str {
 pub struct Expiry {
     /// The expiry of this process's own certificate.
     pub own: u64,
-    /// The expiry of the authority's certificate; the latest expiry if there are several certificates.
-    pub authority: u64,
+    /// The expiry of the CA's certificate; the latest expiry if there are several certificates.
+    pub ca: u64,
 }
 
-/// A certificate with its key, and the authority whose certificates are accepted.
+/// A certificate with its key, and the CA whose certificates are accepted.
 #[derive(Debug)]
 pub struct Credentials {
     roots: Arc<RootCertStore>,
@@ -154,7 +154,7 @@ pub struct Credentials {
 }
 
 impl Credentials {
-    /// Loads the authority, the certificate (with intermediates, if any) and the private key, all
+    /// Loads the CA, the certificate (with intermediates, if any) and the private key, all
     /// PEM.
     ///
     /// # Errors
@@ -162,14 +162,14 @@ impl Credentials {
     /// If a file is missing or malformed, if other users can read the key, or if the certificate
     /// has no valid identity.
     pub fn load(ca: &Path, certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let authorities = certificates(ca)?;
+        let cas = certificates(ca)?;
         let chain = certificates(certificate)?;
-        Self::new(authorities, chain, private_key(key)?)
+        Self::new(cas, chain, private_key(key)?)
     }
 
-    /// Uses an authority, certificate and key that are already in memory.
+    /// Uses a CA, certificate and key that are already in memory.
     pub fn new(
-        authorities: Vec<CertificateDer<'static>>,
+        cas: Vec<CertificateDer<'static>>,
         chain: Vec<CertificateDer<'static>>,
         key: PrivateKeyDer<'static>,
     ) -> Result<Self, TlsError> {
@@ -178,14 +178,14 @@ impl Credentials {
         let identity = Identity::of(own)?;
         let mut expiry = Expiry {
             own: Identity::expiry(own)?,
-            authority: 0,
+            ca: 0,
         };
         let mut trusted_issuers = Vec::new();
-        for authority in authorities {
+        for ca in cas {
             // A CA signs its own certificate.
-            trusted_issuers.push(Identity::issuer(&authority)?);
-            expiry.authority = expiry.authority.max(Identity::expiry(&authority)?);
-            roots.add(authority)?;
+            trusted_issuers.push(Identity::issuer(&ca)?);
+            expiry.ca = expiry.ca.max(Identity::expiry(&ca)?);
+            roots.add(ca)?;
         }
         trusted_issuers.sort_unstable();
         Ok(Self {
@@ -205,7 +205,7 @@ impl Credentials {
         &self.identity
     }
 
-    /// When this process's certificate and the authority's certificate expire.
+    /// When this process's certificate and the CA's certificate expire.
     #[must_use]
     pub const fn expiry(&self) -> Expiry {
         self.expiry
@@ -275,7 +275,7 @@ impl Credentials {
 }
 
 /// The TLS configuration of a server whose clients have no certificates and authenticate in another
-/// way. The server's certificate may be from any authority.
+/// way. The server's certificate may be from any CA.
 pub fn open_server_config(
     certificate: &Path,
     key: &Path,

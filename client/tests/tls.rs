@@ -13,7 +13,7 @@ use quorate_client::{
 };
 use rcgen::ExtendedKeyUsagePurpose;
 
-use support::{Authority, CLUSTER, credentials_of, usages, wait_until};
+use support::{CLUSTER, CertificateAuthority, credentials_of, usages, wait_until};
 
 const LOOPBACK: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 0);
@@ -81,11 +81,11 @@ async fn meet_for(node: &Credentials, client: &Credentials, alpn: Alpn) -> Meeti
 
 #[tokio::test]
 async fn every_role_may_use_the_protocol_meant_for_it_and_no_other() {
-    let authority = Authority::new();
-    let node = authority.credentials(CLUSTER, Role::Node, "n1");
+    let ca = CertificateAuthority::new();
+    let node = ca.credentials(CLUSTER, Role::Node, "n1");
     for role in [Role::Read, Role::Write, Role::Admin, Role::Node] {
         for alpn in [Alpn::Client, Alpn::Peer] {
-            let client = authority.credentials(CLUSTER, role, "other");
+            let client = ca.credentials(CLUSTER, role, "other");
             let meeting = meet_for(&node, &client, alpn).await;
             if (role == Role::Node) == (alpn == Alpn::Peer) {
                 let (identity, seen) = meeting.accepted.unwrap();
@@ -101,8 +101,8 @@ async fn every_role_may_use_the_protocol_meant_for_it_and_no_other() {
 
 #[tokio::test]
 async fn of_several_addresses_the_one_that_answers_is_used() {
-    let authority = Authority::new();
-    let node = authority.credentials(CLUSTER, Role::Node, "n1");
+    let ca = CertificateAuthority::new();
+    let node = ca.credentials(CLUSTER, Role::Node, "n1");
     let (server, address) = server(&node);
     tokio::spawn(async move {
         let connection = server.accept().await.unwrap().await.unwrap();
@@ -111,7 +111,7 @@ async fn of_several_addresses_the_one_that_answers_is_used() {
     // One address that cannot be reached, and one that never answers.
     let silent = std::net::UdpSocket::bind(LOOPBACK).unwrap();
     let addresses = ["[::1]:1".parse().unwrap(), silent.local_addr().unwrap()];
-    let client = authority.credentials(CLUSTER, Role::Read, "c");
+    let client = ca.credentials(CLUSTER, Role::Read, "c");
     let config = client.client_config(Alpn::Client, None).unwrap();
     let dialler = Endpoint::client(LOOPBACK).unwrap();
     let all = addresses.into_iter().chain([address]);
@@ -124,9 +124,9 @@ async fn of_several_addresses_the_one_that_answers_is_used() {
 
 #[tokio::test]
 async fn packets_grow_to_what_the_path_carries() {
-    let authority = Authority::new();
-    let (server, address) = server(&authority.credentials(CLUSTER, Role::Node, "n1"));
-    let client = authority.credentials(CLUSTER, Role::Read, "me");
+    let ca = CertificateAuthority::new();
+    let (server, address) = server(&ca.credentials(CLUSTER, Role::Node, "n1"));
+    let client = ca.credentials(CLUSTER, Role::Read, "me");
     let config = client.client_config(Alpn::Client, None).unwrap();
     let endpoint = transport::dialler().unwrap();
     let dial = transport::connect_any(&endpoint, &config, std::iter::once(address));
@@ -143,9 +143,9 @@ async fn packets_grow_to_what_the_path_carries() {
 }
 
 #[tokio::test]
-async fn a_certificate_of_another_authority_is_refused_by_both_sides() {
-    let ours = Authority::new();
-    let theirs = Authority::new();
+async fn a_certificate_of_another_ca_is_refused_by_both_sides() {
+    let ours = CertificateAuthority::new();
+    let theirs = CertificateAuthority::new();
     let node = ours.credentials(CLUSTER, Role::Node, "n1");
     let foreign = theirs.credentials(CLUSTER, Role::Admin, "c");
     let meeting = meet_for(&node, &foreign, Alpn::Client).await;
@@ -167,18 +167,18 @@ async fn a_certificate_of_another_authority_is_refused_by_both_sides() {
 
 #[tokio::test]
 async fn an_expired_and_a_future_certificate_are_refused() {
-    let authority = Authority::new();
-    let node = authority.credentials(CLUSTER, Role::Node, "n1");
-    let client = authority.credentials(CLUSTER, Role::Admin, "c");
+    let ca = CertificateAuthority::new();
+    let node = ca.credentials(CLUSTER, Role::Node, "n1");
+    let client = ca.credentials(CLUSTER, Role::Admin, "c");
     for (from, until) in [(2000, 2001), (2900, 2901)] {
         let change = |params: &mut rcgen::CertificateParams| {
             params.not_before = rcgen::date_time_ymd(from, 1, 1);
             params.not_after = rcgen::date_time_ymd(until, 1, 1);
         };
-        let bad = authority.changed_credentials(CLUSTER, Role::Admin, "c", change);
+        let bad = ca.changed_credentials(CLUSTER, Role::Admin, "c", change);
         let meeting = meet_for(&node, &bad, Alpn::Client).await;
         assert!(meeting.accepted.is_err() && meeting.dialled.is_err());
-        let bad = authority.changed_credentials(CLUSTER, Role::Node, "n1", change);
+        let bad = ca.changed_credentials(CLUSTER, Role::Node, "n1", change);
         let meeting = meet_for(&bad, &client, Alpn::Client).await;
         assert!(meeting.accepted.is_err() && meeting.dialled.is_err());
     }
@@ -186,15 +186,15 @@ async fn an_expired_and_a_future_certificate_are_refused() {
 
 #[tokio::test]
 async fn a_certificate_of_another_cluster_is_refused_by_both_sides() {
-    let authority = Authority::new();
-    let node = authority.credentials(CLUSTER, Role::Node, "n1");
+    let ca = CertificateAuthority::new();
+    let node = ca.credentials(CLUSTER, Role::Node, "n1");
     for role in [Role::Admin, Role::Node] {
         let alpn = if role == Role::Node {
             Alpn::Peer
         } else {
             Alpn::Client
         };
-        let other = authority.credentials(CLUSTER + 1, role, "c");
+        let other = ca.credentials(CLUSTER + 1, role, "c");
         let meeting = meet_for(&node, &other, alpn).await;
         assert!(meeting.dialled.unwrap_err().contains("Cluster"));
         assert!(meeting.accepted.is_err());
@@ -203,10 +203,10 @@ async fn a_certificate_of_another_cluster_is_refused_by_both_sides() {
 
 #[tokio::test]
 async fn a_client_without_a_certificate_is_refused() {
-    let authority = Authority::new();
-    let node = authority.credentials(CLUSTER, Role::Node, "n1");
+    let ca = CertificateAuthority::new();
+    let node = ca.credentials(CLUSTER, Role::Node, "n1");
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(authority.der()).unwrap();
+    roots.add(ca.der()).unwrap();
     let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -217,7 +217,7 @@ async fn a_client_without_a_certificate_is_refused() {
     let crypto = quinn::crypto::rustls::QuicClientConfig::try_from(tls).unwrap();
     let config = quinn::ClientConfig::new(std::sync::Arc::new(crypto));
     // The dialling side asks for a host name, which this certificate contains.
-    let named = authority.changed_credentials(CLUSTER, Role::Node, "n1", |params| {
+    let named = ca.changed_credentials(CLUSTER, Role::Node, "n1", |params| {
         let name = SERVER_NAME.try_into().unwrap();
         params.subject_alt_names.push(rcgen::SanType::DnsName(name));
     });
@@ -229,38 +229,38 @@ async fn a_client_without_a_certificate_is_refused() {
 
 #[tokio::test]
 async fn a_client_does_not_pass_for_a_node() {
-    let authority = Authority::new();
-    let client = authority.credentials(CLUSTER, Role::Admin, "c");
-    let uri = authority
+    let ca = CertificateAuthority::new();
+    let client = ca.credentials(CLUSTER, Role::Admin, "c");
+    let uri = ca
         .credentials(CLUSTER, Role::Write, "n1")
         .identity()
         .to_uri();
-    let (certificate, key) = authority.issue(&[uri], usages(Role::Node), |_| {});
-    let sly = credentials_of(&authority, &certificate, &key);
+    let (certificate, key) = ca.issue(&[uri], usages(Role::Node), |_| {});
+    let sly = credentials_of(&ca, &certificate, &key);
     let meeting = meet_for(&sly, &client, Alpn::Client).await;
     assert!(meeting.dialled.unwrap_err().contains("NotANode"));
 }
 
 #[tokio::test]
 async fn key_usage_is_checked() {
-    let authority = Authority::new();
-    let client = authority.credentials(CLUSTER, Role::Admin, "c");
-    let uri = authority
+    let ca = CertificateAuthority::new();
+    let client = ca.credentials(CLUSTER, Role::Admin, "c");
+    let uri = ca
         .credentials(CLUSTER, Role::Node, "n1")
         .identity()
         .to_uri();
     let usage = [ExtendedKeyUsagePurpose::ClientAuth];
-    let (certificate, key) = authority.issue(&[uri], &usage, |_| {});
-    let node = credentials_of(&authority, &certificate, &key);
+    let (certificate, key) = ca.issue(&[uri], &usage, |_| {});
+    let node = credentials_of(&ca, &certificate, &key);
     let meeting = meet_for(&node, &client, Alpn::Client).await;
     assert!(meeting.dialled.is_err());
 }
 
 #[tokio::test]
 async fn a_node_that_is_not_the_one_expected_is_refused() {
-    let authority = Authority::new();
-    let node = authority.credentials(CLUSTER, Role::Node, "n1");
-    let peer = authority.credentials(CLUSTER, Role::Node, "n2");
+    let ca = CertificateAuthority::new();
+    let node = ca.credentials(CLUSTER, Role::Node, "n1");
+    let peer = ca.credentials(CLUSTER, Role::Node, "n2");
     for (expected, good) in [("n1", true), ("n3", false)] {
         let config = peer.client_config(Alpn::Peer, Some(expected)).unwrap();
         assert_eq!(meet(&node, config).await.dialled.is_ok(), good);
@@ -269,24 +269,21 @@ async fn a_node_that_is_not_the_one_expected_is_refused() {
 
 #[test]
 fn a_certificate_names_exactly_one_identity() {
-    let authority = Authority::new();
-    let node = authority
-        .credentials(CLUSTER, Role::Node, "n1")
-        .identity()
-        .clone();
+    let ca = CertificateAuthority::new();
+    let node = ca.credentials(CLUSTER, Role::Node, "n1").identity().clone();
     for (uris, count) in [
         (vec![], 0),
         (vec!["https://example.org/".to_owned()], 0),
         (vec![node.to_uri(), node.to_uri()], 2),
     ] {
-        let (certificate, _) = authority.issue(&uris, &[], |_| {});
+        let (certificate, _) = ca.issue(&uris, &[], |_| {});
         assert_eq!(
             Identity::of(certificate.der()),
             Err(IdentityError::NotOne(count))
         );
     }
     let uris = [node.to_uri(), "https://example.org/".to_owned()];
-    let (certificate, _) = authority.issue(&uris, &[], |_| {});
+    let (certificate, _) = ca.issue(&uris, &[], |_| {});
     assert_eq!(Identity::of(certificate.der()), Ok(node));
 }
 
@@ -296,13 +293,10 @@ fn files_are_read_and_an_open_key_is_refused() {
 
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
-    let authority = Authority::new();
-    let node = authority
-        .credentials(CLUSTER, Role::Node, "n1")
-        .identity()
-        .clone();
-    let (certificate, key) = authority.issue(&[node.to_uri()], usages(Role::Node), |_| {});
-    std::fs::write(path("ca.pem"), authority.pem()).unwrap();
+    let ca = CertificateAuthority::new();
+    let node = ca.credentials(CLUSTER, Role::Node, "n1").identity().clone();
+    let (certificate, key) = ca.issue(&[node.to_uri()], usages(Role::Node), |_| {});
+    std::fs::write(path("ca.pem"), ca.pem()).unwrap();
     std::fs::write(path("node.pem"), certificate.pem()).unwrap();
     std::fs::write(path("node.key"), key.serialize_pem()).unwrap();
     let mode = |mode| {

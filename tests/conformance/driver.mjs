@@ -7,7 +7,7 @@ import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 import { Client, QuorateError } from "../../client/js/dist/index.js";
 
-const PATIENCE_MS = 180_000;
+const TIMEOUT_MS = 180_000;
 let db, begun, lock, feed;
 
 const camelCase = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
@@ -86,7 +86,7 @@ function show(result = {}) {
 }
 
 for await (const line of createInterface(process.stdin)) {
-  const hangs = setTimeout(PATIENCE_MS, new Error("the call does not end"));
+  const hangs = setTimeout(TIMEOUT_MS, new Error("the call does not end"));
   console.log(JSON.stringify(await Promise.race([call(...JSON.parse(line)), hangs]).then(show, show)));
 }
 process.exit();

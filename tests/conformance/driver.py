@@ -13,7 +13,7 @@ import quorate_client
 from quorate_client import Entry, Got, QuorateError, Written
 
 IS_ASYNC = sys.argv[1] == "AsyncClient"
-PATIENCE_SECONDS = 180
+TIMEOUT_SECONDS = 180
 
 
 async def invoke(function, *words, **options):
@@ -29,7 +29,7 @@ async def next_of(iterator):
 class Driver:
     async def answer(self, verb, terms):
         try:
-            return self.show(await asyncio.wait_for(self.call(verb, **terms), PATIENCE_SECONDS))
+            return self.show(await asyncio.wait_for(self.call(verb, **terms), TIMEOUT_SECONDS))
         except Exception as error:
             return self.show(error)
 

@@ -7,7 +7,7 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, PATIENCE, wait_until, words};
+use quorate_harness::{Dev, WAIT_MAX, wait_until, words};
 use serde_json::json;
 
 use crate::{
@@ -21,7 +21,7 @@ fn token(dev: &Dev, options: &str) -> String {
 }
 
 fn connect(dev: &Dev, token: &str) -> Redis {
-    Redis::connect(dev.ports.redis(1), token, PATIENCE).unwrap()
+    Redis::connect(dev.ports.redis(1), token, WAIT_MAX).unwrap()
 }
 
 fn send(client: &HttpClient, head: &str) -> BufReader<TcpStream> {

@@ -206,7 +206,7 @@ fn tokens_say_who_may_do_what() {
     let expired = with(&["--role", "admin", "--name", "late", "--expires", "0s"]);
     let web = HttpClient::of(&dev, 2);
     let forged = web.token.replace("quorate1.A", "quorate1.B");
-    for stranger in [
+    for outsider in [
         expired,
         web.with_token(""),
         web.with_token("quorate1."),
@@ -225,13 +225,13 @@ fn tokens_say_who_may_do_what() {
             "/v1/explain/default/k",
             "/events",
         ] {
-            let answer = stranger.get(path, &[]);
+            let answer = outsider.get(path, &[]);
             assert_eq!(answer.status, 401, "{path}");
             assert!(answer.header("www-authenticate").is_some());
         }
-        assert_eq!(stranger.put("/kv/default/k", b"w", &[]).status, 401);
+        assert_eq!(outsider.put("/kv/default/k", b"w", &[]).status, 401);
         for open in ["/health/live", "/health/ready", "/metrics"] {
-            assert_eq!(stranger.get(open, &[]).status, 200, "{open}");
+            assert_eq!(outsider.get(open, &[]).status, 200, "{open}");
         }
     }
 }
@@ -473,7 +473,7 @@ fn each_operation_of_a_batch_has_its_own_outcome() {
 }
 
 #[test]
-fn a_token_is_taken_back_and_certificates_are_read_again_at_sighup() {
+fn a_token_is_revoked_and_certificates_are_read_again_at_sighup() {
     let dev = Dev::start();
     let made = dev.ok(&["tls", "token", "--ca", "quorate-dev/ca", "--role", "write"]);
     let token = &made.json["token"];

@@ -7,7 +7,7 @@ use std::{
 };
 
 use quorate_client::{Client, ErrorCode};
-use quorate_harness::{Dev, PATIENCE, signal, wait_until, words};
+use quorate_harness::{Dev, WAIT_MAX, signal, wait_until, words};
 
 use crate::http::ask::{HttpClient, read_response};
 
@@ -49,7 +49,7 @@ fn rest(mut socket: Socket) -> String {
 
 fn redis(dev: &Dev, token: &str, command: &str) -> Socket {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
     stream
         .write_all(format!("AUTH {token}\r\n{command}\r\n").as_bytes())
         .unwrap();
@@ -225,7 +225,7 @@ async fn a_revoked_certificate_loses_its_connections_also_after_a_renewal() {
         }
     };
     assert_eq!(
-        tokio::time::timeout(PATIENCE, closed).await,
+        tokio::time::timeout(WAIT_MAX, closed).await,
         Ok(ErrorCode::Denied)
     );
     let refused = dev.refused(

@@ -13,7 +13,7 @@ use quorate_wire::{
     AccessChange, AccessRequest, ErrorCode, Grant, Request, Response, RingRequest, Subject,
 };
 
-use crate::buckets::patient;
+use crate::buckets::with_long_timeouts;
 
 const TIMEOUT_MS: u32 = 5_000;
 
@@ -62,7 +62,7 @@ fn revoked(story: &Story, node: usize) -> Vec<String> {
 
 #[test]
 fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
-    let mut story = patient(590, 0);
+    let mut story = with_long_timeouts(590, 0);
     story.world.crash(3, None);
     story.world.isolate(4);
     assert_eq!(revoke(&mut story, 0, "ann").unwrap(), ["n4", "n5"]);
@@ -76,7 +76,7 @@ fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
         ["ann"],
         "it is known before any message arrives"
     );
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.world.start(3);
     story.wait(20_000);
     for node in 0..5 {
@@ -88,7 +88,7 @@ fn a_revocation_names_the_nodes_that_miss_it_and_reaches_them_later() {
 #[test]
 fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
     for (seed, phase) in (591..597).zip([Phase::Moving, Phase::Switched].into_iter().cycle()) {
-        let mut story = patient(seed, 1);
+        let mut story = with_long_timeouts(seed, 1);
         let (written, _) = story.put(0, 0, None);
         let digest = story.stage(0, &[(Stage::Join, 5), (Stage::Leave, 4)]);
         story.start_ring(0, commit(&digest));
@@ -99,7 +99,7 @@ fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
         assert_eq!(revoke(&mut story, 2, "bob").unwrap(), ["n6"]);
         story.hear(first);
         assert_eq!(story.config().phase, phase);
-        story.world.network.mend();
+        story.world.network.restore_links();
         story.wait_until_settled();
         for node in 0..6 {
             assert_eq!(revoked(&story, node), ["ann", "bob"]);
@@ -112,7 +112,7 @@ fn concurrent_revocations_all_hold_and_harm_no_step_of_a_ring_change() {
 /// The survivor has voted for the second revocation, and has not heard that it was chosen.
 #[test]
 fn a_forced_commit_keeps_the_revocations() {
-    let mut story = patient(597, 0);
+    let mut story = with_long_timeouts(597, 0);
     story.wait(20_000);
     revoke(&mut story, 0, "ann").unwrap();
     story.world.crash(3, None);

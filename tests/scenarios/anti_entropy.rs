@@ -63,7 +63,7 @@ fn one_side_of_a_partition_wrote_a_thousand_keys() {
         missed += u64::from(owners.into_iter().any(|owner| owner == away));
     }
     assert!(missed > 100);
-    story.world.network.mend();
+    story.world.network.restore_links();
     wait_until_equal(&mut story, 0..1_000);
     let moved = moved(&story);
     assert!(missed <= moved + 20, "{moved} moved of {missed} missed");

@@ -17,7 +17,7 @@ use quorate_wire::{BucketChange, BucketInfo, BucketOptions, BucketRequest, Error
 type BucketResult = Result<BucketInfo, Option<ErrorBody>>;
 
 /// Returns a cluster of five members and `spare` further nodes, whose clients have a long timeout.
-pub(crate) fn patient(seed: u64, spare: usize) -> Story {
+pub(crate) fn with_long_timeouts(seed: u64, spare: usize) -> Story {
     let mut options = Options::calm(seed);
     options.spare = spare;
     options.workload.timeout = Duration::from_secs(10);
@@ -59,7 +59,7 @@ fn shown(story: &mut Story, node: usize, name: &str) -> BucketResult {
 #[test]
 fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
     for seed in 0..6 {
-        let mut story = patient(370 + seed, 0);
+        let mut story = with_long_timeouts(370 + seed, 0);
         let asked = [(0, 1), (3, 3)].map(|(node, n)| story.start_bucket(node, create("b", n)));
         let told = asked.map(|serial| story.hear_bucket(serial));
         let codes = told.each_ref().map(code);
@@ -89,7 +89,7 @@ fn of_two_who_make_one_bucket_one_is_told_that_it_is_there() {
 /// minority learns of it afterwards.
 #[test]
 fn a_bucket_is_made_by_the_side_with_the_majority_only() {
-    let mut story = patient(376, 0);
+    let mut story = with_long_timeouts(376, 0);
     for (few, many) in [3, 4]
         .iter()
         .flat_map(|few| [0, 1, 2].map(|many| (*few, many)))
@@ -121,7 +121,7 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
         code(&story.hear_bucket(refused)),
         Some(ErrorCode::Unavailable)
     );
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(20_000);
     for node in 0..5 {
         assert_eq!(
@@ -141,7 +141,7 @@ fn a_bucket_is_made_by_the_side_with_the_majority_only() {
 /// Creating a bucket waits for the end of a ring change, and fails if its deadline passes first.
 #[test]
 fn a_bucket_waits_for_the_end_of_a_ring_change() {
-    let mut story = patient(378, 2);
+    let mut story = with_long_timeouts(378, 2);
     let digest = story.stage(0, &[(Stage::Join, 5)]);
     story.ring(0, commit(&digest)).expect("it is agreed on");
     assert_ne!(story.config().phase, Phase::Stable);
@@ -159,7 +159,7 @@ fn a_bucket_waits_for_the_end_of_a_ring_change() {
     let asked = story.start_bucket(2, create("c", 2));
     let told = story.hear_bucket(asked);
     assert_eq!(code(&told), Some(ErrorCode::Conflict), "{told:?}");
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait_until_settled();
     assert_eq!(
         code(&shown(&mut story, 6, "c")),
@@ -175,7 +175,7 @@ fn a_bucket_waits_for_the_end_of_a_ring_change() {
 #[test]
 fn a_bucket_that_is_dropped_while_a_node_is_down_leaves_nothing() {
     for seed in 380..384 {
-        let mut story = patient(seed, 0);
+        let mut story = with_long_timeouts(seed, 0);
         let records = |story: &Story| {
             let disks = story.world.processes.iter().map(|process| &process.disk);
             disks.filter_map(Disk::objects).flatten().count()

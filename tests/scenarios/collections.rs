@@ -187,7 +187,7 @@ fn lose_until_repaired(story: &mut Story, place: usize, item: u32, mut watch: im
 }
 
 #[test]
-fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_rests() {
+fn a_pair_does_not_count_as_agreed_while_a_leaf_that_differs_backs_off() {
     let mut options = Options::calm(4);
     options.disk.read_mean = 50_000_000;
     let mut story = with_a_collection(options);
@@ -237,7 +237,7 @@ fn a_read_that_hangs_during_a_walk_does_not_delay_the_next_repair() {
         story.wait(1_000);
         story.world.stored(victim, 301).is_some()
     });
-    assert!(is_repaired, "the leaf still rests");
+    assert!(is_repaired, "the leaf still backs off");
     story.world.start(third);
     story.end();
 }

@@ -145,7 +145,7 @@ impl Hits {
     }
 
     fn heal(&mut self) {
-        self.story.world.network.mend();
+        self.story.world.network.restore_links();
         self.story.wait(10_000);
     }
 
@@ -233,7 +233,7 @@ fn a_fallback_that_reaches_an_owner_passes_the_write_on() {
 }
 
 #[test]
-fn a_fallback_keeps_its_share_while_links_flap() {
+fn a_fallback_keeps_its_shard_while_links_flap() {
     let mut hits = Hits::new(0);
     for _ in 0..4 {
         hits.count_on_fallbacks();
@@ -243,7 +243,7 @@ fn a_fallback_keeps_its_share_while_links_flap() {
 }
 
 #[test]
-fn hints_that_pass_a_fallback_with_a_share_add_no_shares() {
+fn hints_that_pass_a_fallback_with_a_shard_add_no_shards() {
     let mut hits = Hits::new(0);
     hits.count_on_fallbacks();
     let owners = hits.owners.clone();
@@ -254,14 +254,15 @@ fn hints_that_pass_a_fallback_with_a_share_add_no_shares() {
         // The fallbacks deliver their hints, so the next ones arrive where nothing is stored.
         hits.story.wait(3_000);
     }
-    // Two owners and one fallback have counted. After the cut, a fold would hide any empty shards.
+    // Two owners and one fallback have counted. After the network partition, a fold would hide any empty
+    // shards.
     assert_eq!(hits.shards(), 3);
     hits.heal();
     assert_eq!(hits.value(), Some(22));
 }
 
 #[test]
-fn a_node_with_too_many_shares_lets_another_one_count() {
+fn a_node_with_too_many_shards_lets_another_one_count() {
     let mut hits = Hits::new(0);
     let owner = hits.owners[0];
     for _ in 0..5 {

@@ -113,7 +113,7 @@ fn a_replica_that_lacks_the_base_gets_the_record_also_after_the_write_has_ended(
     let (mut story, seen) = with_a_replica_behind(3);
     let [a, _, c] = owners(&story);
     let (seen, writes) = during(&mut story, |story| {
-        story.world.network.mend();
+        story.world.network.restore_links();
         story.world.network.clog(a, c, story.world.now + 30_000_000);
         overwrite(story, a, seen, 1)
     });
@@ -129,7 +129,7 @@ fn a_write_that_needs_a_replica_without_the_base_sends_it_the_record() {
     let (mut story, seen) = with_a_replica_behind(4);
     let [a, b, c] = owners(&story);
     let (_, writes) = during(&mut story, |story| {
-        story.world.network.mend();
+        story.world.network.restore_links();
         story.world.isolate(b);
         overwrite(story, a, seen, 1)
     });
@@ -244,7 +244,7 @@ fn a_strong_write_sends_only_its_own_operations() {
     let c = counter.owners[2];
     counter.story.world.isolate(c);
     counter.count(3);
-    counter.story.world.network.mend();
+    counter.story.world.network.restore_links();
     assert_eq!(kinds(counter.count(1)), [2, 1, 1]);
     let [first, third] = counter.records();
     assert_eq!(first, third, "it has the operations that it missed");
@@ -315,11 +315,11 @@ fn a_key_that_is_being_written_gets_its_lost_pieces_back() {
     assert!(story.world.processes[a].disk.rot_piece(&key));
     story.world.lose_block(a, KEY);
     story.world.processes[a].disk.set_slow(false);
-    // No other replica can mend the record.
+    // No other replica can repair the record.
     story.world.isolate(a);
     story.hear(serial);
     story.wait(1_000);
     assert!(story.world.record(a, KEY).is_some());
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.end();
 }

@@ -16,7 +16,7 @@ const KEY: u32 = 0;
 const MS: u64 = 1_000_000;
 const HOUR_MS: u64 = 3_600_000;
 
-fn patient(seed: u64, feed_ms: u64) -> Story {
+fn with_long_timeouts(seed: u64, feed_ms: u64) -> Story {
     let mut options = Options::calm(seed);
     (options.workload.timeout, options.data.feed_ms) = (Duration::from_secs(10), feed_ms);
     options.limits.tombstone_age = Duration::from_secs(20);
@@ -40,7 +40,7 @@ fn waiting(story: &Story, bucket: &str, unless: Option<Bytes>) -> Request {
 /// The write lands at every moment between a waiter's request and its first read.
 #[test]
 fn no_waiter_needs_its_five_seconds() {
-    let mut story = patient(1, 0);
+    let mut story = with_long_timeouts(1, 0);
     let mut seen = story.put(story.owner(KEY, 0), KEY, None).1.seen();
     for step in 0..300 {
         let op = story.prepare(KEY, false, Some(seen.clone()), Condition::None);
@@ -65,7 +65,7 @@ fn no_waiter_needs_its_five_seconds() {
 
 #[test]
 fn a_waiter_wakes_when_the_value_expires_and_only_once() {
-    let mut story = patient(2, 0);
+    let mut story = with_long_timeouts(2, 0);
     let create = BucketChange::Create(BucketOptions::default()).of("leases");
     story.ask(0, create.within(5_000), 5_000);
     let put = Request::Put(WriteRequest {
@@ -127,7 +127,7 @@ fn after_a_snapshot(story: &mut Story) -> Bytes {
 
 #[test]
 fn a_delete_is_handed_out_after_its_tombstone_was_collected() {
-    let mut story = patient(3, HOUR_MS);
+    let mut story = with_long_timeouts(3, HOUR_MS);
     let cursor = after_a_snapshot(&mut story);
     let seen = story.get(0, KEY, 2).seen();
     story.delete(0, KEY, seen);
@@ -142,7 +142,7 @@ fn a_delete_is_handed_out_after_its_tombstone_was_collected() {
 
 #[test]
 fn a_trim_voids_only_the_cursors_before_it_also_after_a_restart() {
-    let mut story = patient(4, 5_000);
+    let mut story = with_long_timeouts(4, 5_000);
     let before = after_a_snapshot(&mut story);
     story.put(story.owner(KEY, 0), KEY, None);
     story.wait(100);
@@ -170,7 +170,7 @@ fn a_trim_voids_only_the_cursors_before_it_also_after_a_restart() {
 
 #[test]
 fn a_feed_that_was_off_for_a_moment_voids_its_cursors() {
-    let mut story = patient(5, HOUR_MS);
+    let mut story = with_long_timeouts(5, HOUR_MS);
     let cursor = after_a_snapshot(&mut story);
     for (feed_ms, code) in [
         (0, ErrorCode::InvalidArgument),
@@ -191,7 +191,7 @@ fn a_feed_that_was_off_for_a_moment_voids_its_cursors() {
 
 #[test]
 fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
-    let mut story = patient(6, HOUR_MS);
+    let mut story = with_long_timeouts(6, HOUR_MS);
     let cursor = after_a_snapshot(&mut story);
     let [down, up] = [0, 1].map(|place| story.owner(KEY, place));
     story.world.crash(down, None);
@@ -212,7 +212,7 @@ fn a_node_that_is_down_causes_no_rewind_and_no_wait() {
 
 #[test]
 fn one_lost_disk_is_forgiven_and_two_unseen_ones_are_not() {
-    let mut story = patient(7, HOUR_MS);
+    let mut story = with_long_timeouts(7, HOUR_MS);
     let away = after_a_snapshot(&mut story);
     let mut cursor = away.clone();
     for node in [0, 1, 2] {
@@ -226,7 +226,7 @@ fn one_lost_disk_is_forgiven_and_two_unseen_ones_are_not() {
 
 #[test]
 fn the_log_of_a_distant_member_is_followed() {
-    let mut story = patient(8, HOUR_MS);
+    let mut story = with_long_timeouts(8, HOUR_MS);
     let mut cursor = after_a_snapshot(&mut story);
     story.world.network.slow(Some(4), 100);
     // The nodes learn how far it is.
@@ -239,7 +239,7 @@ fn the_log_of_a_distant_member_is_followed() {
 
 #[test]
 fn a_busy_log_does_not_keep_another_from_being_trimmed() {
-    let mut story = patient(9, 2_000);
+    let mut story = with_long_timeouts(9, 2_000);
     let options = BucketOptions {
         feed_ms: Some(2_000),
         n: Some(5),
@@ -316,7 +316,7 @@ fn follow(story: &mut Story, node: usize, cursor: &mut Bytes, pages: usize) -> O
 /// The one owner that is left takes writes, so the cursor moves although the feed cannot become current.
 #[test]
 fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
-    let mut story = patient(17, HOUR_MS);
+    let mut story = with_long_timeouts(17, HOUR_MS);
     let ([a, b, c], node) = cast(&story);
     let mut cursor = after_a_snapshot(&mut story);
     for owner in [b, c] {
@@ -353,14 +353,14 @@ fn a_feed_is_stalled_while_some_key_lacks_a_majority() {
 
 #[test]
 fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
-    let mut story = patient(18, HOUR_MS);
+    let mut story = with_long_timeouts(18, HOUR_MS);
     let ([alone, other, _], _) = cast(&story);
     let cursor = after_a_snapshot(&mut story);
     let seen = story.get(alone, KEY, 3).seen();
     let rest: Vec<usize> = (0..5).filter(|node| *node != alone).collect();
     part(&mut story, alone, &rest);
     story.put(other, KEY, None);
-    // The first page comes before the node has noticed the cut.
+    // The first page comes before the node has noticed the network partition.
     for _ in 0..2 {
         assert_eq!(
             page(&mut story, alone, &cursor),
@@ -401,9 +401,9 @@ fn a_node_that_is_cut_off_sends_its_consumers_and_waiters_away() {
 
 /// Only one owner rings, and the old answer of another one arrives after that.
 #[test]
-fn a_ring_during_the_read_of_a_waiter_is_not_lost() {
+fn a_notification_during_the_read_of_a_waiter_is_not_lost() {
     for step in 0..40 {
-        let mut story = patient(10, 0);
+        let mut story = with_long_timeouts(10, 0);
         let ([a, b, c], node) = cast(&story);
         let seen = story.put(a, KEY, None).1.seen();
         story.wait(100);
@@ -424,7 +424,7 @@ fn a_ring_during_the_read_of_a_waiter_is_not_lost() {
 #[test]
 fn a_name_is_read_from_the_owner_that_has_logged_it() {
     for step in 0..40 {
-        let mut story = patient(11, HOUR_MS);
+        let mut story = with_long_timeouts(11, HOUR_MS);
         let ([a, b, c], node) = cast(&story);
         let request = next_page(&after_a_snapshot(&mut story));
         part(&mut story, a, &[b, c]);
@@ -455,7 +455,7 @@ fn a_name_is_read_from_the_owner_that_has_logged_it() {
 /// The new directory has restarted less often than the old one, and is the only one in reach with the write.
 #[test]
 fn the_log_of_a_new_directory_is_read_from_its_beginning() {
-    let mut story = patient(12, HOUR_MS);
+    let mut story = with_long_timeouts(12, HOUR_MS);
     let ([a, b, c], node) = cast(&story);
     story.world.crash(a, None);
     story.world.start(a);
@@ -473,7 +473,7 @@ fn the_log_of_a_new_directory_is_read_from_its_beginning() {
 #[test]
 fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
     for is_rebuilding in [true, false] {
-        let mut story = patient(13, HOUR_MS);
+        let mut story = with_long_timeouts(13, HOUR_MS);
         let mut cursor = after_a_snapshot(&mut story);
         story.world.replace_directory(0, None, Image::default());
         story.world.start(0);
@@ -492,7 +492,7 @@ fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
         story.world.isolate(0);
         story.wait(10_000);
         follow(&mut story, 4, &mut cursor, 2);
-        story.world.network.mend();
+        story.world.network.restore_links();
         story.wait(60_000);
         story.world.replace_directory(1, None, Image::default());
         story.world.start(1);
@@ -507,7 +507,7 @@ fn a_lost_disk_is_not_forgiven_during_its_rebuild_or_while_a_log_is_unread() {
 
 #[test]
 fn a_page_that_waits_follows_a_new_configuration() {
-    let mut story = patient(14, HOUR_MS);
+    let mut story = with_long_timeouts(14, HOUR_MS);
     let request = Request::Feed(FeedRequest {
         wait_ms: 5_000,
         ..next_page(&after_a_snapshot(&mut story))
@@ -524,7 +524,7 @@ fn a_page_that_waits_follows_a_new_configuration() {
 
 #[test]
 fn a_record_and_its_entry_reach_the_disk_together() {
-    let mut story = patient(15, HOUR_MS);
+    let mut story = with_long_timeouts(15, HOUR_MS);
     let owner = story.owner(KEY, 0);
     let op = story.prepare(KEY, false, None, Condition::None);
     story.start(owner, op);
@@ -536,7 +536,7 @@ fn a_record_and_its_entry_reach_the_disk_together() {
 
 #[test]
 fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
-    let mut story = patient(16, HOUR_MS);
+    let mut story = with_long_timeouts(16, HOUR_MS);
     let (owners, node) = cast(&story);
     let mut cursor = after_a_snapshot(&mut story);
     for owner in owners {
@@ -557,7 +557,7 @@ fn a_consumer_does_not_pass_a_write_that_is_on_its_way_to_the_disk() {
 /// One owner has removed an expired value, and the others still hold it. Each page reads another pair.
 #[test]
 fn an_expired_value_does_not_come_back_after_its_removal() {
-    let mut story = patient(18, HOUR_MS);
+    let mut story = with_long_timeouts(18, HOUR_MS);
     let ([a, b, c], node) = cast(&story);
     let mut cursor = page(&mut story, node, &Bytes::new()).unwrap().cursor;
     let op = story.prepare(KEY, false, None, Condition::None);
@@ -579,7 +579,7 @@ fn an_expired_value_does_not_come_back_after_its_removal() {
     assert_eq!(follow(&mut story, node, &mut cursor, 1), Some(0));
     story.world.processes[b].disk.set_full(true);
 
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.world.isolate(a);
     story.wait(10_000);
     story.world.processes[c].disk.set_full(false);
@@ -587,9 +587,10 @@ fn an_expired_value_does_not_come_back_after_its_removal() {
     assert!(next.current && next.changes.is_empty(), "{next:?}");
 }
 
-/// The cut is too short for the node to notice. So only the renewal of its watchers can tell the waiter.
+/// The network partition is too short for the node to notice. So only the renewal of its watchers can tell
+/// the waiter.
 #[test]
-fn a_long_wait_outlives_its_listeners_and_notices_a_lost_ring() {
+fn a_long_wait_outlives_its_watchers_and_notices_a_lost_notification() {
     for (is_lost, within_ms) in [(false, 500), (true, 5_500)] {
         let mut options = Options::calm(17);
         options.workload.timeout = Duration::from_mins(1);
@@ -608,7 +609,7 @@ fn a_long_wait_outlives_its_listeners_and_notices_a_lost_ring() {
         }
         let (op, _) = story.put(owners[0], KEY, None);
         story.wait(100);
-        story.world.network.mend();
+        story.world.network.restore_links();
         assert_eq!(story.hear(waiter).ops(), [op]);
         assert!(story.world.now < began + within_ms * MS, "{is_lost}");
     }

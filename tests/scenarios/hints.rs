@@ -156,12 +156,12 @@ fn a_hint_stays_until_its_owner_has_it_on_disk() {
 fn hints_are_delivered_after_a_restart_without_traffic() {
     let mut story = Story::with(sloppy(117));
     let [a, b, c] = owners(&story);
-    let keepers = others(&story);
+    let holders = others(&story);
     kill(&mut story, &[b, c]);
     let (op, answer) = story.put(a, KEY, None);
     assert_eq!(answer.ops(), [op]);
     story.wait(200);
-    for &node in &keepers {
+    for &node in &holders {
         assert_eq!(hints(&story, node), 1);
         story.world.crash(node, None);
     }
@@ -169,7 +169,7 @@ fn hints_are_delivered_after_a_restart_without_traffic() {
     kill(&mut story, &[a]);
     start(&mut story, &[b, c]);
     assert!(story.world.record(b, KEY).is_none());
-    start(&mut story, &keepers);
+    start(&mut story, &holders);
     assert_eq!(hints_of_all(&story), 0);
     assert!(story.world.record(b, KEY).is_some() && story.world.record(c, KEY).is_some());
     story.end();
@@ -199,19 +199,19 @@ fn nobody_stands_in_where_that_is_forbidden() {
 fn a_holder_that_stood_still_deletes_nothing_new() {
     let mut story = Story::with(sloppy(144));
     let [a, b, c] = owners(&story);
-    let keepers = others(&story);
+    let holders = others(&story);
     kill(&mut story, &[b, c]);
     let (first, _) = story.put(a, KEY, None);
     for &node in &[b, c] {
         story.world.start(node);
     }
     story.wait(150);
-    story.world.pause(keepers[0]);
+    story.world.pause(holders[0]);
     story.wait(500);
     story.world.crash(b, None);
     story.world.crash(c, None);
     story.wait(3_000);
-    story.world.resume(keepers[0]);
+    story.world.resume(holders[0]);
     story.wait(20_000);
     let (second, answer) = story.put(a, KEY, None);
     assert!(answer.ops().contains(&second));
@@ -235,7 +235,7 @@ fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
     story.wait(10_000);
     let (op, answer) = story.put(a, KEY, None);
     assert_eq!(answer.ops(), [op], "two fallbacks");
-    story.world.network.mend();
+    story.world.network.restore_links();
     for owner in [b, c] {
         for other in &others {
             story.world.network.set_cut(*other, owner, true);
@@ -247,6 +247,6 @@ fn a_damaged_copy_is_recovered_by_what_is_kept_for_the_other_owners() {
     let record = story.world.record(a, KEY).expect("it was repaired");
     assert!(!record.suspect && record.version_set.siblings().len() == 1);
     assert_eq!(story.get(b, KEY, 3).ops(), [op]);
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.end();
 }

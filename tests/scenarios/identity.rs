@@ -53,7 +53,7 @@ fn a_wiped_node_counts_for_no_read_until_rebuilt() {
     let seen = story.get(a, KEY, 1).seen();
     let (second, answer) = story.put(a, KEY, Some(seen));
     assert_eq!(answer.ops(), [second], "it counts for writes");
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(10_000);
     assert!(is_named(&story.world, b));
     story.world.isolate(c);
@@ -133,7 +133,7 @@ fn a_new_directory_that_was_opened_again_is_believed_by_who_was_away() {
     }
     story.wait(5_000);
     assert_eq!(uuid(&story.world, b), new);
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(10_000);
     assert!(uuid(&story.world, b) == new && is_named(&story.world, b));
     story.end();
@@ -157,7 +157,7 @@ fn a_node_put_back_while_nobody_hears_it_is_told_later() {
     story.world.start(a);
     story.wait(5_000);
     assert_eq!(uuid(&story.world, a), before, "nobody could tell it");
-    story.world.network.mend();
+    story.world.network.restore_links();
     let read = story.get(b, KEY, 2).ops();
     assert!(
         read.contains(&second),

@@ -13,18 +13,18 @@
 //! | retries on busy keys; clients' clocks | `retries` |
 //! | readers behind | `sessions` |
 //! | who answers when some do not | `availability` |
-//! | both sides of a cut | `cuts` |
+//! | both sides of a cut | `network_partitions` |
 //! | grants and revocations | `access` |
 //! | several sites | `sites` |
 //! | paths that few seeds reach | `rare_paths` |
 //! | large values | `reads` |
 //! | what a write sends | `deltas` |
 //! | strong keys while members join, leave, and are lost | `strong` |
-//! | 8, 30 | no story: oracles W4 and W5 in every run, planted bug `merge_by_overwrite` |
+//! | 8, 30 | no story: oracles W4 and W5 in every run, mutant `merge_by_overwrite` |
 //! | 20, 22, 49 | real files: the store's conformance suite, golden files |
 //! | 40, 47 | real processes: `tests/process` |
 //! | 4, 10, 14 to 17 | `hints` |
-//! | 9 | no story: oracle W7 in every run, planted bug `hint_deleted_on_send` |
+//! | 9 | no story: oracle W7 in every run, mutant `hint_deleted_on_send` |
 //! | 11, 13, 36 to 38 | `ring`; 37 also `buckets` |
 //! | 6, 33, 44 | `gc` |
 //! | 7, 34, 48 once more | `quarantine` |
@@ -49,7 +49,6 @@ mod clients;
 mod clocks;
 mod collections;
 mod counters;
-mod cuts;
 mod deltas;
 mod feeds;
 mod gc;
@@ -59,6 +58,7 @@ mod maintenance;
 mod membership;
 mod merging;
 mod network;
+mod network_partitions;
 mod quarantine;
 mod rare_paths;
 mod reads;
@@ -147,7 +147,7 @@ fn a_retry_at_a_node_that_missed_everything_is_recognised() {
     let (first, _) = story.put(a, KEY, None);
     let seen = story.get(a, KEY, 2).seen();
     let (second, _) = story.put(b, KEY, Some(seen));
-    story.world.network.mend();
+    story.world.network.restore_links();
     let again = story.send(c, first);
     assert_eq!(again.ops(), [second], "it asked the others first");
     assert_eq!(story.world.history.op(first).dots.len(), 1, "minted once");
@@ -199,7 +199,7 @@ fn a_failed_write_surfaces_later_but_stays() {
         [],
         "nobody else has heard of it"
     );
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(10_000);
     assert_eq!(story.get(b, KEY, 3).ops(), [op]);
     story.world.isolate(a);

@@ -133,7 +133,7 @@ fn a_removed_member_does_not_return_with_the_first_attempt_of_its_add() {
         apply(&mut story, Update::Add, 20, true);
         let seen = read(&mut story, 3);
         remove(&mut story, seen);
-        story.world.network.mend();
+        story.world.network.restore_links();
         story.wait(20_000);
         assert_eq!(read(&mut story, 5).siblings, []);
     }
@@ -186,7 +186,7 @@ fn an_add_that_no_removal_has_seen_stays() {
         retried,
         "a known retry changes nothing"
     );
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(20_000);
     assert_eq!(read(&mut story, 5).siblings.len(), 1);
 }
@@ -233,7 +233,7 @@ fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
         };
         let alone = story.ask(4, Request::Put(alone), 5_000);
         assert!(matches!(alone, Some(Response::Error(_))), "{alone:?}");
-        story.world.network.mend();
+        story.world.network.restore_links();
         story.wait(3_000);
         let late = put(&mut story, 4, Update::Renew, 7, 1_000);
         assert_eq!(late.unwrap_err(), ErrorCode::NotFound);
@@ -241,7 +241,7 @@ fn a_renewal_lengthens_a_life_and_revives_no_expired_or_deleted_value() {
 }
 
 #[test]
-fn the_note_of_a_retry_changes_the_hash_and_is_not_folded_early() {
+fn the_duplicate_of_a_retry_changes_the_hash_and_is_not_folded_early() {
     let count = |resent| {
         apply(
             &mut with_a_bucket(Mode::Counter, false),

@@ -21,7 +21,7 @@ fn doubled_acknowledgements_count_once() {
     assert_ne!(answer.code(), None, "two nodes are not three");
     let (two, answer) = story.put(b, KEY, None);
     assert!(answer.ops().contains(&two), "w = 2 has its two");
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(10_000);
     story.end();
 }
@@ -41,7 +41,7 @@ fn an_answer_that_cannot_return_is_not_counted() {
     let again = story.send(b, op);
     assert_eq!(again.ops(), [op]);
     assert_eq!(story.world.history.op(op).dots.len(), 1, "applied once");
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(5_000);
     assert_eq!(story.get(c, KEY, 3).ops(), [op]);
     story.end();
@@ -87,7 +87,7 @@ fn a_value_read_once_is_read_again_after_a_power_cut() {
     story.world.crash(a, None);
     story.world.crash(b, None);
     story.world.processes[b].disk.set_slow(false);
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.world.start(a);
     story.world.start(b);
     story.wait(10_000);

@@ -111,7 +111,7 @@ fn an_emptied_directory_answers_no_read_alone_after_a_restart() {
     assert_eq!(story.get(b, KEY, 1).code(), Some(ErrorCode::Unavailable));
     let is_rebuilt = |story: &Story| story.has_reported(b, |event| *event == Event::Rebuilt);
     assert!(!is_rebuilt(&story));
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.world.start(a);
     story.world.start(c);
     story.wait(20_000);
@@ -126,7 +126,7 @@ fn a_read_that_has_asked_a_fallback_in_vain_waits_for_its_repair() {
     story.world.network.set_cut(a, b, true);
     let (op, _) = story.put(a, KEY, None);
     story.world.crash(c, None);
-    story.world.network.mend();
+    story.world.network.restore_links();
     let now = story.world.now;
     for node in (0..5).filter(|node| *node != a) {
         let delay = if node == b { 1_200 } else { 2_500 };

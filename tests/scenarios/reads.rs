@@ -68,7 +68,7 @@ fn a_version_that_the_whole_record_lacks_is_asked_for() {
         story.wait(1_000);
         story.world.isolate(c);
         let (second, _) = story.put_large(b, KEY, None, LARGE);
-        story.world.network.mend();
+        story.world.network.restore_links();
         let (answer, answers) = during(&mut story, |story| story.get(c, KEY, 2));
         assert_eq!(answer.ops(), [first, second]);
         assert!(answers.digest > 0 && answers.whole > 0, "{answers:?}");
@@ -105,12 +105,12 @@ fn a_version_that_was_replaced_is_not_asked_for() {
     story.wait(1_500);
     story.world.isolate(c);
     let (second, _) = story.put_large(b, KEY, Some(answer.seen()), LARGE);
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.world.isolate(a);
     let (answer, answers) = during(&mut story, |story| story.get(b, KEY, 2));
     assert_eq!(answer.ops(), [second]);
     assert_eq!(answers.whole, 0, "{answers:?}");
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.end();
 }
 

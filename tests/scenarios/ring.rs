@@ -124,7 +124,7 @@ fn a_joiner_that_never_gets_its_data_is_asked_for_nothing_and_missed_by_nobody()
     let ring = story.config();
     assert!(ring.ring.members().iter().all(|node| node.name != "n6"));
     use_all(&mut story, &members);
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.end();
 }
 
@@ -201,7 +201,7 @@ fn a_change_goes_on_without_the_node_that_was_told_to_begin_it() {
 /// The node through which a change was committed dies. The change can be aborted through any other
 /// node.
 #[test]
-fn a_change_is_taken_back_through_any_other_node_when_the_first_is_dead() {
+fn a_change_is_aborted_through_any_other_node_when_the_first_is_dead() {
     for other in 1..5 {
         let mut story = with_spares(3_750);
         use_all(&mut story, &[0, 1, 2, 3, 4]);
@@ -302,7 +302,7 @@ fn of_two_changes_on_two_sides_one_happens_and_the_other_is_refused() {
     assert_eq!(code, Some(ErrorCode::Unavailable));
     // A commit that is pending when the partition ends reports that another ring change has won.
     let waiting = story.start_ring(0, commit(&lost));
-    story.world.network.mend();
+    story.world.network.restore_links();
     let told = story.hear_ring(waiting).expect_err("another was first");
     let code = told.map(|error| error.code);
     assert!(
@@ -351,7 +351,7 @@ fn join_beside(clients: bool) -> u64 {
 /// A joining node has no clients of its own whose latency it could measure. The members from which it
 /// pulls data report their clients' latency, so it slows its transfer.
 #[test]
-fn a_joiner_rests_while_clients_of_the_members_are_served_slowly() {
+fn a_joiner_pauses_while_clients_of_the_members_are_served_slowly() {
     let alone = join_beside(false);
     let beside = join_beside(true);
     assert!(
@@ -403,7 +403,7 @@ fn a_vote_that_was_cast_is_remembered_by_a_voter_that_dies() {
             }
             story.wait(500);
         }
-        story.world.network.mend();
+        story.world.network.restore_links();
         story.wait_until_settled();
         assert_eq!(weight(&story, 2), 2, "cut off after {pause} steps");
         story.end();

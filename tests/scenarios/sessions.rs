@@ -24,7 +24,7 @@ fn a_reader_is_shown_nothing_older_than_what_it_has_seen() {
     assert_eq!(story.get(c, KEY, 1).ops(), [first]);
     let refused = story.get_within(c, KEY, 1, &seen);
     assert_eq!(refused.code(), Some(ErrorCode::Stale));
-    story.world.network.mend();
+    story.world.network.restore_links();
     // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     story.wait(1_100);
     assert_eq!(story.get_within(c, KEY, 1, &seen).ops(), [second]);
@@ -47,7 +47,7 @@ fn a_reader_that_saw_a_delete_is_not_shown_what_was_deleted() {
     assert_eq!(story.get(c, KEY, 1).ops().len(), 1);
     let refused = story.get_within(c, KEY, 1, &seen);
     assert_eq!(refused.code(), Some(ErrorCode::Stale));
-    story.world.network.mend();
+    story.world.network.restore_links();
     // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     story.wait(1_100);
     assert!(story.get_within(c, KEY, 1, &seen).ops().is_empty());
@@ -57,7 +57,7 @@ fn a_reader_that_saw_a_delete_is_not_shown_what_was_deleted() {
 /// A write that is cancelled while its coordinator still asks other replicas was certainly not
 /// applied.
 #[test]
-fn a_write_taken_back_before_it_is_minted_is_not_applied() {
+fn a_write_cancelled_before_it_is_minted_is_not_applied() {
     let mut story = Story::begin(63);
     let a = story.owner(KEY, 0);
     story.put(a, KEY, None);
@@ -70,7 +70,7 @@ fn a_write_taken_back_before_it_is_minted_is_not_applied() {
     story.wait(20);
     story.cancel(a, serial);
     assert_eq!(story.hear(serial).code(), Some(ErrorCode::Unavailable));
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(5_000);
     assert_eq!(story.get(a, KEY, 3).ops(), before);
     story.end();
@@ -78,7 +78,7 @@ fn a_write_taken_back_before_it_is_minted_is_not_applied() {
 
 /// Once the coordinator has minted a write's dot, the write completes even if the client cancels it.
 #[test]
-fn a_write_taken_back_too_late_is_applied() {
+fn a_write_cancelled_too_late_is_applied() {
     let mut story = Story::begin(64);
     let a = story.owner(KEY, 0);
     story.wait(1_000);
@@ -87,7 +87,7 @@ fn a_write_taken_back_too_late_is_applied() {
     let serial = story.start(a, op);
     story.wait(20);
     story.cancel(a, serial);
-    story.world.network.mend();
+    story.world.network.restore_links();
     // Wait for the next heartbeat, from which the nodes learn that they can reach each other again.
     story.wait(1_100);
     assert_eq!(story.hear(serial).ops(), [op]);

@@ -1,4 +1,4 @@
-//! Several sites: each answers by itself, works alone in a cut, and can be added or given up.
+//! Several sites: each answers by itself, works alone in a network partition, and can be added or given up.
 
 use std::time::Duration;
 
@@ -114,20 +114,20 @@ fn a_write_waits_for_no_other_site_and_crosses_once() {
     options.workload.needless_retry = 0;
     let mut story = Story::with(options);
     let began = story.world.now;
-    let crossed = story.world.borders.crossings;
+    let crossed = story.world.site_oracle.crossings;
     for key in 0..10 {
         let (op, _) = story.put(key as usize % 6, key, None);
         assert_eq!(story.get(key as usize % 6, key, 2).ops(), [op]);
     }
     assert!(story.world.now - began < DELAY);
     story.wait(100);
-    assert_eq!(story.world.borders.crossings - crossed, 10);
+    assert_eq!(story.world.site_oracle.crossings - crossed, 10);
     assert!((0..10).all(|key| (0..6).all(|node| story.world.record(node, key).is_some())));
     story.end();
 }
 
 #[test]
-fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_cut() {
+fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_network_partition() {
     let mut story = world();
     // The oracles of the usual bucket would not know these writes.
     let (error, took) = put(&mut story, EU, LWW_BUCKET, Some(Sites::All));
@@ -147,7 +147,7 @@ fn a_write_to_all_sites_takes_one_round_trip_and_fails_at_once_in_a_cut() {
 }
 
 #[test]
-fn a_write_to_all_sites_in_a_cut_is_told_which_site_to_do_without() {
+fn a_write_to_all_sites_in_a_network_partition_is_told_which_site_to_do_without() {
     let mut story = world();
     story.world.cut_site(0, true, true);
     story.wait(10_000);
@@ -214,7 +214,7 @@ fn a_session_finds_in_another_site_what_its_own_lacks() {
 }
 
 #[test]
-fn thousands_of_keys_catch_up_within_seconds_after_a_cut() {
+fn thousands_of_keys_catch_up_within_seconds_after_a_network_partition() {
     catches_up(world());
 }
 
@@ -245,7 +245,7 @@ fn catches_up(mut story: Story) {
 }
 
 #[test]
-fn a_site_that_restarts_in_a_cut_still_knows_how_far_it_is_behind() {
+fn a_site_that_restarts_in_a_network_partition_still_knows_how_far_it_is_behind() {
     let mut story = world();
     story.wait(60_000);
     story.world.cut_site(0, true, true);
@@ -355,7 +355,7 @@ fn a_site_is_given_up_again_if_another_node_dies_during_that_change() {
 }
 
 #[test]
-fn a_feed_follows_its_own_site_also_in_a_cut() {
+fn a_feed_follows_its_own_site_also_in_a_network_partition() {
     let mut options = options("eu=3,us=3", "eu=3");
     options.data.feed_ms = 3_600_000;
     let mut story = Story::with(options);
@@ -473,7 +473,7 @@ fn a_transfer_to_a_new_site_leaves_out_the_buckets_that_stay() {
 }
 
 #[test]
-fn in_a_cut_only_the_site_with_most_owners_writes_a_strong_key() {
+fn in_a_network_partition_only_the_site_with_most_owners_writes_a_strong_key() {
     let mut options = options("eu=3,us=3", "eu=3,us=2");
     options.strong.clients = 1;
     let mut story = Story::with(options);

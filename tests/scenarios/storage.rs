@@ -156,7 +156,7 @@ fn siblings_of_many_bytes_are_a_key_like_any_other() {
     }
     let (_, refused) = story.put_large(a, KEY, None, 1 << 20);
     assert_eq!(refused.code(), Some(ErrorCode::TooManySiblings));
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(8_000);
     let all = story.get(c, KEY, 1);
     assert_eq!(all.ops(), ops, "the comparison has brought them");
@@ -205,7 +205,7 @@ fn mid_log_damage_is_not_end_of_log() {
         Some(ErrorCode::Unavailable),
         "one replica is away, one does not count"
     );
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(10_000);
     story.world.isolate(c);
     assert_eq!(story.get(a, KEY, 2).ops(), [op], "it is rebuilt");
@@ -234,7 +234,7 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
     assert_eq!(answer.ops(), [second], "stored by A and B");
     assert!(story.world.damage(a, KEY), "it was written again");
     story.get(a, KEY, 1);
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.world.isolate(b);
     story.wait(4_000);
     let answer = story.get(c, KEY, 2);
@@ -243,7 +243,7 @@ fn what_was_said_before_a_second_damage_recovers_nothing() {
         Some(ErrorCode::Unavailable),
         "A cannot know what B has: {answer:?}"
     );
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(5_000);
     assert_eq!(story.get(a, KEY, 3).ops(), [second]);
     story.end();
@@ -312,7 +312,7 @@ fn two_damaged_copies_of_which_nobody_knows_are_not_absent() {
     for node in [a, b] {
         assert!(story.world.damage(node, KEY), "the record was there");
     }
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(20_000);
     let code = story.get(c, KEY, 2).code();
     assert_eq!(code, Some(ErrorCode::Unavailable), "one copy is no quorum");
@@ -347,7 +347,7 @@ fn a_damaged_copy_waits_for_a_damaged_one_that_is_away() {
         Some(ErrorCode::Unavailable),
         "B is not heard"
     );
-    story.world.network.mend();
+    story.world.network.restore_links();
     story.wait(30_000);
     story.world.isolate(b);
     assert_eq!(story.get(c, KEY, 2).ops().len(), 1);

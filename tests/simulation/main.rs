@@ -1,7 +1,7 @@
 //! Tests of whole runs, of the exhaustive search, and of the failure detector at scale.
 
 mod gossip;
-mod planted_bugs;
+mod mutants;
 mod ring;
 mod search;
 

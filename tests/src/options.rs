@@ -183,7 +183,7 @@ pub struct WorkloadOptions {
     /// Requests with a very short timeout, per million.
     pub hasty: u32,
     /// Writes that are sent to a second node before the first can have answered, per million.
-    pub impatient: u32,
+    pub cancellations: u32,
     /// Acknowledged writes whose operation id is used again for another write, per million.
     pub reuse: u32,
     /// How many writes per million demand a strict quorum, without fallback nodes. Matters only in a bucket
@@ -224,7 +224,7 @@ pub struct StrongOptions {
     /// Puts whose values expire, per million.
     pub mortal: u32,
     /// How many requests per million the client abandons early, before the node's timeout.
-    pub impatient: u32,
+    pub cancellations: u32,
     /// How many unanswered requests per million the client retries.
     pub retry: u32,
     /// The longest pause of a client before it retries a request, in nanoseconds.
@@ -235,7 +235,7 @@ pub struct StrongOptions {
     pub late_max: u64,
     /// Operations during which the key's record is damaged, per million. The damage always strikes the
     /// same replica.
-    pub harm: u32,
+    pub corruption: u32,
     /// Whether half of the clients speak the Redis protocol.
     pub redis: bool,
 }
@@ -249,12 +249,12 @@ impl StrongOptions {
         timeout_ms: 1_500,
         deletes: 150_000,
         mortal: 0,
-        impatient: 0,
+        cancellations: 0,
         retry: 700_000,
         linger: 0,
         late: 0,
         late_max: 0,
-        harm: 0,
+        corruption: 0,
         redis: false,
     };
 }
@@ -397,7 +397,7 @@ impl Options {
             .without_late_retries()
             .with_full_keys()
             .with_lost_joiners()
-            .with_patient_strong_clients()
+            .with_long_strong_timeouts()
             .with_lost_nodes()
             .with_small_rings()
             .with_data()
@@ -468,7 +468,7 @@ impl WorkloadOptions {
     /// Returns how long a client waits for the answer to a request, in nanoseconds: the timeout plus a
     /// quarter.
     #[must_use]
-    pub fn patience(&self) -> u64 {
+    pub fn client_timeout(&self) -> u64 {
         nanos(self.timeout) + nanos(self.timeout) / 4
     }
 }

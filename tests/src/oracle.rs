@@ -94,7 +94,7 @@ impl fmt::Display for Broken {
 }
 
 /// The verdict of an oracle.
-pub type Ruling = Result<(), Broken>;
+pub type CheckResult = Result<(), Broken>;
 
 /// The siblings in one answer of a node, each identified by the write that created it.
 #[derive(Clone, Debug)]

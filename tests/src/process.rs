@@ -59,7 +59,7 @@ pub struct Waiting {
 
 /// How a process will die. Times are in nanoseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doom {
+pub enum PlannedCrash {
     /// The process handles this many more inputs and then dies. It stays down for the given time.
     AfterInputs(u32, u64),
     /// The process dies when its disk's current or next commit ends, before it learns of the commit. It
@@ -103,7 +103,7 @@ pub struct Process {
     /// Number of requests so far; also the source of request ids.
     pub requests: u64,
     /// How the process will die, if a fault has decided that.
-    pub doom: Option<Doom>,
+    pub planned_crash: Option<PlannedCrash>,
     rng: Rng,
 }
 
@@ -127,7 +127,7 @@ impl Process {
             timer: None,
             waiting: BTreeMap::new(),
             requests: 0,
-            doom: None,
+            planned_crash: None,
             rng,
         }
     }
@@ -199,7 +199,7 @@ impl Process {
     pub fn crash(&mut self) -> Vec<Waiting> {
         self.machine = None;
         self.paused = false;
-        self.doom = None;
+        self.planned_crash = None;
         self.backlog.clear();
         self.disk.crash();
         std::mem::take(&mut self.waiting).into_values().collect()

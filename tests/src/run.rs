@@ -24,10 +24,10 @@ use crate::{
     clients::history::{OpIndex, place},
     options::Options,
     oracle::{
-        Broken, Excuses, Ruling, bounds, convergence, durability, expiry, idempotence, latest,
+        Broken, CheckResult, Excuses, bounds, convergence, durability, expiry, idempotence, latest,
         listing, merkle, ring,
     },
-    process::{Doom, Process},
+    process::{PlannedCrash, Process},
     world::{Event, World, rng::Rng},
 };
 
@@ -120,7 +120,7 @@ impl World {
     ///
     /// If a promise turns out to be broken.
     pub fn heal(&mut self) -> Result<u64, Broken> {
-        self.mend();
+        self.end_faults();
         let limit = self.now + convergence::RECOVERY_MAX;
         while self.broken.is_none() && !self.is_at_rest() {
             self.let_back();
@@ -181,7 +181,7 @@ impl World {
     }
 
     /// Waits until all Merkle trees agree, then compares each with its store.
-    fn agree(&mut self) -> Ruling {
+    fn agree(&mut self) -> CheckResult {
         let limit = self.now + convergence::RECOVERY_MAX;
         while let Some(detail) = merkle::disagreement(self.survivors()) {
             if limit < self.now {
@@ -215,7 +215,7 @@ impl World {
     }
 
     /// Waits until the nodes have removed expired values.
-    fn expire(&mut self) -> Ruling {
+    fn expire(&mut self) -> CheckResult {
         if self.options.workload.mortal == 0 {
             return Ok(());
         }
@@ -229,7 +229,7 @@ impl World {
         self.expired(over_ms)
     }
 
-    fn expired(&self, over_ms: u64) -> Ruling {
+    fn expired(&self, over_ms: u64) -> CheckResult {
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
             for &node in owners {
                 if let Some(record) = self.record(node, key) {
@@ -244,7 +244,7 @@ impl World {
 
     /// Waits until the comparisons of Merkle trees that are in progress have ended. Each one is short, but
     /// over long links a node may always have another.
-    fn finish_comparing(&mut self) -> Ruling {
+    fn finish_comparing(&mut self) -> CheckResult {
         let begun: Vec<_> = self.processes.iter().map(merkle::comparisons).collect();
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
         for _ in 0..200 {
@@ -258,7 +258,7 @@ impl World {
     }
 
     /// Ends all faults.
-    fn mend(&mut self) {
+    fn end_faults(&mut self) {
         self.faulty = false;
         self.network.heal();
         self.workload.calm_down();
@@ -277,10 +277,13 @@ impl World {
             }
             // A process whose next sync is set to fail has to crash, because nothing else ends that
             // fault.
-            if matches!(self.processes[node].doom, Some(Doom::OnStoreFailure(_))) {
+            if matches!(
+                self.processes[node].planned_crash,
+                Some(PlannedCrash::OnStoreFailure(_))
+            ) {
                 self.crash(node, None);
             }
-            self.processes[node].doom = None;
+            self.processes[node].planned_crash = None;
             if self.processes[node].machine.is_none() {
                 self.start(node);
             }
@@ -318,7 +321,7 @@ impl World {
     }
 
     /// Lists all keys, in pages of a random size, and compares them with what is on the disks.
-    fn list_everything(&mut self) -> Ruling {
+    fn list_everything(&mut self) -> CheckResult {
         let mut rng = Rng::new(self.options.seed, 0x1157);
         let limit = self.now + LISTING_MAX;
         let mut listed = Vec::new();
@@ -409,7 +412,7 @@ impl World {
 
     /// Waits until every node has been idle once. They need not be idle together: nodes still write
     /// once for each key when they garbage-collect.
-    fn come_to_rest(&mut self) -> Ruling {
+    fn quiesce(&mut self) -> CheckResult {
         let mut busy: Vec<usize> = (0..self.processes.len()).collect();
         let idle = |process: &Process, now| {
             bounds::baseline(&process.name, &merkle::without(process), now)
@@ -425,8 +428,8 @@ impl World {
     }
 
     /// Runs the oracles that check the final state.
-    fn last_words(&mut self) -> Ruling {
-        self.come_to_rest()?;
+    fn last_words(&mut self) -> CheckResult {
+        self.quiesce()?;
         for (key, owners) in (0_u32..).zip(&self.layout.owners) {
             let stray = (0..self.processes.len())
                 .find(|node| !owners.contains(node) && self.bytes(*node, key).is_some());
@@ -515,7 +518,7 @@ impl World {
         }
         faults.extend(self.workload.counts.faults());
         faults.extend(self.kept.named());
-        faults.extend(self.borders.named());
+        faults.extend(self.site_oracle.named());
         faults.extend(self.queries.named());
         faults.extend(self.counters.named());
         faults.extend(self.consumers.named());

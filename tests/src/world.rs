@@ -31,7 +31,7 @@ use quorate_ring::{Member, NodeId, Ring};
 use quorate_store::memory::Image;
 use quorate_wire::{KeysReply, Request, Response, Verified};
 
-pub use self::event::{Event, Payload, Relief};
+pub use self::event::{Event, FaultEnd, Payload};
 use crate::{
     clients::{
         bucket_changes::BucketChanges,
@@ -49,7 +49,7 @@ use crate::{
     },
     faults::{nemesis::Nemesis, node_loss::NodeLoss},
     options::Options,
-    oracle::sites::Borders,
+    oracle::sites::SiteOracle,
     oracle::{
         Broken, bounds,
         causality::Causality,
@@ -64,7 +64,7 @@ use crate::{
         session::Session,
         stamps::Stamps,
     },
-    process::{Doom, Input, Process, Waiting},
+    process::{Input, PlannedCrash, Process, Waiting},
     run::maintenance::Drains,
     world::{
         clock::Clock,
@@ -188,7 +188,7 @@ pub struct World {
     /// True if a majority of the clocks was wrong at some time, and with them the cluster's time.
     pub(crate) clocks_were_wrong: bool,
     /// What may cross between sites.
-    pub borders: Borders,
+    pub site_oracle: SiteOracle,
     /// Since when each node and link has been healthy.
     pub(crate) health: Health,
     /// Random choices for disks that become nearly full.
@@ -284,7 +284,7 @@ impl World {
             overlap: OverlapClient::new(options.seed),
             redis_queues: RedisQueues::new(options.seed),
             clocks_were_wrong: false,
-            borders: Borders::new(&options, &layout::founding(&layout.ring(), &options)),
+            site_oracle: SiteOracle::new(&options, &layout::founding(&layout.ring(), &options)),
             health: Health::new(count),
             space: Rng::new(options.seed, 0x0e35),
             has_large: false,
@@ -362,15 +362,15 @@ impl World {
                     self.advance_queue(node, key, Some(*response));
                 }
             }
-            Event::GiveUp(waiter) => self.strong_end(waiter, None, false),
+            Event::ClientTimeout(waiter) => self.strong_end(waiter, None, false),
             Event::Strike => self.strike(),
-            Event::Border(cut) => self.move_border(cut),
+            Event::SitePartition(cut) => self.partition_site(cut),
             Event::Fault(fault) => {
                 if self.faulty {
                     self.inject(fault);
                 }
             }
-            Event::Relief(relief) => self.relieve(relief),
+            Event::FaultEnd(fault_end) => self.relieve(fault_end),
             Event::Audit => {
                 self.audit();
                 self.queue.plan(self.now + AUDIT_INTERVAL, Event::Audit);
@@ -471,7 +471,7 @@ impl World {
     /// Returns the request with which the operator goes on after an answer, if any.
     fn operator_goes_on(&mut self, response: &Response) -> Option<Request> {
         let is_awaited = !self.awaited_dead().is_empty();
-        if is_awaited && let Some(site) = self.borders.lost {
+        if is_awaited && let Some(site) = self.site_oracle.lost {
             let steps = self.steps_without(site);
             return self.operator.work_through(&steps, response);
         }
@@ -501,7 +501,7 @@ impl World {
         let attempt = self
             .workload
             .next_op(self.now, &mut self.history, &self.session);
-        if let Some(pause) = self.workload.impatience(&attempt) {
+        if let Some(pause) = self.workload.cancel_after(&attempt) {
             self.queue
                 .plan(self.now + pause, Event::Again(attempt.serial));
         }
@@ -513,8 +513,8 @@ impl World {
         self.steer(&mut attempt);
         // In the recovery phase, clients avoid the permanently dead nodes and ask the next one. The operator
         // avoids a lost site at once.
-        let avoids =
-            !self.faulty || (self.borders.lost.is_some() && matches!(attempt.call, Call::Operate));
+        let avoids = !self.faulty
+            || (self.site_oracle.lost.is_some() && matches!(attempt.call, Call::Operate));
         while avoids && self.node_loss.dead.contains(&attempt.target) {
             attempt.target = (attempt.target + 1) % self.processes.len();
         }
@@ -539,7 +539,7 @@ impl World {
             );
         }
         self.plan_cancel(&attempt);
-        let gives_up = self.now + self.workload.patience();
+        let gives_up = self.now + self.workload.client_timeout();
         self.queue
             .plan(gives_up, Event::Hear(attempt.serial, Heard::Silence));
         if let Some(at) = self.network.client_send(self.now) {
@@ -574,7 +574,7 @@ impl World {
             process.backlog.push_back(input);
             return;
         }
-        if let Some(Doom::AfterInputs(left, lasts)) = &mut process.doom {
+        if let Some(PlannedCrash::AfterInputs(left, lasts)) = &mut process.planned_crash {
             if *left == 0 {
                 let lasts = *lasts;
                 self.crash(node, Some(lasts));
@@ -591,8 +591,8 @@ impl World {
         let process = &mut self.processes[node];
         let moment = process.clock.moment(self.now);
         if let Input::Message(from, message) = &input {
-            self.note_heard(node, *from, message);
-            self.note_told(node, *from, message);
+            self.record_heard(node, *from, message);
+            self.record_received(node, *from, message);
         }
         let process = &mut self.processes[node];
         let Some(machine) = &mut process.machine else {
@@ -669,9 +669,9 @@ impl World {
         }
         process.machine = Some(machine);
         if stops {
-            let lasts = match process.doom {
-                Some(Doom::OnStoreFailure(lasts)) => lasts,
-                Some(Doom::AfterInputs(..) | Doom::InStep(_)) | None => RESTART,
+            let lasts = match process.planned_crash {
+                Some(PlannedCrash::OnStoreFailure(lasts)) => lasts,
+                Some(PlannedCrash::AfterInputs(..) | PlannedCrash::InStep(_)) | None => RESTART,
             };
             self.crash(node, Some(lasts));
         }
@@ -682,8 +682,8 @@ impl World {
             return;
         };
         self.check_asked(from, to, &message);
-        self.answers.note(&message);
-        self.writes.note(&message);
+        self.answers.record(&message);
+        self.writes.record(&message);
         self.check_work(&message, self.is_near(from, to));
         let receiver = &self.processes[to];
         if self.processes[from].links.get(&receiver.id) != Some(&receiver.address) {

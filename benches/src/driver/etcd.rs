@@ -14,7 +14,7 @@ use quorate_wire::{ErrorBody, ErrorCode};
 
 use crate::driver::{Driver, ReadValues};
 
-/// Number of clients that share one HTTP/2 connection. More connections cost etcd more processor time.
+/// Number of clients that share one HTTP/2 connection. More connections cost etcd more CPU time.
 const CLIENTS_PER_CONNECTION: usize = 32;
 
 /// Connections to the members of an etcd cluster. Requests use them round-robin.

@@ -2,7 +2,7 @@
 //!
 //! A connection carries one operation at a time, as with most clients of these protocols. It has no
 //! task and no queue of its own, because the load generator competes with the servers for the
-//! processor. It has no timeout, because a timeout would hide a stall from the latencies.
+//! CPU. It has no timeout, because a timeout would hide a stall from the latencies.
 
 use std::{
     io,

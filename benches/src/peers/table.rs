@@ -14,8 +14,8 @@ use crate::{
 };
 
 const HEADER: &str = "\
-| op | store | op/s | p50 | p99 | processor per op: servers | clients | failed \
-| rate ÷ peer's | servers' processor ÷ peer's |
+| op | store | op/s | p50 | p99 | CPU per op: servers | clients | failed \
+| rate ÷ peer's | servers' CPU ÷ peer's |
 |---|---|--:|--:|--:|--:|--:|--:|---|---|
 ";
 
@@ -25,9 +25,9 @@ pub(super) struct RoundFigures {
     rate: f64,
     p50: f64,
     p99: f64,
-    /// Processor time per operation, of all servers together.
+    /// CPU time per operation, of all servers together.
     servers_cpu: f64,
-    /// Processor time per operation, of the load generator.
+    /// CPU time per operation, of the load generator.
     clients_cpu: f64,
     /// Number of errors and of stale reads.
     failed: u64,

@@ -130,7 +130,7 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     assert.throws(() => cluster.client(["localhost:8400"]), InvalidError);
   });
 
-  it("trusts the cluster's authority, and no other", async () => {
+  it("trusts the cluster's CA, and no other", async () => {
     const urls = cluster.urls.map((url) => url.replace("http:", "https:"));
     const secure = cluster.client(urls, { ca: await readFile(join(cluster.dir, "ca", "ca.pem")) });
     await secure.put("default", "tls", "v");
@@ -178,12 +178,12 @@ describe("a client in trouble", { timeout: 900_000 }, () => {
     await cluster.dev("node", "start", name);
   });
 
-  it("updates on the small side of a cut, and follows a feed on the large one", async (t) => {
+  it("updates on the small side of a network partition, and follows a feed on the large one", async (t) => {
     await db.putBucket("orders", { feed: 3_600_000 });
     const feed = cluster.client([...cluster.urls].reverse(), { shuffle: false }).feed("orders");
     await feed.next();
     await cluster.dev("cut", "n3");
-    // Until the node notices the cut, it would wait for the others as long as it may.
+    // Until the node notices the network partition, it would wait for the others as long as it may.
     const isCut = async () =>
       /no quorum/.test(await (await fetch(`${cluster.urls[2]}/health/quorum`)).text());
     while (!(await isCut())) await sleep(100);

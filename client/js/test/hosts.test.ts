@@ -201,11 +201,11 @@ describe("a client in its host", { timeout: 900_000 }, () => {
 
   it("sends no call to a discovered address that does not answer as a node", async (t) => {
     const asked = new Set();
-    const stranger = await serve(t, ({ url }, response) => {
+    const outsider = await serve(t, ({ url }, response) => {
       asked.add(url);
       response.writeHead(401).end('{"error":{"code":"denied"}}');
     });
-    const nodes = [{ site: "eu", http: new URL(stranger.url).host }];
+    const nodes = [{ site: "eu", http: new URL(outsider.url).host }];
     const { url } = await serve(t, ({ url }, response) => {
       if (url === "/v1/nodes") response.setHeader("x-quorate-site", "eu").end(JSON.stringify({ nodes }));
       else response.writeHead(asked.size > 0 ? 404 : 502).end(MISSING);

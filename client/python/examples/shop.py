@@ -3,7 +3,7 @@
     python client/python/examples/shop.py "$(cat quorate-dev/http.token)" http://127.0.0.1:8400
 
 For https:// addresses, set SHOP_CA to the path of the cluster's ca.pem.
-Carts, orders, likes and sessions go on working on both sides of a cut network, and add up afterwards.
+Carts, orders, likes and sessions go on working on both sides of a partitioned network, and add up afterwards.
 The worker and the nightly report need a majority of the nodes.
 """
 

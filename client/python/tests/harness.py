@@ -17,7 +17,7 @@ import httpx
 from quorate_client import Client
 
 # Long enough for a loaded machine. No test waits this long unless it fails.
-PATIENCE = 60
+WAIT_MAX = 60
 
 
 class Dev:
@@ -51,19 +51,19 @@ class Dev:
         """Waits until all nodes see each other, and all replicas agree."""
 
         def sees_all(node: str) -> bool:
-            return httpx.get(f"{node}/health/quorum", timeout=PATIENCE, trust_env=False).text.endswith(
+            return httpx.get(f"{node}/health/quorum", timeout=WAIT_MAX, trust_env=False).text.endswith(
                 "members\n"
             )
 
         until(lambda: all(sees_all(node) for node in self.nodes))
         self.run("repair", "--wait")
 
-    def client(self, *nodes: str, timeout: float = PATIENCE) -> Client:
+    def client(self, *nodes: str, timeout: float = WAIT_MAX) -> Client:
         return Client(nodes or self.nodes, token=self.token, timeout=timeout, shuffle=False, discover=False)
 
 
 def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE
+    deadline = time.monotonic() + WAIT_MAX
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.05)
@@ -107,7 +107,7 @@ class Proxy:
 
             do_GET = do_PUT = do_POST = do_DELETE = relay
 
-        upstream = httpx.Client(timeout=PATIENCE, trust_env=False)
+        upstream = httpx.Client(timeout=WAIT_MAX, trust_env=False)
         with upstream, ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
             self.address = f"http://127.0.0.1:{server.server_port}"
             threading.Thread(target=server.serve_forever, args=[0.02]).start()

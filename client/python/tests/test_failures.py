@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from harness import PATIENCE, Dev, Proxy, until
+from harness import WAIT_MAX, Dev, Proxy, until
 from quorate_client import (
     BadAnswer,
     Client,
@@ -37,7 +37,7 @@ def test_each_write_counts_once_while_the_node_in_use_is_killed(dev: Dev, db: Cl
     db.put_bucket("killed", feed=3600)
     feed = db.feed("killed")
     next(feed)
-    with ThreadPoolExecutor() as threads, db.lock("strong", key, lease=PATIENCE):
+    with ThreadPoolExecutor() as threads, db.lock("strong", key, lease=WAIT_MAX):
         writers = [threads.submit(write, writer) for writer in range(3)]
         try:
             until(lambda: min(done) >= 5)
@@ -68,7 +68,7 @@ def test_a_node_that_hangs_is_left(dev: Dev, db: Client, key: str) -> None:
     assert db.counter("counters", key) == 1
 
 
-def test_updates_go_on_on_both_sides_of_a_cut(dev: Dev, db: Client, key: str) -> None:
+def test_updates_go_on_on_both_sides_of_a_network_partition(dev: Dev, db: Client, key: str) -> None:
     db.put("default", key, "a", w=3, pw=3)
     dev.dev("cut n3")
     try:
@@ -159,7 +159,7 @@ def test_all_nodes_down() -> None:
         db.put("default", "k", "v")
     assert not down.value.maybe_applied
     with pytest.raises(Unavailable):
-        next(db.feed("default", patience=0))
+        next(db.feed("default", retry_for=0))
     with pytest.raises(Unavailable), db.lock("strong", "k", wait=0):
         pass
     with pytest.raises(UnknownOutcome):
@@ -175,12 +175,12 @@ def test_a_wrong_token(dev: Dev, db: Client, key: str) -> None:
 @pytest.mark.parametrize("is_valid", [False, True])
 def test_a_denied_call_is_not_retried(dev: Dev, key: str, is_valid: bool) -> None:
     token = dev.run("tls", "token", "--ca", dev.ca.parent, "--role", "read") if is_valid else "wrong"
-    with Client(dev.nodes, token=token, timeout=PATIENCE) as db:
+    with Client(dev.nodes, token=token, timeout=WAIT_MAX) as db:
         with pytest.raises(Denied):
             db.put("default", key, bytes(4_000_000))
         with pytest.raises(Denied):
             db.update("default", key, lambda _: "v")
-        with pytest.raises(Denied), db.lock("strong", key, lease=PATIENCE):
+        with pytest.raises(Denied), db.lock("strong", key, lease=WAIT_MAX):
             pass
         assert [type(it) for it in db.delete_many("default", [key, f"{key}2"])] == [Denied] * 2
         if not is_valid:
@@ -191,7 +191,7 @@ def test_a_denied_call_is_not_retried(dev: Dev, key: str, is_valid: bool) -> Non
         assert all(node.failed_at < 0 for node in db._cluster.nodes)
 
 
-def test_tls_trusts_only_the_given_authority(dev: Dev, key: str, tmp_path: Path) -> None:
+def test_tls_trusts_only_the_given_ca(dev: Dev, key: str, tmp_path: Path) -> None:
     nodes = [node.replace("http:", "https:") for node in dev.nodes]
     dev.run("tls", "ca", "--out", tmp_path / "other")
     for other in (tmp_path / "other" / "ca.pem", None):

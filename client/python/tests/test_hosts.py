@@ -16,7 +16,7 @@ from threading import Event
 import httpx
 import pytest
 
-from harness import PATIENCE, Dev, Proxy, until
+from harness import WAIT_MAX, Dev, Proxy, until
 from quorate_client import AsyncClient, Client, LockLost
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
@@ -30,14 +30,14 @@ def in_forks(work: Callable[[int], None]) -> None:
     barrier = forks.Barrier(WORKERS)
 
     def run(number: int) -> None:
-        barrier.wait(PATIENCE)
+        barrier.wait(WAIT_MAX)
         work(number)
 
     workers = [forks.Process(target=run, args=[number], daemon=True) for number in range(WORKERS)]
     for worker in workers:
         worker.start()
     for worker in workers:
-        worker.join(PATIENCE)
+        worker.join(WAIT_MAX)
     assert [worker.exitcode for worker in workers] == [0] * WORKERS
 
 
@@ -53,7 +53,7 @@ def test_a_forked_process_gets_its_own_answers(db: Client, key: str) -> None:
 
 
 def test_an_async_client_works_after_a_fork_and_in_a_later_loop(dev: Dev, key: str) -> None:
-    db = AsyncClient(dev.nodes, token=dev.token, timeout=PATIENCE)
+    db = AsyncClient(dev.nodes, token=dev.token, timeout=WAIT_MAX)
 
     async def count(worker: int) -> None:
         for total in range(1, 20):
@@ -69,7 +69,7 @@ def test_an_async_client_works_after_a_fork_and_in_a_later_loop(dev: Dev, key: s
 
 def test_a_forked_process_does_not_release_the_lock_of_its_parent(db: Client, key: str) -> None:
     with ExitStack() as block:
-        lock = block.enter_context(db.lock("strong", key, lease=10 * PATIENCE, holder="parent"))
+        lock = block.enter_context(db.lock("strong", key, lease=10 * WAIT_MAX, holder="parent"))
 
         def leave(_: int) -> None:
             assert not lock.held
@@ -82,9 +82,9 @@ def test_a_forked_process_does_not_release_the_lock_of_its_parent(db: Client, ke
 
 def test_a_full_pool_holds_up_neither_a_lock_nor_a_forked_process(dev: Dev, db: Client, key: str) -> None:
     go_on = Event()
-    proxy = Proxy("hang up", (), lambda: go_on.wait(2 * PATIENCE))
+    proxy = Proxy("hang up", (), lambda: go_on.wait(2 * WAIT_MAX))
     with proxy.before(dev.nodes[0]), ThreadPoolExecutor() as threads:
-        full = Client(proxy.address, token=dev.token, timeout=9 * PATIENCE, discover=False, max_connections=1)
+        full = Client(proxy.address, token=dev.token, timeout=9 * WAIT_MAX, discover=False, max_connections=1)
 
         def write(worker: int) -> None:
             assert full.increment("strong", f"{key}{worker}") == 1
@@ -107,7 +107,7 @@ def test_a_full_pool_holds_up_neither_a_lock_nor_a_forked_process(dev: Dev, db: 
 def test_10_000_calls_at_once_succeed_beside_waiters(dev: Dev, key: str) -> None:
     async def burst() -> None:
         async with AsyncClient(dev.nodes, token=dev.token) as db:
-            waiters = asyncio.gather(*(db.wait("default", key, seconds=9 * PATIENCE) for _ in range(50)))
+            waiters = asyncio.gather(*(db.wait("default", key, seconds=9 * WAIT_MAX) for _ in range(50)))
             keys = [f"{key}{number}" for number in range(10_000)]
             results = await asyncio.gather(*(db.get("default", key, r=1) for key in keys))
             assert [got.key for got in results] == keys
@@ -126,13 +126,13 @@ def test_a_blocked_event_loop_loses_its_lock_but_no_call(
 
     async def work() -> None:
         nonlocal blocked
-        async with AsyncClient(dev.nodes, token=dev.token, timeout=PATIENCE, max_connections=2) as db:
+        async with AsyncClient(dev.nodes, token=dev.token, timeout=WAIT_MAX, max_connections=2) as db:
             with pytest.raises(LockLost):
-                async with db.lock("strong", key, lease=PATIENCE) as lock:
+                async with db.lock("strong", key, lease=WAIT_MAX) as lock:
                     # One call is sent, one connects, and the others are in the queue.
                     calls = asyncio.gather(*(db.get("strong", key) for _ in range(5)))
                     await asyncio.sleep(0)
-                    blocked = 2 * PATIENCE
+                    blocked = 2 * WAIT_MAX
                     assert not lock.held
                     assert all(await calls)
             assert not await db.get("strong", key)
@@ -153,7 +153,7 @@ def test_a_blocked_event_loop_loses_its_lock_but_no_call(
 def test_each_visitor_of_a_web_server_gets_its_own_answer(dev: Dev, server: str, patch: str) -> None:
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
-        httpx.Client(timeout=PATIENCE, trust_env=False) as http,
+        httpx.Client(timeout=WAIT_MAX, trust_env=False) as http,
     ):
         descriptor = listener.fileno()
         port = listener.getsockname()[1]

@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from harness import PATIENCE, Dev
+from harness import WAIT_MAX, Dev
 from quorate_client import AsyncClient, Client, _drivers
 from quorate_client._steps import Step
 
-LEASE = 100 * PATIENCE
+LEASE = 100 * WAIT_MAX
 
 
 @pytest.fixture(autouse=True)
@@ -50,7 +50,7 @@ class Interrupter:
 
 def test_ctrl_c_at_any_line(dev: Dev, key: str) -> None:
     interrupter = Interrupter()
-    with Client(dev.nodes, token=dev.token, timeout=PATIENCE, max_connections=1) as db:
+    with Client(dev.nodes, token=dev.token, timeout=WAIT_MAX, max_connections=1) as db:
         for number in itertools.count():
             name = f"{key}{number}"
             interrupter.stage = ""
@@ -97,7 +97,7 @@ def test_cancellation_at_any_wait(
         for number in itertools.count(1):
             name = f"{key}{number}"
             waits_left = number
-            async with AsyncClient(dev.nodes, token=dev.token, timeout=PATIENCE, max_connections=1) as db:
+            async with AsyncClient(dev.nodes, token=dev.token, timeout=WAIT_MAX, max_connections=1) as db:
                 holder = asyncio.create_task(hold(db, name))
                 # These calls make the holder wait in the queue too.
                 for got in await asyncio.gather(*(db.get("default", key) for _ in range(3))):

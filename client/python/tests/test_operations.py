@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from harness import PATIENCE, Dev, until
+from harness import WAIT_MAX, Dev, until
 from quorate_client import (
     AsyncClient,
     Client,
@@ -148,7 +148,7 @@ def test_renewing_keeps_the_value_and_its_content_type(db: Client, bucket: str, 
 def test_waiting(db: Client, key: str) -> None:
     assert db.wait("default", key, seconds=0.05) is None
     with ThreadPoolExecutor() as threads:
-        waiter = threads.submit(db.wait, "default", key, seconds=PATIENCE)
+        waiter = threads.submit(db.wait, "default", key, seconds=WAIT_MAX)
         db.put("default", key, "here", w=3)
         got = waiter.result()
     assert got and got.values == [b"here"]
@@ -202,7 +202,7 @@ def test_holders_of_a_lock_take_turns_with_rising_tokens(db: Client, key: str) -
     tokens = []
 
     def hold(_: int) -> None:
-        with db.lock("strong", key, lease=PATIENCE) as lock:
+        with db.lock("strong", key, lease=WAIT_MAX) as lock:
             tokens.append(lock.token)
             time.sleep(0.02)
             tokens.append(lock.token)
@@ -228,7 +228,7 @@ def test_a_lock_is_renewed_and_its_loss_is_noticed(db: Client, key: str) -> None
 def test_the_async_client(dev: Dev, key: str) -> None:
     async def run() -> None:
         nodes = ["http://127.0.0.1:1", *dev.nodes]
-        async with AsyncClient(nodes, token=dev.token, timeout=PATIENCE, shuffle=False) as db:
+        async with AsyncClient(nodes, token=dev.token, timeout=WAIT_MAX, shuffle=False) as db:
             waiter = asyncio.create_task(db.wait("default", key))
             await asyncio.gather(*(db.add("sorted", key, member) for member in "cab"))
             members = "".join([item.sort async for item in db.items("sorted", key)])

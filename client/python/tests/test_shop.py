@@ -17,7 +17,7 @@ def dev(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
     dev.dev("stop")
 
 
-def test_every_order_and_every_like_outlasts_a_cut(dev: Dev) -> None:
+def test_every_order_and_every_like_outlasts_a_network_partition(dev: Dev) -> None:
     db = dev.client(*dev.nodes[:2])
     shop.install(db)
     west, east = Shop(db), Shop(dev.client(dev.nodes[2]), quorum=1)

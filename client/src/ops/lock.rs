@@ -49,7 +49,7 @@ pub struct LockGuard {
     /// Until when the lock is certainly held. The channel closes when the lock is lost.
     pub(crate) held_until: watch::Receiver<Instant>,
     release: DropGuard,
-    keeper: JoinHandle<Result<()>>,
+    renewer: JoinHandle<Result<()>>,
 }
 
 /// Sends a write until its outcome is known, or can no longer be learnt. Returns the key's new version.
@@ -212,12 +212,12 @@ impl Lock {
     fn guard(&self, token: u64, sent: Instant) -> LockGuard {
         let (held, held_until) = watch::channel(self.holds_until(sent));
         let released = CancellationToken::new();
-        let keeper = self.spawn(self.clone().keep(token, sent, held, released.clone()));
+        let renewer = self.spawn(self.clone().keep(token, sent, held, released.clone()));
         LockGuard {
             token,
             held_until,
             release: released.drop_guard(),
-            keeper,
+            renewer,
         }
     }
 
@@ -291,6 +291,6 @@ impl LockGuard {
     /// [`Conflict`](ErrorCode::Conflict) if the lock was lost before.
     pub async fn release(self) -> Result<()> {
         drop(self.release);
-        self.keeper.await.map_err(|_| Error::lock_lost())?
+        self.renewer.await.map_err(|_| Error::lock_lost())?
     }
 }

@@ -25,7 +25,7 @@ use super::{
 const READS: usize = 1000;
 
 #[tokio::test]
-async fn a_request_that_is_dropped_is_taken_back() {
+async fn a_request_that_is_dropped_is_cancelled() {
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
     let cluster = Cluster::start(
@@ -53,7 +53,7 @@ async fn a_request_that_is_dropped_is_taken_back() {
 }
 
 #[tokio::test]
-async fn an_answered_request_is_not_taken_back() {
+async fn an_answered_request_is_not_cancelled() {
     // Use a single node. With several, the client might hedge a slow get and cancel the slower request.
     let cluster = Cluster::start(1, storing());
     let client = cluster.client(LONG).await;

@@ -32,9 +32,9 @@ pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 }
 
 /// A certificate authority.
-pub struct Authority(CertifiedIssuer<'static, KeyPair>);
+pub struct CertificateAuthority(CertifiedIssuer<'static, KeyPair>);
 
-impl Authority {
+impl CertificateAuthority {
     pub fn new() -> Self {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -68,7 +68,7 @@ impl Authority {
         (params.signed_by(&key, &self.0).unwrap(), key)
     }
 
-    /// Credentials like those from `quorate tls`, which accept this authority.
+    /// Credentials like those from `quorate tls`, which accept this CA.
     pub fn credentials(&self, cluster: u128, role: Role, name: &str) -> Credentials {
         self.changed_credentials(cluster, role, name, |_| {})
     }
@@ -94,7 +94,7 @@ impl Authority {
 }
 
 pub fn credentials_of(
-    trusted: &Authority,
+    trusted: &CertificateAuthority,
     certificate: &rcgen::Certificate,
     key: &KeyPair,
 ) -> Credentials {

@@ -25,7 +25,7 @@ use quorate_wire::{
 };
 use tokio::runtime::Runtime;
 
-use super::{Authority, CLUSTER, usages};
+use super::{CLUSTER, CertificateAuthority, usages};
 
 /// How a node reacts to a request.
 pub enum Reaction {
@@ -65,7 +65,7 @@ type Lanes = Arc<Mutex<Vec<tokio::sync::mpsc::Sender<Bytes>>>>;
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub profile: Profile,
-    authority: Authority,
+    ca: CertificateAuthority,
     handler: Handler,
     ring: Arc<OnceLock<Ring>>,
     _dir: tempfile::TempDir,
@@ -73,7 +73,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start(count: usize, handler: Handler) -> Self {
-        let authority = Authority::new();
+        let ca = CertificateAuthority::new();
         let ring = Arc::new(OnceLock::new());
         let nodes: Vec<Node> = (0..count)
             .map(|number| {
@@ -87,7 +87,7 @@ impl Cluster {
                     time_ms: Arc::default(),
                     lanes: Arc::default(),
                 };
-                node.run(number, &authority, handler.clone(), ring.clone());
+                node.run(number, &ca, handler.clone(), ring.clone());
                 node
             })
             .collect();
@@ -100,11 +100,11 @@ impl Cluster {
         ring.set(Ring::founding(members, partitions, 7, 3).unwrap())
             .unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let profile = write_profile(dir.path(), &authority, &nodes);
+        let profile = write_profile(dir.path(), &ca, &nodes);
         Self {
             nodes,
             profile,
-            authority,
+            ca,
             handler,
             ring,
             _dir: dir,
@@ -151,7 +151,7 @@ impl Cluster {
     pub fn restart(&mut self, number: usize) {
         let handler = self.handler.clone();
         let ring = self.ring.clone();
-        self.nodes[number].run(number, &self.authority, handler, ring);
+        self.nodes[number].run(number, &self.ca, handler, ring);
     }
 }
 
@@ -165,7 +165,7 @@ impl Drop for Cluster {
     }
 }
 
-fn write_profile(dir: &std::path::Path, authority: &Authority, nodes: &[Node]) -> Profile {
+fn write_profile(dir: &std::path::Path, ca: &CertificateAuthority, nodes: &[Node]) -> Profile {
     use std::os::unix::fs::PermissionsExt;
 
     let identity = Identity {
@@ -174,11 +174,12 @@ fn write_profile(dir: &std::path::Path, authority: &Authority, nodes: &[Node]) -
         role: Role::Admin,
         name: "tester".to_owned(),
     };
-    let (certificate, key) = authority.issue(&[identity.to_uri()], usages(Role::Admin), |_| {});
+    let (certificate, key) = ca.issue(&[identity.to_uri()], usages(Role::Admin), |_| {});
     let addresses = nodes.iter().map(|node| node.address.to_string());
-    let [ca, cert, key_file] = ["ca.pem", "client.pem", "client.key"].map(|name| dir.join(name));
-    let profile = Profile::new(addresses, ca, cert, key_file);
-    std::fs::write(&profile.ca, authority.pem()).unwrap();
+    let [ca_file, cert, key_file] =
+        ["ca.pem", "client.pem", "client.key"].map(|name| dir.join(name));
+    let profile = Profile::new(addresses, ca_file, cert, key_file);
+    std::fs::write(&profile.ca, ca.pem()).unwrap();
     std::fs::write(&profile.cert, certificate.pem()).unwrap();
     std::fs::write(&profile.key, key.serialize_pem()).unwrap();
     let private = std::fs::Permissions::from_mode(0o600);
@@ -190,11 +191,11 @@ impl Node {
     fn run(
         &mut self,
         number: usize,
-        authority: &Authority,
+        ca: &CertificateAuthority,
         handler: Handler,
         ring: Arc<OnceLock<Ring>>,
     ) {
-        let credentials = authority.credentials(CLUSTER, Role::Node, &format!("n{}", number + 1));
+        let credentials = ca.credentials(CLUSTER, Role::Node, &format!("n{}", number + 1));
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()

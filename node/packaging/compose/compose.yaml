@@ -29,7 +29,7 @@ services:
     command: [serve, --config, /etc/quorate/node.toml, --name, n3, --advertise, "n3:7400"]
     volumes: ["./node.toml:/etc/quorate/node.toml:ro", "n3-tls:/etc/quorate/tls:ro", "n3-data:/var/lib/quorate"]
 
-  # Signs certificates. No node has the authority's key.
+  # Signs certificates. No node has the CA's key.
   ca:
     <<: *node
     restart: "no"

@@ -214,7 +214,7 @@ pub enum DurabilityMode {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TlsFiles {
-    /// The certificate of the cluster's authority.
+    /// The certificate of the cluster's CA.
     pub ca: PathBuf,
     /// This node's certificate.
     pub cert: PathBuf,

@@ -696,7 +696,7 @@ impl Host {
                 disk_free: free.unwrap_or(0),
                 disk_low: low,
                 unreachable: failures.collect(),
-                certificate_expires: expiry.own.min(expiry.authority),
+                certificate_expires: expiry.own.min(expiry.ca),
                 issuer: credentials.issuer().unwrap_or_default(),
                 trusted_issuers: credentials.trusted_issuers().to_vec(),
             });

@@ -166,7 +166,7 @@ impl FjallEngine {
     /// A read-only handle for other threads. If the operating system fails one of its reads, it repeats the
     /// read until that succeeds, or the maintenance thread has replaced the file.
     pub fn reader(&self) -> FjallReader {
-        self.reader.clone().patient()
+        self.reader.clone().waiting_for_repair()
     }
 
     /// Starts the maintenance thread, and loads the `Meta` table. Stores `loss`, the reason for

@@ -12,7 +12,7 @@ import time
 import urllib.request
 from pathlib import Path
 
-PATIENCE_SECONDS = 180
+TIMEOUT_SECONDS = 180
 # A user namespace has no user but root.
 HAS_USERS = Path("/proc/self/uid_map").read_text().split()[2] != "1"
 urllib.request.install_opener(urllib.request.build_opener(urllib.request.ProxyHandler({})))
@@ -24,7 +24,7 @@ def sh(script):
 
 def wait_until(what, poll):
     """Calls `poll` until it returns something true. An OSError counts as "not yet"."""
-    deadline, found = time.monotonic() + PATIENCE_SECONDS, None
+    deadline, found = time.monotonic() + TIMEOUT_SECONDS, None
     while time.monotonic() < deadline:
         try:
             if found := poll():
@@ -171,7 +171,7 @@ class Cluster:
         pod = self.pods[name]
         if gracefully:
             pod.process.terminate()
-            assert pod.process.wait(PATIENCE_SECONDS) == 0
+            assert pod.process.wait(TIMEOUT_SECONDS) == 0
         else:
             # The address goes first, so that the other nodes hear nothing of the end.
             sh(f"ip -n {pod.address} link set eth0 down")

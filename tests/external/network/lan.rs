@@ -58,8 +58,8 @@ impl Lan {
         lan.furnish(sites, founders);
         lan.add(founders);
         lan.wait_until_all_are_up();
-        // The second configuration names the data directories. Before it, a node that restarts in a cut
-        // cannot tell its directory from an empty replacement, and does not serve.
+        // The second configuration names the data directories. Before it, a node that restarts in a network
+        // partition cannot tell its directory from an empty replacement, and does not serve.
         for number in 1..=founders {
             wait_until(&format!("n{number} knows the data directories"), || {
                 lan.ask(number, &["ring", "show"]).json["epoch"].as_u64() >= Some(2)
@@ -260,7 +260,7 @@ impl Lan {
         let mut members = String::new();
         let mut addresses = Vec::new();
         if founders < sites.len() {
-            // A transfer rests after each partition, and on a busy machine it rests long.
+            // A transfer pauses after each partition, and on a busy machine it pauses long.
             members.push_str("[cluster]\npartitions = 16\n");
         }
         for (number, site) in (1..=founders).zip(sites) {

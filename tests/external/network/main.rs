@@ -110,11 +110,11 @@ fn both_sides_of_a_split_take_writes_and_every_node_has_all_of_them_afterwards()
     }
 }
 
-/// Keys that exist before a cut, each with the nodes that hold it.
+/// Keys that exist before a network partition, each with the nodes that hold it.
 type Old = BTreeMap<String, Vec<usize>>;
 
-/// Checks that a node still serves during a network cut: reads the keys in `old` through it, and writes new
-/// keys. Returns the new keys; each has its own name as its value.
+/// Checks that a node still serves during a network partition: reads the keys in `old` through it, and writes
+/// new keys. Returns the new keys; each has its own name as its value.
 fn serve(lan: &Lan, (node, reached): (usize, &[usize]), old: &Old, cut: &str) -> Vec<String> {
     let mut shell = lan.shell(node);
     let mut written = Vec::new();
@@ -146,11 +146,11 @@ fn serve_all(lan: &Lan, nodes: [(usize, &[usize]); 3], old: &Old, cut: &str) -> 
     })
 }
 
-/// In a partial cut, one node reaches both sides, so gossip reports all nodes as up. In a partial
-/// and in a full cut, a node must read every key of which it reaches a replica, never report an
-/// existing key as missing, and accept writes. No write may be lost.
+/// In a partial network partition, one node reaches both sides, so gossip reports all nodes as up. In a
+/// partial and in a full network partition, a node must read every key of which it reaches a replica, never
+/// report an existing key as missing, and accept writes. No write may be lost.
 #[test]
-fn both_sides_of_a_cut_network_read_and_write() {
+fn both_sides_of_a_partitioned_network_read_and_write() {
     let lan = Lan::of(5);
     let mut shell = lan.shell(1);
     let mut old = Old::new();

@@ -1,4 +1,5 @@
-//! Two sites on separate hosts: each works alone in a cut, and one is added and removed under load.
+//! Two sites on separate hosts: each works alone in a network partition, and one is added and removed under
+//! load.
 
 use std::{
     collections::BTreeSet,
@@ -68,7 +69,7 @@ fn work(lan: &Lan, site: RangeInclusive<usize>, when: &str) -> Vec<String> {
 /// Each site reads and writes while it is cut off, also after all nodes have restarted. Afterwards both
 /// have every acknowledged write, although nobody asks for a repair.
 #[test]
-fn each_site_works_alone_in_a_cut_and_the_sites_become_equal_afterwards() {
+fn each_site_works_alone_in_a_network_partition_and_the_sites_become_equal_afterwards() {
     let mut lan = Lan::in_sites(&SITES, 6);
     let (context, _) = put(&mut lan.shell(1), "both", "before", None);
     insist(&lan, 1, "cluster wait-converged");

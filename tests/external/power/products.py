@@ -165,10 +165,10 @@ class Product:
 
     nodes = 1
 
-    def __init__(self, name, program, package, connection, command, mend=None):
+    def __init__(self, name, program, package, connection, command, repair=None):
         self.name, self.program, self.package = name, program, package
         self.connection, self.command = connection, command
-        self.mend = mend  # the command that its manual recommends if it does not start after a cut
+        self.repair = repair  # the command that its manual recommends if it does not start after a cut
 
     def version(self):
         text = subprocess.run([self.program, "--version"], capture_output=True, text=True).stdout
@@ -228,10 +228,10 @@ def redis(name, *options):
     def command(home):
         return ["--port", PORT, "--dir", home, *options]
 
-    def mend(home):
+    def repair(home):
         return ["redis-check-aof", "--fix", home / "appendonlydir/appendonly.aof.manifest"]
 
-    return Product(f"Redis, {name}", "redis-server", "redis-server", Redis, command, mend)
+    return Product(f"Redis, {name}", "redis-server", "redis-server", Redis, command, repair)
 
 
 def etcd(home):

@@ -16,7 +16,7 @@ import time
 HERE = pathlib.Path(__file__).parent
 INTERPRETERS = {".py": sys.executable, ".cjs": "node", ".php": "php"}
 # Only a program that hangs should reach this limit, also on a busy machine.
-PATIENCE_SECONDS = 120
+TIMEOUT_SECONDS = 120
 
 
 class Program(contextlib.AbstractContextManager):
@@ -53,7 +53,7 @@ class Program(contextlib.AbstractContextManager):
 
     def reaches(self, condition):
         """Waits until `condition` holds for the printed lines. Returns False if the program ends or hangs."""
-        end = time.monotonic() + PATIENCE_SECONDS
+        end = time.monotonic() + TIMEOUT_SECONDS
         while not condition(self.lines()):
             if self.process.poll() is not None or time.monotonic() > end:
                 return False
@@ -62,7 +62,7 @@ class Program(contextlib.AbstractContextManager):
 
     def succeeds(self):
         try:
-            return self.process.wait(PATIENCE_SECONDS) == 0
+            return self.process.wait(TIMEOUT_SECONDS) == 0
         except subprocess.TimeoutExpired:
             return False
 

@@ -23,7 +23,7 @@ MEMORY = 512 << 20  # what `quorate dev` gives a node
 CONNECTIONS_MAX = 4096  # with that memory
 MIB = b"x" * (1 << 20)
 # Only something that hangs should reach this limit, also on a busy machine.
-PATIENCE_SECONDS = 180
+TIMEOUT_SECONDS = 180
 
 
 class Error(str):
@@ -37,7 +37,7 @@ def encode(*words):
 
 class Redis(contextlib.AbstractContextManager):
     def __init__(self):
-        self.socket = socket.create_connection((URL.hostname, URL.port), PATIENCE_SECONDS)
+        self.socket = socket.create_connection((URL.hostname, URL.port), TIMEOUT_SECONDS)
         self.replies = self.socket.makefile("rb")
         expect(self("AUTH", URL.password), "OK")
 
@@ -78,7 +78,7 @@ def expect_error(reply, pattern):
 
 
 def wait_until(condition):
-    end = time.monotonic() + PATIENCE_SECONDS
+    end = time.monotonic() + TIMEOUT_SECONDS
     while not condition():
         assert time.monotonic() < end, "the awaited state does not come"
         time.sleep(0.05)
@@ -159,7 +159,7 @@ def ten_thousand_blocked_clients(polite):
             clients.append(stack.enter_context(Redis()))
             clients[-1].send("BLPOP", f"own{number}", "shared", 0)
         for _ in range(10_000 - len(clients)):
-            with socket.create_connection((URL.hostname, URL.port), PATIENCE_SECONDS) as extra:
+            with socket.create_connection((URL.hostname, URL.port), TIMEOUT_SECONDS) as extra:
                 extra.sendall(encode("AUTH", URL.password) + encode("BLPOP", "shared", 0))
                 expect(extra.recv(100), b"-ERR max number of clients reached\r\n")
         expect(polite.info("rejected_connections"), 10_000 - len(clients))
@@ -201,7 +201,7 @@ def uploads_that_stall(polite):
             with contextlib.suppress(ConnectionError):
                 client.socket.sendall(encode("SET", "stalled", MIB * 4)[:3_500_000])
         # One of them must go, because the others wait for its memory.
-        ended, _, _ = select.select([client.socket for client in clients], [], [], PATIENCE_SECONDS)
+        ended, _, _ = select.select([client.socket for client in clients], [], [], TIMEOUT_SECONDS)
         expect(polite("SET", "large", MIB), "OK")
         for client in clients:
             if client.socket in ended:

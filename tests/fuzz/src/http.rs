@@ -8,7 +8,7 @@ use std::{
 
 use quorate_core::message::Role;
 use quorate_harness::{
-    PATIENCE,
+    WAIT_MAX,
     embedded::{EmbeddedCluster, EmbeddedNode},
     wait_until,
 };
@@ -16,7 +16,7 @@ use quorate_server::access::token::Claims;
 
 /// A request may ask to wait for minutes. A search has no time for that.
 const TIMEOUT: Duration = if cfg!(test) {
-    PATIENCE
+    WAIT_MAX
 } else {
     Duration::from_secs(2)
 };
@@ -86,7 +86,7 @@ impl HttpNode {
         for (path, body) in BUCKETS {
             let request = format!("PUT /v1/buckets/{path}\n\n{body}");
             wait_until("the node creates a bucket", || {
-                let status = node.send(request.as_bytes(), &node.admin, PATIENCE);
+                let status = node.send(request.as_bytes(), &node.admin, WAIT_MAX);
                 assert!(!matches!(status, Ok(400..=403)), "{request}: {status:?}");
                 matches!(status, Ok(200 | 201))
             });

@@ -194,7 +194,7 @@ fn an_encrypted_backup_is_resumed_extended_and_restored_only_with_a_private_key(
         "damaged: default old",
     );
 
-    // A planted manifest does not switch the encryption off.
+    // A forged manifest does not switch the encryption off.
     dev.ok(&words("backup plain"));
     let verified = dev
         .plain(&words("backup verify plain -i anna"))

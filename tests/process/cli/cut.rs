@@ -11,7 +11,7 @@ fn is_alone(dev: &Dev, number: u16) {
 }
 
 #[test]
-fn a_cut_separates_nodes_but_not_clients_and_outlasts_restarts() {
+fn a_network_partition_separates_nodes_but_not_clients_and_outlasts_restarts() {
     let dev = Dev::start();
     let cut = dev.ok(&["dev", "cut", "n3"]);
     assert_eq!(cut.json["sides"], json!([["n1", "n2"], ["n3"]]));
@@ -59,7 +59,7 @@ fn a_node_that_other_machines_can_reach_cannot_be_cut() {
     let refused = dev.refused(2, "invalid_argument", &serve);
     assert!(refused.json.to_string().contains("dev_cut_file"));
 
-    // A node without `dev_cut_file` would ignore a cut, so `dev cut` must refuse to make one.
+    // A node without `dev_cut_file` would ignore a network partition, so `dev cut` must refuse to make one.
     let file = dev.path("node1/node.toml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(&file, text.replace("dev_cut_file", "# dev_cut_file")).unwrap();

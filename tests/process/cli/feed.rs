@@ -89,7 +89,7 @@ fn a_feed_prints_the_bucket_and_goes_on_from_its_cursor_file() {
 }
 
 #[test]
-fn a_feed_leaves_a_cut_node_and_fails_if_no_node_has_a_majority() {
+fn a_feed_leaves_a_partitioned_node_and_fails_if_no_node_has_a_majority() {
     let dev = Dev::start();
     dev.ok(&words("bucket set default --feed 1h"));
     dev.ok(&words("put default k value"));

@@ -171,7 +171,7 @@ fn certificates_end_are_warned_of_and_renewed() {
         "{table}"
     );
 
-    // No certificate expires later than that of its authority, so the authority is renewed first.
+    // No certificate expires later than that of its CA, so the CA is renewed first.
     let authority = run_in(&at, &["tls", "renew", "--ca", "ca", "--expires", "90d"]);
     assert_eq!(authority.exit, 0, "{}", authority.json);
     let renewed = run_in(&at, &renew);

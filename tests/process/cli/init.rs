@@ -1,4 +1,4 @@
-//! A cluster from `quorate init`: its files, its founding, and the replacement of its authority.
+//! A cluster from `quorate init`: its files, its founding, and the replacement of its CA.
 
 use std::{
     fs::{self, File},
@@ -192,7 +192,7 @@ fn rotate(cluster: &Founded, step: &str, client: &str) -> Vec<String> {
 }
 
 #[test]
-fn the_authority_and_the_secret_of_tokens_are_replaced_under_load() {
+fn the_ca_and_the_secret_of_tokens_are_replaced_under_load() {
     let mut cluster = Founded::start();
     let old_token = cluster.token();
     let before = cluster.ask("cluster", "put default cart milk");
@@ -207,7 +207,7 @@ fn the_authority_and_the_secret_of_tokens_are_replaced_under_load() {
     cluster.hand_out("signed");
     keys.extend(rotate(&cluster, "retire", "signed"));
 
-    // The client "trusting" accepts the nodes, but its own certificate is of the old authority.
+    // The client "trusting" accepts the nodes, but its own certificate is of the old CA.
     for client in ["old", "trusting"] {
         let refused = cluster.ask(client, "get default cart");
         assert_eq!(refused.code(), "denied", "{client}: {}", refused.json);
@@ -249,7 +249,7 @@ fn a_rotation_that_misses_a_node_is_noticed_before_it_locks_that_node_out() {
     );
     step_without_n3("trust");
     wait_until("the status names n3", || {
-        status().contains("authorities: n3 | n1, n2.")
+        status().contains("CAs: n3 | n1, n2.")
     });
     step_without_n3("sign");
     wait_until("n3 may not stop", || {

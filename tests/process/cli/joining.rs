@@ -295,15 +295,15 @@ fn who_has_another_name_address_or_cluster_does_not_get_in() {
     );
     assert_eq!(both.exit, 2);
 
-    // A node with a certificate from another authority gets no answer. Its error names the member
+    // A node with a certificate from another CA gets no answer. Its error names the member
     // that it asked.
     let at = nodes.dir.path();
     assert_eq!(run_in(at, &["tls", "ca", "--out", "ca2"]).exit, 0);
     fs::remove_dir_all(at.join("m2")).unwrap();
     ManualCluster::furnish(at, &nodes.ports, 2, "ca2");
-    let stranger = ended(&nodes.serve(2, &["--join", &first]).output().unwrap());
-    assert_eq!(stranger.exit, 1);
-    let message = stranger.json["error"]["message"].as_str().unwrap();
+    let outsider = ended(&nodes.serve(2, &["--join", &first]).output().unwrap());
+    assert_eq!(outsider.exit, 1);
+    let message = outsider.json["error"]["message"].as_str().unwrap();
     assert!(message.contains(&first), "{message}");
     nodes.wait(&[("m1", "up")]);
 }

@@ -88,7 +88,7 @@ fn a_newcomer_is_told_what_to_do_next() {
         ),
         (
             &["tls", "node", "--ca", "none", "--host", "h", "--out", "o"],
-            "`quorate tls ca` makes an authority",
+            "`quorate tls ca` makes a CA",
         ),
     ] {
         let output = Command::new(quorate())

@@ -103,13 +103,13 @@ fn roles_decide_who_may_do_what() {
         );
     }
 
-    // A certificate from the authority of another cluster is refused.
+    // A certificate from the CA of another cluster is refused.
     let foreign = other.path("ca");
     fs::remove_dir_all(dev.path("read")).unwrap();
-    let stranger = profile("read", foreign.to_str().unwrap());
+    let outsider = profile("read", foreign.to_str().unwrap());
     let refused = dev.run(&[
         "--profile",
-        &stranger,
+        &outsider,
         "--timeout",
         "2s",
         "get",

@@ -1,4 +1,4 @@
-//! Counters add up exactly while the network is cut and nodes are killed.
+//! Counters add up exactly while the network is partitioned and nodes are killed.
 
 use std::{
     sync::{
@@ -34,7 +34,8 @@ fn id_of(number: u64) -> OpId {
     )
 }
 
-/// Increments until all are begun. Each further attempt goes to the next node, and so across the cut.
+/// Increments until all are begun. Each further attempt goes to the next node, and so across the network
+/// partition.
 async fn count(nodes: Vec<Client>, tally: Arc<IncrementTally>) {
     loop {
         let number = tally.begun.fetch_add(1, Ordering::Relaxed);

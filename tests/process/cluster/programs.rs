@@ -109,7 +109,7 @@ fn no_write_replaces_a_value_that_the_program_has_not_read() {
 }
 
 #[test]
-fn both_sides_of_a_cut_update_one_key_and_lose_nothing() {
+fn both_sides_of_a_network_partition_update_one_key_and_lose_nothing() {
     let dev = Dev::start();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let add = |node: u16| {

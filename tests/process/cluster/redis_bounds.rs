@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use quorate_harness::{Dev, PATIENCE, wait_until};
+use quorate_harness::{Dev, WAIT_MAX, wait_until};
 use serde_json::{Value, json};
 
 use super::redis_client::{Redis, encode};
@@ -45,7 +45,7 @@ fn a_user_keeps_little_and_its_work_ends() {
     let dev = Dev::of(1);
     let other = &mut Redis::ready(&dev, 1);
     let token = token(&dev, "rude");
-    let connect = || Redis::connect(dev.ports.redis(1), &token, PATIENCE).unwrap();
+    let connect = || Redis::connect(dev.ports.redis(1), &token, WAIT_MAX).unwrap();
 
     idle_connections_keep_no_long_words(&connect);
     work_ends_when_its_client_leaves(connect(), other);

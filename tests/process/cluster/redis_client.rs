@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use quorate_harness::{Dev, PATIENCE, wait_until};
+use quorate_harness::{Dev, WAIT_MAX, wait_until};
 use serde_json::Value;
 
 pub(crate) struct Redis(BufReader<TcpStream>);
@@ -39,7 +39,7 @@ impl Redis {
     /// Waits until the node accepts a connection.
     pub(crate) fn open(dev: &Dev, number: u16) -> Self {
         wait_until("the node accepts a connection", || {
-            Self::connect(dev.ports.redis(number), &dev.token(), PATIENCE)
+            Self::connect(dev.ports.redis(number), &dev.token(), WAIT_MAX)
         })
     }
 

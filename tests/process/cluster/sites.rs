@@ -103,7 +103,7 @@ fn each_site_works_alone_and_they_become_equal_afterwards() {
                 .try_ask("PING")
                 .filter(|reply| begins(reply, "-CLUSTERDOWN"))
         });
-        // Once the node has noticed the cut, it refuses without applying anything.
+        // Once the node has noticed the network partition, it refuses without applying anything.
         wait_until("a write to all sites is refused", || {
             http.put("/kv/default/far?sites=all&timeout=1s", b"v", &[])
                 .code()

@@ -9,7 +9,7 @@ use quorate_client::{
     Batch, Bucket, Client, ContentType, Context, Feed, Get, Got, LockGuard, Outcome, Profile, Put,
     Result, Retry, Sibling, Write, Written,
 };
-use quorate_harness::PATIENCE;
+use quorate_harness::WAIT_MAX;
 use serde_json::{Value, json};
 use tokio::{
     sync::{Mutex, OnceCell},
@@ -56,7 +56,7 @@ impl RustDriver {
         let user = self.user.clone();
         tokio::spawn(async move {
             let call = Box::pin(user.call(&verb, terms));
-            show(timeout(PATIENCE, call).await.expect("the call ends"))
+            show(timeout(WAIT_MAX, call).await.expect("the call ends"))
         })
     }
 }

@@ -127,7 +127,7 @@ impl Dev {
         kib.parse::<usize>().unwrap() << 10
     }
 
-    /// Returns the processor time that a node has spent in user mode.
+    /// Returns the CPU time that a node has spent in user mode.
     pub fn cpu_time(&self, number: u16) -> Duration {
         // User time is the 14th field of `/proc/PID/stat`, in hundredths of a second.
         let stat = self.proc_file(number, "stat");

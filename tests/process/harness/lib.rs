@@ -24,4 +24,4 @@ pub use command::{
 pub use dev::{Dev, print_log_tail};
 pub use ports::Ports;
 pub use programs::{example, quorate, quorate_bench, workspace};
-pub use wait::{Attempt, PATIENCE, wait_until, wait_until_async};
+pub use wait::{Attempt, WAIT_MAX, wait_until, wait_until_async};

@@ -6,7 +6,7 @@ use std::{
 };
 
 /// How long a test waits for any state. The limit only ends a test that hangs; it measures nothing.
-pub const PATIENCE: Duration = Duration::from_mins(3);
+pub const WAIT_MAX: Duration = Duration::from_mins(3);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
@@ -47,7 +47,7 @@ impl<T, E: Debug> Attempt for Result<T, E> {
 ///
 /// # Panics
 ///
-/// After [`PATIENCE`], with `what` and the result of the last poll.
+/// After [`WAIT_MAX`], with `what` and the result of the last poll.
 #[track_caller]
 pub fn wait_until<A: Attempt>(what: &str, mut poll: impl FnMut() -> A) -> A::Output {
     let began = Instant::now();
@@ -79,7 +79,7 @@ pub async fn wait_until_async<A: Attempt>(
 fn next_pause(began: Instant, what: &str, found: &str) -> Duration {
     let waited = began.elapsed();
     assert!(
-        waited < PATIENCE,
+        waited < WAIT_MAX,
         "waited {waited:.0?} until {what}; the last poll found {found}"
     );
     (waited / 10).clamp(PAUSE_MIN, PAUSE_MAX)

@@ -6,7 +6,7 @@ use std::{
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, PATIENCE};
+use quorate_harness::{Dev, WAIT_MAX};
 use serde_json::Value;
 
 /// The HTTP interface of one node, and the client's token.
@@ -118,7 +118,7 @@ impl HttpClient {
 
     pub(crate) fn connect(&self) -> TcpStream {
         let stream = TcpStream::connect(&self.address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
         stream
     }
 

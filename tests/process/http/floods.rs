@@ -1,11 +1,12 @@
-//! Strangers and single users flood a node from the address of their victim, who is still served.
+//! Unauthenticated clients and single users flood a node from the address of their victim, who is still
+//! served.
 
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
     net::TcpStream,
 };
 
-use quorate_harness::{Dev, PATIENCE, wait_until};
+use quorate_harness::{Dev, WAIT_MAX, wait_until};
 
 use super::{
     ask::HttpClient,
@@ -22,7 +23,7 @@ fn attacker(dev: &Dev) -> HttpClient {
 /// Returns a Redis connection, or `None` if the node refuses it.
 fn log_in(dev: &Dev, token: &str) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(dev.ports.redis(1)).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(WAIT_MAX)).unwrap();
     stream
         .write_all(format!("AUTH {token}\r\n").as_bytes())
         .unwrap();
@@ -39,7 +40,7 @@ fn strangers_give_way_and_are_closed_in_the_end() {
     let dev = with_few_files();
     let web = HttpClient::of(&dev, 1);
     let probe = web.without_token().head("GET", "/health/live", &[], None);
-    let mut strangers = Vec::new();
+    let mut outsiders = Vec::new();
     for _ in 0..600 {
         for (address, bytes) in [
             (dev.ports.redis(1), ""),
@@ -48,15 +49,15 @@ fn strangers_give_way_and_are_closed_in_the_end() {
         ] {
             let mut stream = TcpStream::connect(address).unwrap();
             stream.write_all(bytes.as_bytes()).unwrap();
-            strangers.push(stream);
+            outsiders.push(stream);
         }
     }
     assert_eq!(web.put("/kv/default/k?timeout=1m", b"v", &[]).status, 200);
     assert_eq!(web.without_token().get("/health/ready", &[]).status, 200);
     assert!(log_in(&dev, &web.token).is_some());
-    for mut stranger in strangers {
-        stranger.set_read_timeout(Some(PATIENCE)).unwrap();
-        if let Err(error) = stranger.read_to_end(&mut Vec::new()) {
+    for mut outsider in outsiders {
+        outsider.set_read_timeout(Some(WAIT_MAX)).unwrap();
+        if let Err(error) = outsider.read_to_end(&mut Vec::new()) {
             assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset);
         }
     }

@@ -115,7 +115,7 @@ fn a_worker_gets_every_job_of_a_queue_in_whatever_order_they_arrive() {
 }
 
 #[test]
-fn a_retried_increment_counts_once_across_a_cut() {
+fn a_retried_increment_counts_once_across_a_network_partition() {
     let dev = Dev::start();
     dev.ok(&words("bucket create likes --mode counter"));
     dev.ok(&words("dev cut n3"));

@@ -19,7 +19,7 @@ fn get(key: &'static [u8]) -> Request {
 }
 
 #[tokio::test]
-async fn a_request_that_is_taken_back_is_not_answered() {
+async fn a_request_that_is_cancelled_is_not_answered() {
     let cluster = EmbeddedCluster::new(1);
     let _node = cluster.start(0);
     let mut client = cluster.client(0, Role::Write).await;

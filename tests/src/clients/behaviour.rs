@@ -17,7 +17,7 @@ use crate::{
         history::place,
         workload::{Attempt, Call},
     },
-    oracle::{Ruling, covers},
+    oracle::{CheckResult, covers},
     process::{CLUSTER, CONTEXT_SECRET, Input},
     world::{Event, World},
 };
@@ -46,7 +46,7 @@ impl World {
     }
 
     /// Checks that the answer to a get is not older than the causal contexts that the reader sent.
-    pub(crate) fn check_cover(&self, attempt: &Attempt, reply: &GetReply) -> Ruling {
+    pub(crate) fn check_cover(&self, attempt: &Attempt, reply: &GetReply) -> CheckResult {
         let (Request::Get(get), Call::Read(read)) = (&attempt.request, &attempt.call) else {
             return Ok(());
         };

@@ -7,8 +7,8 @@ use crate::{
     clients::workload::Call,
     options::Options,
     oracle::{
-        Ruling,
-        buckets::{Buckets, Wish},
+        CheckResult,
+        buckets::{Buckets, RequestedChange},
         tokens::BUCKETS,
     },
     world::{Event, World, rng::Rng},
@@ -68,7 +68,7 @@ impl BucketChanges {
             3 => BucketChange::Set(options),
             _ => BucketChange::Drop,
         };
-        self.history.asked(Wish {
+        self.history.asked(RequestedChange {
             mark: self.mark,
             change: change.clone(),
             name: name.clone(),
@@ -106,7 +106,7 @@ impl World {
         self.send_request(attempt);
     }
 
-    pub(crate) fn check_definition(&mut self, mark: u32, response: &Response) -> Ruling {
+    pub(crate) fn check_definition(&mut self, mark: u32, response: &Response) -> CheckResult {
         let history = &mut self.bucket_changes.history;
         if let Response::Error(error) = response {
             return history.not_made(mark, error.code, self.now);
@@ -115,7 +115,7 @@ impl World {
     }
 
     /// Checks that all nodes know the buckets that were agreed on last.
-    pub(crate) fn compare_buckets(&self) -> Ruling {
+    pub(crate) fn compare_buckets(&self) -> CheckResult {
         for process in &self.processes {
             if let Some(node) = &process.machine {
                 let name = &process.name;

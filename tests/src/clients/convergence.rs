@@ -11,7 +11,7 @@ use crate::{
         history::{OpIndex, OpStatus, place},
         workload::Heard,
     },
-    oracle::{Broken, Ruling, durability::SITE_LOST, excuse_if},
+    oracle::{Broken, CheckResult, durability::SITE_LOST, excuse_if},
     world::{Event, World, rng::Rng},
 };
 
@@ -92,7 +92,7 @@ impl World {
         }
     }
 
-    fn check_converged(&self, began: u64) -> Ruling {
+    fn check_converged(&self, began: u64) -> CheckResult {
         let unchecked = self.convergence.checked..began;
         for (index, op) in (0..).map(OpIndex).zip(&self.history.ops) {
             if !matches!(op.outcome, OpStatus::Acknowledged { at } if unchecked.contains(&at)) {

@@ -22,7 +22,7 @@ use crate::{
     faults::nemesis::Fault,
     options::Options,
     oracle::{
-        Broken, Ruling,
+        Broken, CheckResult,
         counter::{self, Counted, INCREMENTS_MAX, Increment},
         sets,
     },
@@ -46,7 +46,7 @@ const CLIENTS: usize = 6;
 
 /// What an operation does, and to which counter or member.
 #[derive(Clone, Debug)]
-enum Deed {
+enum Action {
     /// The increment with this number.
     Increment(usize, usize),
     Read(usize),
@@ -60,7 +60,7 @@ enum Deed {
 
 #[derive(Debug)]
 struct Operation {
-    deed: Deed,
+    action: Action,
     request: Request,
     /// The id of a write, from its first attempt on.
     id: Option<CallerId>,
@@ -154,7 +154,7 @@ impl CounterClients {
     fn increment(&mut self, op_id: u128) -> Option<(&mut Increment, u64)> {
         let operation = self.operation(op_id)?;
         let began = operation.began;
-        let Deed::Increment(counter, k) = operation.deed else {
+        let Action::Increment(counter, k) = operation.action else {
             return None;
         };
         Some((&mut self.counters[counter][k], began))
@@ -171,7 +171,7 @@ impl CounterClients {
     }
 
     /// Records the answer of a coordinator, which may never reach the client.
-    pub(crate) fn note_answer(&mut self, response: &Response) {
+    pub(crate) fn record_answer(&mut self, response: &Response) {
         if let Response::Written(reply) = response
             && let Ok(op_id) = reply.op_id[..].try_into()
             && let Some((increment, _)) = self.increment(u128::from_be_bytes(op_id))
@@ -195,9 +195,9 @@ impl World {
         }
         let counter = clients.in_use[place];
         let any = clients.rng.index(clients.counters.len());
-        let (deed, request) = match clients.rng.below(40) {
-            0..6 => (Deed::Read(counter), self.count_read(true, counter)),
-            6..10 => (Deed::Read(any), self.count_read(true, any)),
+        let (action, request) = match clients.rng.below(40) {
+            0..6 => (Action::Read(counter), self.count_read(true, counter)),
+            6..10 => (Action::Read(any), self.count_read(true, any)),
             10..14 => self.some_look(place),
             14 if !clients.read.is_empty() => {
                 let (counter, value, context) = clients.rng.pick(&clients.read).clone();
@@ -209,7 +209,7 @@ impl World {
                 }
                 let context = Some(context);
                 (
-                    Deed::Reset(counter, value),
+                    Action::Reset(counter, value),
                     Request::Delete(WriteRequest {
                         context,
                         ..self.count_write(true, counter)
@@ -227,7 +227,7 @@ impl World {
                 let value = Some(counter::amount(k).to_string().into());
                 let update = Update::Increment;
                 (
-                    Deed::Increment(counter, k),
+                    Action::Increment(counter, k),
                     Request::Put(WriteRequest {
                         value,
                         update,
@@ -236,7 +236,7 @@ impl World {
                 )
             }
         };
-        self.count_begin(deed, request);
+        self.count_begin(action, request);
         if self.options.classes.bit_rot && self.counters.rng.chance(10_000) {
             self.damage_counter(any);
         }
@@ -276,11 +276,11 @@ impl World {
         }
     }
 
-    fn count_begin(&mut self, deed: Deed, request: Request) -> usize {
+    fn count_begin(&mut self, action: Action, request: Request) -> usize {
         let op = self.counters.operations.len();
         let began = self.now;
         self.counters.operations.push(Operation {
-            deed,
+            action,
             request,
             began,
             id: None,
@@ -304,10 +304,10 @@ impl World {
             let id = *operation.id.get_or_insert_with(begin);
             id.mark(write, operation.attempts > 0);
             clients.named.insert(id.id, op);
-            clients.members.named(&operation.deed, &write.op_id);
+            clients.members.named(&operation.action, &write.op_id);
         }
         operation.attempts += 1;
-        if let Deed::Increment(counter, k) = operation.deed {
+        if let Action::Increment(counter, k) = operation.action {
             clients.counters[counter][k].open += 1;
         }
         let client = self.options.workload.clients;
@@ -349,18 +349,18 @@ impl World {
     }
 
     /// Checks a node's answer to an operation on a counter or a set.
-    pub(crate) fn check_count(&mut self, op: usize, response: &Response) -> Ruling {
-        self.counters.note_answer(response);
+    pub(crate) fn check_count(&mut self, op: usize, response: &Response) -> CheckResult {
+        self.counters.record_answer(response);
         let has_majority =
             matches!(response, Response::Written(reply) if self.primaries_of_three(reply) >= 2);
         let clients = &mut self.counters;
         let now = self.now;
-        let deed = clients.operations[op].deed.clone();
+        let action = clients.operations[op].action.clone();
         if let Response::Got(got) = response {
             return self.check_counted_read(op, got);
         }
         if let Response::Error(error) = response {
-            if let Deed::Increment(counter, k) = deed {
+            if let Action::Increment(counter, k) = action {
                 clients.counters[counter][k].open -=
                     u32::from(error.code != ErrorCode::UnknownOutcome);
                 if error.code == ErrorCode::CounterFull {
@@ -377,19 +377,23 @@ impl World {
                 // `check_date` has judged this refusal.
                 || error.limit == Some(Limit::FutureDate)
                 || renews && matches!(error.code, ErrorCode::NotFound | ErrorCode::TooManySiblings)
-                || matches!(deed, Deed::Reset(..)) && error.code == ErrorCode::Conflict;
+                || matches!(action, Action::Reset(..)) && error.code == ErrorCode::Conflict;
             return is_expected.then_some(()).ok_or_else(|| {
-                Broken::new(sets::PROMISE, now, format!("{deed:?} was answered {error}"))
+                Broken::new(
+                    sets::PROMISE,
+                    now,
+                    format!("{action:?} was answered {error}"),
+                )
             });
         }
         let since = has_majority.then_some(now);
         let establish = |known: &mut Option<u64>| *known = known.or(since);
-        match deed {
-            Deed::Increment(counter, k) => {
+        match action {
+            Action::Increment(counter, k) => {
                 clients.operations[op].is_answered = true;
                 establish(&mut clients.counters[counter][k].owed_since);
             }
-            Deed::Reset(counter, value) => {
+            Action::Reset(counter, value) => {
                 let seen = clients.counters[counter]
                     .iter_mut()
                     .zip(counter::digits(value));
@@ -400,17 +404,17 @@ impl World {
                     }
                 }
             }
-            Deed::Add(..) | Deed::Remove(_) => {
+            Action::Add(..) | Action::Remove(_) => {
                 if has_majority && let Response::Written(reply) = response {
-                    clients.members.establish(&deed, reply, now);
+                    clients.members.establish(&action, reply, now);
                 }
             }
-            Deed::Read(_) | Deed::Look(_) => {}
+            Action::Read(_) | Action::Look(_) => {}
         }
         Ok(())
     }
 
-    fn check_counted_read(&mut self, op: usize, got: &GetReply) -> Ruling {
+    fn check_counted_read(&mut self, op: usize, got: &GetReply) -> CheckResult {
         let during_ms = self.true_ms(self.counters.operations[op].began)..=self.true_ms(self.now);
         let clients = &mut self.counters;
         let at = self.now;
@@ -426,10 +430,10 @@ impl World {
             .iter()
             .filter_map(|version| version.value.as_deref())
             .collect();
-        if let Deed::Look(member) = operation.deed {
+        if let Action::Look(member) = operation.action {
             return self.check_look(member, got, sure_before);
         }
-        let Deed::Read(number) = operation.deed else {
+        let Action::Read(number) = operation.action else {
             return Ok(());
         };
         let value = values.first().map_or(0, |text| {
@@ -480,7 +484,7 @@ impl World {
             let node = self.counters.rng.index(self.processes.len());
             let others = owners.into_iter().filter(|owner| *owner != node);
             let links = others.flat_map(|owner| [(node, owner), (owner, node)]);
-            let fault = Fault::Cut(links.collect(), 15 * SECOND);
+            let fault = Fault::Partition(links.collect(), 15 * SECOND);
             self.trace.line(self.now, format_args!("fault: {fault:?}"));
             self.inject(fault);
         }
@@ -551,7 +555,7 @@ impl World {
 
     /// After all faults have ended: waits until the counters are folded, if tombstones are collected in this
     /// run. Then every acknowledged increment must count.
-    pub(crate) fn read_counters(&mut self) -> Ruling {
+    pub(crate) fn read_counters(&mut self) -> CheckResult {
         if !self.options.data.counters {
             return Ok(());
         }
@@ -573,18 +577,18 @@ impl World {
             .iter()
             .filter(|operation| operation.is_answered)
         {
-            if let Deed::Increment(counter, k) = operation.deed {
+            if let Action::Increment(counter, k) = operation.action {
                 clients.counters[counter][k].owed_since = Some(0);
             }
         }
         self.read_each_counter()
     }
 
-    fn read_each_counter(&mut self) -> Ruling {
+    fn read_each_counter(&mut self) -> CheckResult {
         let mut open: Vec<usize> = (0..self.counters.counters.len()).collect();
         for _ in 0..30 {
             let read = |counter: &usize| {
-                self.count_begin(Deed::Read(*counter), self.count_read(true, *counter))
+                self.count_begin(Action::Read(*counter), self.count_read(true, *counter))
             };
             let mut reads = open.iter().map(read).collect::<Vec<_>>().into_iter();
             self.run_until(self.now + SECOND);

@@ -13,7 +13,7 @@ use quorate_wire::{
 use crate::{
     clients::workload::{Call, Heard},
     options::{Options, STRONG_BUCKET},
-    oracle::{Ruling, feed, session::Read},
+    oracle::{CheckResult, feed, session::Read},
     world::{
         Event, World,
         layout::{COUNTER_BUCKET, SET_BUCKET, TOKEN_SEED},
@@ -319,7 +319,7 @@ impl World {
 
     /// After all faults have ended: each consumer catches up, and must then have exactly its part of the
     /// bucket.
-    pub(crate) fn follow_to_the_end(&mut self) -> Ruling {
+    pub(crate) fn follow_to_the_end(&mut self) -> CheckResult {
         for number in 0..self.consumers.all.len() {
             let limit = self.now + 200 * SECOND;
             let mut trouble = String::new();

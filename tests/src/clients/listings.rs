@@ -11,7 +11,7 @@ use crate::{
         history::place,
         workload::{Call, R_DEFAULT},
     },
-    oracle::{Ruling, listing, session::Read},
+    oracle::{CheckResult, listing, session::Read},
     world::{Event, World, rng::Rng},
 };
 
@@ -46,7 +46,7 @@ impl World {
 
     /// Checks that a page of a key listing omits no key that lies within the page's range and must have a
     /// value.
-    pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> Ruling {
+    pub(crate) fn check_page(&self, reads: &[Read], page: &KeysReply) -> CheckResult {
         for read in reads {
             let name = self.workload.name(read.key);
             let record = &self.layout.record_keys[place(read.key)];

@@ -11,7 +11,7 @@ use quorate_wire::{GetRequest, Request, Response, WriteRequest};
 use crate::{
     clients::workload::Heard,
     options::sites::OVERLAP,
-    oracle::{Broken, Ruling},
+    oracle::{Broken, CheckResult},
     world::{Event, World, rng::Rng},
 };
 
@@ -62,7 +62,7 @@ impl World {
         self.queue.plan(self.now + pause, Event::Overlap);
     }
 
-    fn check_settings(&self) -> Ruling {
+    fn check_settings(&self) -> CheckResult {
         let nodes = self
             .processes
             .iter()

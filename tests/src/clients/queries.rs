@@ -14,7 +14,7 @@ use crate::{
         workload::{Call, Heard, R_DEFAULT},
     },
     oracle::{
-        Broken, Ruling, index,
+        Broken, CheckResult, index,
         pages::{self, Asked},
     },
     world::{Event, World, rng::Rng},
@@ -223,7 +223,7 @@ impl World {
 
     /// Reads a whole collection and the whole index after all faults have ended. The queries must succeed,
     /// and remove all stale entries.
-    pub(crate) fn query_everything(&mut self) -> Ruling {
+    pub(crate) fn query_everything(&mut self) -> CheckResult {
         if self.options.data.collections > 0 {
             self.query_all(false, Range::default())?;
         }

@@ -18,13 +18,13 @@ use crate::{
         workload::{Attempt, Call},
     },
     options::STRONG_BUCKET,
-    oracle::linear::{Deed, Told, Wanted},
+    oracle::linear::{Action, Told, Wanted},
     process::Input,
     world::{Event, World},
 };
 
 /// How long a client waits for the answer to a command, in nanoseconds.
-const PATIENCE: u64 = 6_000_000_000;
+const WAIT_MAX: u64 = 6_000_000_000;
 
 /// The per-key queues of Redis commands on all nodes.
 #[derive(Debug)]
@@ -59,39 +59,41 @@ impl RedisQueues {
 }
 
 /// Reduces an operation to one that the Redis protocol can express. Redis conditions cannot name a version.
-pub(crate) fn sayable(mut deed: Deed) -> Deed {
-    match &mut deed {
-        Deed::Set(None, _) => return Deed::Drop,
-        Deed::Renew => return Deed::Get,
-        Deed::Set(Some(_), wanted) if *wanted != Wanted::Absent => *wanted = Wanted::Any,
-        Deed::Set(..)
-        | Deed::Get
-        | Deed::Lend(_)
-        | Deed::Drop
-        | Deed::Increment(_)
-        | Deed::Append(_) => {}
+pub(crate) fn sayable(mut action: Action) -> Action {
+    match &mut action {
+        Action::Set(None, _) => return Action::Drop,
+        Action::Renew => return Action::Get,
+        Action::Set(Some(_), wanted) if *wanted != Wanted::Absent => *wanted = Wanted::Any,
+        Action::Set(..)
+        | Action::Get
+        | Action::Lend(_)
+        | Action::Drop
+        | Action::Increment(_)
+        | Action::Append(_) => {}
     }
-    deed
+    action
 }
 
-fn words(deed: &Deed) -> Words {
+fn words(action: &Action) -> Words {
     let number = |number: i64| Bytes::from(number.to_string());
     let text = |text: &'static str| Bytes::from_static(text.as_bytes());
     let key = Bytes::new();
-    match deed {
-        Deed::Get => vec![text("get"), key],
-        Deed::Renew => unreachable!("`sayable` has replaced it"),
-        Deed::Drop | Deed::Set(None, _) => vec![text("del"), key],
-        Deed::Set(Some(value), Wanted::Absent) => vec![text("set"), key, value.clone(), text("nx")],
-        Deed::Set(Some(value), _) => vec![text("set"), key, value.clone()],
-        Deed::Lend(value) => vec![text("set"), key, value.clone(), text("px"), number(70)],
-        Deed::Increment(by) => vec![text("incrby"), key, number(*by)],
-        Deed::Append(more) => vec![text("append"), key, more.clone()],
+    match action {
+        Action::Get => vec![text("get"), key],
+        Action::Renew => unreachable!("`sayable` has replaced it"),
+        Action::Drop | Action::Set(None, _) => vec![text("del"), key],
+        Action::Set(Some(value), Wanted::Absent) => {
+            vec![text("set"), key, value.clone(), text("nx")]
+        }
+        Action::Set(Some(value), _) => vec![text("set"), key, value.clone()],
+        Action::Lend(value) => vec![text("set"), key, value.clone(), text("px"), number(70)],
+        Action::Increment(by) => vec![text("incrby"), key, number(*by)],
+        Action::Append(more) => vec![text("append"), key, more.clone()],
     }
 }
 
-fn step(deed: &Deed) -> KeyCommand {
-    let words = words(deed);
+fn step(action: &Action) -> KeyCommand {
+    let words = words(action);
     let command = find(&words).expect("the command exists");
     let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
         unreachable!("{} is about one key", command.name)
@@ -101,11 +103,11 @@ fn step(deed: &Deed) -> KeyCommand {
 
 /// Translates a Redis reply for the linearizability checker. Returns `None` if the reply does not show the
 /// outcome of the operation.
-fn told(deed: &Deed, reply: Reply) -> Option<Told> {
-    match (deed, reply) {
-        (Deed::Get, Reply::Bulk(value)) => Some(Told::Value(Some(value), None)),
-        (Deed::Get, Reply::Nil) => Some(Told::Value(None, None)),
-        (Deed::Increment(_), Reply::Integer(sum)) => Some(Told::Done(None, Some(sum))),
+fn told(action: &Action, reply: Reply) -> Option<Told> {
+    match (action, reply) {
+        (Action::Get, Reply::Bulk(value)) => Some(Told::Value(Some(value), None)),
+        (Action::Get, Reply::Nil) => Some(Told::Value(None, None)),
+        (Action::Increment(_), Reply::Integer(sum)) => Some(Told::Done(None, Some(sum))),
         (_, Reply::Nil) => Some(Told::Refused),
         (_, Reply::Error(error)) if error.starts_with("ERR") => Some(Told::Refused),
         (_, Reply::Error(_)) => None,
@@ -120,13 +122,13 @@ impl World {
         if let Some(at) = self.network.client_send(self.now) {
             self.queue.plan(at, Event::Command(node, key, waiter));
         }
-        let gives_up = Event::GiveUp(waiter);
-        self.queue.plan(self.now + PATIENCE, gives_up);
+        let gives_up = Event::ClientTimeout(waiter);
+        self.queue.plan(self.now + WAIT_MAX, gives_up);
     }
 
     /// Handles a Redis command that arrives at a node.
     pub(crate) fn command(&mut self, node: usize, key: usize, waiter: StrongOpId) {
-        let Some(deed) = self.strong.deed(waiter) else {
+        let Some(action) = self.strong.action(waiter) else {
             return;
         };
         if self.processes[node].machine.is_none() {
@@ -134,7 +136,7 @@ impl World {
         }
         let job = Submission {
             waiter,
-            steps: vec![step(&deed)],
+            steps: vec![step(&action)],
             watched: None,
         };
         let mut is_new = false;
@@ -207,7 +209,7 @@ impl World {
     }
 
     fn command_done(&mut self, waiter: StrongOpId, answers: Replies) {
-        let Some(deed) = self.strong.deed(waiter) else {
+        let Some(action) = self.strong.action(waiter) else {
             return;
         };
         let reply = match answers {
@@ -217,7 +219,7 @@ impl World {
             Err(error) => error,
         };
         let is_unknown = reply.is_unknown();
-        let told = told(&deed, reply);
+        let told = told(&action, reply);
         self.strong_end(waiter, told, !is_unknown);
     }
 }

@@ -24,8 +24,8 @@ use crate::{
     },
     options::{DataOptions, Options, STRONG_BUCKET, StrongOptions},
     oracle::{
-        Broken, Ruling,
-        linear::{Deed, RaisedFloor, Register, Told, Wanted},
+        Broken, CheckResult,
+        linear::{Action, RaisedFloor, Register, Told, Wanted},
         strong_availability,
     },
     world::{Event, World, layout::TOKEN_SEED, rng::Rng},
@@ -40,8 +40,8 @@ const EXPECTED: [ErrorCode; 3] = [
 const ATTEMPTS_MAX: u32 = 4;
 /// How many strong keys the final check reads, after all faults have ended.
 const LAST_KEYS: usize = 3;
-/// The shortest and the longest time that an impatient client waits, in nanoseconds.
-const IMPATIENCE: (u64, u64) = (2_000_000, 80_000_000);
+/// The shortest and the longest time that a client waits before it cancels, in nanoseconds.
+const CANCEL_AFTER: (u64, u64) = (2_000_000, 80_000_000);
 const TTL_MAX_MS: u64 = 300;
 /// The ttl of some writes to strong keys, in milliseconds. It is longer than any run, but shorter than the
 /// error of some wrong clocks. So such a value must never expire during a run: that would be a lost write.
@@ -63,7 +63,7 @@ pub struct StrongOpId {
 struct OpenOp {
     op: u32,
     key: usize,
-    deed: Deed,
+    action: Action,
     request: Request,
     /// The id of a write, from its first attempt on.
     id: Option<CallerId>,
@@ -74,7 +74,7 @@ struct OpenOp {
     doubtful: bool,
     answered: bool,
     /// True while the client pauses before the next attempt.
-    rests: bool,
+    is_backing_off: bool,
 }
 
 /// The clients of the strong bucket, and the answers that they received.
@@ -136,7 +136,7 @@ impl StrongClients {
     }
 
     /// Checks that the history of every key is linearizable.
-    pub(crate) fn check(&mut self) -> Ruling {
+    pub(crate) fn check(&mut self) -> CheckResult {
         for register in &mut self.registers {
             register.floors.clone_from(&self.floors);
             register.check()?;
@@ -160,7 +160,7 @@ impl StrongClients {
     /// Ends the misbehaviour of strong clients, and the delays of Paxos messages.
     pub(crate) const fn calm_down(&mut self) {
         self.options.late = 0;
-        self.options.impatient = 0;
+        self.options.cancellations = 0;
         self.options.timeout_ms = 1_500;
     }
 
@@ -200,9 +200,9 @@ impl StrongClients {
     }
 
     /// Returns what the operation does, or `None` if its client has moved on to another operation.
-    pub(crate) fn deed(&self, StrongOpId { client, op }: StrongOpId) -> Option<Deed> {
+    pub(crate) fn action(&self, StrongOpId { client, op }: StrongOpId) -> Option<Action> {
         let open = self.open[client].as_ref().filter(|open| open.op == op)?;
-        Some(open.deed.clone())
+        Some(open.action.clone())
     }
 
     /// Delays the Paxos messages to these nodes until the given time.
@@ -230,16 +230,16 @@ impl StrongClients {
         self.keys[place].0
     }
 
-    fn some_deed(&mut self, client: usize, key: usize) -> Deed {
+    fn some_deed(&mut self, client: usize, key: usize) -> Action {
         let seen = self.versions.get(&(client, key)).copied();
         let text = Bytes::from(format!("v{}", self.next));
         let deletes = self.rng.chance(self.options.deletes);
         // Every third key is a counter.
         if key.is_multiple_of(3) {
             return match self.rng.below(10) {
-                0..3 => Deed::Get,
-                _ if deletes => Deed::Set(None, Wanted::Any),
-                _ => Deed::Increment(1 + self.rng.below(3).cast_signed()),
+                0..3 => Action::Get,
+                _ if deletes => Action::Set(None, Wanted::Any),
+                _ => Action::Increment(1 + self.rng.below(3).cast_signed()),
             };
         }
         let wanted = match (self.rng.below(6), seen) {
@@ -248,12 +248,12 @@ impl StrongClients {
             _ => Wanted::Any,
         };
         match self.rng.below(10) {
-            0..4 => Deed::Get,
-            _ if deletes => Deed::Set(None, wanted),
-            4 => Deed::Append(text),
-            5 if self.next.is_multiple_of(2) => Deed::Renew,
-            _ if self.rng.chance(self.options.mortal) => Deed::Lend(text),
-            _ => Deed::Set(Some(text), wanted),
+            0..4 => Action::Get,
+            _ if deletes => Action::Set(None, wanted),
+            4 => Action::Append(text),
+            5 if self.next.is_multiple_of(2) => Action::Renew,
+            _ if self.rng.chance(self.options.mortal) => Action::Lend(text),
+            _ => Action::Set(Some(text), wanted),
         }
     }
 }
@@ -265,10 +265,10 @@ pub(crate) fn name(key: usize) -> Bytes {
 
 /// Returns the request for an operation. In a sorted bucket, a key has one item, which half of the reads
 /// query. With a feed, some reads are snapshots of a part that has only their key.
-fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, data: &DataOptions) -> Request {
+fn request(op: u32, key: usize, action: &Action, timeout_ms: u32, data: &DataOptions) -> Request {
     let bucket = STRONG_BUCKET.to_owned();
     let key = name(key);
-    if *deed == Deed::Get && data.feed_ms > 0 && op.is_multiple_of(3) {
+    if *action == Action::Get && data.feed_ms > 0 && op.is_multiple_of(3) {
         let number =
             u32::try_from(Token::of(TOKEN_SEED, &bucket, &key).get() >> 33).expect("31 bits") + 1;
         let part = Some(FeedPart {
@@ -283,7 +283,7 @@ fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, data: &DataOptions
             ..FeedRequest::default()
         });
     }
-    if *deed == Deed::Get && data.collections > 0 && op.is_multiple_of(2) {
+    if *action == Action::Get && data.collections > 0 && op.is_multiple_of(2) {
         return Request::Query(QueryRequest {
             bucket,
             source: Source::Items(key),
@@ -295,7 +295,7 @@ fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, data: &DataOptions
             timeout_ms,
         });
     }
-    if *deed == Deed::Get {
+    if *action == Action::Get {
         return Request::Get(GetRequest {
             bucket,
             key,
@@ -309,26 +309,26 @@ fn request(op: u32, key: usize, deed: &Deed, timeout_ms: u32, data: &DataOptions
         timeout_ms,
         ..WriteRequest::default()
     };
-    match deed {
-        Deed::Get | Deed::Drop => {}
-        Deed::Increment(by) => {
+    match action {
+        Action::Get | Action::Drop => {}
+        Action::Increment(by) => {
             write.update = Update::Increment;
             write.value = Some(by.to_string().into());
         }
-        Deed::Append(more) => {
+        Action::Append(more) => {
             write.update = Update::Append;
             write.value = Some(more.clone());
         }
-        Deed::Renew => {
+        Action::Renew => {
             write.update = Update::Renew;
             write.value = Some(Bytes::new());
             write.ttl_ms = Some(LEASE_MS);
         }
-        Deed::Lend(value) => {
+        Action::Lend(value) => {
             write.value = Some(value.clone());
             write.ttl_ms = Some(1 + u64::from(op) * 7 % TTL_MAX_MS);
         }
-        Deed::Set(value, wanted) => {
+        Action::Set(value, wanted) => {
             write.value.clone_from(value);
             write.ttl_ms = op.is_multiple_of(3).then_some(LEASE_MS);
             match wanted {
@@ -360,15 +360,15 @@ impl World {
             return;
         }
         if let Some(open) = &mut self.strong.open[client] {
-            if std::mem::take(&mut open.rests) {
+            if std::mem::take(&mut open.is_backing_off) {
                 self.strong_attempt(client);
             }
             return;
         }
         let key = self.strong.some_key();
-        let deed = self.strong.some_deed(client, key);
-        self.strong_begin(client, key, deed);
-        if self.strong.rng.chance(self.strong.options.harm) {
+        let action = self.strong.some_deed(client, key);
+        self.strong_begin(client, key, action);
+        if self.strong.rng.chance(self.strong.options.corruption) {
             let (owners, stored) = self.layout.strong_place(&name(key));
             let node = owners[key % owners.len()];
             self.trace.line(
@@ -380,19 +380,23 @@ impl World {
         }
     }
 
-    pub(crate) fn strong_begin(&mut self, client: usize, key: usize, deed: Deed) {
+    pub(crate) fn strong_begin(&mut self, client: usize, key: usize, action: Action) {
         self.strong.next += 1;
         let op = self.strong.next;
         let speaks_redis = self.strong.options.redis && client.is_multiple_of(2) && self.faulty;
-        let deed = if speaks_redis { sayable(deed) } else { deed };
+        let action = if speaks_redis {
+            sayable(action)
+        } else {
+            action
+        };
         let open = OpenOp {
             op,
             key,
-            deed: deed.clone(),
+            action: action.clone(),
             request: request(
                 op,
                 key,
-                &deed,
+                &action,
                 self.strong.options.timeout_ms,
                 &if self.faulty {
                     self.options.data.clone()
@@ -405,9 +409,9 @@ impl World {
             serial: 0,
             doubtful: false,
             answered: false,
-            rests: false,
+            is_backing_off: false,
         };
-        self.strong.registers[key].begins(op, deed);
+        self.strong.registers[key].begins(op, action);
         self.strong.open[client] = Some(open);
         if speaks_redis {
             self.send_command(StrongOpId { client, op }, key);
@@ -464,8 +468,8 @@ impl World {
         if let Some(open) = &mut self.strong.open[client] {
             open.serial = attempt.serial;
         }
-        if self.strong.rng.chance(self.strong.options.impatient) {
-            let (least, most) = IMPATIENCE;
+        if self.strong.rng.chance(self.strong.options.cancellations) {
+            let (least, most) = CANCEL_AFTER;
             let silence = Event::Hear(attempt.serial, Heard::Silence);
             let pause = self.strong.rng.between(least, most);
             self.queue.plan(self.now + pause, silence);
@@ -479,16 +483,17 @@ impl World {
         attempt: &Attempt,
         StrongOpId { client, op }: StrongOpId,
         response: &Response,
-    ) -> Ruling {
+    ) -> CheckResult {
         let Some(open) = self.strong.open[client]
             .as_mut()
             .filter(|open| open.op == op)
         else {
             return Ok(());
         };
-        let is_last = open.serial == attempt.serial && !open.rests;
+        let is_last = open.serial == attempt.serial && !open.is_backing_off;
         let is_refusal = |code| {
-            code == ErrorCode::Conflict || code == ErrorCode::NotFound && open.deed == Deed::Renew
+            code == ErrorCode::Conflict
+                || code == ErrorCode::NotFound && open.action == Action::Renew
         };
         let told = match response {
             Response::Got(reply) => {
@@ -593,7 +598,7 @@ impl World {
         if !answered {
             let options = &self.strong.options;
             if !is_read && open.attempts < ATTEMPTS_MAX && self.strong.rng.chance(options.retry) {
-                open.rests = true;
+                open.is_backing_off = true;
                 let pause = self.strong.rng.below(options.linger);
                 return self.queue.plan(self.now + pause, Event::Strong(client));
             }
@@ -605,13 +610,17 @@ impl World {
     }
 
     /// Checks that every strong key in use can be read and written after all faults have ended.
-    pub(crate) fn read_strong(&mut self) -> Ruling {
+    pub(crate) fn read_strong(&mut self) -> CheckResult {
         if self.strong.open.is_empty() {
             return Ok(());
         }
         let keys = self.strong.keys.iter().take(LAST_KEYS);
         for key in keys.map(|(key, _)| *key).collect::<Vec<_>>() {
-            for deed in [Deed::Get, Deed::Append(Bytes::from_static(b"0")), Deed::Get] {
+            for action in [
+                Action::Get,
+                Action::Append(Bytes::from_static(b"0")),
+                Action::Get,
+            ] {
                 let before = self.strong.answered;
                 for _ in 0..ATTEMPTS_MAX {
                     if self.strong.answered != before || self.broken.is_some() {
@@ -620,7 +629,7 @@ impl World {
                     // End the drain of every node first: a delayed drain request may have taken a node out of
                     // service again.
                     self.let_back();
-                    self.strong_alone(key, deed.clone());
+                    self.strong_alone(key, action.clone());
                 }
                 if self.broken.is_none() && self.strong.answered == before {
                     return Err(strong_availability::silent(key, self.now));
@@ -651,7 +660,7 @@ impl World {
                         && record.is_some_and(|record| !record.version_set.clock().is_empty())
                 };
                 if owners[key % owners.len()] == node && !owners.iter().any(has_version) {
-                    self.strong_alone(key, Deed::Get);
+                    self.strong_alone(key, Action::Get);
                 }
             }
         }
@@ -659,8 +668,8 @@ impl World {
     }
 
     /// Runs one operation on a strong key until it ends, or for eight seconds.
-    fn strong_alone(&mut self, key: usize, deed: Deed) {
-        self.strong_begin(0, key, deed);
+    fn strong_alone(&mut self, key: usize, action: Action) {
+        self.strong_begin(0, key, action);
         for _ in 0..400 {
             if self.strong.open[0].is_none() || self.broken.is_some() {
                 break;

@@ -148,7 +148,7 @@ pub struct WorkCounts {
     /// Retries that went to another node than the attempt before.
     pub elsewhere: u64,
     /// Retries that were sent before the first attempt could be answered.
-    pub impatient: u64,
+    pub cancellations: u64,
     /// Operation ids used again for another write.
     pub reused: u64,
     /// Writes with a precondition.
@@ -173,7 +173,7 @@ impl WorkCounts {
     pub const fn faults(&self) -> [(&'static str, u64); 10] {
         [
             ("elsewhere", self.elsewhere),
-            ("impatient", self.impatient),
+            ("cancellations", self.cancellations),
             ("reused_id", self.reused),
             ("conditional", self.conditional),
             ("forged", self.forged),
@@ -291,7 +291,7 @@ impl Workload {
     /// Makes clients behave well from now on, for the recovery phase at the end of a run.
     pub fn calm_down(&mut self) {
         self.options.hasty = 0;
-        self.options.impatient = 0;
+        self.options.cancellations = 0;
         self.options.reuse = 0;
         self.options.forged = 0;
         self.options.huge = 0;
@@ -305,8 +305,8 @@ impl Workload {
 
     /// Returns how long a client waits for an answer before it gives up, in nanoseconds.
     #[must_use]
-    pub fn patience(&self) -> u64 {
-        self.options.patience()
+    pub fn client_timeout(&self) -> u64 {
+        self.options.client_timeout()
     }
 
     /// Returns the next operation of some client.
@@ -453,9 +453,9 @@ impl Workload {
     }
 
     /// Returns after how many nanoseconds a client sends a write to a second node as well, if it does.
-    pub fn impatience(&mut self, attempt: &Attempt) -> Option<u64> {
+    pub fn cancel_after(&mut self, attempt: &Attempt) -> Option<u64> {
         let hurries = matches!(attempt.call, Call::Write(_));
-        (hurries && self.rng.chance(self.options.impatient))
+        (hurries && self.rng.chance(self.options.cancellations))
             .then(|| self.rng.below(nanos(self.options.timeout) / 8))
     }
 
@@ -471,7 +471,7 @@ impl Workload {
             return None;
         };
         self.counts.retries += 1;
-        self.counts.impatient += 1;
+        self.counts.cancellations += 1;
         self.counts.elsewhere += 1;
         let next = self.write(client, index, history);
         let elsewhere = (target + 1 + self.rng.index(self.nodes - 1)) % self.nodes;

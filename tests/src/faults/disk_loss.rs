@@ -7,8 +7,8 @@
 use quorate_ring::ClusterConfig;
 
 use crate::{
-    faults::nemesis::{Fault, Harm},
-    process::Doom,
+    faults::nemesis::{Corruption, Fault},
+    process::PlannedCrash,
     world::{Event, World},
 };
 
@@ -61,7 +61,7 @@ impl World {
         let [down, anew, again, after] = [(5, 40), (200, 2_500), (5, 40), (50, 500)]
             .map(|(a, b)| self.losses.between(a, b) * MS);
         self.inject(Fault::Crash(vec![(other, down + anew + again + after)]));
-        self.inject(Fault::Harm(Harm::Wipe(node, down)));
+        self.inject(Fault::Corruption(Corruption::Wipe(node, down)));
         let opened_again = Fault::Crash(vec![(node, again)]);
         self.queue
             .plan(self.now + down + anew, Event::Fault(opened_again));
@@ -86,7 +86,7 @@ impl World {
             .iter()
             .flat_map(|&from| [(from, node), (node, from)])
             .collect();
-        self.inject(Fault::Cut(links, lasts));
+        self.inject(Fault::Partition(links, lasts));
     }
 
     fn ask_for(&mut self, key: usize) {
@@ -99,7 +99,7 @@ impl World {
 
     fn lose_directory(&mut self, node: usize, after: u64, down: u64) {
         let lost = self.now + after;
-        let wipe = Fault::Harm(Harm::Wipe(node, down));
+        let wipe = Fault::Corruption(Corruption::Wipe(node, down));
         self.queue.plan(lost, Event::Fault(wipe));
         let slow = Event::Fault(Fault::SlowDisk(node, MOURNS));
         self.queue.plan(lost + 1, slow);
@@ -113,6 +113,8 @@ impl World {
             return;
         }
         let down = self.losses.between(10, 300) * MS;
-        self.processes[node].doom.get_or_insert(Doom::InStep(down));
+        self.processes[node]
+            .planned_crash
+            .get_or_insert(PlannedCrash::InStep(down));
     }
 }

@@ -17,10 +17,10 @@ use quorate_store::memory::{Image, Rot};
 
 use crate::{
     clients::{history::place, workload::Heard},
-    faults::nemesis::{Fault, Harm},
+    faults::nemesis::{Corruption, Fault},
     oracle::session::Session,
-    process::{Doom, Input},
-    world::{Event, REFUSAL, RESTART, Relief, World, disk::Disk},
+    process::{Input, PlannedCrash},
+    world::{Event, FaultEnd, REFUSAL, RESTART, World, disk::Disk},
 };
 
 /// The time between two client requests of the burst that precedes a power cut, in nanoseconds.
@@ -82,7 +82,7 @@ impl World {
     /// Carries out a fault.
     pub fn inject(&mut self, fault: Fault) {
         self.carry_out(fault);
-        self.note_health();
+        self.record_health();
     }
 
     fn carry_out(&mut self, fault: Fault) {
@@ -93,24 +93,26 @@ impl World {
                 }
             }
             Fault::CrashInStep(node, lasts) => {
-                self.processes[node].doom = Some(Doom::InStep(lasts));
+                self.processes[node].planned_crash = Some(PlannedCrash::InStep(lasts));
             }
             Fault::CrashAfter(node, inputs, lasts) => {
-                self.processes[node].doom = Some(Doom::AfterInputs(inputs, lasts));
+                self.processes[node].planned_crash = Some(PlannedCrash::AfterInputs(inputs, lasts));
             }
             Fault::Pause(node, lasts) => {
                 if self.processes[node].is_up() {
                     self.pause(node);
-                    let relief = Relief::Resume(node, self.processes[node].life);
-                    self.queue.plan(self.now + lasts, Event::Relief(relief));
+                    let fault_end = FaultEnd::Resume(node, self.processes[node].life);
+                    self.queue
+                        .plan(self.now + lasts, Event::FaultEnd(fault_end));
                 }
             }
-            Fault::Cut(links, lasts) => {
+            Fault::Partition(links, lasts) => {
                 for &(from, to) in &links {
                     self.network.set_cut(from, to, true);
                 }
-                let relief = Relief::Mend(links);
-                self.queue.plan(self.now + lasts, Event::Relief(relief));
+                let fault_end = FaultEnd::Heal(links);
+                self.queue
+                    .plan(self.now + lasts, Event::FaultEnd(fault_end));
             }
             Fault::Clock(node, offset_ms) => {
                 if self.options.may_be_wrong(node) {
@@ -120,28 +122,28 @@ impl World {
             Fault::SlowDisk(node, lasts) => {
                 self.processes[node].disk.set_slow(true);
                 self.queue
-                    .plan(self.now + lasts, Event::Relief(Relief::Disk(node)));
+                    .plan(self.now + lasts, Event::FaultEnd(FaultEnd::Disk(node)));
             }
             Fault::HangingReads(node, lasts) => {
                 self.hang_reads(node);
                 self.queue
-                    .plan(self.now + lasts, Event::Relief(Relief::Reads(node)));
+                    .plan(self.now + lasts, Event::FaultEnd(FaultEnd::Reads(node)));
             }
             Fault::FsyncError(node, lasts) => {
                 if self.processes[node].machine.is_some() {
                     self.processes[node].disk.fail_next_sync();
-                    self.processes[node].doom = Some(Doom::OnStoreFailure(lasts));
+                    self.processes[node].planned_crash = Some(PlannedCrash::OnStoreFailure(lasts));
                 }
             }
             Fault::DiskFull(node, lasts) => {
                 self.processes[node].disk.set_full(true);
                 self.queue
-                    .plan(self.now + lasts, Event::Relief(Relief::Space(node)));
+                    .plan(self.now + lasts, Event::FaultEnd(FaultEnd::Space(node)));
             }
             Fault::DiskLow(node, lasts) => {
                 self.processes[node].set_low(true);
                 self.queue
-                    .plan(self.now + lasts, Event::Relief(Relief::Room(node)));
+                    .plan(self.now + lasts, Event::FaultEnd(FaultEnd::Room(node)));
             }
             Fault::Clog(links, lasts) => {
                 for (from, to) in links {
@@ -169,7 +171,7 @@ impl World {
             Fault::LoseDisk(node) => self.lose_disk(node),
             Fault::LoseNode => self.lose_node(),
             Fault::Brownout(down, lasts, requests) => self.brownout(down, lasts, requests),
-            Fault::Harm(harm) => self.harm(harm),
+            Fault::Corruption(corruption) => self.corruption(corruption),
         }
     }
 
@@ -182,7 +184,7 @@ impl World {
     pub(crate) fn cut_off(&mut self, node: usize, after: u64, lasts: u64) {
         let others = (0..self.processes.len()).filter(|other| *other != node);
         let links = others.flat_map(|other| [(node, other), (other, node)]);
-        let cut = Fault::Cut(links.collect(), lasts);
+        let cut = Fault::Partition(links.collect(), lasts);
         self.queue.plan(self.now + after, Event::Fault(cut));
     }
 
@@ -191,7 +193,7 @@ impl World {
         let at = self.now + lasts;
         for &(node, _) in &down {
             self.processes[node].disk.set_slow(true);
-            self.queue.plan(at, Event::Relief(Relief::Disk(node)));
+            self.queue.plan(at, Event::FaultEnd(FaultEnd::Disk(node)));
         }
         // Spread client requests over the time before the power cut, so that clients read what others have
         // just written. In half of these faults, all requests go to one key whose replicas all lose power.
@@ -217,40 +219,40 @@ impl World {
         let second = next(2);
         self.cut_off(first, 0, lasts);
         self.cut_off(second, lasts, lasts);
-        let rot = Fault::Harm(Harm::BitRot(key));
+        let rot = Fault::Corruption(Corruption::BitRot(key));
         self.queue.plan(self.now + lasts, Event::Fault(rot));
     }
 
-    fn harm(&mut self, harm: Harm) {
-        match harm {
-            Harm::BitRot(key) => {
+    fn corruption(&mut self, corruption: Corruption) {
+        match corruption {
+            Corruption::BitRot(key) => {
                 if let Some((node, key)) = self.damageable(key) {
                     self.damage(node, key);
                 }
             }
-            Harm::SilentLoss(key) => {
+            Corruption::SilentLoss(key) => {
                 if let Some((node, key)) = self.damageable(key) {
                     self.lose(node, key);
                 }
             }
-            Harm::Misdirected(key) => {
+            Corruption::Misdirected(key) => {
                 if let Some((node, key)) = self.damageable(key) {
                     self.misdirect(node, key);
                 }
             }
-            Harm::Wipe(node, lasts) => {
+            Corruption::Wipe(node, lasts) => {
                 if self.directories_may_go() {
                     self.replace_directory(node, Some(lasts), Image::default());
                 }
             }
-            Harm::Restore(node, lasts) => self.restore(node, lasts),
-            Harm::LyingDisk(node) => {
+            Corruption::Restore(node, lasts) => self.restore(node, lasts),
+            Corruption::LyingDisk(node) => {
                 self.distrust(node);
                 self.weaken(node, Session::weakened);
                 self.touched.insert(node);
                 self.processes[node].disk.lie_about_next_put();
             }
-            Harm::DamagedJournal(node, lasts) => {
+            Corruption::DamagedJournal(node, lasts) => {
                 if self.directories_may_go() {
                     self.distrust(node);
                     self.displaced.insert(node);
@@ -259,7 +261,7 @@ impl World {
                     self.crash(node, Some(lasts));
                 }
             }
-            Harm::Clone(node, other, lasts) => {
+            Corruption::Clone(node, other, lasts) => {
                 if self.directories_may_go() {
                     let image = self.processes[other].disk.snapshot();
                     self.touched.insert(other);
@@ -396,29 +398,29 @@ impl World {
     }
 
     /// Ends a fault.
-    pub fn relieve(&mut self, relief: Relief) {
-        match relief {
-            Relief::Start(node) => {
+    pub fn relieve(&mut self, fault_end: FaultEnd) {
+        match fault_end {
+            FaultEnd::Start(node) => {
                 if self.processes[node].machine.is_none() {
                     self.start(node);
                 }
             }
-            Relief::Resume(node, life) => {
+            FaultEnd::Resume(node, life) => {
                 if self.processes[node].life == life && self.processes[node].paused {
                     self.resume(node);
                 }
             }
-            Relief::Mend(links) => {
+            FaultEnd::Heal(links) => {
                 for (from, to) in links {
                     self.network.set_cut(from, to, false);
                 }
             }
-            Relief::Disk(node) => self.processes[node].disk.set_slow(false),
-            Relief::Reads(node) => self.resume_reads(node),
-            Relief::Space(node) => self.processes[node].disk.set_full(false),
-            Relief::Room(node) => self.processes[node].set_low(false),
+            FaultEnd::Disk(node) => self.processes[node].disk.set_slow(false),
+            FaultEnd::Reads(node) => self.resume_reads(node),
+            FaultEnd::Space(node) => self.processes[node].disk.set_full(false),
+            FaultEnd::Room(node) => self.processes[node].set_low(false),
         }
-        self.note_health();
+        self.record_health();
     }
 
     /// Starts a node that is down, unless it is lost for good.
@@ -429,8 +431,8 @@ impl World {
         if self.processes[node].disk.is_full() {
             // A node cannot start on a full disk, because it must first write to the disk to keep its dots
             // unique. Try again later.
-            let relief = Event::Relief(Relief::Start(node));
-            self.queue.plan(self.now + RESTART, relief);
+            let fault_end = Event::FaultEnd(FaultEnd::Start(node));
+            self.queue.plan(self.now + RESTART, fault_end);
             return;
         }
         self.trace
@@ -447,7 +449,7 @@ impl World {
         self.check_stored_tree(node);
         self.check_entries(node);
         self.begin_life(node);
-        self.note_health();
+        self.record_health();
         self.handle_outputs(node);
         self.feed(node, Input::Timeout);
     }
@@ -462,7 +464,7 @@ impl World {
         self.deaths += 1;
         let lost = self.processes[node].crash();
         self.redis_queues.forget(node);
-        self.note_health();
+        self.record_health();
         self.check_hints(node);
         for waiting in lost {
             // The connection breaks, and the client notices soon.
@@ -471,8 +473,9 @@ impl World {
                 .plan(self.now + REFUSAL, Event::Hear(serial, Heard::Silence));
         }
         if let Some(lasts) = lasts {
-            let relief = Relief::Start(node);
-            self.queue.plan(self.now + lasts, Event::Relief(relief));
+            let fault_end = FaultEnd::Start(node);
+            self.queue
+                .plan(self.now + lasts, Event::FaultEnd(fault_end));
         }
     }
 
@@ -481,7 +484,7 @@ impl World {
         self.trace
             .line(self.now, format_args!("n{} stands still", node + 1));
         self.processes[node].paused = true;
-        self.note_health();
+        self.record_health();
     }
 
     /// Lets a paused node continue.
@@ -494,7 +497,7 @@ impl World {
             waiting.deadline = waiting.deadline.max(self.now);
         }
         let backlog = std::mem::take(&mut process.backlog);
-        self.note_health();
+        self.record_health();
         // When a real process resumes, its overdue timers race with its queued messages. Here the timers fire
         // first.
         self.feed(node, Input::Timeout);
@@ -521,9 +524,14 @@ impl World {
         self.damage_by(node, key, |disk, stored| disk.rot_as(stored, Rot::Flip))
     }
 
-    fn damage_by(&mut self, node: usize, key: u32, harm: fn(&mut Disk, &Bytes) -> bool) -> bool {
+    fn damage_by(
+        &mut self,
+        node: usize,
+        key: u32,
+        corruption: fn(&mut Disk, &Bytes) -> bool,
+    ) -> bool {
         let stored = &self.layout.store_keys[place(key)];
-        let damaged = harm(&mut self.processes[node].disk, stored);
+        let damaged = corruption(&mut self.processes[node].disk, stored);
         if damaged {
             self.rotted.insert((node, key));
             self.causality.forget(node, key);
@@ -584,6 +592,6 @@ impl World {
             self.network.set_cut(node, other, true);
             self.network.set_cut(other, node, true);
         }
-        self.note_health();
+        self.record_health();
     }
 }

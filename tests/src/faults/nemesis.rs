@@ -30,7 +30,7 @@ pub enum Fault {
     /// This process pauses for the given time.
     Pause(usize, u64),
     /// These directed links are cut for the given time.
-    Cut(Vec<(usize, usize)>, u64),
+    Partition(Vec<(usize, usize)>, u64),
     /// The wall clock of this node jumps to this offset from the true time, in milliseconds.
     Clock(usize, i64),
     /// This node's disk is slow for the given time.
@@ -40,7 +40,7 @@ pub enum Fault {
     /// The next sync of this node's disk fails. The node stops, and stays down for the given time.
     FsyncError(usize, u64),
     /// Data on a node's disk is damaged.
-    Harm(Harm),
+    Corruption(Corruption),
     /// This disk takes no writes for the given time.
     DiskFull(usize, u64),
     /// This disk is nearly full for the given time.
@@ -72,7 +72,7 @@ pub enum Fault {
 
 /// Damage to the data on a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Harm {
+pub enum Corruption {
     /// The record of this key is corrupted on one replica. Damage to a key always hits the same replica.
     BitRot(usize),
     /// One replica silently loses its record of this key. Damage to a key always hits the same replica.
@@ -181,7 +181,7 @@ impl Nemesis {
                 ("brownout", Fault::Brownout(self.several(), slow, requests))
             }
             FaultClass::Pause => ("pause", Fault::Pause(node, lasts)),
-            FaultClass::Partition => ("partition", Fault::Cut(self.cut(node), lasts)),
+            FaultClass::Partition => ("partition", Fault::Partition(self.cut(node), lasts)),
             FaultClass::Clock => {
                 let offset = i64::try_from(self.rng.below(600_000)).expect("a small number");
                 ("clock", Fault::Clock(node, offset - 300_000))
@@ -191,7 +191,7 @@ impl Nemesis {
             FaultClass::FsyncError => ("fsync_error", Fault::FsyncError(node, lasts)),
             FaultClass::DiskFull => ("disk_full", Fault::DiskFull(node, lasts)),
             FaultClass::Clog => ("clog", Fault::Clog(self.cut(node), lasts)),
-            FaultClass::Bridge => ("bridge", Fault::Cut(self.bridge(node), lasts)),
+            FaultClass::Bridge => ("bridge", Fault::Partition(self.bridge(node), lasts)),
             FaultClass::Swizzle => ("swizzle", self.swizzle()),
             FaultClass::Overload => {
                 let requests = u32::try_from(self.rng.between(20, 600)).expect("a small number");
@@ -208,8 +208,8 @@ impl Nemesis {
             | FaultClass::LyingDisk
             | FaultClass::DamagedJournal
             | FaultClass::Clone => {
-                let (name, harm) = self.harm(class, lasts);
-                (name, Fault::Harm(harm))
+                let (name, corruption) = self.corruption(class, lasts);
+                (name, Fault::Corruption(corruption))
             }
         };
         if self.muted.contains(&name) {
@@ -219,25 +219,25 @@ impl Nemesis {
         Some(fault)
     }
 
-    fn harm(&mut self, class: FaultClass, lasts: u64) -> (&'static str, Harm) {
+    fn corruption(&mut self, class: FaultClass, lasts: u64) -> (&'static str, Corruption) {
         let victim = self.victim;
         if class == FaultClass::SilentLoss {
-            ("silent_loss", Harm::SilentLoss(self.some_key()))
+            ("silent_loss", Corruption::SilentLoss(self.some_key()))
         } else if class == FaultClass::Misdirected {
-            ("misdirected", Harm::Misdirected(self.some_key()))
+            ("misdirected", Corruption::Misdirected(self.some_key()))
         } else if class == FaultClass::Wipe {
-            ("wipe", Harm::Wipe(victim, lasts))
+            ("wipe", Corruption::Wipe(victim, lasts))
         } else if class == FaultClass::Restore {
-            ("restore", Harm::Restore(victim, lasts))
+            ("restore", Corruption::Restore(victim, lasts))
         } else if class == FaultClass::LyingDisk {
-            ("lying_disk", Harm::LyingDisk(victim))
+            ("lying_disk", Corruption::LyingDisk(victim))
         } else if class == FaultClass::DamagedJournal {
-            ("damaged_journal", Harm::DamagedJournal(victim, lasts))
+            ("damaged_journal", Corruption::DamagedJournal(victim, lasts))
         } else if class == FaultClass::Clone {
             let other = (victim + 1 + self.rng.index(self.nodes - 1)) % self.nodes;
-            ("clone", Harm::Clone(victim, other, lasts))
+            ("clone", Corruption::Clone(victim, other, lasts))
         } else {
-            ("bit_rot", Harm::BitRot(self.some_key()))
+            ("bit_rot", Corruption::BitRot(self.some_key()))
         }
     }
 

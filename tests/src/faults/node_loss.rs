@@ -122,7 +122,7 @@ impl World {
         self.node_loss
             .given_up_in
             .get_or_insert(self.rings.newest().phase);
-        let request = if self.borders.lost.is_some() {
+        let request = if self.site_oracle.lost.is_some() {
             self.operator.look_at_staged()
         } else {
             self.operator.give_up(name)
@@ -134,7 +134,7 @@ impl World {
     /// Tells each survivor to forget the nodes of a lost site that had no place in the ring. Such a node may
     /// hold hints, so garbage collection waits for it until then.
     pub(crate) fn forget_dead_spares(&mut self) {
-        if self.borders.lost.is_none() {
+        if self.site_oracle.lost.is_none() {
             return;
         }
         let dead = self.node_loss.dead.clone();

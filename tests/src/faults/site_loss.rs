@@ -72,7 +72,7 @@ impl World {
     pub fn lose_site(&mut self, site: usize) {
         let (dead, others): (Vec<usize>, Vec<usize>) =
             (0..self.processes.len()).partition(|node| self.options.sites.site(*node) == site);
-        self.borders.lost = Some(site);
+        self.site_oracle.lost = Some(site);
         for node in dead {
             self.bury(node);
         }

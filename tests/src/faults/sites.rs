@@ -7,20 +7,21 @@ use crate::{
     world::{Event, World},
 };
 
-/// The shortest and the longest cut of a site, in nanoseconds. Most are long enough for restarts within them.
+/// The shortest and the longest network partition of a site, in nanoseconds. Most are long enough for
+/// restarts within them.
 const CUT_LASTS: (u64, u64) = (1_000_000_000, 15_000_000_000);
 
 impl World {
-    /// Plans the next cut of a site, if the run has such cuts.
+    /// Plans the next network partition of a site, if the run has such network partitions.
     pub(crate) fn plan_border(&mut self) {
         if let Some(mean) = self.options.sites.cut_interval {
-            let at = self.now + self.borders.rng.exponential(mean);
-            self.queue.plan(at, Event::Border(None));
+            let at = self.now + self.site_oracle.rng.exponential(mean);
+            self.queue.plan(at, Event::SitePartition(None));
         }
     }
 
-    /// Ends the cut of a site, or begins one.
-    pub(crate) fn move_border(&mut self, cut: Option<usize>) {
+    /// Ends the network partition of a site, or begins one.
+    pub(crate) fn partition_site(&mut self, cut: Option<usize>) {
         if !self.faulty {
             return;
         }
@@ -28,14 +29,14 @@ impl World {
             self.cut_site(site, false, false);
             return self.plan_border();
         }
-        let rng = &mut self.borders.rng;
+        let rng = &mut self.site_oracle.rng;
         let site = *rng.pick(&self.options.sites.of_node);
         let (outward, inward) =
             *rng.pick(&[(true, true), (true, true), (true, false), (false, true)]);
         let end = self.now + rng.between(CUT_LASTS.0, CUT_LASTS.1);
-        self.borders.cuts += 1;
+        self.site_oracle.cuts += 1;
         self.cut_site(site, outward, inward);
-        self.queue.plan(end, Event::Border(Some(site)));
+        self.queue.plan(end, Event::SitePartition(Some(site)));
     }
 
     /// Cuts or restores the links that leave a site, and those that enter it.
@@ -50,7 +51,7 @@ impl World {
             self.network.set_cut(one, other, outward);
             self.network.set_cut(other, one, inward);
         }
-        self.note_health();
+        self.record_health();
     }
 
     /// Sends a request to a node in its client's site, and makes some ask for all sites. All attempts of a

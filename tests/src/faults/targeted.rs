@@ -12,7 +12,7 @@ use std::sync::Arc;
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
 
 use crate::{
-    faults::nemesis::{Fault, Harm},
+    faults::nemesis::{Corruption, Fault},
     options::STRONG_BUCKET,
     world::{Event, World},
 };
@@ -74,7 +74,7 @@ impl World {
         if joins && self.turns.chance(600_000) {
             let after = self.turns.between(1, 200);
             let down = self.turns.between(1, 100);
-            let wipe = Fault::Harm(Harm::Wipe(node, down * MS));
+            let wipe = Fault::Corruption(Corruption::Wipe(node, down * MS));
             self.queue.plan(self.now + after * MS, Event::Fault(wipe));
         }
     }
@@ -158,7 +158,7 @@ impl World {
         let lasts = self.turns.between(9_000, 18_000) * MS;
         self.cut_off(owner, 0, AWAY);
         let links = vec![(leaver, owner), (owner, leaver)];
-        let apart = Event::Fault(Fault::Cut(links, lasts));
+        let apart = Event::Fault(Fault::Partition(links, lasts));
         self.queue.plan(self.now + AWAY + 1, apart);
     }
 

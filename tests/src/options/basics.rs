@@ -137,7 +137,7 @@ fn workload(rng: &mut Rng, w_min: u8) -> WorkloadOptions {
         huge: 0,
         forged: 0,
         hasty: 0,
-        impatient: 0,
+        cancellations: 0,
         reuse: 0,
         strict: 0,
         primary: 0,

@@ -37,7 +37,7 @@ impl Options {
         let mut rng = Rng::new(self.seed, 0x0904);
         self.classes.brownout = rng.chance(250_000);
         self.net.bandwidth = *rng.pick(&[0, 0, 0, 30 * MB, 3 * MB, MB / 2]);
-        self.workload.impatient = *rng.pick(&[0, 0, 20_000, 200_000]);
+        self.workload.cancellations = *rng.pick(&[0, 0, 20_000, 200_000]);
         self.workload.reuse = *rng.pick(&[0, 0, 10_000, 100_000]);
         self.trees = TreeOptions {
             interval: Duration::from_secs(*rng.pick(&[1, 2, 4, 8])),

@@ -54,7 +54,7 @@ impl Options {
         self.limits.closed_epochs_min = *rng.pick(&[1, 1, 4, 16]);
         work.retry = 0;
         work.needless_retry = 0;
-        work.impatient = 0;
+        work.cancellations = 0;
         work.reuse = 0;
         self.trees.audit_pause = Duration::from_millis(*rng.pick(&[500, 1_000, 4_000]));
         work.keys = work.keys.min(work.hot_keys + 30);

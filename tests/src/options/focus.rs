@@ -167,7 +167,7 @@ impl Options {
             interval: *rng.pick(&[2, 5, 20]) * MS,
             timeout_ms: *rng.pick(&[300, 1_500]),
             deletes: *rng.pick(&[50_000, 300_000]),
-            impatient: *rng.pick(&[0, 100_000, 500_000]),
+            cancellations: *rng.pick(&[0, 100_000, 500_000]),
             linger: *rng.pick(&[0, 20, 300]) * MS,
             late: *rng.pick(&[10_000, 100_000, 300_000]),
             late_max: *rng.pick(&[10, 100, 1_000]) * MS,
@@ -186,7 +186,7 @@ impl Options {
                 // Switch the record cache off, because a node notices damage only when it reads the record
                 // from the disk.
                 self.limits.recent_bytes_max = 0;
-                self.strong.harm = *rng.pick(&[5_000, 30_000, 100_000]);
+                self.strong.corruption = *rng.pick(&[5_000, 30_000, 100_000]);
                 self.strong.interval = self.strong.interval.max(5 * MS);
             }
             4 => {
@@ -219,7 +219,7 @@ impl Options {
 
     /// If links are fast and reliable, strong clients wait so long that their requests must succeed. In
     /// some of these runs, the ring changes all the time, and little else goes wrong.
-    pub(super) fn with_patient_strong_clients(mut self) -> Self {
+    pub(super) fn with_long_strong_timeouts(mut self) -> Self {
         let mut rng = Rng::new(self.seed, 0x0931);
         // Leave the run unchanged if messages may be late, or if its timeout is short. Runs that
         // garbage-collect tombstones at once need their short timeout.
@@ -235,7 +235,7 @@ impl Options {
                 ..Classes::default()
             };
             self.extras = Extras::NONE;
-            self.strong.harm = 0;
+            self.strong.corruption = 0;
             self.nemesis.interval = rng.between(5_000, 10_000) * MS;
             self.spare = self.spare.max(1 + rng.index(3));
             self.ring_interval = Some(rng.between(300, 1_500) * MS);

@@ -34,7 +34,7 @@ pub struct SiteOptions {
     pub clients_in: Vec<usize>,
     /// One get or write in so many asks for all sites; zero for none.
     pub everywhere: u64,
-    /// The mean time between two cuts of a site, in nanoseconds; `None` if there are none.
+    /// The mean time between two network partitions of a site, in nanoseconds; `None` if there are none.
     pub cut_interval: Option<u64>,
     /// True if the operator gives a site other counts than three. Clients then take their bucket's quorums.
     pub changes_n: bool,
@@ -134,7 +134,7 @@ impl Options {
         let keeps_copies = self.extras == Extras::NONE
             && self.loss.is_none()
             && !self.classes.harm_records()
-            && self.strong.harm == 0;
+            && self.strong.corruption == 0;
         if self.ring_interval.is_some() && keeps_copies {
             let mut rng = Rng::new(self.seed, 0x0944);
             self.sites.overlap = Some(*rng.pick(&[(1, 2), (2, 1), (1, 3), (3, 1)]));
@@ -146,8 +146,9 @@ impl Options {
     /// disk loses data.
     fn with_lost_sites(mut self, nodes_in: &[usize]) -> Self {
         let mut rng = Rng::new(self.seed, 0x0943);
-        let is_sound =
-            self.extras == Extras::NONE && !self.classes.harm_records() && self.strong.harm == 0;
+        let is_sound = self.extras == Extras::NONE
+            && !self.classes.harm_records()
+            && self.strong.corruption == 0;
         if is_sound && nodes_in.iter().any(|size| 2 * size < self.nodes) && rng.chance(500_000) {
             let steps = [Phase::Moving, Phase::Switched, Phase::Stable].map(Loss::In);
             self.loss = Some(*rng.pick(&[steps, [Loss::AnyTime; 3]].concat()));

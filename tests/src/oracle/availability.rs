@@ -11,7 +11,7 @@
 
 use quorate_wire::{ErrorBody, ErrorCode, GetReply, Limit};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 pub(crate) const PROMISE: &str = "availability";
 /// A request that takes longer than this many nanoseconds counts as having waited for an unreachable node.
@@ -55,7 +55,7 @@ pub fn unreadable(node: &str, key: u32, error: &ErrorBody, at: u64) -> Broken {
 
 /// Checks that a request did not wait for an unreachable node. The caller knows that enough nodes were
 /// healthy, and that none was slow.
-pub fn stalled(node: &str, key: u32, began: u64, at: u64) -> Ruling {
+pub fn stalled(node: &str, key: u32, began: u64, at: u64) -> CheckResult {
     if at - began <= STALL {
         return Ok(());
     }
@@ -64,7 +64,7 @@ pub fn stalled(node: &str, key: u32, began: u64, at: u64) -> Ruling {
 }
 
 /// Checks that a read reports a key as absent only if a replica has answered.
-pub fn found(key: u32, reply: &GetReply, at: u64) -> Ruling {
+pub fn found(key: u32, reply: &GetReply, at: u64) -> CheckResult {
     if !reply.siblings.is_empty() || reply.answered > reply.fallbacks {
         return Ok(());
     }
@@ -80,7 +80,7 @@ pub fn refused(
     needed: Count,
     error: &ErrorBody,
     at: u64,
-) -> Ruling {
+) -> CheckResult {
     if !healthy.suffices(needed) {
         return Ok(());
     }

@@ -5,7 +5,7 @@
 
 use quorate_core::cluster::hedging::Hedging;
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 const PROMISE: &str = "bounds (P7, W16)";
 
@@ -24,7 +24,7 @@ const ONE_READ: usize = 3 * (8 << 20);
 const EVENTS_MAX: usize = 200_000;
 
 /// Checks that nodes cause no storm of messages. Without this check, such a run would never end.
-pub fn in_flight(events: usize, at: u64) -> Ruling {
+pub fn in_flight(events: usize, at: u64) -> CheckResult {
     if events <= EVENTS_MAX {
         return Ok(());
     }
@@ -44,7 +44,7 @@ pub struct Level {
 }
 
 /// Checks that no table or queue is above its maximum.
-pub fn levels(node: &str, levels: &[Level], at: u64) -> Ruling {
+pub fn levels(node: &str, levels: &[Level], at: u64) -> CheckResult {
     for level in levels {
         let own = usize::from(level.name == "request_bytes_in_flight") * ONE_READ;
         if level.max + own < level.value {
@@ -66,7 +66,7 @@ pub fn above_budget(node: &str, hedging: &Hedging, at: u64) -> Broken {
 }
 
 /// Checks that all tables of an idle node are empty.
-pub fn baseline(node: &str, levels: &[Level], at: u64) -> Ruling {
+pub fn baseline(node: &str, levels: &[Level], at: u64) -> CheckResult {
     for level in levels {
         if level.value != 0 {
             let detail = format!("{node}: {} is {} when idle", level.name, level.value);

@@ -10,13 +10,13 @@ use quorate_core::cluster::buckets::Catalogue;
 use quorate_ring::ClusterConfig;
 use quorate_wire::{BucketChange, BucketInfo, ErrorCode};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 const PROMISE: &str = "buckets (P6, W8)";
 
 /// A change of a bucket that a client has requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wish {
+pub struct RequestedChange {
     /// The unique number that identifies the change in the bucket's settings.
     pub mark: u32,
     /// Whether the bucket is to be created, changed or dropped.
@@ -36,7 +36,7 @@ pub struct Buckets {
     /// change. Dropping a bucket leaves no mark, so `dropped` lists those epochs by bucket name.
     changed: BTreeMap<u32, u64>,
     dropped: BTreeMap<String, BTreeSet<u64>>,
-    wishes: BTreeMap<u32, Wish>,
+    wishes: BTreeMap<u32, RequestedChange>,
     refused: BTreeSet<u32>,
     confirmed: u64,
     epoch: u64,
@@ -65,7 +65,7 @@ impl Buckets {
     }
 
     /// Records that a client has requested a bucket change.
-    pub fn asked(&mut self, wish: Wish) {
+    pub fn asked(&mut self, wish: RequestedChange) {
         self.wishes.insert(wish.mark, wish);
     }
 
@@ -75,7 +75,7 @@ impl Buckets {
     ///
     /// If the configuration contains a change that nobody requested or that was refused, or changes a
     /// fixed setting.
-    pub fn adopted(&mut self, config: &ClusterConfig, at: u64) -> Ruling {
+    pub fn adopted(&mut self, config: &ClusterConfig, at: u64) -> CheckResult {
         self.epoch = config.epoch.get();
         let Ok(catalogue) = Catalogue::from_bytes(&config.buckets) else {
             return Ok(());
@@ -104,7 +104,7 @@ impl Buckets {
             return Ok(());
         };
         let wish = self.wishes.get(&new.value_bytes_max);
-        let fits = |wish: &Wish| match wish.change {
+        let fits = |wish: &RequestedChange| match wish.change {
             BucketChange::Create(_) => old.is_none(),
             BucketChange::Set(_) => old.is_some(),
             BucketChange::Drop | BucketChange::CreateIndex(_) | BucketChange::DropIndex(_) => false,
@@ -133,7 +133,7 @@ impl Buckets {
     ///
     /// If the members never agreed on the change, or ordered it before a change that was already confirmed
     /// when this one was requested.
-    pub fn made(&mut self, mark: u32, at: u64) -> Ruling {
+    pub fn made(&mut self, mark: u32, at: u64) -> CheckResult {
         let Some(wish) = self.wishes.get(&mark) else {
             return Ok(());
         };
@@ -160,7 +160,7 @@ impl Buckets {
     /// # Errors
     ///
     /// If the change was made nevertheless.
-    pub fn not_made(&mut self, mark: u32, code: ErrorCode, at: u64) -> Ruling {
+    pub fn not_made(&mut self, mark: u32, code: ErrorCode, at: u64) -> CheckResult {
         if code == ErrorCode::UnknownOutcome {
             return Ok(());
         }
@@ -180,7 +180,7 @@ impl Buckets {
     /// # Errors
     ///
     /// If the node's buckets differ from those that the members agreed on last.
-    pub fn at_the_end(&self, node: &str, listed: &[BucketInfo], at: u64) -> Ruling {
+    pub fn at_the_end(&self, node: &str, listed: &[BucketInfo], at: u64) -> CheckResult {
         if self.known.is_empty() || self.known.values().eq(listed) {
             return Ok(());
         }

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::model::versions::{Clock, Dot};
 
-use super::{Broken, Listing, Ruling, excuse_if, idempotence::FORGOTTEN};
+use super::{Broken, CheckResult, Listing, excuse_if, idempotence::FORGOTTEN};
 use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "causality (P2, W1, W4)";
@@ -25,7 +25,7 @@ pub struct Causality {
 }
 
 /// Records a dot that a node has minted, and checks that no other operation has the same dot.
-pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> Ruling {
+pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -> CheckResult {
     if let Some(before) = history.dots[place(key)].insert(dot, op) {
         let detail = format!("dot {dot:?} of key {key} minted for {before:?} and for {op:?}");
         return Err(Broken::new(PROMISE, at, detail));
@@ -42,7 +42,7 @@ pub fn minted(history: &mut History, key: u32, dot: Dot, op: OpIndex, at: u64) -
 
 /// Checks that an answer never returns a version together with a write that has replaced it. This must hold
 /// even if retries gave the replaced write several dots.
-pub fn listed(history: &History, listing: &Listing) -> Ruling {
+pub fn listed(history: &History, listing: &Listing) -> CheckResult {
     if listing.ops.len() < 2 {
         return Ok(());
     }
@@ -70,7 +70,7 @@ pub fn listed(history: &History, listing: &Listing) -> Ruling {
 
 impl Causality {
     /// Checks that a key's vector clock on a node's synced disk has not shrunk without agreement.
-    pub fn clock(&mut self, node: usize, key: u32, clock: &Clock, at: u64) -> Ruling {
+    pub fn clock(&mut self, node: usize, key: u32, clock: &Clock, at: u64) -> CheckResult {
         if let Some(before) = self.clocks.get(&(node, key))
             && !clock.dominates(before)
             && !self.agreed.remove(&(node, key))

@@ -13,7 +13,7 @@
 use quorate_wire::{Condition, ErrorCode};
 
 use super::{
-    Broken, Listing, Ruling, excuse_if, expiry,
+    Broken, CheckResult, Listing, excuse_if, expiry,
     session::{MOOT, Session},
 };
 use crate::clients::history::{History, OpIndex, place};
@@ -22,14 +22,14 @@ const PROMISE: &str = "conditional writes (P6)";
 
 /// Checks that no conditional write among an answer's siblings should have been refused. A sibling that was
 /// acknowledged or read by a quorum before that write began was visible to its precondition check.
-pub fn listed(history: &History, session: &Session, listing: &Listing) -> Ruling {
+pub fn listed(history: &History, session: &Session, listing: &Listing) -> CheckResult {
     for &index in &listing.ops {
         beside(history, session, index, listing)?;
     }
     Ok(())
 }
 
-fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listing) -> Ruling {
+fn beside(history: &History, session: &Session, index: OpIndex, listing: &Listing) -> CheckResult {
     let op = history.op(index);
     // Check only conditional writes that were sent once with a strict quorum. A sloppy quorum may miss
     // earlier writes, and a retry may meet its own first attempt.
@@ -66,7 +66,7 @@ pub fn refused(
     index: OpIndex,
     code: ErrorCode,
     at: u64,
-) -> Ruling {
+) -> CheckResult {
     let op = history.op(index);
     if code != ErrorCode::Conflict || op.attempts != 1 {
         return Ok(());

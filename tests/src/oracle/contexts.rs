@@ -5,13 +5,13 @@
 
 use quorate_wire::ErrorCode;
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 use crate::clients::history::{History, OpIndex};
 
 const PROMISE: &str = "contexts (P1, P2, W20)";
 
 /// Checks that an operation that got a dot carries no forged context.
-pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
+pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).forged.is_none() {
         return Ok(());
     }
@@ -20,7 +20,7 @@ pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
 }
 
 /// Checks that a write was refused for its context only if the context was forged.
-pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
+pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
     if code != ErrorCode::BadContext || history.op(index).forged.is_some() {
         return Ok(());
     }

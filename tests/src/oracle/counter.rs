@@ -10,7 +10,7 @@ use std::{
 
 use quorate_core::model::versions::counter::End;
 
-use super::{Broken, Ruling, excuse_if, retries::RECOGNISED};
+use super::{Broken, CheckResult, excuse_if, retries::RECOGNISED};
 
 const PROMISE: &str = "counter (P1, P4, P6)";
 /// A key takes this many increments, so that its value fits into 64 bits.
@@ -62,7 +62,7 @@ pub struct Applied<'a> {
 impl Applied<'_> {
     /// Checks that the copy has a whole ttl, or has joined one of the `others` that still counts and ends
     /// sooner.
-    pub fn check(&self, others: &[Increment], at: u64) -> Ruling {
+    pub fn check(&self, others: &[Increment], at: u64) -> CheckResult {
         let earliest_ms = self.during_ms.start() - SKEW_MS;
         let latest_ms = self.during_ms.end() + SKEW_MS;
         let may_count = |other: &Increment| {
@@ -126,7 +126,7 @@ pub struct Counted<'a> {
 
 impl Counted<'_> {
     /// Checks the value against all increments of its key.
-    pub fn check(&self, increments: &[Increment]) -> Ruling {
+    pub fn check(&self, increments: &[Increment]) -> CheckResult {
         let digits = digits(self.value);
         let none = Increment::default();
         let holds = |since: Option<u64>| since.is_some_and(|since| since < self.sure_before);
@@ -172,7 +172,7 @@ impl Counted<'_> {
 
 /// Checks that a counter is full only for a node with too many shards of its own. `stored` is the most that
 /// one node has on the disks; its newest may not be there yet.
-pub(crate) fn full(stored: usize, shards_max: usize, at: u64) -> Ruling {
+pub(crate) fn full(stored: usize, shards_max: usize, at: u64) -> CheckResult {
     if excuse_if(
         shards_max <= stored + 1,
         PROMISE,

@@ -7,7 +7,7 @@
 
 use quorate_core::model::versions::{Actor, Clock};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 const PROMISE: &str = "sessions (P3)";
 
@@ -27,7 +27,7 @@ pub struct SessionAnswer<'a> {
 }
 
 /// Checks the answer to a read that carried contexts.
-pub fn answered(answer: &SessionAnswer<'_>, at: u64) -> Ruling {
+pub fn answered(answer: &SessionAnswer<'_>, at: u64) -> CheckResult {
     let all = answer.replicas <= answer.answered;
     let holds = match answer.shown {
         Some(shown) => {

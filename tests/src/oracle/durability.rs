@@ -9,7 +9,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Broken, Ruling, excuse_if};
+use super::{Broken, CheckResult, excuse_if};
 use crate::clients::history::{History, OpIndex, OpStatus};
 
 pub(crate) const PROMISE: &str = "durability (P1, W2)";
@@ -40,7 +40,7 @@ pub struct Ack<'a> {
 
 /// Checks that the nodes which a write's acknowledgement counts really have the write on disk, and form a
 /// quorum.
-pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
+pub fn acknowledged(history: &History, ack: &Ack<'_>) -> CheckResult {
     let op = history.op(ack.op);
     let broken = |what: &str| {
         let detail = format!(
@@ -62,10 +62,10 @@ pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
             ack.primaries, op.pw
         ));
     }
-    let strangers = distinct
+    let non_owners = distinct
         .iter()
         .filter(|name| !ack.preference.contains(name));
-    if usize::from(ack.hinted) < strangers.count() || (ack.hinted > 0 && !op.sloppy) {
+    if usize::from(ack.hinted) < non_owners.count() || (ack.hinted > 0 && !op.sloppy) {
         let detail = format!(
             "only {} may be fallbacks, not all are in the preference list",
             ack.hinted
@@ -80,7 +80,7 @@ pub fn acknowledged(history: &History, ack: &Ack<'_>) -> Ruling {
 
 /// Checks at the end of a run that no acknowledged write is lost. Each must be in `live`, the writes whose
 /// versions or tombstones still exist, or in the causal past of one of those.
-pub fn at_the_end(history: &mut History, live: &[OpIndex], at: u64) -> Ruling {
+pub fn at_the_end(history: &mut History, live: &[OpIndex], at: u64) -> CheckResult {
     history.ancestors(live, |_, _| true);
     for (number, op) in (0_u32..).zip(&history.ops) {
         let index = OpIndex(number);

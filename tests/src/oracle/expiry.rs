@@ -7,7 +7,7 @@
 
 use quorate_core::model::versions::{SEEN_MAX, VersionSet};
 
-use super::{Broken, Listing, Ruling, excuse_if};
+use super::{Broken, CheckResult, Listing, excuse_if};
 use crate::clients::history::{History, Op, OpIndex, Reuse};
 
 const PROMISE: &str = "expiry (P4)";
@@ -25,7 +25,12 @@ pub fn may_be_over(op: &Op, at: u64) -> bool {
 /// Checks that a read returns no expired value, and hides no value before it expires. The read began at
 /// `started`. `shown` has the returned versions, plus the deletes and expired values that the answer's
 /// context covers.
-pub fn answered(history: &History, started: u64, listing: &Listing, shown: &[OpIndex]) -> Ruling {
+pub fn answered(
+    history: &History,
+    started: u64,
+    listing: &Listing,
+    shown: &[OpIndex],
+) -> CheckResult {
     let broken = |index: &OpIndex, what: &str| {
         let op = history.op(*index);
         let detail = format!(
@@ -71,7 +76,7 @@ pub fn record(
     version_set: &VersionSet,
     before_ms: u64,
     at: u64,
-) -> Ruling {
+) -> CheckResult {
     for (dot, version) in version_set.siblings() {
         let broken = |what: &str| {
             let detail = format!("{node} holds {dot:?} of key {key}, {what}");

@@ -12,7 +12,7 @@ use quorate_core::{
 };
 use quorate_wire::{FeedReply, GetReply, Name, Response};
 
-use super::{Broken, Ruling, excuse_if, session::MOOT};
+use super::{Broken, CheckResult, excuse_if, session::MOOT};
 use crate::{
     clients::feeds::{Consumer, Polled},
     options::Extras,
@@ -36,7 +36,7 @@ impl World {
     }
 
     /// Checks the changes of a page as answers to gets.
-    pub(crate) fn check_changes(&mut self, polled: &Polled, page: &FeedReply) -> Ruling {
+    pub(crate) fn check_changes(&mut self, polled: &Polled, page: &FeedReply) -> CheckResult {
         for change in &page.changes {
             let name = Name::new(change.key.clone(), change.sort.clone());
             let read = polled
@@ -62,7 +62,7 @@ impl World {
     }
 
     /// Checks the copy of a consumer that has just applied a current page.
-    pub(crate) fn check_current(&self, polled: &Polled) -> Ruling {
+    pub(crate) fn check_current(&self, polled: &Polled) -> CheckResult {
         let consumer = &self.consumers.all[polled.consumer];
         for read in &polled.reads {
             let name = self.workload.name(read.key);
@@ -93,7 +93,7 @@ impl World {
     }
 
     /// Checks that something has happened since a consumer's snapshot that may have taken entries away.
-    pub(crate) fn check_resync(&self, number: usize, response: &Response) -> Ruling {
+    pub(crate) fn check_resync(&self, number: usize, response: &Response) -> CheckResult {
         let consumer = &self.consumers.all[number];
         let options = &self.options;
         let (retired, starts) = consumer.began;
@@ -108,7 +108,7 @@ impl World {
                 >= retired.saturating_sub(1) + u64::from(owners.div_ceil(2))
             || self.feed_of(&consumer.request.bucket).1 > starts.min(1)
             || consumer.lacked_a_head && starts > 0
-            || self.borders.has_moved
+            || self.site_oracle.has_moved
             || options.extras != Extras::NONE;
         has_reason
             .then_some(())
@@ -189,7 +189,7 @@ pub(crate) fn unequal(consumer: &Consumer, detail: &str, at: u64) -> Broken {
 }
 
 /// Checks that a page is current, has a change, or moves the consumer's cursor.
-pub(crate) fn progress(consumer: &Consumer, page: &FeedReply, at: u64) -> Ruling {
+pub(crate) fn progress(consumer: &Consumer, page: &FeedReply, at: u64) -> CheckResult {
     if page.current || !page.changes.is_empty() || page.cursor != consumer.request.cursor {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::model::versions::{Clock, Dot, VersionSet};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 pub(crate) const PROMISE: &str = "tombstone GC (P4, W11)";
 
@@ -28,7 +28,7 @@ pub struct Collected<'a> {
 
 impl Collected<'_> {
     /// Checks that a garbage-collected record had no live value.
-    pub fn is_dead(&self) -> Ruling {
+    pub fn is_dead(&self) -> CheckResult {
         let live = self.state.siblings().find(|(_, s)| s.value.is_some());
         match live {
             Some((dot, _)) if self.gone => {
@@ -41,7 +41,7 @@ impl Collected<'_> {
 
     /// Checks that `held`, another copy of the key, has no live version that this garbage collection has
     /// discarded. `place` says where that copy is, for the error message.
-    pub fn is_nowhere(&self, held: &VersionSet, place: &str) -> Ruling {
+    pub fn is_nowhere(&self, held: &VersionSet, place: &str) -> CheckResult {
         let kept: BTreeSet<Dot> = self.state.siblings().map(|(dot, _)| dot).collect();
         let clock = self.state.clock();
         let live = held.siblings().find(|(dot, version)| {
@@ -62,7 +62,7 @@ impl Collected<'_> {
 }
 
 /// Checks that a node's record has nothing live that was garbage-collected.
-pub fn is_not_back(key: u32, dead: &Clock, held: &VersionSet, place: &str, at: u64) -> Ruling {
+pub fn is_not_back(key: u32, dead: &Clock, held: &VersionSet, place: &str, at: u64) -> CheckResult {
     let mut live = held.siblings().filter(|(_, s)| s.value.is_some());
     match live.find(|(dot, _)| dead.covers(*dot)) {
         None => Ok(()),

@@ -125,7 +125,7 @@ impl Health {
 
 impl World {
     /// Updates the health of all nodes and links. Call this whenever their health may have changed.
-    pub(crate) fn note_health(&mut self) {
+    pub(crate) fn record_health(&mut self) {
         let now = self.now;
         let count = self.processes.len();
         for node in 0..count {

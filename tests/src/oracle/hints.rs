@@ -5,7 +5,7 @@
 //! The `durability` oracle checks at every acknowledgement that the counted hints are on disk. While the ring
 //! changes, a hint may go to other nodes than its owner; then any of them may cover it.
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 pub(crate) const PROMISE: &str = "hint obligations (W6, W7)";
 
@@ -25,7 +25,7 @@ pub struct Gone<'a> {
 }
 
 /// Checks that a deleted hint was delivered.
-pub fn gone(gone: &Gone<'_>) -> Ruling {
+pub fn gone(gone: &Gone<'_>) -> CheckResult {
     if gone.covered {
         return Ok(());
     }

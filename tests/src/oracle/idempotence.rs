@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_wire::ErrorCode;
 
-use super::{Broken, Listing, Ruling, excuse_if};
+use super::{Broken, CheckResult, Listing, excuse_if};
 use crate::clients::history::{History, OpIndex, Reuse, place};
 
 pub(crate) const PROMISE: &str = "idempotence (P6, W5)";
@@ -22,7 +22,7 @@ pub const WINDOW: usize = 32;
 pub(super) const FORGOTTEN: &str = "the id of a write that was applied twice may be forgotten";
 
 /// Checks that a write is refused for a reused operation id only if the id was reused.
-pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
+pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
     if code != ErrorCode::OpIdReused || history.op(index).reuse != Reuse::No {
         return Ok(());
     }
@@ -33,7 +33,7 @@ pub fn refused(history: &History, index: OpIndex, code: ErrorCode, at: u64) -> R
 /// Checks the case that a different write was acknowledged under the operation id of an earlier one, which
 /// nodes should refuse. It is tolerated if a node has crashed since, if replicas may have forgotten the id,
 /// or if they know only the id and so take the second write for a retry. `deaths` counts the crashes so far.
-pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> Ruling {
+pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> CheckResult {
     let op = history.op(index);
     let since = history.ids[place(op.key)] - op.ids_before;
     let was_seen = op.replaced.is_some() || history.was_seen(index) || op.reuse == Reuse::Minted;
@@ -63,7 +63,7 @@ pub fn reused(history: &History, index: OpIndex, deaths: u64, at: u64) -> Ruling
 }
 
 /// Checks that an answer lists no two siblings of one operation, unless the id was used for two writes.
-pub fn listed(history: &History, listing: &Listing) -> Ruling {
+pub fn listed(history: &History, listing: &Listing) -> CheckResult {
     let ops = listing.ops.iter().copied();
     let mut ops: Vec<_> = ops
         .filter(|&op| history.op(op).reuse != Reuse::Minted)
@@ -78,7 +78,11 @@ pub fn listed(history: &History, listing: &Listing) -> Ruling {
 
 /// Checks at the end of a run that no retry has brought back a write that another live write had replaced.
 /// `live` has the surviving writes of each key.
-pub fn at_the_end(history: &mut History, live: &BTreeMap<u32, Vec<OpIndex>>, at: u64) -> Ruling {
+pub fn at_the_end(
+    history: &mut History,
+    live: &BTreeMap<u32, Vec<OpIndex>>,
+    at: u64,
+) -> CheckResult {
     for (&key, ops) in live {
         let listing = Listing {
             key,

@@ -12,7 +12,7 @@ use quorate_core::{
 use quorate_wire::{Name, QueryReply};
 
 use super::{
-    Broken, Ruling, excuse_if,
+    Broken, CheckResult, excuse_if,
     pages::Asked,
     session::{MOOT, Read},
 };
@@ -147,7 +147,7 @@ impl World {
     }
 
     /// Checks a page of an index.
-    pub(super) fn check_hits(&mut self, asked: &Asked, page: &QueryReply) -> Ruling {
+    pub(super) fn check_hits(&mut self, asked: &Asked, page: &QueryReply) -> CheckResult {
         let now = self.now;
         let broken = |what: String| {
             Err(Broken::new(

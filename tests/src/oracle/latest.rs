@@ -9,7 +9,7 @@
 use quorate_core::model::versions::Stamp;
 
 use super::{
-    Broken, Listing, Ruling,
+    Broken, CheckResult, Listing,
     durability::SITE_LOST,
     excuse_if,
     session::{Established, MOOT, Read, Session},
@@ -77,7 +77,7 @@ impl Latest {
         read: &Read,
         listing: &Listing,
         shown: &[OpIndex],
-    ) -> Ruling {
+    ) -> CheckResult {
         let ruling = Self::is_current(history, session, read, listing, shown);
         if ruling.is_err() && excuse_if(session.is_moot(read), PROMISE, MOOT) {
             return Ok(());
@@ -91,7 +91,7 @@ impl Latest {
         read: &Read,
         listing: &Listing,
         shown: &[OpIndex],
-    ) -> Ruling {
+    ) -> CheckResult {
         for &index in &listing.ops {
             let replaced = history.op(index).replaced;
             if let Some((at, w, sites)) = replaced
@@ -134,7 +134,7 @@ impl Latest {
 
 /// Checks at the end that each key holds a timestamp at least as great as those of all writes
 /// acknowledged for it. `held` returns the timestamp that a key holds.
-pub fn at_the_end(history: &History, held: impl Fn(u32) -> Option<Stamp>, at: u64) -> Ruling {
+pub fn at_the_end(history: &History, held: impl Fn(u32) -> Option<Stamp>, at: u64) -> CheckResult {
     for (number, op) in (0_u32..).zip(&history.ops) {
         let held = held(op.key);
         if matches!(op.outcome, OpStatus::Acknowledged { .. })

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 const PROMISE: &str = "linearizability (strong keys)";
 const STATES_MAX: usize = 2_000_000;
@@ -30,7 +30,7 @@ pub enum Wanted {
 
 /// What an operation does.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Deed {
+pub enum Action {
     /// Reads the value.
     Get,
     /// Writes a value, or deletes it.
@@ -122,7 +122,7 @@ pub struct RaisedFloor {
 #[derive(Debug, Default)]
 pub struct Register {
     /// All operations that may have taken effect.
-    deeds: BTreeMap<u32, Deed>,
+    actions: BTreeMap<u32, Action>,
     told: BTreeMap<u32, Told>,
     answers: Vec<AnswerMoment>,
     open: BTreeSet<u32>,
@@ -147,26 +147,26 @@ impl RegisterState {
     }
 
     /// Returns the possible states after an operation, each with the answer that its client must get.
-    fn after(&self, deed: &Deed) -> Vec<(Self, Told)> {
-        let mut ends = self.at_once(deed);
+    fn after(&self, action: &Action) -> Vec<(Self, Told)> {
+        let mut ends = self.at_once(action);
         if self.mortal {
-            ends.extend(self.write(None).at_once(deed));
+            ends.extend(self.write(None).at_once(action));
         }
         ends
     }
 
     /// Returns the possible states and answers after an operation, assuming that the value has not expired.
-    fn at_once(&self, deed: &Deed) -> Vec<(Self, Told)> {
+    fn at_once(&self, action: &Action) -> Vec<(Self, Told)> {
         let done = |state: Self, number| {
             let told = Told::Done(Some(state.version), number);
             (state, told)
         };
-        match deed {
-            Deed::Get => vec![(
+        match action {
+            Action::Get => vec![(
                 self.clone(),
                 Told::Value(self.value.clone(), Some(self.version)),
             )],
-            Deed::Set(value, wanted) => {
+            Action::Set(value, wanted) => {
                 let (may, must) = self.meets(*wanted);
                 let mut ends = Vec::new();
                 if may {
@@ -177,23 +177,23 @@ impl RegisterState {
                 }
                 ends
             }
-            Deed::Renew if self.value.is_none() => vec![(self.clone(), Told::Refused)],
-            Deed::Renew => vec![done(self.write(self.value.clone()), None)],
-            Deed::Drop if self.value.is_none() => vec![done(self.clone(), None)],
-            Deed::Drop => vec![done(self.write(None), None)],
-            Deed::Lend(value) => {
+            Action::Renew if self.value.is_none() => vec![(self.clone(), Told::Refused)],
+            Action::Renew => vec![done(self.write(self.value.clone()), None)],
+            Action::Drop if self.value.is_none() => vec![done(self.clone(), None)],
+            Action::Drop => vec![done(self.write(None), None)],
+            Action::Lend(value) => {
                 let mut state = self.write(Some(value.clone()));
                 state.mortal = true;
                 vec![done(state, None)]
             }
-            Deed::Increment(by) => {
+            Action::Increment(by) => {
                 let held = self.value.as_deref().map_or(Some(0), number);
                 match held.and_then(|held| held.checked_add(*by)) {
                     Some(sum) => vec![done(self.change(sum.to_string().into()), Some(sum))],
                     None => vec![(self.clone(), Told::Refused)],
                 }
             }
-            Deed::Append(more) => {
+            Action::Append(more) => {
                 let held = self.value.as_deref().unwrap_or_default();
                 vec![done(self.change([held, more].concat().into()), None)]
             }
@@ -251,8 +251,8 @@ fn fits(due: &Told, told: &Told) -> bool {
 
 impl Register {
     /// Records that a client sends an operation.
-    pub fn begins(&mut self, op: u32, deed: Deed) {
-        self.deeds.insert(op, deed);
+    pub fn begins(&mut self, op: u32, action: Action) {
+        self.actions.insert(op, action);
         self.open.insert(op);
     }
 
@@ -271,9 +271,9 @@ impl Register {
     /// Records that an operation has failed. `is_certain` says that it has had no effect, and will have
     /// none.
     pub fn failed(&mut self, op: u32, is_certain: bool) {
-        if is_certain || self.deeds[&op] == Deed::Get {
+        if is_certain || self.actions[&op] == Action::Get {
             self.open.remove(&op);
-            self.deeds.remove(&op);
+            self.actions.remove(&op);
         } else {
             self.unknown += 1;
         }
@@ -287,7 +287,7 @@ impl Register {
     }
 
     /// Searches for an order of the operations that explains all answers.
-    pub fn check(&self) -> Ruling {
+    pub fn check(&self) -> CheckResult {
         // Remembers the search states already visited. The map's key is a partial linearization without its
         // unanswered operations; the value lists the sets of unanswered operations already tried with it.
         let mut seen: BTreeMap<Prefix, Vec<Vec<u32>>> = BTreeMap::new();
@@ -316,10 +316,10 @@ impl Register {
         }
         let (longest, _) = seen.last_key_value().expect("the empty prefix is there");
         let AnswerMoment { op, at, .. } = self.answers[longest.explained];
-        let deed = &self.deeds[&op];
+        let action = &self.actions[&op];
         let told = &self.told[&op];
         let detail = format!(
-            "operation {op} ({deed:?}) was answered {told:?}, which none of {count} states explains; \
+            "operation {op} ({action:?}) was answered {told:?}, which none of {count} states explains; \
              possible before: {longest:?}"
         );
         Err(Broken::new(PROMISE, at, detail))
@@ -343,8 +343,13 @@ impl Register {
 
     /// Returns the possible states and answers after an operation that takes effect by the time `at`. A write
     /// raises the version by one, or above a floor that is agreed on by then.
-    fn outcomes(&self, before: &RegisterState, deed: &Deed, at: u64) -> Vec<(RegisterState, Told)> {
-        let mut ends = before.after(deed);
+    fn outcomes(
+        &self,
+        before: &RegisterState,
+        action: &Action,
+        at: u64,
+    ) -> Vec<(RegisterState, Told)> {
+        let mut ends = before.after(action);
         let mut floors = self.floors.iter();
         if let Some(floor) = floors.find(|floor| before.version < floor.version && floor.at <= at) {
             for (mut state, told) in ends.clone() {
@@ -369,12 +374,13 @@ impl Register {
         ops.sort_by_key(|op| self.told.contains_key(op));
         ops.push(answer.op);
         for op in ops {
-            let (Some(deed), Err(place)) = (self.deeds.get(&op), prefix.early.binary_search(&op))
+            let (Some(action), Err(place)) =
+                (self.actions.get(&op), prefix.early.binary_search(&op))
             else {
                 continue;
             };
             for (mut state, due) in self
-                .outcomes(&prefix.state, deed, answer.at)
+                .outcomes(&prefix.state, action, answer.at)
                 .into_iter()
                 .rev()
             {
@@ -405,18 +411,18 @@ mod tests {
         Told::Value(Some(Bytes::from_static(text.as_bytes())), Some(version))
     }
 
-    fn put(wanted: Wanted) -> Deed {
-        Deed::Set(Some(Bytes::from_static(b"a")), wanted)
+    fn put(wanted: Wanted) -> Action {
+        Action::Set(Some(Bytes::from_static(b"a")), wanted)
     }
 
     #[test]
     fn a_read_may_see_a_write_before_that_is_answered_and_not_less_later() {
         let mut register = Register::default();
         register.begins(1, put(Wanted::Any));
-        register.begins(2, Deed::Get);
+        register.begins(2, Action::Get);
         register.told(2, read("a", 1), 0);
         register.check().unwrap();
-        register.begins(3, Deed::Get);
+        register.begins(3, Action::Get);
         register.told(3, Told::Value(None, Some(0)), 0);
         register.check().unwrap_err();
     }
@@ -424,15 +430,15 @@ mod tests {
     #[test]
     fn a_value_that_expires_does_so_once() {
         let mut register = Register::default();
-        register.begins(1, Deed::Lend(Bytes::from_static(b"a")));
+        register.begins(1, Action::Lend(Bytes::from_static(b"a")));
         register.told(1, Told::Done(Some(1), None), 0);
         register.check().unwrap();
         for (op, told) in [(2, read("a", 1)), (3, Told::Value(None, Some(2)))] {
-            register.begins(op, Deed::Get);
+            register.begins(op, Action::Get);
             register.told(op, told, 0);
             register.check().unwrap();
         }
-        register.begins(4, Deed::Get);
+        register.begins(4, Action::Get);
         register.told(4, read("a", 1), 0);
         register.check().unwrap_err();
     }
@@ -452,14 +458,14 @@ mod tests {
     #[test]
     fn an_operation_without_an_answer_may_take_effect_later_and_only_once() {
         let mut register = Register::default();
-        register.begins(1, Deed::Increment(1));
-        register.begins(2, Deed::Increment(1));
+        register.begins(1, Action::Increment(1));
+        register.begins(2, Action::Increment(1));
         register.told(2, Told::Done(Some(1), Some(1)), 0);
         register.check().unwrap();
-        register.begins(3, Deed::Get);
+        register.begins(3, Action::Get);
         register.told(3, read("2", 2), 0);
         register.check().unwrap();
-        register.begins(4, Deed::Get);
+        register.begins(4, Action::Get);
         register.told(4, read("3", 3), 0);
         register.check().unwrap_err();
     }
@@ -469,7 +475,7 @@ mod tests {
         for is_certain in [false, true] {
             let mut register = Register::default();
             register.begins(1, put(Wanted::Any));
-            register.begins(2, Deed::Get);
+            register.begins(2, Action::Get);
             register.told(2, read("a", 1), 0);
             register.failed(1, is_certain);
             assert_eq!(register.check().is_err(), is_certain);
@@ -480,7 +486,7 @@ mod tests {
     fn the_version_of_a_write_is_checked_although_a_read_has_seen_it_first() {
         let mut register = Register::default();
         register.begins(1, put(Wanted::Any));
-        register.begins(2, Deed::Get);
+        register.begins(2, Action::Get);
         register.told(2, read("a", 1), 0);
         register.told(1, Told::Done(Some(2), None), 0);
         register.check().unwrap_err();

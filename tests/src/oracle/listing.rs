@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_wire::Name;
 
 use super::{
-    Broken, Ruling, excuse_if,
+    Broken, CheckResult, excuse_if,
     session::{MOOT, Read, Session},
 };
 use crate::clients::history::{History, OpIndex, place};
@@ -13,7 +13,12 @@ use crate::clients::history::{History, OpIndex, place};
 const PROMISE: &str = "listing (P1)";
 
 /// Compares the keys of a whole listing with the keys that it must contain, and those that it may contain.
-pub fn compare(listed: &[Name], must: &BTreeSet<Name>, may: &BTreeSet<Name>, at: u64) -> Ruling {
+pub fn compare(
+    listed: &[Name],
+    must: &BTreeSet<Name>,
+    may: &BTreeSet<Name>,
+    at: u64,
+) -> CheckResult {
     let unique: BTreeSet<Name> = listed.iter().cloned().collect();
     let missing: Vec<&Name> = must.difference(&unique).collect();
     let extra: Vec<&Name> = unique.difference(may).collect();
@@ -27,7 +32,7 @@ pub fn compare(listed: &[Name], must: &BTreeSet<Name>, may: &BTreeSet<Name>, at:
 
 /// Checks that a key listing was right to omit the key of `read`. The omission is wrong if a quorum read
 /// would have to return a value, unless a delete or an expiring value may have replaced that value.
-pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> Ruling {
+pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> CheckResult {
     let may_be_gone = |value: OpIndex| {
         let least = history.op(value).stamps.iter().min();
         history.dots[place(read.key)].values().any(|&index| {
@@ -55,7 +60,7 @@ pub fn left_out(history: &History, session: &Session, read: &Read, at: u64) -> R
 }
 
 /// Reports that a listing of keys does not end.
-pub fn endless(at: u64) -> Ruling {
+pub fn endless(at: u64) -> CheckResult {
     let detail = "no listing of all keys at rest".to_owned();
     Err(Broken::new(PROMISE, at, detail))
 }

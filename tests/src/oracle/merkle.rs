@@ -4,7 +4,7 @@
 //! compared only when a node is idle, because a tree follows its store with a delay. The stored tree
 //! has no delay: it must match after every crash.
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 use crate::{oracle::bounds::Level, process::Process};
 
 pub(crate) const PROMISE: &str = "merkle truth (P5, W15)";
@@ -42,12 +42,12 @@ pub fn disagreement<'a>(processes: impl IntoIterator<Item = &'a Process>) -> Opt
 }
 
 /// Reports that the Merkle trees of two replicas still differ after the time allowed for recovery.
-pub fn differ(detail: &str, at: u64) -> Ruling {
+pub fn differ(detail: &str, at: u64) -> CheckResult {
     Err(Broken::new(PROMISE, at, detail.to_owned()))
 }
 
 /// Checks that a tree matches its store.
-pub fn truth(process: &Process, at: u64) -> Ruling {
+pub fn truth(process: &Process, at: u64) -> CheckResult {
     let Some(node) = &process.machine else {
         return Ok(());
     };
@@ -65,7 +65,7 @@ pub fn truth(process: &Process, at: u64) -> Ruling {
 }
 
 /// Checks that the tree that a process would load at its start matches its store.
-pub fn stored_truth(process: &Process, at: u64) -> Ruling {
+pub fn stored_truth(process: &Process, at: u64) -> CheckResult {
     let (Some(node), Some(objects)) = (&process.machine, process.disk.objects()) else {
         return Ok(());
     };
@@ -79,13 +79,13 @@ pub fn stored_truth(process: &Process, at: u64) -> Ruling {
 }
 
 /// Reports that a Merkle tree did not match its store, although no disk was damaged.
-pub fn astray(node: &str, leaves: u64, at: u64) -> Ruling {
+pub fn astray(node: &str, leaves: u64, at: u64) -> CheckResult {
     let detail = format!("{node}: {leaves} leaves did not follow the store");
     Err(Broken::new(PROMISE, at, detail))
 }
 
 /// Reports that a comparison of Merkle trees does not end.
-pub fn endless(process: &Process, at: u64) -> Ruling {
+pub fn endless(process: &Process, at: u64) -> CheckResult {
     let levels: Vec<Level> = process.levels().into_iter().filter(is_ours).collect();
     let detail = format!(
         "{} has been comparing for too long: {levels:?}",

@@ -31,7 +31,7 @@ use crate::{
         workload::{Attempt, Call},
     },
     options::Extras,
-    oracle::{Ruling, age, excuse_if, handover, outside, rebuilt, receipts, votes::Votes},
+    oracle::{CheckResult, age, excuse_if, handover, outside, rebuilt, receipts, votes::Votes},
     world::{World, rng::nanos},
 };
 
@@ -97,7 +97,7 @@ impl MessageOracle {
     }
 
     /// Records that a node has finished its quarantine, or that its data directory was fenced as outdated.
-    pub fn note(&mut self, node: usize, event: &NodeEvent, at: u64) {
+    pub fn record(&mut self, node: usize, event: &NodeEvent, at: u64) {
         if let NodeEvent::Quarantined { .. } = event {
             self.life(node).quarantining = false;
         }
@@ -120,9 +120,9 @@ impl World {
     }
 
     /// Records a message that a node receives.
-    pub(crate) fn note_told(&mut self, node: usize, from: NodeId, message: &Message) {
+    pub(crate) fn record_received(&mut self, node: usize, from: NodeId, message: &Message) {
         if let Message::Relay(relay) = message {
-            return self.note_told(node, relay.coordinator, &relay.clone().into_replicate());
+            return self.record_received(node, relay.coordinator, &relay.clone().into_replicate());
         }
         if let Message::Announced(_) = message {
             self.message_oracle.life(node).heard = true;
@@ -201,7 +201,7 @@ impl World {
                 verdict: Verdict::Durable | Verdict::Stored,
             } => self.receipt(node, machine.view().config(), to, *id),
             Message::Forwarded { response, .. } => {
-                self.counters.note_answer(response);
+                self.counters.record_answer(response);
                 Ok(())
             }
             Message::Tree {
@@ -264,7 +264,7 @@ impl World {
         config: &ClusterConfig,
         sender: NodeId,
         id: RpcId,
-    ) -> Ruling {
+    ) -> CheckResult {
         let asked = (sender, id);
         self.speaks(node, config, "gives a receipt")?;
         let known = &mut self.message_oracle.life(node).taken;
@@ -288,12 +288,12 @@ impl World {
 
     /// Checks that a process may acknowledge writes: another node has answered its start-up
     /// announcement, and no quarantine of its data directory is in progress.
-    fn speaks(&mut self, node: usize, config: &ClusterConfig, what: &str) -> Ruling {
+    fn speaks(&mut self, node: usize, config: &ClusterConfig, what: &str) -> CheckResult {
         let me = self.processes[node].id;
         let life = self.message_oracle.life(node);
         // After this time, a node may serve although nobody has answered its start-up announcement.
-        let patience = nanos(self.options.limits.ready_wait) / 10 * 9;
-        let is_new = self.now < life.began + patience;
+        let client_timeout = nanos(self.options.limits.ready_wait) / 10 * 9;
+        let is_new = self.now < life.began + client_timeout;
         let unheard = is_new && !life.heard && config.concerned().iter().any(|other| *other != me);
         if unheard {
             let name = &self.processes[node].name;
@@ -302,7 +302,7 @@ impl World {
         self.has_quarantined(node, config, what)
     }
 
-    fn has_quarantined(&mut self, node: usize, config: &ClusterConfig, what: &str) -> Ruling {
+    fn has_quarantined(&mut self, node: usize, config: &ClusterConfig, what: &str) -> CheckResult {
         if self.message_oracle.life(node).quarantining && config.voters.len() != 1 {
             let name = &self.processes[node].name;
             return Err(age::half_quarantined(name, what, self.now));
@@ -312,7 +312,7 @@ impl World {
 
     /// Checks a replication request that a node sends again. It may carry a newer GC epoch only if the node
     /// has read the record from its disk again.
-    fn sends(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> Ruling {
+    fn sends(&mut self, node: usize, config: &ClusterConfig, message: &Message) -> CheckResult {
         let Message::Replicate {
             id,
             key,
@@ -364,7 +364,12 @@ impl World {
         Err(age::renewed(name, number, first, *gc_epoch, self.now))
     }
 
-    fn says_how_far(&self, node: usize, config: &ClusterConfig, progress: &Progress) -> Ruling {
+    fn says_how_far(
+        &self,
+        node: usize,
+        config: &ClusterConfig,
+        progress: &Progress,
+    ) -> CheckResult {
         let process = &self.processes[node];
         let is_in = match config.phase {
             Phase::Stable => config.ring.member(process.id).is_some(),
@@ -402,7 +407,7 @@ impl World {
         }
     }
 
-    fn handed(&self, node: usize, key: usize, value: &bytes::Bytes) -> Ruling {
+    fn handed(&self, node: usize, key: usize, value: &bytes::Bytes) -> CheckResult {
         let number = u32::try_from(key).expect("a run has few keys");
         let Some(machine) = self.processes[node].machine.as_ref() else {
             return Ok(());
@@ -462,7 +467,7 @@ impl World {
         config: &ClusterConfig,
         index: OpIndex,
         named: &[String],
-    ) -> Ruling {
+    ) -> CheckResult {
         let no_loss = self.options.extras == Extras::NONE || self.options.extras.lying_disk;
         if no_loss || self.message_oracle.minters.get(&index) != Some(&Some(node)) {
             return Ok(());
@@ -524,7 +529,7 @@ impl World {
         }
     }
 
-    fn named(&self, node: usize, before: &ClusterConfig) -> Ruling {
+    fn named(&self, node: usize, before: &ClusterConfig) -> CheckResult {
         let id = self.processes[node].id;
         let Some(lost) = self.rings.lost_before(id) else {
             return Ok(());

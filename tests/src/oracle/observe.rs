@@ -35,7 +35,7 @@ use crate::{
     },
     options::Extras,
     oracle::{
-        Broken, Listing, Ruling, availability, bounds, causality, conditional, contexts,
+        Broken, CheckResult, Listing, availability, bounds, causality, conditional, contexts,
         durability, excuse_if, idempotence, identity, merkle, outcome, phantom, pieces,
         session::Read, sizes,
     },
@@ -49,7 +49,7 @@ const W_BUCKET: u8 = 2;
 
 impl World {
     /// Records the violation in an oracle's verdict, if there is one. A run keeps only its first violation.
-    pub(crate) fn rule(&mut self, ruling: Ruling) {
+    pub(crate) fn rule(&mut self, ruling: CheckResult) {
         if let Err(broken) = ruling {
             self.trace.line(self.now, format_args!("{broken}"));
             self.broken.get_or_insert(broken);
@@ -65,7 +65,7 @@ impl World {
         if let Some(events) = &mut self.events {
             events.push((node, event.clone()));
         }
-        self.message_oracle.note(node, event, self.now);
+        self.message_oracle.record(node, event, self.now);
         match event {
             NodeEvent::Minted { key, op, .. } if key.bucket != self.layout.bucket => {
                 self.counters.minted(op.id, self.now);
@@ -109,7 +109,7 @@ impl World {
             NodeEvent::FallbackUsed { .. }
             | NodeEvent::HintDelivered { .. }
             | NodeEvent::HintLost { .. } => {
-                self.kept.note(event);
+                self.kept.record(event);
                 false
             }
             NodeEvent::Collected { .. } => {
@@ -175,7 +175,7 @@ impl World {
     }
 
     /// Checks the pieces on every disk. A record that was destroyed by damage may leave its pieces behind.
-    pub(crate) fn check_pieces(&self) -> Ruling {
+    pub(crate) fn check_pieces(&self) -> CheckResult {
         let mut rulings = self
             .processes
             .iter()
@@ -252,7 +252,7 @@ impl World {
                 self.check_moved(&before, config);
                 self.message_oracle.decided(config.epoch.get());
                 self.layout.follow(config);
-                self.borders.adopted(config);
+                self.site_oracle.adopted(config);
                 self.tokens.oracle.adopted(config);
                 self.strong.adopted(config, self.now);
                 // Only ring changes alter the buckets of a run with placements.
@@ -420,7 +420,7 @@ impl World {
         fallbacks: u8,
         listing: &Listing,
         seen: Option<&Seen>,
-    ) -> Ruling {
+    ) -> CheckResult {
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
         // Count only the key's own replicas towards the read quorum: fallback nodes need not hold
         // acknowledged writes.
@@ -483,7 +483,7 @@ impl World {
         }
     }
 
-    fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> Ruling {
+    fn check_ack(&mut self, node: usize, index: OpIndex, reply: &WriteReply) -> CheckResult {
         self.kept.counted += u64::from(reply.hinted > 0);
         let op = &mut self.history.ops[index.at()];
         let members = self.rings.fewest_since(op.started);

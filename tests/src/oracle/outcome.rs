@@ -5,14 +5,14 @@
 
 use quorate_wire::ErrorCode;
 
-use super::{Broken, Listing, Ruling};
+use super::{Broken, CheckResult, Listing};
 use crate::clients::history::{History, OpIndex, OpStatus};
 
 const PROMISE: &str = "unknown outcome (P6, W17)";
 
 /// Records an attempt that was answered with an error other than `unknown_outcome`, and checks that a
 /// refused operation has no dot.
-pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) -> Ruling {
+pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) -> CheckResult {
     let op = &mut history.ops[index.at()];
     op.refused += 1;
     if op.refused < op.attempts || op.outcome != OpStatus::Unknown {
@@ -32,7 +32,7 @@ pub fn refused(history: &mut History, index: OpIndex, code: ErrorCode, at: u64) 
 }
 
 /// Checks that no node creates a version (dot) for a write that was reported to its client as not applied.
-pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
+pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).outcome == OpStatus::NotApplied {
         let detail = format!("{index:?} is minted after it was refused for certain");
         return Err(Broken::new(PROMISE, at, detail));
@@ -41,7 +41,7 @@ pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
 }
 
 /// Checks that an answer lists no refused operation.
-pub fn listed(history: &History, listing: &Listing) -> Ruling {
+pub fn listed(history: &History, listing: &Listing) -> CheckResult {
     for &index in &listing.ops {
         if history.op(index).outcome == OpStatus::NotApplied {
             let detail = format!("{index:?} is listed after it was refused for certain");

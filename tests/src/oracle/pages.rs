@@ -13,7 +13,7 @@ use quorate_core::message::{
 };
 use quorate_wire::{FoundItem, GetReply, Name, QueryReply, QueryRequest, Range, Source};
 
-use super::{Broken, Ruling, listing, session::Read};
+use super::{Broken, CheckResult, listing, session::Read};
 use crate::world::World;
 
 const PROMISE: &str = "pages (P1, P3)";
@@ -72,7 +72,7 @@ impl Asked {
 
 impl World {
     /// Checks a page of a collection or of an index.
-    pub(crate) fn check_found(&mut self, asked: &Asked, page: &QueryReply) -> Ruling {
+    pub(crate) fn check_found(&mut self, asked: &Asked, page: &QueryReply) -> CheckResult {
         let request = &asked.request;
         let now = self.now;
         let broken = |what: String| {
@@ -128,7 +128,7 @@ impl World {
 
     /// Checks that no item is missing from the page that a waiter keeps. Unless that page is full, the
     /// answer is about the whole range.
-    pub(crate) fn check_unchanged(&self, asked: &Asked) -> Ruling {
+    pub(crate) fn check_unchanged(&self, asked: &Asked) -> CheckResult {
         let request = &asked.request;
         let (Some(seen), Source::Items(key)) = (&asked.seen, &request.source) else {
             let detail = format!("{request:?} did not wait, and got no page");
@@ -165,7 +165,7 @@ impl World {
     }
 
     /// Checks an item as the answer to a get.
-    pub(crate) fn check_item(&mut self, read: &Read, item: &FoundItem) -> Ruling {
+    pub(crate) fn check_item(&mut self, read: &Read, item: &FoundItem) -> CheckResult {
         self.queries.items += 1;
         let reply = GetReply {
             siblings: item.siblings.clone(),

@@ -5,7 +5,7 @@
 
 use quorate_wire::Version;
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 use crate::clients::history::{History, OpIndex, Reuse};
 
 const PROMISE: &str = "no phantom (P8)";
@@ -51,7 +51,7 @@ pub fn recognise(
 }
 
 /// Checks that a write which appears in an answer was given a dot by some node.
-pub fn minted(history: &History, index: OpIndex, at: u64) -> Ruling {
+pub fn minted(history: &History, index: OpIndex, at: u64) -> CheckResult {
     if history.op(index).dots.is_empty() {
         let detail = format!("{index:?} is listed, and no node has minted it");
         return Err(Broken::new(PROMISE, at, detail));

@@ -4,13 +4,13 @@ use std::collections::BTreeSet;
 
 use quorate_core::storage::{Table, pieces};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 use crate::process::Process;
 
 const PROMISE: &str = "pieces (P1)";
 
 /// Checks the pieces on the disk of a process.
-pub fn match_records(process: &Process, at: u64) -> Ruling {
+pub fn match_records(process: &Process, at: u64) -> CheckResult {
     let records = process.disk.objects().unwrap_or_default();
     let listed = records
         .iter()

@@ -3,7 +3,7 @@
 
 use quorate_wire::{IdParts, Limit, Request, Response};
 
-use super::{Broken, Ruling, excuse_if};
+use super::{Broken, CheckResult, excuse_if};
 use crate::world::{World, clock::unix_ms, layout::COUNTER_BUCKET, rng::nanos};
 
 const PROMISE: &str = "definite retry (P6)";
@@ -13,7 +13,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 impl World {
     /// Checks an answer that refuses a write for its date, or says that its key has forgotten it.
-    pub(crate) fn check_date(&self, request: &Request, response: &Response) -> Ruling {
+    pub(crate) fn check_date(&self, request: &Request, response: &Response) -> CheckResult {
         let (Request::Put(write) | Request::Delete(write), Response::Error(error)) =
             (request, response)
         else {

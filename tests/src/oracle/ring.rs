@@ -9,7 +9,7 @@ use std::{
 
 use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 const PROMISE: &str = "single ring history (W8)";
 
@@ -163,7 +163,7 @@ fn fewest(config: &ClusterConfig) -> usize {
     sizes.fold(config.ring.members().len(), usize::min)
 }
 
-fn covered(config: &ClusterConfig, at: u64) -> Ruling {
+fn covered(config: &ClusterConfig, at: u64) -> CheckResult {
     let ring = &config.ring;
     let in_site = |site| {
         ring.members_in(site)

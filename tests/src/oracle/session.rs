@@ -10,7 +10,7 @@
 
 use quorate_core::model::versions::{SEEN_MAX, Stamp};
 
-use super::{Broken, Listing, Ruling, excuse_if, idempotence::FORGOTTEN, latest::Latest};
+use super::{Broken, CheckResult, Listing, excuse_if, idempotence::FORGOTTEN, latest::Latest};
 use crate::clients::history::{History, OpIndex, place};
 
 const PROMISE: &str = "session (P3, P4)";
@@ -237,7 +237,7 @@ impl Session {
         read: &Read,
         listing: &Listing,
         shown: &[OpIndex],
-    ) -> Ruling {
+    ) -> CheckResult {
         if self.latest.is_some() {
             return Latest::answered(history, self, read, listing, shown);
         }

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use quorate_wire::Version;
 
-use super::{Broken, Ruling, excuse_if};
+use super::{Broken, CheckResult, excuse_if};
 
 pub(crate) const PROMISE: &str = "sets (P1, P2, P4)";
 
@@ -69,7 +69,7 @@ impl Shown<'_> {
         since.is_some_and(|since| since < self.sure_before)
     }
 
-    fn broken(&self, what: &str) -> Ruling {
+    fn broken(&self, what: &str) -> CheckResult {
         let detail = format!("{what} in {:?}", self.versions);
         Err(Broken::new(PROMISE, self.at, detail))
     }
@@ -87,7 +87,7 @@ impl Left {
 
 impl Member {
     /// Checks the values that a read has shown.
-    pub fn check(&self, shown: Shown<'_>) -> Ruling {
+    pub fn check(&self, shown: Shown<'_>) -> CheckResult {
         let count = |left| {
             shown
                 .versions
@@ -111,7 +111,7 @@ impl Member {
     }
 
     /// Checks that a value is not removed, and has the expiry of its latest renewal.
-    fn check_value(&self, version: &Version, shown: Shown<'_>) -> Ruling {
+    fn check_value(&self, version: &Version, shown: Shown<'_>) -> CheckResult {
         let wrote =
             |added: &&Added| added.op_id == version.op_id && added.left == Left::of(version);
         let Some(added) = self.added.iter().find(wrote) else {

@@ -28,7 +28,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, NodeId, Partition, RingEpoch};
 use quorate_wire::{Request, WriteReply};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 use crate::{
     clients::{
         history::{OpIndex, place},
@@ -42,9 +42,9 @@ const RESIDENCY: &str = "residency";
 const LOCAL: &str = "local quorums";
 const RELAY: &str = "relays";
 
-/// What the oracles of sites remember, and the state of the cuts.
+/// What the oracles of sites remember, and the state of the network partitions.
 #[derive(Debug)]
-pub struct Borders {
+pub struct SiteOracle {
     /// For each bucket, the sites that any configuration so far has named.
     named: BTreeMap<BucketId, BTreeSet<String>>,
     /// What coordinators have sent to relays: by coordinator, id, and the relay's site.
@@ -87,9 +87,9 @@ fn sites_of_buckets(config: &ClusterConfig) -> Vec<(BucketId, String)> {
     sites.collect()
 }
 
-impl Borders {
+impl SiteOracle {
     pub(crate) fn new(options: &Options, founding: &ClusterConfig) -> Self {
-        let mut borders = Self {
+        let mut site_oracle = Self {
             named: BTreeMap::new(),
             relayed: BTreeMap::new(),
             has_moved: false,
@@ -98,8 +98,8 @@ impl Borders {
             lost: None,
             crossings: 0,
         };
-        borders.adopted(founding);
-        borders
+        site_oracle.adopted(founding);
+        site_oracle
     }
 
     pub(crate) fn adopted(&mut self, config: &ClusterConfig) {
@@ -155,11 +155,11 @@ impl World {
         asked.map_or_else(|| 1 << self.options.sites.site(node), |_| u8::MAX)
     }
 
-    fn may_hold(&self, node: usize, bucket: BucketId, what: &str) -> Ruling {
+    fn may_hold(&self, node: usize, bucket: BucketId, what: &str) -> CheckResult {
         let site = SITES[self.options.sites.site(node)];
         if !self.options.sites.is_on()
             || self
-                .borders
+                .site_oracle
                 .named
                 .get(&bucket)
                 .is_none_or(|named| named.contains(site))
@@ -174,7 +174,7 @@ impl World {
     }
 
     /// Checks a command for a node's store.
-    pub(crate) fn check_residency(&self, node: usize, command: &Command) -> Ruling {
+    pub(crate) fn check_residency(&self, node: usize, command: &Command) -> CheckResult {
         let (Command::Write { writes, .. }, true) = (command, self.options.sites.is_on()) else {
             return Ok(());
         };
@@ -188,7 +188,7 @@ impl World {
     }
 
     /// Checks at the end of a run that no site holds anything of a bucket that has left it.
-    pub(crate) fn check_vacated(&self) -> Ruling {
+    pub(crate) fn check_vacated(&self) -> CheckResult {
         let named = sites_of_buckets(self.rings.newest());
         for (node, process) in self
             .processes
@@ -222,10 +222,10 @@ impl World {
         attempt: &Attempt,
         index: OpIndex,
         reply: &WriteReply,
-    ) -> Ruling {
+    ) -> CheckResult {
         let ring = &self.rings.newest().ring;
         let placement = self.layout.placement;
-        if !self.options.sites.is_on() || self.borders.has_moved {
+        if !self.options.sites.is_on() || self.site_oracle.has_moved {
             return Ok(());
         }
         let serving = ring.serving(
@@ -263,7 +263,7 @@ impl World {
         machine: &Node,
         to: NodeId,
         message: &Message,
-    ) -> Ruling {
+    ) -> CheckResult {
         let (Some(to), true) = (self.number(to), self.options.sites.is_on()) else {
             return Ok(());
         };
@@ -278,20 +278,20 @@ impl World {
             ))
         };
         let is_record = matches!(message, Message::Relay(_) | Message::Replicate { .. });
-        self.borders.crossings += u64::from(is_record && !is_near);
+        self.site_oracle.crossings += u64::from(is_record && !is_near);
         let keys: Vec<&RecordKey> = match message {
             Message::Relay(relay) => {
                 let name = (relay.coordinator, relay.id, self.options.sites.site(to));
                 let sent = (relay.epoch, relay.gc_epoch);
                 if relay.coordinator == me {
-                    if self.borders.relayed.insert(name, sent).is_some()
+                    if self.site_oracle.relayed.insert(name, sent).is_some()
                         && self.options.ring_interval.is_none()
                     {
                         return broken(RELAY, "sends a write to a site twice");
                     }
                 } else if !is_near
                     || self
-                        .borders
+                        .site_oracle
                         .relayed
                         .get(&name)
                         .is_none_or(|known| *known != sent && known.0 <= sent.0)
@@ -310,7 +310,7 @@ impl World {
                 {
                     return broken(LOCAL, "sends a hint out of its owner's site");
                 }
-                if !is_near && self.options.sites.everywhere == 0 && !self.borders.has_moved {
+                if !is_near && self.options.sites.everywhere == 0 && !self.site_oracle.has_moved {
                     return broken(LOCAL, "sends a hint to a site for which no write waits");
                 }
                 vec![key]

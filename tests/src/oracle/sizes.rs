@@ -6,11 +6,11 @@
 use bytes::Bytes;
 use quorate_wire::{Version, WriteReply};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 use crate::clients::history::Op;
 
 /// Checks that an acknowledged write has not taken its key beyond the limit of bytes.
-pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> Ruling {
+pub fn acknowledged(op: &Op, reply: &WriteReply, bytes_max: usize, at: u64) -> CheckResult {
     // A sibling without a value is the one that this request has just created: answers do not echo the
     // written value.
     let is_new = |version: &Version| version.value.is_none() && !version.tombstone;

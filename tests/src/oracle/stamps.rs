@@ -9,7 +9,7 @@
 
 use quorate_core::model::versions::Stamp;
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 use crate::clients::history::{History, OpIndex, OpStatus, Reuse, place};
 
 const PROMISE: &str = "stamps (P1)";
@@ -69,7 +69,7 @@ impl Stamps {
     }
 
     /// Checks the last-write-wins timestamp that a node has given to a write.
-    pub fn minted(&mut self, history: &History, minted: &Minted, at: u64) -> Ruling {
+    pub fn minted(&mut self, history: &History, minted: &Minted, at: u64) -> CheckResult {
         let Minted {
             op: index, stamp, ..
         } = *minted;

@@ -16,7 +16,7 @@ use quorate_core::{
 use quorate_ring::{ClusterConfig, RingEpoch, Token};
 use quorate_wire::{Request, Response};
 
-use super::{Broken, Ruling, sites::bucket_of};
+use super::{Broken, CheckResult, sites::bucket_of};
 use crate::{
     process::{CLUSTER, CONTEXT_SECRET},
     world::{World, layout::TOKEN_SEED},
@@ -143,7 +143,13 @@ impl Tokens {
         Ok(created)
     }
 
-    fn check_version(&mut self, sent: Sent, new: Given, condition: Option<u64>, at: u64) -> Ruling {
+    fn check_version(
+        &mut self,
+        sent: Sent,
+        new: Given,
+        condition: Option<u64>,
+        at: u64,
+    ) -> CheckResult {
         let given = self.given.entry((sent.bucket, sent.key)).or_default();
         for old in &given[..sent.earlier] {
             if old.created <= new.created && new.version <= old.version {
@@ -178,7 +184,7 @@ impl World {
         number: usize,
         request: &Request,
         response: &Response,
-    ) -> Ruling {
+    ) -> CheckResult {
         let oracle = &mut self.tokens.oracle;
         let sent = oracle.requests[number];
         if let (Request::Put(write) | Request::Delete(write), Response::Written(reply)) =
@@ -217,7 +223,7 @@ impl World {
     }
 
     /// Checks that no disk keeps anything of a dropped bucket.
-    pub(crate) fn check_dropped(&self) -> Ruling {
+    pub(crate) fn check_dropped(&self) -> CheckResult {
         let Ok(catalogue) = Catalogue::from_bytes(&self.rings.newest().buckets) else {
             return Ok(());
         };

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::message::paxos::{Ballot, Vote};
 
-use super::{Broken, Ruling};
+use super::{Broken, CheckResult};
 
 const PROMISE: &str = "votes (P1, W8)";
 
@@ -40,7 +40,7 @@ impl Votes {
         ballot: Ballot,
         vote: &Vote,
         at: u64,
-    ) -> Ruling {
+    ) -> CheckResult {
         let said = self.said.entry((epoch, voter)).or_default();
         let known = match vote {
             Vote::Refused(_) => return Ok(()),

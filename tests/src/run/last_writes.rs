@@ -18,7 +18,7 @@ use crate::{
         workload::{Attempt, Call, Heard},
     },
     options::STRONG_BUCKET,
-    oracle::{Broken, Ruling, availability},
+    oracle::{Broken, CheckResult, availability},
     process::{CLUSTER, CONTEXT_SECRET},
     world::{
         World,
@@ -45,7 +45,7 @@ enum Target {
 
 impl World {
     /// Writes each key through each node that is not lost for good.
-    pub(super) fn write_everything(&mut self) -> Ruling {
+    pub(super) fn write_everything(&mut self) -> CheckResult {
         // An operator's request to drain a node may have arrived after the faults had ended.
         self.let_back();
         let plain: BTreeSet<u32> = self.history.ops.iter().map(|op| op.key).collect();
@@ -70,7 +70,7 @@ impl World {
         Ok(())
     }
 
-    fn write_alone(&mut self, node: usize, target: Target) -> Ruling {
+    fn write_alone(&mut self, node: usize, target: Target) -> CheckResult {
         let mut repeats = 0;
         while let Some((_, heard)) = self.write_batch(node, &[target]).pop() {
             repeats += 1;

@@ -14,7 +14,7 @@ use quorate_wire::{Defect, MaintenanceRequest, Request, Verified};
 use crate::{
     clients::history::place,
     options::{Extras, Options, STRONG_BUCKET},
-    oracle::{Ruling, maintenance, tokens},
+    oracle::{CheckResult, maintenance, tokens},
     world::{
         Event, World,
         layout::{COUNTER_BUCKET, SET_BUCKET},
@@ -87,7 +87,7 @@ impl World {
     /// # Errors
     ///
     /// If damage is not found or not repaired in time.
-    pub(crate) fn scrub_everything(&mut self) -> Ruling {
+    pub(crate) fn scrub_everything(&mut self) -> CheckResult {
         // Skip the scrub test if the run has failed, or if it damaged whole data directories: more damage
         // could destroy the last copy.
         if self.broken.is_some() || self.options.extras != Extras::NONE {
@@ -203,7 +203,7 @@ impl World {
     /// # Errors
     ///
     /// If `verify` finds a problem, or does not look at every record.
-    pub(crate) fn verify_everything(&mut self) -> Ruling {
+    pub(crate) fn verify_everything(&mut self) -> CheckResult {
         let limit = self.now + maintenance::PASS_MAX;
         let before = self.records_stored();
         let began = self.now;

@@ -166,7 +166,7 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Processor time of this thread so far. Unlike wall time, it does not include other programs. Zero
+/// CPU time of this thread so far. Unlike wall time, it does not include other programs. Zero
 /// if the system does not report it.
 fn cpu_time() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();

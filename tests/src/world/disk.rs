@@ -167,7 +167,7 @@ impl Disk {
     pub fn finish(&mut self, now: u64) -> (Vec<Completion>, Option<u64>) {
         let group = mem::take(&mut self.group);
         self.deleted.extend(group.iter().flat_map(deleted).cloned());
-        self.note_hints(&group);
+        self.record_hints(&group);
         let gone = self.gone(&group, Table::Objects);
         self.objects_gone.extend(gone);
         let completions = self.worker.execute(group);
@@ -181,7 +181,7 @@ impl Disk {
         let reached = self.worker.poisoned().is_none() && self.rng.chance(500_000);
         if reached {
             self.deleted.extend(group.iter().flat_map(deleted).cloned());
-            self.note_hints(&group);
+            self.record_hints(&group);
             let writes: Vec<Write> = group.into_iter().flat_map(writes).collect();
             // Ignore an error: the writes then never reached the disk, which is also a valid outcome of a
             // crash.
@@ -196,7 +196,7 @@ impl Disk {
     }
 
     /// Remembers the contents of hints that a group of store commands is about to delete.
-    fn note_hints(&mut self, group: &[Command]) {
+    fn record_hints(&mut self, group: &[Command]) {
         let gone = self.gone(group, Table::Hints);
         self.hints_gone.extend(gone);
     }

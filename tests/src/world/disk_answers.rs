@@ -7,7 +7,7 @@
 use quorate_core::storage::{Command, Completion};
 
 use crate::{
-    process::{Doom, Input},
+    process::{Input, PlannedCrash},
     world::{Event, World},
 };
 
@@ -48,7 +48,7 @@ impl World {
     /// Makes the further reads of a node's disk hang.
     pub fn hang_reads(&mut self, node: usize) {
         self.processes[node].disk.set_hanging(true);
-        self.note_health();
+        self.record_health();
     }
 
     /// Lets the hanging reads of a node's disk go on, in any order.
@@ -57,7 +57,7 @@ impl World {
         for step in disk.release() {
             self.queue.plan(self.now + disk.half_a_read(), step);
         }
-        self.note_health();
+        self.record_health();
     }
 
     /// Ends the current commit of a node's disk, unless the process that began it has died.
@@ -66,7 +66,7 @@ impl World {
         if process.life != life || process.machine.is_none() {
             return;
         }
-        if let Some(Doom::InStep(lasts)) = process.doom {
+        if let Some(PlannedCrash::InStep(lasts)) = process.planned_crash {
             self.crash(node, Some(lasts));
             return;
         }

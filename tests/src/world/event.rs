@@ -18,8 +18,8 @@ use crate::{
 /// An event in the simulation's queue.
 #[derive(Debug)]
 pub enum Event {
-    /// The cut of this site ends. With `None`, some site is cut off.
-    Border(Option<usize>),
+    /// The network partition of this site ends. With `None`, some site is cut off.
+    SitePartition(Option<usize>),
     /// A message arrives.
     Deliver {
         /// The index of the sending node.
@@ -67,7 +67,7 @@ pub enum Event {
     /// A planned fault begins.
     Fault(Fault),
     /// A fault ends.
-    Relief(Relief),
+    FaultEnd(FaultEnd),
     /// The oracles check the invariants that must hold at any time.
     Audit,
     /// An operator changes the ring.
@@ -88,7 +88,7 @@ pub enum Event {
     /// often it has been started, the key, and the response.
     Answer(usize, u32, usize, Box<Response>),
     /// A client no longer waits for the answer to a Redis command.
-    GiveUp(StrongOpId),
+    ClientTimeout(StrongOpId),
 }
 
 /// A message in flight.
@@ -102,13 +102,13 @@ pub enum Payload {
 
 /// The action that ends an injected fault.
 #[derive(Debug)]
-pub enum Relief {
+pub enum FaultEnd {
     /// The process starts, unless it is up.
     Start(usize),
     /// The process continues, if it was not restarted since the pause.
     Resume(usize, u32),
     /// The links work again.
-    Mend(Vec<(usize, usize)>),
+    Heal(Vec<(usize, usize)>),
     /// The disk has its usual speed again.
     Disk(usize),
     /// The reads of the disk no longer hang.

@@ -213,7 +213,7 @@ impl Network {
     }
 
     /// Restores every link that was cut or clogged.
-    pub fn mend(&mut self) {
+    pub fn restore_links(&mut self) {
         for link in &mut self.links {
             link.cut = false;
             link.clogged_until = 0;
@@ -225,7 +225,7 @@ impl Network {
 
     /// Ends all network faults. Messages still have their usual delays.
     pub fn heal(&mut self) {
-        self.mend();
+        self.restore_links();
         for link in &mut self.links {
             link.free_at = 0;
             link.burden = 1;

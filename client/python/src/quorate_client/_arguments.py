@@ -34,7 +34,7 @@ _GROUPS: list[tuple[str, Callable[[Any], object], str]] = [
     ("timeout max_connections", lambda it: 0 < it < math.inf, "finite and above zero"),
     ("ttl feed limit if_version", lambda it: 0 <= it < 2**64, "finite and not negative"),
     ("r pr w pw", lambda it: 0 <= it < 256, "a number of replicas"),
-    ("seconds wait patience", lambda it: it >= 0, "zero or more seconds"),
+    ("seconds wait retry_for", lambda it: it >= 0, "zero or more seconds"),
     ("lease", lambda it: 1 <= it <= 86_400, "from 1 second to 1 day"),
     ("term start stop", lambda it: not isinstance(it, float) or math.isfinite(it), "finite"),
     ("part", lambda it: [type(number) for number in it] == [int, int], "a pair such as (1, 4)"),

@@ -192,19 +192,19 @@ class Client(_Base):
         """
         _LOCK.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
         lock = Lock(self._cluster, bucket, key, lease, holder)
-        keeper = threading.Thread(target=run, args=[lock._keep()], name="quorate-lock", daemon=True)
+        renewer = threading.Thread(target=run, args=[lock._keep()], name="quorate-lock", daemon=True)
 
         def release() -> None:
             if lock._is_own():
                 lock._end()
-                if keeper.is_alive():
-                    keeper.join()
+                if renewer.is_alive():
+                    renewer.join()
                 run(lock._release())
 
         try:
             try:
                 run(lock._acquire(wait))
-                keeper.start()
+                renewer.start()
                 yield lock
             finally:
                 release()
@@ -262,16 +262,16 @@ class AsyncClient(_Base):
         """As `Client.lock`, for `async with`. A task renews the lock, so a blocked event loop loses it."""
         _LOCK.check((bucket, key), {"lease": lease, "wait": wait, "holder": holder})
         lock = Lock(self._cluster, bucket, key, lease, holder)
-        keeper = None
+        renewer = None
         try:
             await run_async(lock._acquire(wait))
-            keeper = asyncio.create_task(run_async(lock._keep()))
+            renewer = asyncio.create_task(run_async(lock._keep()))
             yield lock
         finally:
             if lock._is_own():
                 lock._end()
-                if keeper:
-                    keeper.cancel()
+                if renewer:
+                    renewer.cancel()
                 await _release(lock)
         lock._raise_if_lost()
 

@@ -98,13 +98,13 @@ def feed(
     part: tuple[int, int] | None = None,
     limit: int = PAGE_MAX,
     until_current: bool = False,
-    patience: float = 60,
+    retry_for: float = 60,
 ) -> Stream[FeedPage]:
     """Yields pages of a bucket's changes, for ever or `until_current`. `FeedPage` says what to do with each.
 
     Without a cursor, a snapshot comes first, unless `from_now`. If the cursor can no longer be followed, a
     snapshot begins by itself. `part=(1, 4)` follows a quarter of the keys; `limit` is the size of a page.
-    Raises `Unavailable` after `patience` seconds in which too few nodes were within reach.
+    Raises `Unavailable` after `retry_for` seconds in which too few nodes were within reach.
     """
 
     def page_of(json: Json, _: Reply) -> FeedPage:
@@ -135,7 +135,7 @@ def feed(
                 raise
             cursor, from_now = None, False
         except Unavailable:
-            if time.monotonic() - progress_at > patience:
+            if time.monotonic() - progress_at > retry_for:
                 raise
         else:
             cursor = page.cursor

@@ -60,8 +60,8 @@ class Attempts:
         while True:
             node = min(self._candidates(), key=Node.rank, default=None)
             if node is None:
-                rests = min(self._not_before.get(it, 0) for it in cluster.nodes if it.is_proven)
-                yield from self._pause(max(rests - time.monotonic(), 0) + next(pauses))
+                backoff_until = min(self._not_before.get(it, 0) for it in cluster.nodes if it.is_proven)
+                yield from self._pause(max(backoff_until - time.monotonic(), 0) + next(pauses))
                 self._round.clear()
                 continue
             if not node.is_proven and not (yield from self._probe(node)):

@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_this_process_is_no_cut() {
+    fn a_pause_of_this_process_is_no_network_partition() {
         let mut test = Test::new();
         let before = test.wake(0).unwrap();
         let after = test.wake(60_000).unwrap();

@@ -74,11 +74,11 @@ impl Peers {
     /// Returns the first of these peers that got no request for a while, so that its latency should
     /// be measured again.
     pub(crate) fn due(&self, peers: &[NodeId], now: Instant) -> Option<NodeId> {
-        let rests = |peer: &NodeId| {
+        let is_due_for_probe = |peer: &NodeId| {
             let asked = self.asked.get(peer);
             asked.is_none_or(|asked| now.since(*asked) >= TRY_AFTER)
         };
-        peers.iter().copied().find(rests)
+        peers.iter().copied().find(is_due_for_probe)
     }
 
     /// Records that a peer is sent a trial request, which only measures its latency. If the

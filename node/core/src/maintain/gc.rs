@@ -15,7 +15,7 @@
 //! A member that is down, unknown, rebuilding or moving data blocks garbage collection until that
 //! is over.
 //!
-//! # Write generations
+//! # GC epochs
 //!
 //! The key space is cut into 256 *slots*. Each node has a GC epoch for each slot: a number that
 //! only rises. Every message that carries the state of a key also carries a GC epoch: the one its

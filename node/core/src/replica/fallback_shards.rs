@@ -129,7 +129,7 @@ mod tests {
     };
 
     #[test]
-    fn a_share_goes_on_only_from_its_last_dot_and_before_any_fold() {
+    fn a_shard_goes_on_only_from_its_last_dot_and_before_any_fold() {
         let key = RecordKey::new(1, BucketId(1), "k".into());
         let actor = Actor {
             uuid: NodeUuid::new(7),

@@ -344,7 +344,7 @@ fn put_sibling(out: &mut BytesMut, version_set: &VersionSet, dot: Dot, sibling: 
     let index = version_set
         .clock()
         .position(dot.actor)
-        .expect("a container's clock covers its versions");
+        .expect("a version set's clock covers its versions");
     codec::put_count(out, index);
     codec::put_varint(out, dot.n);
     let value = match &sibling.value {

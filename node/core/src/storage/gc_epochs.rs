@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_generation_counts_once_it_is_durable() {
+    fn a_gc_epoch_counts_once_it_is_durable() {
         let mut gc_epochs = GcEpochs::default();
         let record = gc_epochs.plan(7, GcEpoch::new(5));
         assert_eq!(gc_epochs.of(7).get(), 0);

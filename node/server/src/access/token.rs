@@ -1,6 +1,6 @@
 //! Bearer tokens for HTTP and Redis: their format, and the keys that sign and check them.
 //!
-//! The authority signs a token with Ed25519. Nodes have only the public key, so no file of a node makes one.
+//! The CA signs a token with Ed25519. Nodes have only the public key, so no file of a node makes one.
 //! After its prefix, a token is base64 of these fields, with numbers in little-endian order:
 //!
 //! | role | scoped | random id | expiry | name | signature | tag |

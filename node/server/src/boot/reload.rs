@@ -131,7 +131,7 @@ pub(super) async fn watch_expiry(host: Arc<Host>, ended: CancellationToken) {
     let mut days = interval(WARN_EVERY);
     while ended.run_until_cancelled(days.tick()).await.is_some() {
         let expiry = host.expiry();
-        for (whose, end) in [("node", expiry.own), ("authority", expiry.authority)] {
+        for (whose, end) in [("node", expiry.own), ("ca", expiry.ca)] {
             let left = Duration::from_secs(end.saturating_sub(host.clock.now().wall_ms / 1_000));
             let days = left.as_secs() / 86_400;
             if left.is_zero() {

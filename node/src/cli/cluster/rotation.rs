@@ -36,7 +36,7 @@ pub(super) fn lockout(node: &NodeStatus, nodes: &[NodeStatus]) -> Option<String>
         .collect();
     (!peers.is_empty()).then(|| {
         format!(
-            "{} could not connect to {} again, because a certificate is of an authority that the other side \
+            "{} could not connect to {} again, because a certificate is of a CA that the other side \
              does not trust: see quorate cluster status",
             node.name,
             peers.join(", ")

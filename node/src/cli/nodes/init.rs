@@ -245,7 +245,7 @@ impl InitArgs {
 
     fn write(&self, founders: &[Founder]) -> Result<(), Failure> {
         let ca = self.out.join("ca");
-        pki::authority(&ca, &self.cluster_name, None)?;
+        pki::create_ca(&ca, &self.cluster_name, None)?;
         for founder in founders {
             let name = &founder.member.name;
             let home = self.out.join(name);

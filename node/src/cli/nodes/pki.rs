@@ -1,4 +1,4 @@
-//! The files of the cluster's authority, and of the certificates of nodes and clients.
+//! The files of the cluster's CA, and of the certificates of nodes and clients.
 //!
 //! Everything is stored in ordinary files. Private keys and the cluster's secret are readable by
 //! their owner only, and ignored by git. An existing file is never overwritten, except by `tls
@@ -35,10 +35,10 @@ use crate::cli::{
     terminal::output::{OutputFormat, line, note},
 };
 
-const AUTHORITY_EXPIRES: Duration = Duration::from_hours(24 * 365 * 10);
+const CA_EXPIRES: Duration = Duration::from_hours(24 * 365 * 10);
 const EXPIRES: Duration = Duration::from_hours(24 * 365 * 5);
 
-/// The key that signs tokens. It never leaves the authority's directory.
+/// The key that signs tokens. It never leaves the CA's directory.
 pub(super) const TOKEN_KEY: &str = "token.key";
 
 /// The user for whom a certificate or a token is made.
@@ -106,21 +106,21 @@ impl IssuedFiles {
 }
 
 /// A certificate authority, loaded from a directory that `tls ca` has created.
-pub(super) struct Authority {
+pub(super) struct CertificateAuthority {
     dir: PathBuf,
     cluster: u128,
     pub(super) name: String,
     issuer: Issuer<'static, KeyPair>,
     /// The certificate of the key that signs.
     pub(super) own: Anchor,
-    /// The other certificate in `ca.pem`, while the authority is being replaced.
+    /// The other certificate in `ca.pem`, while the CA is being replaced.
     pub(super) other: Option<Anchor>,
-    /// The expiry of the authority's certificate, in Unix seconds.
+    /// The expiry of the CA's certificate, in Unix seconds.
     expires: u64,
     pub(super) secret: String,
 }
 
-/// The certificate of an authority.
+/// The certificate of a CA.
 pub(super) struct Anchor {
     pub(super) pem: String,
     der: CertificateDer<'static>,
@@ -166,7 +166,7 @@ pub(super) struct Held {
     /// `node.pem` or `client.pem`.
     file: &'static str,
     pub(super) identity: Identity,
-    /// The common name of the authority that signed the certificate.
+    /// The common name of the CA that signed the certificate.
     pub(super) issuer: String,
     hosts: Vec<String>,
     key: KeyPair,
@@ -202,8 +202,8 @@ pub(super) fn read_key(file: &Path) -> Result<KeyPair, Failure> {
     KeyPair::from_pem(&text).map_err(|error| bad(&error))
 }
 
-/// Creates a new authority.
-pub(crate) fn authority(
+/// Creates a new CA.
+pub(crate) fn create_ca(
     out: &Path,
     name: &str,
     expires: Option<Duration>,
@@ -226,13 +226,13 @@ pub(crate) fn authority(
     Ok(IssuedFiles { files, expires })
 }
 
-/// Creates an authority's certificate, and returns it with its expiry in Unix seconds.
+/// Creates a CA's certificate, and returns it with its expiry in Unix seconds.
 pub(super) fn self_signed(
     subject: &str,
     key: &KeyPair,
     expires: Option<Duration>,
 ) -> Result<(String, u64), Failure> {
-    let expires = end(expires.unwrap_or(AUTHORITY_EXPIRES))?;
+    let expires = end(expires.unwrap_or(CA_EXPIRES))?;
     let mut params = CertificateParams::default();
     params.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(expires);
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -256,16 +256,14 @@ fn end(expires: Duration) -> Result<u64, Failure> {
     Ok((now + expires).as_secs())
 }
 
-impl Authority {
+impl CertificateAuthority {
     pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
         let read = |name: &str| {
             let path = dir.join(name);
             let text = fs::read_to_string(&path);
             text.map_err(|error| {
                 let path = path.display();
-                Failure::usage(format!(
-                    "{path}: {error}; `quorate tls ca` makes an authority"
-                ))
+                Failure::usage(format!("{path}: {error}; `quorate tls ca` makes a CA"))
             })
         };
         let bad = |what: &str| Failure::usage(format!("{}: {what}", dir.display()));
@@ -320,14 +318,14 @@ impl Authority {
         let renew = format!("quorate tls renew --ca {}", self.dir.display());
         if self.expires <= end(Duration::ZERO)? {
             return Err(Failure::usage(format!(
-                "the authority's certificate expired at {ends}, so nothing was written. Renew it \
+                "the CA's certificate expired at {ends}, so nothing was written. Renew it \
                  first: {renew}"
             )));
         }
         let wanted = end(expires.unwrap_or(EXPIRES))?;
         if wanted > self.expires {
             note(&format!(
-                "the certificate ends early, with the authority's at {ends}. For a longer one, \
+                "the certificate ends early, with the CA's at {ends}. For a longer one, \
                  renew that first: {renew}"
             ));
         }
@@ -361,7 +359,7 @@ pub(crate) fn node(
     name: &str,
     expires: Option<Duration>,
 ) -> Result<IssuedFiles, Failure> {
-    let authority = Authority::load(ca)?;
+    let authority = CertificateAuthority::load(ca)?;
     let identity = identity(authority.cluster, Role::Node, name)?;
     let key = KeyPair::generate().map_err(internal)?;
     let (certificate, expires) = authority.issue(&identity, hosts, &key, expires)?;
@@ -381,7 +379,7 @@ pub(crate) fn client(
     out: &Path,
     expires: Option<Duration>,
 ) -> Result<IssuedFiles, Failure> {
-    let authority = Authority::load(ca)?;
+    let authority = CertificateAuthority::load(ca)?;
     let role = match user.checked_role()? {
         message::Role::Read => Role::Read,
         message::Role::Write => Role::Write,
@@ -401,14 +399,14 @@ pub(crate) fn client(
     Ok(IssuedFiles { files, expires })
 }
 
-/// Renews the certificates in these directories, or the authority's own certificate if none is given.
+/// Renews the certificates in these directories, or the CA's own certificate if none is given.
 pub(super) fn renew(
     ca: &Path,
     dirs: &[PathBuf],
     expires: Option<Duration>,
     format: OutputFormat,
 ) -> Result<(), Failure> {
-    let mut authority = Authority::load(ca)?;
+    let mut authority = CertificateAuthority::load(ca)?;
     if dirs.is_empty() {
         let (certificate, expires) =
             self_signed(&authority.own.subject, authority.issuer.key(), expires)?;
@@ -555,11 +553,11 @@ mod tests {
     }
 
     #[test]
-    fn certificates_name_the_key_of_their_authority_and_need_one_that_is_valid() {
+    fn certificates_name_the_key_of_their_ca_and_need_one_that_is_valid() {
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");
         let dirs = [dir.path().join("n1")];
-        authority(&ca, "test", None).unwrap();
+        create_ca(&ca, "test", None).unwrap();
         node(&ca, &["localhost".to_owned()], &dirs[0], "n1", None).unwrap();
         let certificate = dirs[0].join("node.pem");
         let before = fs::read(&certificate).unwrap();

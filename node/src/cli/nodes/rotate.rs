@@ -1,6 +1,6 @@
-//! `quorate tls rotate`: replaces the authority of a running cluster.
+//! `quorate tls rotate`: replaces the CA of a running cluster.
 //!
-//! Everybody trusts the new authority before anybody shows a certificate of it, and everybody has such a
+//! Everybody trusts the new CA before anybody shows a certificate of it, and everybody has such a
 //! certificate before anybody stops trusting the old one. So any two parties accept each other, as long as
 //! they are at most one step apart. The cluster's id is in `cluster.toml`, and stays.
 //!
@@ -24,7 +24,7 @@ use quorate_server::{
 };
 use rcgen::KeyPair;
 
-use super::pki::{self, Anchor, Authority};
+use super::pki::{self, Anchor, CertificateAuthority};
 use crate::cli::{
     failure::Failure,
     files::replace_file,
@@ -38,7 +38,7 @@ const SPREAD: &str = "copy the files to all nodes and clients, send SIGHUP to th
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Rotate {
-    /// Step 1: make a new authority, and trust it beside the old one. Each step renews the certificates.
+    /// Step 1: make a new CA, and trust it beside the old one. Each step renews the certificates.
     #[command(after_help = examples(&["tls rotate trust --ca pki n1/tls n2/tls n3/tls client"]))]
     Trust {
         #[command(flatten)]
@@ -47,15 +47,15 @@ pub(crate) enum Rotate {
         #[arg(long)]
         tokens: bool,
     },
-    /// Step 2: sign the certificates with the new authority.
+    /// Step 2: sign the certificates with the new CA.
     #[command(after_help = examples(&["tls rotate sign --ca pki n1/tls n2/tls n3/tls client"]))]
     Sign(Holders),
-    /// Step 3: stop trusting the old authority.
+    /// Step 3: stop trusting the old CA.
     #[command(after_help = examples(&["tls rotate retire --ca pki n1/tls n2/tls n3/tls client"]))]
     Retire(Holders),
 }
 
-/// An authority, and the directories with its certificates.
+/// A CA, and the directories with its certificates.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Holders {
     /// Directory of the certificate authority.
@@ -72,7 +72,7 @@ pub(crate) struct Holders {
 impl Rotate {
     pub(super) fn run(self, format: OutputFormat) -> Result<(), Failure> {
         let (Self::Trust { holders, .. } | Self::Sign(holders) | Self::Retire(holders)) = &self;
-        let authority = Authority::load(&holders.ca)?;
+        let authority = CertificateAuthority::load(&holders.ca)?;
         for dir in &holders.dirs {
             authority.held(dir)?;
         }
@@ -104,13 +104,13 @@ impl Rotate {
 }
 
 impl Holders {
-    fn trust(&self, authority: &Authority) -> Result<(), Failure> {
+    fn trust(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         let next = self.ca.join(NEXT_KEY);
         match (&authority.other, next.exists()) {
             (Some(_), true) => return Ok(()),
             (Some(_), false) => {
                 return Err(Failure::usage(
-                    "the new authority already signs, so nothing was changed. For a directory that you have \
+                    "the new CA already signs, so nothing was changed. For a directory that you have \
                      left out, run `quorate tls rotate sign`. To begin another replacement, run `quorate \
                      tls rotate retire` first",
                 ));
@@ -119,7 +119,7 @@ impl Holders {
             (None, _) => {}
         }
         let key = KeyPair::generate().map_err(pki::internal)?;
-        // Some TLS libraries tell authorities apart by their names only.
+        // Some TLS libraries tell CAs apart by their names only.
         let mut suffix = [0; 4];
         pki::fill(&mut suffix)?;
         let subject = format!("Quorate cluster {} {}", authority.name, hex(&suffix));
@@ -134,10 +134,10 @@ impl Holders {
         )?)
     }
 
-    fn sign(&self, authority: &Authority) -> Result<(), Failure> {
+    fn sign(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         if authority.other.is_none() {
             self.check_signed(authority)?;
-            return Err(too_early("there is no new authority", "trust"));
+            return Err(too_early("there is no new CA", "trust"));
         }
         let next = self.ca.join(NEXT_KEY);
         if !next.exists() {
@@ -149,7 +149,7 @@ impl Holders {
                 .iter()
                 .any(|anchor| anchor.is_of(&key))
             {
-                let why = format!("{} does not trust the new authority", dir.display());
+                let why = format!("{} does not trust the new CA", dir.display());
                 return Err(too_early(&why, "trust"));
             }
         }
@@ -157,11 +157,11 @@ impl Holders {
         Ok(File::open(&self.ca)?.sync_all()?)
     }
 
-    /// Checks that every certificate is of the authority that signs now.
-    fn check_signed(&self, authority: &Authority) -> Result<(), Failure> {
+    /// Checks that every certificate is of the CA that signs now.
+    fn check_signed(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         for dir in &self.dirs {
             if authority.held(dir)?.issuer != authority.own.subject {
-                let why = format!("{} has a certificate of the old authority", dir.display());
+                let why = format!("{} has a certificate of the old CA", dir.display());
                 if authority.other.is_some() {
                     return Err(too_early(&why, "sign"));
                 }
@@ -176,9 +176,9 @@ impl Holders {
         Ok(())
     }
 
-    fn retire(&self, authority: &Authority) -> Result<(), Failure> {
+    fn retire(&self, authority: &CertificateAuthority) -> Result<(), Failure> {
         if self.ca.join(NEXT_KEY).exists() {
-            return Err(too_early("the old authority still signs", "sign"));
+            return Err(too_early("the old CA still signs", "sign"));
         }
         self.check_signed(authority)?;
         if let [first, _old, new] = secrets(authority)[..] {
@@ -200,7 +200,7 @@ fn too_early(why: &str, step: &str) -> Failure {
 
 /// Returns the lines of `cluster.key`. The first authenticates contexts, and never changes. The others
 /// are the public keys that check tokens, the newest last.
-fn secrets(authority: &Authority) -> Vec<&str> {
+fn secrets(authority: &CertificateAuthority) -> Vec<&str> {
     authority.secret.split_whitespace().collect()
 }
 
@@ -214,7 +214,7 @@ fn write_secrets(ca: &Path, lines: &[&str]) -> Result<(), Failure> {
 }
 
 /// Replaces the key that signs tokens, and accepts it beside the old one. Does nothing if there are two.
-fn add_token_key(ca: &Path, authority: &Authority) -> Result<(), Failure> {
+fn add_token_key(ca: &Path, authority: &CertificateAuthority) -> Result<(), Failure> {
     let mut lines = secrets(authority);
     if lines.len() > 2 {
         return Ok(());

@@ -1,4 +1,4 @@
-//! `quorate tls`: the commands for the cluster's authority, for certificates and for tokens.
+//! `quorate tls`: the commands for the cluster's CA, for certificates and for tokens.
 
 use std::{
     path::{Path, PathBuf},
@@ -31,7 +31,7 @@ pub(crate) enum Tls {
         /// Name of the cluster, for display only.
         #[arg(long, default_value = "quorate")]
         cluster_name: String,
-        /// How long the authority's certificate is valid, for example 3650d; ten years if not
+        /// How long the CA's certificate is valid, for example 3650d; ten years if not
         /// given.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
@@ -52,7 +52,7 @@ pub(crate) enum Tls {
         #[arg(long)]
         name: Option<String>,
         /// How long the certificate is valid, for example 365d; five years if not given. Never
-        /// longer than the authority's.
+        /// longer than the CA's.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
@@ -68,7 +68,7 @@ pub(crate) enum Tls {
         #[arg(long)]
         out: PathBuf,
         /// How long the certificate is valid, for example 365d; five years if not given. Never
-        /// longer than the authority's.
+        /// longer than the CA's.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
@@ -80,14 +80,14 @@ pub(crate) enum Tls {
         /// Directory of the certificate authority.
         #[arg(long)]
         ca: PathBuf,
-        /// Directories that `tls node` or `tls client` wrote; without any, the authority's own
+        /// Directories that `tls node` or `tls client` wrote; without any, the CA's own
         /// certificate is renewed.
         dirs: Vec<PathBuf>,
         /// How long the renewed certificates are valid; as long as new certificates if not given.
         #[arg(long, value_parser = parse_duration)]
         expires: Option<Duration>,
     },
-    /// Replace the authority in three steps, while the cluster serves.
+    /// Replace the CA in three steps, while the cluster serves.
     ///
     /// After each step, copy the directories to their nodes and clients. Send SIGHUP to every node, and
     /// restart every client. Only then take the next step.
@@ -118,7 +118,7 @@ impl Tls {
                 cluster_name,
                 expires,
             } => {
-                let made = authority(&out, &cluster_name, expires)?;
+                let made = create_ca(&out, &cluster_name, expires)?;
                 (out, made)
             }
             Self::Node {

@@ -17,8 +17,8 @@ pub(super) const SEQUENCE_KEY: [u8; 1] = [0];
 
 pub(super) const MIB: u64 = 1024 * 1024;
 
-/// The number of fjall's threads for flushes and compactions. fjall's default of one per processor wastes
-/// half of a two-processor machine: with only two threads, one busy-waits while the other compacts.
+/// The number of fjall's threads for flushes and compactions. fjall's default of one per CPU wastes
+/// half of a two-CPU machine: with only two threads, one busy-waits while the other compacts.
 pub(super) const WORKERS: usize = 4;
 
 /// How many memtables are flushed to disk before they are compacted together. With fjall's default of

@@ -5,7 +5,7 @@
 //! of the tables. Nothing here needs a further write to happen, so it also works on a full disk.
 #![expect(
     clippy::disallowed_methods,
-    reason = "the pauses of the keeper need a clock"
+    reason = "the pauses of the maintenance thread need a clock"
 )]
 
 use std::{
@@ -68,7 +68,7 @@ impl MaintenanceThread {
             turn: 0,
             written_bytes: 0,
         };
-        let thread = thread::Builder::new().name("keeper".to_owned());
+        let thread = thread::Builder::new().name("maintenance".to_owned());
         let thread = Some(thread.spawn(|| maintenance.run())?);
         Ok(Self {
             maintenance_queue,

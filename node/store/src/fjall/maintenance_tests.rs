@@ -240,7 +240,7 @@ fn a_damaged_block_costs_its_own_records_only_and_uncovers_no_older_ones() {
 }
 
 #[test]
-fn a_requested_compaction_mends_the_last_block_of_a_large_filter() {
+fn a_requested_compaction_repairs_the_last_block_of_a_large_filter() {
     let (dir, mut engine, _) = filled(options());
     let small = (KEYS..20_000).map(|number| put(number, Bytes::from_static(&[7; 50])));
     table_of(&mut engine, &small.collect::<Vec<_>>());
@@ -283,7 +283,7 @@ fn commits_go_on_when_a_compaction_meets_a_damaged_block() {
             .unwrap();
         drop(engine.reader.read(Keyspace::rotate_memtable_and_wait));
     }
-    until("a commit has waited for the mending", || {
+    until("a commit has waited for the repair", || {
         engine.commit(&versions(1..2, 2), Persist::Now).unwrap();
         !engine.reader.gaps().is_empty()
     });

@@ -62,7 +62,7 @@ impl FjallReader {
         }
     }
 
-    pub(super) const fn patient(mut self) -> Self {
+    pub(super) const fn waiting_for_repair(mut self) -> Self {
         self.waits_for_repair = true;
         self
     }

@@ -10,7 +10,7 @@ import time
 URL = os.environ["REDIS_URL"]
 NAME = os.environ["NAME"]
 # A limit for waits that only a failure should reach.
-PATIENCE = 60
+WAIT_MAX = 60
 
 
 def check(what, found, expected):
@@ -26,7 +26,7 @@ def midway():
 
 def until(read):
     """The first true value of `read`, or its last one."""
-    end = time.monotonic() + PATIENCE
+    end = time.monotonic() + WAIT_MAX
     while not (value := read()) and time.monotonic() < end:
         time.sleep(0.1)
     return value
@@ -36,7 +36,7 @@ def together(count, function):
     """The results of `function` in so many processes."""
     with multiprocessing.get_context("fork").Pool(count) as pool:
         calls = [pool.apply_async(function) for _ in range(count)]
-        return [call.get(PATIENCE) for call in calls]
+        return [call.get(WAIT_MAX) for call in calls]
 
 
 @contextlib.contextmanager

@@ -3,13 +3,13 @@
 import time
 
 import redis
-from kit import NAME, PATIENCE, URL, check, midway, together
+from kit import NAME, WAIT_MAX, URL, check, midway, together
 
 
 def count():
     client = redis.from_url(URL)
     for _ in range(5):
-        with client.lock(f"{NAME}:lock", timeout=PATIENCE, blocking_timeout=PATIENCE):
+        with client.lock(f"{NAME}:lock", timeout=WAIT_MAX, blocking_timeout=WAIT_MAX):
             seen = int(client.get(f"{NAME}:count") or 0)
             time.sleep(0.01)
             client.set(f"{NAME}:count", seen + 1)

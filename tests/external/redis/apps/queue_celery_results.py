@@ -3,7 +3,7 @@
 import os
 
 from celery import Celery
-from kit import PATIENCE, URL, check, midway, worker
+from kit import WAIT_MAX, URL, check, midway, worker
 
 app = Celery("queue_celery_results", broker="filesystem://", backend=URL)
 os.makedirs("jobs", exist_ok=True)
@@ -18,7 +18,7 @@ def add(a, b):
 if __name__ == "__main__":
     with worker("celery", "-A", "queue_celery_results", "worker", "--pool", "solo"):
         jobs = [add.delay(number, 1) for number in range(3)]
-        check("results", [job.get(timeout=PATIENCE) for job in jobs], [1, 2, 3])
+        check("results", [job.get(timeout=WAIT_MAX) for job in jobs], [1, 2, 3])
         midway()
-        check("a stored result", app.AsyncResult(jobs[0].id).get(timeout=PATIENCE), 1)
-        check("a later result", add.delay(3, 1).get(timeout=PATIENCE), 4)
+        check("a stored result", app.AsyncResult(jobs[0].id).get(timeout=WAIT_MAX), 1)
+        check("a later result", add.delay(3, 1).get(timeout=WAIT_MAX), 4)

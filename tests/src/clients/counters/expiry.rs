@@ -5,7 +5,7 @@ use quorate_core::{
 };
 use quorate_wire::{BucketChange, BucketOptions};
 
-use super::{Deed, SECOND};
+use super::{Action, SECOND};
 use crate::{
     options::data::COUNTER_TTLS_MS,
     oracle::counter::Applied,
@@ -43,7 +43,7 @@ impl World {
         let Some(operation) = self.counters.operation(op.id) else {
             return;
         };
-        let Deed::Increment(counter, k) = operation.deed else {
+        let Action::Increment(counter, k) = operation.action else {
             return;
         };
         let began = operation.began;

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use quorate_core::{model::versions::RECENT_MIN, storage::RecordKey};
 use quorate_wire::{GetReply, Request, Update, WriteReply, WriteRequest};
 
-use super::{Deed, IN_USE, SECOND, keep};
+use super::{Action, IN_USE, SECOND, keep};
 use crate::{
     oracle::{
-        Broken, Ruling,
+        Broken, CheckResult,
         sets::{Added, Left, Member, PROMISE, Shown},
     },
     world::World,
@@ -63,8 +63,8 @@ impl Members {
     }
 
     /// Records the operation id of a write, if that is to a member.
-    pub(super) fn named(&mut self, deed: &Deed, op_id: &Bytes) {
-        if let Deed::Add(member, number) = *deed {
+    pub(super) fn named(&mut self, action: &Action, op_id: &Bytes) {
+        if let Action::Add(member, number) = *action {
             self.all[member].added[number].op_id = op_id.clone();
         }
     }
@@ -88,15 +88,15 @@ impl Members {
     }
 
     /// Records that two replicas have acknowledged a write.
-    pub(super) fn establish(&mut self, deed: &Deed, reply: &WriteReply, now: u64) {
-        if let Deed::Remove(look) = deed {
+    pub(super) fn establish(&mut self, action: &Action, reply: &WriteReply, now: u64) {
+        if let Action::Remove(look) = action {
             for number in &look.seen {
                 self.all[look.member].added[*number]
                     .gone_since
                     .get_or_insert(now);
             }
         }
-        let Deed::Add(member, number) = *deed else {
+        let Action::Add(member, number) = *action else {
             return;
         };
         let writes = &mut self.all[member].added;
@@ -122,7 +122,7 @@ impl Members {
 
 impl World {
     /// Returns an add, a put or a renewal of the member that is in use at `place`.
-    pub(super) fn some_add(&mut self, place: usize) -> (Deed, Request) {
+    pub(super) fn some_add(&mut self, place: usize) -> (Action, Request) {
         let clients = &mut self.counters;
         let member = clients.members.in_use[place];
         let number = clients.members.all[member].added.len();
@@ -149,22 +149,22 @@ impl World {
         if number + 1 == WRITES_MAX {
             members.retire(member);
         }
-        (Deed::Add(member, number), Request::Put(write))
+        (Action::Add(member, number), Request::Put(write))
     }
 
     /// Returns a read of some member, mostly of the one that is in use at `place`.
-    pub(super) fn some_look(&mut self, place: usize) -> (Deed, Request) {
+    pub(super) fn some_look(&mut self, place: usize) -> (Action, Request) {
         let clients = &mut self.counters;
         let member = if clients.rng.chance(200_000) {
             clients.rng.index(clients.members.count())
         } else {
             clients.members.in_use[place]
         };
-        (Deed::Look(member), self.count_read(false, member))
+        (Action::Look(member), self.count_read(false, member))
     }
 
     /// Returns a remove with the context of one of the last reads.
-    pub(super) fn some_remove(&mut self) -> (Deed, Request) {
+    pub(super) fn some_remove(&mut self) -> (Action, Request) {
         let clients = &mut self.counters;
         let look = clients.rng.pick(&clients.members.looks).clone();
         let member = &mut clients.members.all[look.member];
@@ -176,11 +176,16 @@ impl World {
             context: Some(look.context.clone()),
             ..self.count_write(false, look.member)
         };
-        (Deed::Remove(look), Request::Delete(delete))
+        (Action::Remove(look), Request::Delete(delete))
     }
 
     /// Checks a read of a member, which must reflect what was established before `sure_before`.
-    pub(super) fn check_look(&mut self, member: usize, got: &GetReply, sure_before: u64) -> Ruling {
+    pub(super) fn check_look(
+        &mut self,
+        member: usize,
+        got: &GetReply,
+        sure_before: u64,
+    ) -> CheckResult {
         let shown = Shown {
             versions: &got.siblings,
             sure_before,
@@ -199,7 +204,7 @@ impl World {
     }
 
     /// After all faults have ended: reads each member from all its replicas.
-    pub(crate) fn read_members(&mut self) -> Ruling {
+    pub(crate) fn read_members(&mut self) -> CheckResult {
         if !self.options.data.counters {
             return Ok(());
         }
@@ -208,7 +213,7 @@ impl World {
             let mut reads = Vec::new();
             for member in unread {
                 let read = self.count_read(false, member);
-                reads.push((member, self.count_begin(Deed::Look(member), read)));
+                reads.push((member, self.count_begin(Action::Look(member), read)));
             }
             self.run_until(self.now + SECOND);
             reads.retain(|(_, op)| !self.counters.operations[*op].is_answered);

@@ -36,9 +36,9 @@ impl World {
                 .all(|at| *at < began)
             && self.rotted.is_empty()
             && self.strong.harmed.is_empty();
-        let is_patient = waiting.attempt.budget >= BUDGET_MIN
+        let has_long_timeout = waiting.attempt.budget >= BUDGET_MIN
             && !self.health.cancelled.contains(&waiting.attempt.serial);
-        if error.code != ErrorCode::Unavailable || !is_calm || !is_patient {
+        if error.code != ErrorCode::Unavailable || !is_calm || !has_long_timeout {
             return;
         }
         let all = 0..self.processes.len();

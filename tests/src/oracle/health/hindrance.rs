@@ -24,7 +24,7 @@ const BUDGET_HOPELESS: u64 = 500_000_000;
 
 /// Why a request may fail although enough nodes are healthy.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Hindrance {
+pub(super) enum FailureCause {
     /// Each further attempt may fail as well.
     Lasting(&'static str),
     /// Success must follow soon.
@@ -61,8 +61,8 @@ impl World {
         node: usize,
         owners: &[usize],
         waiting: &Waiting,
-    ) -> Option<Hindrance> {
-        use Hindrance::{Lasting, Passing};
+    ) -> Option<FailureCause> {
+        use FailureCause::{Lasting, Passing};
         let options = &self.options;
         let attempt = &waiting.attempt;
         let began = waiting.deadline.saturating_sub(attempt.budget);
@@ -101,10 +101,15 @@ impl World {
     }
 
     /// Excuses a refusal, unless success is overdue.
-    pub(super) fn excuse_refusal(&mut self, route: Route, hindrance: Hindrance, error: &ErrorBody) {
+    pub(super) fn excuse_refusal(
+        &mut self,
+        route: Route,
+        hindrance: FailureCause,
+        error: &ErrorBody,
+    ) {
         let reason = match hindrance {
-            Hindrance::Lasting(reason) => return excuse(PROMISE, reason),
-            Hindrance::Passing(reason) => reason,
+            FailureCause::Lasting(reason) => return excuse(PROMISE, reason),
+            FailureCause::Passing(reason) => reason,
         };
         let first = Refusals {
             since: self.now,

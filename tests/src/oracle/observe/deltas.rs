@@ -20,7 +20,7 @@ pub struct DeltaCounts {
 
 impl DeltaCounts {
     /// Counts a message if it brings a write to a replica, or refuses a delta.
-    pub fn note(&mut self, message: &Message) {
+    pub fn record(&mut self, message: &Message) {
         self.base_missing += u64::from(matches!(message, Message::BaseMissing { .. }));
         if let Message::Replicate { record, .. }
         | Message::Strong {

@@ -19,7 +19,7 @@ pub struct DigestCounts {
 
 impl DigestCounts {
     /// Counts a message if it answers a read.
-    pub fn note(&mut self, message: &Message) {
+    pub fn record(&mut self, message: &Message) {
         if let Message::Fetched {
             reply: Fetched { state, digest, .. },
             ..

@@ -10,7 +10,7 @@ use quorate_core::{
 
 use crate::{
     clients::history::{OpIndex, place},
-    oracle::{Broken, Ruling, excuse_if, gc, gc::Collected},
+    oracle::{Broken, CheckResult, excuse_if, gc, gc::Collected},
     world::{Event, Payload, World},
 };
 
@@ -105,7 +105,7 @@ impl World {
         dropped.map(|(_, index)| *index).collect()
     }
 
-    fn check_disks(&self, collected: &Collected<'_>) -> Ruling {
+    fn check_disks(&self, collected: &Collected<'_>) -> CheckResult {
         let ring = &self.rings.newest().ring;
         for node in 0..self.processes.len() {
             let Some(record) = self.record(node, collected.key) else {
@@ -125,7 +125,7 @@ impl World {
     }
 
     /// Checks that no garbage-collected version is live on any disk.
-    pub(crate) fn check_the_dead(&self) -> Ruling {
+    pub(crate) fn check_the_dead(&self) -> CheckResult {
         for (key, dead) in &self.dead_clocks {
             for node in 0..self.processes.len() {
                 if let Some(record) = self.record(node, *key) {
@@ -139,7 +139,7 @@ impl World {
 
     /// Checks that no message in flight carries a garbage-collected version. Skips records whose GC epoch is
     /// older, because nodes refuse those.
-    fn check_messages(&self, collected: &Collected<'_>, gc_epoch: GcEpoch) -> Ruling {
+    fn check_messages(&self, collected: &Collected<'_>, gc_epoch: GcEpoch) -> CheckResult {
         for event in self.queue.events() {
             let Event::Deliver { payload, .. } = event else {
                 continue;

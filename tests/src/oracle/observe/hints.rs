@@ -47,7 +47,7 @@ pub struct AskedFallbacks {
 
 impl HintCounts {
     /// Counts a node's event if it concerns hints.
-    pub const fn note(&mut self, event: &Event) {
+    pub const fn record(&mut self, event: &Event) {
         self.asked += matches!(event, Event::FallbackUsed { .. }) as u64;
         self.handed += matches!(event, Event::HintDelivered { .. }) as u64;
         self.lost += matches!(event, Event::HintLost { .. }) as u64;
@@ -69,7 +69,7 @@ impl HintCounts {
 
 impl World {
     /// Records that a replica reports overload.
-    pub(crate) fn note_heard(&mut self, node: usize, from: NodeId, message: &Message) {
+    pub(crate) fn record_heard(&mut self, node: usize, from: NodeId, message: &Message) {
         if let Message::Replicated {
             id,
             verdict: Verdict::Overloaded(_),

@@ -7,7 +7,7 @@ use quorate_ring::{ClusterConfig, Phase};
 
 use crate::{
     clients::history::{OpIndex, OpStatus, place},
-    oracle::{Ruling, durability::SITE_LOST, excuse_if, moved},
+    oracle::{CheckResult, durability::SITE_LOST, excuse_if, moved},
     world::World,
 };
 
@@ -26,7 +26,7 @@ impl World {
         }
     }
 
-    fn moved(&self, config: &ClusterConfig) -> Ruling {
+    fn moved(&self, config: &ClusterConfig) -> CheckResult {
         let Some(old) = &config.old else {
             return Ok(());
         };

@@ -5,7 +5,7 @@ use quorate_wire::Condition;
 
 use crate::{
     clients::history::{OpIndex, Seen},
-    oracle::{Listing, Ruling, expiry, stamps},
+    oracle::{CheckResult, Listing, expiry, stamps},
     world::{World, clock::unix_ms},
 };
 
@@ -49,7 +49,7 @@ impl World {
         started: u64,
         listing: &Listing,
         seen: Option<&Seen>,
-    ) -> Ruling {
+    ) -> CheckResult {
         let shown = seen.map_or(&listing.ops[..], |seen| &seen.ops);
         expiry::answered(&self.history, started, listing, shown)
     }

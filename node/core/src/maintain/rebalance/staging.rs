@@ -319,7 +319,7 @@ impl RingChange {
         }
         let message = format!(
             "{up} of {all} members of the ring are up, a majority is needed to change it; nothing \
-             was changed. Start the others, or mend the network. If they are gone for good, make \
+             was changed. Start the others, or repair the network. If they are gone for good, make \
              sure that they are stopped: then stage remove NODE --dead for each, and quorate ring \
              commit --force {} DIGEST",
             cx.cluster.name

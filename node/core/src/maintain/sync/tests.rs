@@ -117,7 +117,7 @@ fn a_comparison_with_a_replica_that_cannot_list_its_keys_is_no_agreement() {
 }
 
 #[test]
-fn a_record_that_is_larger_than_a_parcel_travels_alone() {
+fn a_record_that_is_larger_than_a_batch_travels_alone() {
     let mut fixture = Fixture::new(3);
     let record = fixture.record("cart", &"x".repeat(BatchLimits::NEAR.batch_bytes));
     fixture.plant("cart", record.clone());

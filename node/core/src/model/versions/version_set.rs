@@ -131,7 +131,7 @@ pub struct Delta {
     /// The clock of the state before the write.
     pub base: Clock,
     /// The state after the write, with empty values where `base` covers the version, and with only the
-    /// new operation ids. It must be [completed](Container::complete) before it is merged.
+    /// new operation ids. It must be [completed](VersionSet::complete) before it is merged.
     pub outline: VersionSet,
 }
 

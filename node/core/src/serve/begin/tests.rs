@@ -247,7 +247,7 @@ fn a_write_from_before_a_collection_is_sent_back() {
         } => Some(*gc_epoch),
         _ => None,
     });
-    assert_eq!(told.len(), 1, "its sender learns the generation");
+    assert_eq!(told.len(), 1, "its sender learns the GC epoch");
     assert_eq!(told[0].1, GcEpoch::new(5));
 }
 

@@ -85,7 +85,7 @@ impl ClusterMetrics {
         let expiry = Family::default();
         registry.register_with_unit(
             "certificate_expiry_timestamp",
-            "When this node's certificate and its authority's expire",
+            "When this node's certificate and its CA's expire",
             Unit::Seconds,
             expiry.clone(),
         );
@@ -179,8 +179,8 @@ impl ClusterMetrics {
         total_bytes.fetch_max(now.received_bytes, Ordering::Relaxed);
         self.show_pairs(now);
         self.show_sites(now);
-        let Expiry { own, authority } = now.expiry;
-        for (certificate, end) in [("node", own), ("authority", authority)] {
+        let Expiry { own, ca } = now.expiry;
+        for (certificate, end) in [("node", own), ("ca", ca)] {
             let end = i64::try_from(end).unwrap_or(i64::MAX);
             self.expiry
                 .get_or_create(&[("certificate", certificate)])
@@ -318,10 +318,7 @@ mod tests {
             pairs: &[],
             wall_ms: 0,
             rtt: vec![("n2".to_owned(), 0.5)],
-            expiry: Expiry {
-                own: 1,
-                authority: 2,
-            },
+            expiry: Expiry { own: 1, ca: 2 },
         };
         for bytes in [100, 170] {
             now.received_bytes = bytes;

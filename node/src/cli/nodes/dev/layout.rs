@@ -287,7 +287,7 @@ impl DevDirectory {
 
     fn fill(&self, shape: &DevShape) -> Result<(), Failure> {
         let ca = self.dir.join("ca");
-        pki::authority(&ca, "dev", None)?;
+        pki::create_ca(&ca, "dev", None)?;
         let mut members = String::new();
         for number in 1..=shape.nodes() {
             let port = shape.ports(number)?.quic;

@@ -22,7 +22,7 @@ enum Said {
     Answer(usize, NodeId, Ballot, Vote),
 }
 
-/// What a crash does to the voters' state. `Forgetful` is a planted bug.
+/// What a crash does to the voters' state. `Forgetful` is a mutant.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Memory {
     Durable,

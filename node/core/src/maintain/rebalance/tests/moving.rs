@@ -257,7 +257,7 @@ fn former_owner() -> (Fixture, String) {
 }
 
 #[test]
-fn a_cleanup_does_not_wait_for_a_record_of_an_old_generation() {
+fn a_cleanup_does_not_wait_for_a_record_of_an_old_gc_epoch() {
     let (mut fixture, _) = former_owner();
     let (owner, id) = fixture.copies()[0];
     let verdict = Verdict::Overloaded(Limit::GcEpoch);
@@ -346,7 +346,7 @@ fn a_repeated_request_for_a_page_starts_no_second_scan() {
 }
 
 #[test]
-fn a_change_can_be_taken_back_until_reads_follow_it() {
+fn a_change_can_be_aborted_until_reads_follow_it() {
     let mut fixture = Fixture::new(3);
     let config = moving(&fixture.config(), &[1, 2, 3, 4]);
     fixture.adopt(&config);
@@ -360,7 +360,7 @@ fn a_change_can_be_taken_back_until_reads_follow_it() {
 
 /// The GC epochs are all that is left of keys whose tombstones were collected.
 #[test]
-fn a_new_owner_adopts_the_write_generations_of_the_old_ones() {
+fn a_new_owner_adopts_the_gc_epochs_of_the_old_ones() {
     let mut fixture = Fixture::new(5);
     let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));

@@ -394,7 +394,7 @@ fn an_increment_is_forgotten_only_if_it_is_old_and_was_acknowledged() {
 }
 
 #[test]
-fn the_share_on_which_an_owner_counts_is_not_folded() {
+fn the_shard_on_which_an_owner_counts_is_not_folded() {
     let world = World::play(
         "add B 1; add F 2; handoff F A; settle; age; fold; add B 3; commit C",
         1,
@@ -492,7 +492,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2_000))]
 
     #[test]
-    fn every_history_counts_right_and_one_fold_leaves_a_share_for_each_owner(
+    fn every_history_counts_right_and_one_fold_leaves_a_shard_for_each_owner(
         history in steps(),
         listed in select(vec![1, 99]),
     ) {

@@ -1,4 +1,4 @@
-//! Every planted bug must still match the source lines that it patches: whoever changes these lines
+//! Every mutant must still match the source lines that it patches: whoever changes these lines
 //! must update the bug.
 //!
 //! `quorate-sim strength` checks that each bug is found, which takes too long for a test.
@@ -8,7 +8,7 @@ use std::path::Path;
 use quorate_sim::mutation::mutant;
 
 #[test]
-fn every_planted_bug_still_has_its_place() {
+fn every_mutant_still_matches_its_lines() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mutants = mutant::all(&root).expect("the bugs can be read");
     assert!(mutants.len() >= 20, "there are {}", mutants.len());

@@ -1,4 +1,4 @@
-//! Both sides of a network cut: complete, partial and one-way cuts between six nodes.
+//! Both sides of a network partition: complete, partial and one-way network partitions between six nodes.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -36,17 +36,19 @@ fn between(one: &[usize], other: &[usize]) -> Links {
 }
 
 fn cut(story: &mut Story, links: &Links) {
-    story.world.inject(Fault::Cut(links.clone(), 60_000 * MS));
+    story
+        .world
+        .inject(Fault::Partition(links.clone(), 60_000 * MS));
 }
 
 fn owners(story: &Story, key: u32) -> [usize; 3] {
     [0, 1, 2].map(|place| story.owner(key, place))
 }
 
-/// During the cut, every node still reaches one other node. So it accepts every sloppy write, and answers
-/// every read of a key of which it reaches a replica. It never reports any other key as absent.
+/// During the network partition, every node still reaches one other node. So it accepts every sloppy write,
+/// and answers every read of a key of which it reaches a replica. It never reports any other key as absent.
 #[test]
-fn three_seconds_after_a_cut_no_sloppy_request_fails_or_waits() {
+fn three_seconds_after_a_network_partition_no_sloppy_request_fails_or_waits() {
     let cuts = [
         between(&[0, 1], &[2, 3, 4, 5]),
         between(&[0, 2, 4], &[1, 3, 5]),
@@ -87,7 +89,7 @@ fn three_seconds_after_a_cut_no_sloppy_request_fails_or_waits() {
 }
 
 #[test]
-fn a_read_that_begins_with_the_cut_is_answered() {
+fn a_read_that_begins_with_the_network_partition_is_answered() {
     let (mut story, old) = begin(610);
     let [a, b, c] = owners(&story, 0);
     cut(&mut story, &between(&[a], &[b, c]));
@@ -261,7 +263,7 @@ fn a_wrong_clock_gives_no_lock_to_two_holders() {
         story.world.processes[0].clock.set_offset(wrong_ms);
         for (other, ms) in [(1, 4_000), (2, 8_000)] {
             let links = between(&[0], &[other]);
-            story.world.inject(Fault::Cut(links, ms * MS));
+            story.world.inject(Fault::Partition(links, ms * MS));
         }
         story.world.start(0);
         story.wait(4_000);
