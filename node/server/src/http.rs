@@ -12,6 +12,7 @@
 mod accept;
 mod access;
 mod batch;
+mod body;
 mod buckets;
 mod closing;
 mod cluster;
@@ -34,6 +35,7 @@ mod unused;
 mod waiting;
 mod web;
 mod write;
+mod write_spec;
 
 use std::sync::Arc;
 
@@ -147,8 +149,9 @@ async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpErro
             data::keys(&web, &principal, target.bucket, request.uri()).await
         }
         Method::GET | Method::HEAD => data::get(&web, &principal, target, request).await,
-        Method::PUT | Method::POST => Box::pin(write::put(&web, &principal, target, request)).await,
-        Method::DELETE => Box::pin(write::delete(&web, &principal, target, request)).await,
+        Method::PUT | Method::POST | Method::DELETE => {
+            Box::pin(write::run(&web, &principal, target, request)).await
+        }
         _ => Err(not_allowed("GET, HEAD, PUT, POST, DELETE")),
     }
 }

@@ -4,6 +4,8 @@
 //! has its own result, with the status and the JSON of the corresponding single request. The number
 //! of operations in progress is bounded, and so are the bytes of all values in the answer.
 
+use std::borrow::Cow;
+
 use axum::{
     extract::{Request, State},
     http::StatusCode,
@@ -12,20 +14,21 @@ use axum::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, stream::FuturesOrdered};
-use quorate_client::Context;
 use quorate_core::message::Principal;
-use quorate_wire::{
-    Condition, ErrorBody, ErrorCode, GetRequest, Limit, Name, Update, WriteRequest,
+use quorate_wire::{ErrorBody, ErrorCode, GetRequest, Limit, Name};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::{
+    Deserialize,
+    de::{self, IntoDeserializer as _},
 };
-use schemars::JsonSchema;
-use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{
-    refusal::{HttpError, status},
+    body::{client_is_there, receive},
+    refusal::{HttpError, invalid, status},
     target, unused,
     web::{Web, WebState},
-    write::{client_is_there, complete_delete, guard_empty_context, parse_op_id, receive},
+    write_spec::{Precondition, Translated, WriteKind, WriteSpec},
 };
 use crate::{
     memory::{estimates::bytes_of, pool::ByteLease},
@@ -34,7 +37,6 @@ use crate::{
         self,
         data::{ReadView, WriteView},
         error::error_json,
-        text::parse_duration,
     },
 };
 
@@ -53,20 +55,40 @@ pub(super) struct BatchBody {
     timeout: Option<String>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(rename_all = "lowercase")]
+/// The field `op`: `get`, or any kind of write.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(try_from = "String")]
 enum BatchVerb {
     Get,
-    Put,
-    Delete,
-    /// Adds `by` to a counter, or to a number in a strong bucket.
-    Increment,
-    /// Appends `value` to a value in a strong bucket.
-    Append,
-    /// Adds the member `sort` to a set.
-    Add,
-    /// Gives the value a new `ttl`.
-    Renew,
+    Write(WriteKind),
+}
+
+impl TryFrom<String> for BatchVerb {
+    type Error = String;
+
+    fn try_from(name: String) -> Result<Self, String> {
+        if name == "get" {
+            return Ok(Self::Get);
+        }
+        let kind = WriteKind::deserialize(name.into_deserializer());
+        kind.map(Self::Write)
+            .map_err(|error: de::value::Error| format!("{error}, `get`"))
+    }
+}
+
+impl JsonSchema for BatchVerb {
+    fn schema_name() -> Cow<'static, str> {
+        "BatchVerb".into()
+    }
+
+    fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+        let mut schema = WriteKind::json_schema(generator);
+        let names = schema.get_mut("enum").and_then(Value::as_array_mut);
+        names
+            .expect("the kinds are plain names")
+            .insert(0, "get".into());
+        schema
+    }
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -103,34 +125,85 @@ struct BatchOperation {
 }
 
 impl BatchOperation {
-    /// Refuses a field that the operation does not use.
-    fn check_fields(&self) -> Result<(), ErrorBody> {
-        let is_get = self.op == BatchVerb::Get;
-        let is_delete = self.op == BatchVerb::Delete;
-        let has_value = matches!(self.op, BatchVerb::Put | BatchVerb::Append);
-        let fields = [
-            ("value", self.value.is_some() && !has_value),
-            ("value_base64", self.value_base64.is_some() && !has_value),
-            (
-                "content_type",
-                self.content_type.is_some() && self.op != BatchVerb::Put,
-            ),
-            ("by", self.by.is_some() && self.op != BatchVerb::Increment),
-            ("blind", self.blind && !is_delete),
-            ("ttl", self.ttl.is_some() && (is_get || is_delete)),
-            ("r", self.r.is_some() && !is_get),
-            ("pr", self.pr.is_some() && !is_get),
-            ("w", self.w.is_some() && is_get),
-            ("pw", self.pw.is_some() && is_get),
-            ("sloppy", self.sloppy.is_some() && is_get),
-            ("context", self.context.is_some() && is_get),
-            ("if_match", self.if_match.is_some() && is_get),
-            ("if_version", self.if_version.is_some() && is_get),
-            ("if_absent", self.if_absent && is_get),
-            ("op_id", self.op_id.is_some() && is_get),
-            ("retry", self.retry && is_get),
+    fn translate(
+        &self,
+        name: Name,
+        timeout_ms: u32,
+        may_be_strong: impl FnOnce(&str) -> bool,
+    ) -> Result<Translated, ErrorBody> {
+        match self.op {
+            BatchVerb::Get => self.get(name, timeout_ms).map(Translated::get),
+            BatchVerb::Write(kind) => self.write(kind, name, timeout_ms)?.translate(may_be_strong),
+        }
+    }
+
+    fn get(&self, name: Name, timeout_ms: u32) -> Result<GetRequest, ErrorBody> {
+        let of_writes = [
+            ("value", self.value.is_some()),
+            ("value_base64", self.value_base64.is_some()),
+            ("content_type", self.content_type.is_some()),
+            ("by", self.by.is_some()),
+            ("blind", self.blind),
+            ("ttl", self.ttl.is_some()),
+            ("w", self.w.is_some()),
+            ("pw", self.pw.is_some()),
+            ("sloppy", self.sloppy.is_some()),
+            ("context", self.context.is_some()),
+            ("if_match", self.if_match.is_some()),
+            ("if_version", self.if_version.is_some()),
+            ("if_absent", self.if_absent),
+            ("op_id", self.op_id.is_some()),
+            ("retry", self.retry),
         ];
-        unused::refuse("this operation", &fields)
+        unused::refuse("a get", &of_writes)?;
+        Ok(GetRequest {
+            bucket: self.bucket.clone(),
+            key: name.key,
+            sort: name.sort,
+            r: self.r,
+            pr: self.pr,
+            sites: self.sites()?,
+            timeout_ms,
+            ..GetRequest::default()
+        })
+    }
+
+    fn write(
+        &self,
+        kind: WriteKind,
+        name: Name,
+        timeout_ms: u32,
+    ) -> Result<WriteSpec<'_>, ErrorBody> {
+        let of_reads = [("r", self.r.is_some()), ("pr", self.pr.is_some())];
+        unused::refuse("a write", &of_reads)?;
+        Ok(WriteSpec {
+            kind,
+            bucket: &self.bucket,
+            name,
+            value: bytes("value", self.value.as_deref(), self.value_base64.as_deref())?,
+            value_input: if self.value.is_some() {
+                "value"
+            } else {
+                "value_base64"
+            },
+            content_type: self.content_type.as_deref(),
+            by: self.by,
+            ttl: self.ttl.as_deref(),
+            precondition: Precondition {
+                context: self.context.as_deref(),
+                if_match: self.if_match.as_deref(),
+                if_absent: self.if_absent,
+                if_version: self.if_version,
+            },
+            blind: self.blind,
+            op_id: self.op_id.as_deref(),
+            retry: self.retry,
+            w: self.w,
+            pw: self.pw,
+            sites: self.sites()?,
+            sloppy: self.sloppy,
+            timeout_ms,
+        })
     }
 
     fn sites(&self) -> Result<Option<quorate_wire::Sites>, ErrorBody> {
@@ -166,8 +239,8 @@ type Answer = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
 /// Executes a batch.
 pub(super) async fn run(State(web): WebState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
-    let request = unused::parameters(request).await?;
-    let (body, _held) = receive(&web, request).await?;
+    let (head, body) = unused::parameters(request).await?.into_parts();
+    let (body, _held) = receive(&web, &principal, &head.headers, body).await?;
     let batch: BatchBody = serde_json::from_slice(&body)
         .map_err(|error| HttpError::bad(format!("that is no batch: {error}")))?;
     if batch.operations.len() > OPERATIONS_MAX {
@@ -304,32 +377,20 @@ fn begin(
     operation: BatchOperation,
     timeout_ms: u32,
 ) -> (Begun, impl Future<Output = Answer>) {
-    let has_context = operation.context.is_some();
-    let bucket = operation.bucket.clone();
-    let is_conditional =
-        operation.if_match.is_some() || operation.if_absent || operation.if_version.is_some();
-    let key = operation.name();
-    let request = key
+    let name = operation.name();
+    let may_be_strong = |bucket: &str| web.host.may_be_strong(bucket);
+    let translated = name
         .clone()
-        .and_then(|key| request(operation, key, timeout_ms));
+        .and_then(|name| operation.translate(name, timeout_ms, may_be_strong));
+    let valid = translated.as_ref().ok();
     let begun = Begun {
-        bucket,
-        key: key.unwrap_or_default(),
-        is_conditional,
-        expected_bytes: request
-            .as_ref()
-            .map_or(0, |request| web.host.buffers.sizes.expect(request)),
+        bucket: operation.bucket,
+        key: name.unwrap_or_default(),
+        is_conditional: valid.is_some_and(|valid| valid.is_conditional),
+        expected_bytes: valid.map_or(0, |valid| web.host.buffers.sizes.expect(&valid.request)),
     };
     let answer = async move {
-        let mut request = request?;
-        if let quorate_wire::Request::Put(write) | quorate_wire::Request::Delete(write) =
-            &mut request
-        {
-            guard_empty_context(web, write, has_context);
-        }
-        if let quorate_wire::Request::Delete(delete) = &mut request {
-            complete_delete(web, principal, delete, has_context).await?;
-        }
+        let mut request = translated?.complete(web, principal).await?;
         let _permit = web.admit(&mut request, principal).await?;
         let pending = web.host.ask(request, principal);
         let op_id = pending.op_id();
@@ -341,10 +402,6 @@ fn begin(
         Ok((response, op_id))
     };
     (begun, answer)
-}
-
-fn invalid(message: impl Into<String>) -> ErrorBody {
-    ErrorBody::new(ErrorCode::InvalidArgument, message)
 }
 
 fn bytes(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Option<Bytes>, ErrorBody> {
@@ -359,124 +416,19 @@ fn bytes(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Option<
     }
 }
 
-fn context(text: &str) -> Result<Bytes, ErrorBody> {
-    let context = Context::from_text(text);
-    let context = context.map(|context| context.as_bytes().clone());
-    context.map_err(|error| ErrorBody::new(ErrorCode::BadContext, error.to_string()))
-}
-
-fn request(
-    operation: BatchOperation,
-    key: Name,
-    timeout_ms: u32,
-) -> Result<quorate_wire::Request, ErrorBody> {
-    operation.check_fields()?;
-    let text = operation.value.as_deref();
-    let base64 = operation.value_base64.as_deref();
-    let mut value = bytes("value", text, base64)?;
-    let contexts = [&operation.context, &operation.if_match];
-    let contexts = contexts.into_iter().filter(|context| context.is_some());
-    let exact = [operation.if_absent, operation.if_version.is_some()];
-    let conditions = contexts.count() + exact.into_iter().filter(|given| *given).count();
-    match operation.op {
-        BatchVerb::Increment => value = Some(operation.by.unwrap_or(1).to_string().into()),
-        BatchVerb::Add | BatchVerb::Renew => value = Some(Bytes::new()),
-        BatchVerb::Get | BatchVerb::Put | BatchVerb::Delete | BatchVerb::Append => {}
-    }
-    if operation.op == BatchVerb::Get {
-        return Ok(quorate_wire::Request::Get(GetRequest {
-            sites: operation.sites()?,
-            bucket: operation.bucket,
-            key: key.key,
-            sort: key.sort,
-            r: operation.r,
-            pr: operation.pr,
-            seen: Vec::new(),
-            timeout_ms,
-            background: false,
-        }));
-    }
-    let deletes = operation.op == BatchVerb::Delete;
-    let write = write(operation, key, value, conditions, timeout_ms)?;
-    Ok(if deletes {
-        quorate_wire::Request::Delete(write)
-    } else {
-        quorate_wire::Request::Put(write)
-    })
-}
-
-fn write(
-    operation: BatchOperation,
-    Name { key, sort }: Name,
-    value: Option<Bytes>,
-    conditions: usize,
-    timeout_ms: u32,
-) -> Result<WriteRequest, ErrorBody> {
-    if conditions > 1 {
-        return Err(invalid(
-            "give one of context, if_match, if_version and if_absent",
-        ));
-    }
-    let condition = match (&operation.if_match, operation.if_absent) {
-        (Some(_), _) => Condition::IfMatch,
-        (None, true) => Condition::IfAbsent,
-        (None, false) => Condition::None,
-    };
-    if operation.retry && operation.op_id.is_none() {
-        return Err(invalid("retry needs the op_id of the first attempt"));
-    }
-    let ttl = operation.ttl.as_deref().map(parse_duration);
-    let ttl = ttl.transpose().map_err(invalid)?;
-    let sites = operation.sites()?;
-    let content_type = operation
-        .content_type
-        .map(quorate_wire::ContentType::try_from)
-        .transpose();
-    // The empty context is that of a read which found no key.
-    let sealed = operation
-        .context
-        .filter(|context| !context.is_empty())
-        .or(operation.if_match);
-    Ok(WriteRequest {
-        bucket: operation.bucket,
-        key,
-        sort,
-        value,
-        content_type: content_type.map_err(|error| invalid(error.to_string()))?,
-        context: sealed.as_deref().map(context).transpose()?,
-        blind: operation.blind,
-        w: operation.w,
-        pw: operation.pw,
-        sites,
-        sloppy: operation.sloppy,
-        op_id: parse_op_id(operation.op_id.as_deref())?,
-        // If the client chose the operation id, this may be a retry, so the node must check for an
-        // earlier attempt.
-        retry: operation.op_id.is_some(),
-        resent: operation.retry,
-        ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
-        condition,
-        update: match operation.op {
-            BatchVerb::Increment => Update::Increment,
-            BatchVerb::Append => Update::Append,
-            BatchVerb::Add => Update::Add,
-            BatchVerb::Renew => Update::Renew,
-            BatchVerb::Get | BatchVerb::Put | BatchVerb::Delete => Update::Set,
-        },
-        if_version: operation.if_version,
-        timeout_ms,
-        ..WriteRequest::default()
-    })
-}
-
 #[cfg(test)]
 mod tests {
+    use quorate_wire::{Condition, Update};
+
     use super::*;
 
     fn parse(json: &str) -> Result<quorate_wire::Request, ErrorCode> {
         let operation: BatchOperation = serde_json::from_str(json).unwrap();
         let key = Bytes::from_static(b"k");
-        request(operation, Name::plain(key), 7).map_err(|error| error.code)
+        let translated = operation.translate(Name::plain(key), 7, |_| false);
+        translated
+            .map(|valid| valid.request)
+            .map_err(|error| error.code)
     }
 
     #[test]

@@ -14,9 +14,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::{
+    body::receive,
     refusal::HttpError,
     web::{Web, WebState},
-    write::receive,
 };
 use crate::view::{self, cluster::BucketView};
 
@@ -147,7 +147,9 @@ pub(super) fn names<T>(path: Names<T>) -> Result<T, HttpError> {
 
 /// Reads a JSON body. An empty one counts as `{}`.
 async fn body<T: DeserializeOwned>(web: &Web, request: Request) -> Result<T, HttpError> {
-    let (body, _held) = receive(web, request).await?;
+    let (head, body) = request.into_parts();
+    let principal = web.principal(&head.headers)?;
+    let (body, _held) = receive(web, &principal, &head.headers, body).await?;
     let json = if body.is_empty() { b"{}" } else { &body[..] };
     serde_json::from_slice(json)
         .map_err(|error| HttpError::bad(format!("the body is wrong: {error}")))

@@ -4,6 +4,8 @@
 //! 503 means that the client may try again. The code in the body tells whether the request may have
 //! been applied: only `unknown_outcome` means that it may.
 
+use std::fmt::Display;
+
 use axum::{
     http::{HeaderName, HeaderValue, StatusCode, header},
     response::{IntoResponse, Response},
@@ -117,6 +119,11 @@ impl HttpError {
         }
         self
     }
+}
+
+/// Returns the error for an invalid input.
+pub(super) fn invalid(why: impl Display) -> ErrorBody {
+    ErrorBody::new(ErrorCode::InvalidArgument, format!("{why}"))
 }
 
 pub(super) const fn status(code: ErrorCode) -> StatusCode {

@@ -1,0 +1,99 @@
+//! Receives the body of a request within the limits of size, time and memory.
+
+use std::time::Duration;
+
+use axum::{
+    body::Body,
+    http::{HeaderMap, StatusCode, header},
+};
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use quorate_core::message::Principal;
+use quorate_wire::{Limit, frame};
+use tokio::{task::yield_now, time::timeout};
+
+use super::{refusal::HttpError, web::Web};
+use crate::{
+    memory::pool::{ByteLease, SMALL_BYTES},
+    net::buffers::{MEMORY_WAIT, no_memory},
+};
+
+/// The maximum size of a request body, which equals the maximum size of a value.
+const BODY_BYTES_MAX: usize = frame::VALUE_BYTES_MAX;
+/// How long a body may take to arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+fn too_long() -> HttpError {
+    let message = format!("a body has at most {BODY_BYTES_MAX} bytes");
+    HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, "invalid_argument", &message)
+        .with(header::CONNECTION, "close")
+}
+
+/// Receives the body of a request, and reserves memory for it.
+pub(super) async fn receive(
+    web: &Web,
+    principal: &Principal,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<(Bytes, ByteLease), HttpError> {
+    let length = headers.get(header::CONTENT_LENGTH);
+    let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+    let length = length.unwrap_or(BODY_BYTES_MAX);
+    if length > BODY_BYTES_MAX {
+        return Err(too_long());
+    }
+    let pool = web.host.buffers.requests.of(&principal.name);
+    let received = timeout(BODY_TIMEOUT, collect(web, pool.charge(0), body, length));
+    let Some(received) = web.stop.run_until_cancelled(Box::pin(received)).await else {
+        return Err(web.refuse(Limit::Draining).into());
+    };
+    received.unwrap_or_else(|_| {
+        let message = "the body took too long to arrive; nothing was applied";
+        let refusal = HttpError::new(StatusCode::REQUEST_TIMEOUT, "unavailable", message);
+        Err(refusal.with(header::CONNECTION, "close"))
+    })
+}
+
+/// Makes `held` grow as the body arrives, so an announcement alone costs nothing. A small body never waits.
+async fn collect(
+    web: &Web,
+    mut held: ByteLease,
+    mut body: Body,
+    length: usize,
+) -> Result<(Bytes, ByteLease), HttpError> {
+    let refuse = |_| HttpError::from(no_memory(Limit::RequestBytesInFlight, &web.host.metrics));
+    let mut whole = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|_| HttpError::bad("the body ended early"))?;
+        // Ignore trailers.
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
+        if BODY_BYTES_MAX < whole.len() + data.len() {
+            return Err(too_long());
+        }
+        let arrived = whole.len() + data.len();
+        if SMALL_BYTES < arrived {
+            timeout(MEMORY_WAIT, held.cover(arrived, length))
+                .await
+                .map_err(refuse)?;
+        }
+        if whole.capacity() < arrived {
+            whole.reserve_exact((4 * arrived).min(length).max(arrived) - whole.len());
+        }
+        whole.extend_from_slice(&data);
+    }
+    held.grow(whole.len().saturating_sub(held.bytes()));
+    Ok((whole.into(), held))
+}
+
+/// Ends the request here if its client has already disconnected, as far as the node can tell.
+///
+/// After a pause of the whole process, the node finds requests whose clients have given up long
+/// ago. Reading a request does not reveal that its connection has been closed; only the next poll
+/// of the sockets does, and then the connection drops this future. So wait for that poll, in a
+/// separate task, because this task is also woken by parts of its body.
+pub(super) async fn client_is_there(web: &Web) {
+    // Ignore a join error, which only means that the node is stopping.
+    let _ = web.tasks.spawn(yield_now()).await;
+}

@@ -1,0 +1,319 @@
+//! A write as an HTTP client states it, and its translation into a request to the node.
+//!
+//! A single request and an operation of a batch only fill in a [`WriteSpec`], so both mean the same. A new
+//! kind of write is a variant of [`WriteKind`] with its row in [`WriteKind::shape`]. The node decides whether
+//! a bucket takes the write.
+
+use bytes::Bytes;
+use quorate_client::{Context, OpId, tools};
+use quorate_core::message::Principal;
+use quorate_wire::{
+    Condition, ErrorBody, ErrorCode, GetRequest, Name, Request, Response, Sites, Update,
+    WriteRequest,
+};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use tokio::time::Instant;
+
+use super::{refusal::invalid, unused, web::Web};
+use crate::view::text::parse_duration;
+
+/// The kind of a write. `increment` adds `by` to a counter, or to a number in a strong bucket. `append`
+/// extends a value in a strong bucket. `add` adds the member `sort` to a set. `renew` sets a new `ttl`.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum WriteKind {
+    Put,
+    Delete,
+    Increment,
+    Append,
+    Add,
+    Renew,
+}
+
+/// What a kind of write sends to the node as its value.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operand {
+    /// The client's value, and its content type.
+    TypedValue,
+    /// The client's value.
+    Value,
+    /// The number `by`.
+    Amount,
+    /// The empty value.
+    Empty,
+    /// No value, which deletes.
+    Tombstone,
+}
+
+/// How a kind of write is translated.
+pub(super) struct WriteShape {
+    /// Begins the error for an input that this kind does not take.
+    subject: &'static str,
+    update: Update,
+    pub(super) operand: Operand,
+}
+
+impl WriteKind {
+    pub(super) const fn shape(self) -> WriteShape {
+        let (subject, update, operand) = match self {
+            Self::Put => ("a put", Update::Set, Operand::TypedValue),
+            Self::Delete => ("a delete", Update::Set, Operand::Tombstone),
+            Self::Increment => (
+                "an increment adds `by`, and",
+                Update::Increment,
+                Operand::Amount,
+            ),
+            Self::Append => ("an append", Update::Append, Operand::Value),
+            Self::Add => (
+                "an add names its member in `sort`, and",
+                Update::Add,
+                Operand::Empty,
+            ),
+            Self::Renew => ("a renewal", Update::Renew, Operand::Empty),
+        };
+        WriteShape {
+            subject,
+            update,
+            operand,
+        }
+    }
+}
+
+impl Operand {
+    /// True if the client supplies the bytes.
+    pub(super) const fn is_value(self) -> bool {
+        matches!(self, Self::TypedValue | Self::Value)
+    }
+}
+
+/// What a client says of the key's present state. It may give one of these, besides the empty context.
+#[derive(Default)]
+pub(super) struct Precondition<'a> {
+    /// The causal context. That of a read which found no key is empty.
+    pub(super) context: Option<&'a str>,
+    pub(super) if_match: Option<&'a str>,
+    pub(super) if_absent: bool,
+    pub(super) if_version: Option<u64>,
+}
+
+impl Precondition<'_> {
+    /// Returns the decoded context, and the condition.
+    pub(super) fn parse(&self) -> Result<(Option<Bytes>, Condition), ErrorBody> {
+        let decode = |text| match Context::from_text(text) {
+            Ok(context) => Ok(Some(context.as_bytes().clone())),
+            Err(error) => Err(ErrorBody::new(ErrorCode::BadContext, error.to_string())),
+        };
+        let context = self.context.filter(|context| !context.is_empty());
+        match (context, self.if_match, self.if_absent, self.if_version) {
+            (None, None, false, _) => Ok((None, Condition::None)),
+            (Some(context), None, false, None) => Ok((decode(context)?, Condition::None)),
+            (None, Some(tag), false, None) => Ok((decode(tag)?, Condition::IfMatch)),
+            (None, None, true, None) => Ok((None, Condition::IfAbsent)),
+            _ => Err(invalid(
+                "give one of context (X-Quorate-Context), if_match (If-Match), if_absent (If-None-Match) \
+                 and if_version",
+            )),
+        }
+    }
+
+    const fn is_missing(&self) -> bool {
+        self.context.is_none() && !self.has_condition()
+    }
+
+    const fn has_condition(&self) -> bool {
+        self.if_match.is_some() || self.if_absent || self.if_version.is_some()
+    }
+}
+
+/// The unchecked inputs of a write. `WriteQuery` describes the options.
+pub(super) struct WriteSpec<'a> {
+    pub(super) kind: WriteKind,
+    pub(super) bucket: &'a str,
+    pub(super) name: Name,
+    pub(super) value: Option<Bytes>,
+    /// The name of the input that held the value, for errors.
+    pub(super) value_input: &'static str,
+    pub(super) content_type: Option<&'a str>,
+    pub(super) by: Option<i64>,
+    pub(super) ttl: Option<&'a str>,
+    pub(super) precondition: Precondition<'a>,
+    pub(super) blind: bool,
+    /// Without one, the node makes the operation id.
+    pub(super) op_id: Option<&'a str>,
+    pub(super) retry: bool,
+    pub(super) w: Option<u8>,
+    pub(super) pw: Option<u8>,
+    pub(super) sites: Option<Sites>,
+    pub(super) sloppy: Option<bool>,
+    pub(super) timeout_ms: u32,
+}
+
+impl WriteSpec<'_> {
+    /// Checks the inputs, and builds the request. `may_be_strong` takes the name of the bucket.
+    pub(super) fn translate(
+        self,
+        may_be_strong: impl FnOnce(&str) -> bool,
+    ) -> Result<Translated, ErrorBody> {
+        self.check_inputs()?;
+        let shape = self.kind.shape();
+        let given = &self.precondition;
+        let (context, mut condition) = given.parse()?;
+        // In a strong bucket, a context is a condition. The empty one has seen no value, so it requires that
+        // there is none. Otherwise, a caller that has lost its context would write unconditionally.
+        if given.context == Some("") && !given.has_condition() && may_be_strong(self.bucket) {
+            condition = Condition::IfAbsent;
+        }
+        let op_id = self
+            .op_id
+            .map(str::parse::<OpId>)
+            .transpose()
+            .map_err(invalid)?;
+        let ttl = self.ttl.map(parse_duration).transpose().map_err(invalid)?;
+        let content_type = self.content_type.map(str::parse).transpose();
+        let write = WriteRequest {
+            bucket: self.bucket.to_owned(),
+            key: self.name.key,
+            sort: self.name.sort,
+            update: shape.update,
+            value: match shape.operand {
+                Operand::TypedValue | Operand::Value => self.value,
+                Operand::Amount => Some(self.by.unwrap_or(1).to_string().into()),
+                Operand::Empty => Some(Bytes::new()),
+                Operand::Tombstone => None,
+            },
+            content_type: content_type.map_err(invalid)?,
+            ttl_ms: ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX)),
+            context,
+            condition,
+            if_version: given.if_version,
+            blind: self.blind,
+            op_id: op_id.map_or_else(Bytes::new, |id| Bytes::copy_from_slice(id.as_bytes())),
+            // If the client chose the operation id, this may be a retry, so the node must check for an
+            // earlier attempt.
+            retry: self.op_id.is_some(),
+            resent: self.retry,
+            w: self.w,
+            pw: self.pw,
+            sites: self.sites,
+            sloppy: self.sloppy,
+            timeout_ms: self.timeout_ms,
+            ..WriteRequest::default()
+        };
+        let deletes = shape.operand == Operand::Tombstone;
+        Ok(Translated {
+            is_conditional: condition != Condition::None || given.if_version.is_some(),
+            needs_read: deletes && !self.blind && given.is_missing(),
+            request: if deletes {
+                Request::Delete(write)
+            } else {
+                Request::Put(write)
+            },
+        })
+    }
+
+    /// Refuses the inputs that this write would ignore.
+    fn check_inputs(&self) -> Result<(), ErrorBody> {
+        let WriteShape {
+            subject, operand, ..
+        } = self.kind.shape();
+        let inputs = [
+            (
+                self.value_input,
+                self.value.is_some() && !operand.is_value(),
+            ),
+            (
+                "content_type",
+                self.content_type.is_some() && operand != Operand::TypedValue,
+            ),
+            ("by", self.by.is_some() && operand != Operand::Amount),
+            ("blind", self.blind && operand != Operand::Tombstone),
+            ("ttl", self.ttl.is_some() && operand == Operand::Tombstone),
+        ];
+        unused::refuse(subject, &inputs)?;
+        if !self.precondition.is_missing() {
+            unused::refuse(
+                "a delete with a context or condition",
+                &[("blind", self.blind)],
+            )?;
+        }
+        if self.retry && self.op_id.is_none() {
+            return Err(invalid(
+                "retry needs the op_id (X-Quorate-Op-Id) of the first attempt",
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// A checked request to the node.
+pub(super) struct Translated {
+    pub(super) request: Request,
+    /// True if a conflict has the status 412.
+    pub(super) is_conditional: bool,
+    /// True for a delete that does not say which values it removes.
+    needs_read: bool,
+}
+
+impl Translated {
+    pub(super) const fn get(get: GetRequest) -> Self {
+        Self {
+            request: Request::Get(get),
+            is_conditional: false,
+            needs_read: false,
+        }
+    }
+
+    /// Returns the request, ready to be sent. After an error, nothing was applied.
+    pub(super) async fn complete(
+        mut self,
+        web: &Web,
+        principal: &Principal,
+    ) -> Result<Request, ErrorBody> {
+        if self.needs_read
+            && let Request::Delete(delete) = &mut self.request
+        {
+            // Boxed, so that a put does not hold the state of this read.
+            Box::pin(read_context(web, principal, delete)).await?;
+        }
+        Ok(self.request)
+    }
+}
+
+/// Reads the key, and gives the delete the context of that read. The read's time is taken off its timeout.
+async fn read_context(
+    web: &Web,
+    principal: &Principal,
+    delete: &mut WriteRequest,
+) -> Result<(), ErrorBody> {
+    let get = Request::Get(GetRequest {
+        bucket: delete.bucket.clone(),
+        key: delete.key.clone(),
+        sort: delete.sort.clone(),
+        sites: delete.sites,
+        timeout_ms: delete.timeout_ms,
+        ..GetRequest::default()
+    });
+    let began = Instant::now();
+    let seen = match web.host.ask_paced(get, principal).await {
+        Ok(Response::Got(seen)) => seen,
+        Ok(Response::Error(error)) => return Err(tools::before_delete(error.into())),
+        Ok(_) | Err(_) => {
+            let message = "the node stopped before it had read the key; nothing was applied";
+            return Err(ErrorBody::new(ErrorCode::Unavailable, message));
+        }
+    };
+    let took_ms = u32::try_from(began.elapsed().as_millis()).unwrap_or(u32::MAX);
+    delete.timeout_ms = delete.timeout_ms.saturating_sub(took_ms).max(1);
+    // Only strong keys have a `version`. A context would be a condition there.
+    if seen.version.is_some() {
+        return Ok(());
+    }
+    if !delete.op_id.is_empty() {
+        let message = "a delete with an operation id needs a context, or its repetition could delete a \
+                       newer value; nothing was applied. Read the key, and give every attempt that context";
+        return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
+    }
+    delete.context = seen.context;
+    Ok(())
+}
