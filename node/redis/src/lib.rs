@@ -8,13 +8,12 @@
 //! In a sorted bucket, each field of a hash and each member of a set is an item with a queue of its own:
 //! [`plan`] splits a command into such steps.
 //!
-//! A [`script`] and an attempt of a [`blocking`] pop are steps in a key's queue, like any command.
+//! A [`script`] and an attempt of a blocking pop are steps in a key's queue, like any command.
 //!
 //! [`rdb`] reads snapshots of Redis and Valkey, for `quorate import`.
 //!
 //! This crate does no IO and reads no clock. The server owns the sockets.
 
-pub mod blocking;
 pub mod command;
 mod commands;
 pub mod glob;

@@ -11,9 +11,11 @@ use quorate_wire::{
 };
 
 use crate::{
-    command::{CommandSpec, Joined, KeyCommand, Scope, Shortcut},
-    commands::{Apply, Env, Replied, Rest, keys},
-    resp::{Reply, Words},
+    command::{
+        CommandSpec, Flag, Handler, InSorted, ItemCommand, Joined, KeyCommand, Shortcut, Split,
+    },
+    commands::{Apply, Env, Replied, Rest, keys, strings},
+    resp::Reply,
     value::{KeyState, Value},
 };
 
@@ -21,15 +23,6 @@ use crate::{
 pub const FIELD: &[u8] = b"h";
 /// The first byte of the sort keys of a set's members.
 pub const MEMBER: &[u8] = b"s";
-
-/// The commands that work on the string of a sorted bucket's key as they do elsewhere.
-const ON_STRINGS: &str = "append bitcount decr decrby delifeq get getbit getdel getrange getset incr incrby \
-                          incrbyfloat mget mset psetex set setbit setex setnx setrange strlen substr";
-/// The commands that read a range of a collection.
-const ON_RANGES: &str =
-    "del exists hgetall hkeys hlen hscan hvals scard smembers sscan touch type unlink";
-/// The commands that may change a counter.
-const ON_COUNTERS: &str = "decr decrby del hdel hincrby incr incrby unlink";
 
 /// The settings of a bucket that decide which commands it takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,10 +59,6 @@ pub fn check_key(key: &[u8]) -> Result<(), Reply> {
     Ok(())
 }
 
-fn is_among(names: &str, name: &str) -> bool {
-    names.split(' ').any(|one| one == name)
-}
-
 impl BucketKind {
     /// Refuses a command that needs all of a key in one value, unless the bucket has such values.
     ///
@@ -77,16 +66,11 @@ impl BucketKind {
     ///
     /// If the bucket is sorted, or has counters.
     pub fn check_plain(self, name: &str) -> Result<(), Reply> {
-        let why = match (self.is_sorted, self.mode) {
-            (true, _) => "a sorted bucket, which changes one member at a time",
-            (false, Mode::Counter) => {
-                "a bucket of counters, which are only incremented and deleted"
-            }
-            (false, Mode::Siblings | Mode::Lww | Mode::Strong) => return Ok(()),
-        };
-        Err(Reply::error(&format!(
-            "'{name}' is not possible in {why}; nothing was applied"
-        )))
+        match (self.is_sorted, self.mode) {
+            (true, _) => Err(not_in_sorted(name)),
+            (false, Mode::Counter) => Err(not_in_counters(name)),
+            (false, Mode::Siblings | Mode::Lww | Mode::Strong) => Ok(()),
+        }
     }
 
     /// Plans a command on keys. `words` are its name and arguments.
@@ -96,109 +80,108 @@ impl BucketKind {
     /// If the bucket does not take the command, or a key or member is too long. All are checked first, so
     /// that no other one has changed by then.
     pub fn plan<'a>(self, command: &'a CommandSpec, words: &'a [Bytes]) -> Result<Plan<'a>, Reply> {
-        let name = command.name;
-        let (apply, stride, joined) = match command.scope {
-            Scope::Key(apply) => (apply, words.len() - 1, None),
-            Scope::Each(apply, stride, joined) => (apply, stride, Some(joined)),
-            Scope::Several | Scope::Server => {
-                return Err(Reply::error("this command has no single key"));
-            }
+        let Handler::Key(apply, split) = command.handler else {
+            return Err(Reply::error("this command has no single key"));
         };
-        words[1..]
-            .iter()
-            .step_by(stride)
-            .try_for_each(|key| check_key(key))?;
-        if self.mode == Mode::Counter && command.writes && !is_among(ON_COUNTERS, name) {
-            Self {
-                is_sorted: false,
-                ..self
+        let parts = split.parts(&words[1..]);
+        parts.clone().try_for_each(|part| check_key(&part[0]))?;
+        if self.mode == Mode::Counter {
+            if command.writes() && !command.has(Flag::Counter) {
+                return Err(not_in_counters(command.name));
             }
-            .check_plain(name)?;
+            if command.has(Flag::Hash) && !self.is_sorted {
+                return Err(Reply::error(
+                    "a hash of counters needs a bucket that is also sorted",
+                ));
+            }
         }
-        if self.mode == Mode::Counter && !self.is_sorted && name.starts_with('h') {
-            return Err(Reply::error(
-                "a hash of counters needs a bucket that is also sorted",
-            ));
+        if self.is_sorted {
+            match command.in_sorted {
+                InSorted::Refused => return Err(not_in_sorted(command.name)),
+                InSorted::Range(_) => return Ok(Plan::Ranges),
+                InSorted::Items(item, split) => {
+                    return self.plan_items(command, item, split, words);
+                }
+                InSorted::Unchanged => {}
+            }
         }
-        if self.is_sorted && is_among(ON_RANGES, name) {
-            return Ok(Plan::Ranges);
-        }
-        if self.is_sorted && !is_among(ON_STRINGS, name) {
-            return self.on_members(command, &words[1], &words[2..]);
-        }
-        let step = move |words: &[Bytes]| {
-            (
-                Name::plain(words[0].clone()),
-                KeyCommand::new(command, apply, words[1..].to_vec()),
-            )
-        };
-        Ok(Plan::Steps(
-            Box::new(words[1..].chunks(stride).map(step)),
-            joined,
-        ))
+        let steps = parts.map(move |part| {
+            let step = command.partial_step(apply, part[1..].to_vec());
+            (Name::plain(part[0].clone()), step)
+        });
+        Ok(Plan::Steps(Box::new(steps), split.joined()))
     }
 
     /// Plans a command on some fields of a hash, or members of a set.
-    fn on_members<'a>(
+    fn plan_items<'a>(
         self,
         command: &'a CommandSpec,
-        key: &'a Bytes,
-        rest: &'a [Bytes],
+        item: ItemCommand,
+        split: Split,
+        words: &'a [Bytes],
     ) -> Result<Plan<'a>, Reply> {
         let name = command.name;
-        // The command on a string that stands for it, the arguments for each member, and the reply.
-        let (same, stride, joined) = match name {
-            "hget" => ("get", 1, None),
-            "hmget" => ("get", 1, Some(Joined::Array)),
-            "hstrlen" => ("strlen", 1, None),
-            "hexists" | "sismember" => ("exists", 1, None),
-            "smismember" => ("exists", 1, Some(Joined::Array)),
-            "hdel" | "srem" => ("del", 1, Some(Joined::Sum)),
-            "hset" => ("set", 2, Some(Joined::Sum)),
-            "hmset" => ("set", 2, Some(Joined::Ok)),
-            "sadd" => ("set", 1, Some(Joined::Sum)),
-            "hincrby" if matches!(self.mode, Mode::Strong | Mode::Counter) => ("incrby", 2, None),
-            "hsetnx" if self.mode == Mode::Strong => ("setnx", 2, None),
-            "hincrbyfloat" if self.mode == Mode::Strong => ("incrbyfloat", 2, None),
-            "hincrby" | "hsetnx" | "hincrbyfloat" => {
-                return Err(Reply::error(&format!(
-                    "'{name}' needs a bucket in strong mode"
-                )));
-            }
-            _ => return self.check_plain(name).map(|()| Plan::Ranges),
-        };
-        if !rest.len().is_multiple_of(stride) {
+        let is_read_modify_write = matches!(
+            item,
+            ItemCommand::IncrBy | ItemCommand::IncrByFloat | ItemCommand::SetNx
+        );
+        if is_read_modify_write && !matches!(self.mode, Mode::Strong | Mode::Counter) {
+            return Err(Reply::error(&format!(
+                "'{name}' needs a bucket in strong mode"
+            )));
+        }
+        let members = &words[2..];
+        if let Split::Each(count, _) = split
+            && !members.len().is_multiple_of(count.into())
+        {
             return Err(Reply::wrong_number(name));
         }
-        let letter = if name.starts_with('h') { FIELD } else { MEMBER };
         let most = SORT_BYTES_MAX - 1;
-        if rest
-            .iter()
-            .step_by(stride)
-            .any(|member| member.len() > most)
-        {
+        if split.parts(members).any(|part| part[0].len() > most) {
             return Err(Reply::error(&format!(
                 "a field or member has at most {most} bytes here"
             )));
         }
-        let step = move |words: &[Bytes]| {
-            let item = Name::new(key.clone(), [letter, &words[0]].concat());
-            let rest = words[1..].to_vec();
-            let step = match same {
-                "set" => Some(by_presence(command, replace, rest)),
-                "exists" => Some(by_presence(command, keys::exists, rest)),
-                _ => KeyCommand::named(same, rest),
-            };
-            (item, step.expect("the table has these commands"))
+        let prefix = if command.has(Flag::Hash) {
+            FIELD
+        } else {
+            MEMBER
         };
-        Ok(Plan::Steps(Box::new(rest.chunks(stride).map(step)), joined))
+        let steps = split.parts(members).map(move |part| {
+            let record = Name::new(words[1].clone(), [prefix, &part[0]].concat());
+            (record, item_step(command, item, &part[1..]))
+        });
+        Ok(Plan::Steps(Box::new(steps), split.joined()))
     }
 }
 
-fn by_presence(command: &CommandSpec, apply: Apply, rest: Words) -> KeyCommand {
-    let mut step = KeyCommand::new(command, apply, rest);
-    step.known = Shortcut::Presence;
-    step
+fn not_in_sorted(name: &str) -> Reply {
+    Reply::error(&format!(
+        "'{name}' is not possible in a sorted bucket, which changes one member at a time; nothing was applied"
+    ))
+}
+
+fn not_in_counters(name: &str) -> Reply {
+    Reply::error(&format!(
+        "'{name}' is not possible in a bucket of counters, which are only incremented and deleted; nothing \
+         was applied"
+    ))
+}
+
+/// Returns the step on the record of one field or member. `rest` are the arguments after its name.
+fn item_step(command: &CommandSpec, item: ItemCommand, rest: &[Bytes]) -> KeyCommand {
+    let step =
+        |apply: Apply, shortcut| KeyCommand::new(apply, rest.to_vec(), command.writes(), shortcut);
+    match item {
+        ItemCommand::Del => step(keys::del, Shortcut::Deletes),
+        ItemCommand::Exists => step(keys::exists, Shortcut::Presence),
+        ItemCommand::Get => step(strings::get, Shortcut::Nothing),
+        ItemCommand::IncrBy => step(strings::incrby, Shortcut::of_incrby(rest)),
+        ItemCommand::IncrByFloat => step(strings::incrbyfloat, Shortcut::Nothing),
+        ItemCommand::Set => step(replace, Shortcut::Presence),
+        ItemCommand::SetNx => step(strings::setnx, Shortcut::Nothing),
+        ItemCommand::StrLen => step(strings::strlen, Shortcut::Nothing),
+    }
 }
 
 /// Writes a field or member, and replies whether it is new. It writes even one that is there, so that an add

@@ -23,7 +23,7 @@ use quorate_wire::{
 };
 
 use crate::{
-    command::{KeyCommand, Shortcut},
+    command::{CausalPut, KeyCommand, Shortcut},
     commands::Env,
     resp::{ARGUMENT_BYTES_MAX, Reply},
     value::{KeyState, Value},
@@ -99,6 +99,8 @@ enum QueuePhase<W> {
     /// One combined increment for all these commands is in progress. The numbers are their individual
     /// amounts.
     Adding(Vec<Submission<W>>, Vec<i64>),
+    /// A put with the client's own context is in progress, alone.
+    Putting(Vec<Submission<W>>),
 }
 
 /// The commands that wait for one key, on this node.
@@ -168,6 +170,7 @@ impl<W> KeyQueue<W> {
             QueuePhase::Idle => None,
             QueuePhase::Reading(jobs)
             | QueuePhase::Writing(jobs, ..)
+            | QueuePhase::Putting(jobs)
             | QueuePhase::Adding(jobs, _) => jobs.first(),
         };
         begun
@@ -254,9 +257,14 @@ impl<W> KeyQueue<W> {
     }
 
     /// Returns how many of the first waiting submissions may share a request. A counter cannot be written
-    /// as a value, so its increments share one only with each other.
+    /// as a value, so its increments share one only with each other. A causal put shares none.
     fn alike(&mut self) -> usize {
         let jobs = &*self.waiting.make_contiguous();
+        let batchable = jobs
+            .iter()
+            .take(JOBS_MAX)
+            .take_while(|job| causal_put(job).is_none());
+        let jobs = &jobs[..batchable.count().max(1)];
         if self.mode != Mode::Counter {
             return jobs.len();
         }
@@ -265,7 +273,6 @@ impl<W> KeyQueue<W> {
             .chunk_by(|a, b| adds(a) == adds(b))
             .next()
             .unwrap_or_default();
-        let alike = &alike[..alike.len().min(JOBS_MAX)];
         let mut counts = (1..=alike.len()).rev();
         counts
             .find(|count| !adds(&alike[0]) || additions(&alike[..*count]).is_some())
@@ -278,6 +285,15 @@ impl<W> KeyQueue<W> {
         env: &mut Env,
         done: &mut Vec<(W, Replies)>,
     ) -> Option<Request> {
+        if let Some(put) = jobs.first().and_then(causal_put).cloned() {
+            self.known = None;
+            self.phase = QueuePhase::Putting(jobs);
+            return Some(Request::Put(WriteRequest {
+                value: Some(put.value),
+                context: put.context,
+                ..self.write()
+            }));
+        }
         let watched = jobs.iter().any(|job| job.watched.is_some());
         if let Some(base) = self.known.take() {
             return self.apply(jobs, base, env, false, done);
@@ -287,7 +303,7 @@ impl<W> KeyQueue<W> {
                 return Some(self.add(jobs, numbers));
             }
             let first = jobs.first().and_then(|job| job.steps.first());
-            if first.is_some_and(|step| step.known == Shortcut::Replaces) {
+            if first.is_some_and(|step| step.shortcut == Shortcut::Replaces) {
                 return self.apply(jobs, Base::default(), env, false, done);
             }
         }
@@ -464,6 +480,14 @@ impl<W> KeyQueue<W> {
                     done.push((job.waiter, Ok(Some(vec![Reply::Integer(sum)]))));
                 }
             }
+            (QueuePhase::Putting(jobs), Response::Written(_)) => {
+                succeed(jobs, &Reply::flag(true), done)
+            }
+            (QueuePhase::Putting(jobs), Response::Error(error))
+                if error.code == ErrorCode::Conflict =>
+            {
+                succeed(jobs, &Reply::flag(false), done);
+            }
             // A concurrent write came first, or the value is not a number. Nothing was applied, so read
             // and retry.
             (
@@ -483,12 +507,14 @@ impl<W> KeyQueue<W> {
             (
                 QueuePhase::Reading(jobs)
                 | QueuePhase::Writing(jobs, ..)
+                | QueuePhase::Putting(jobs)
                 | QueuePhase::Adding(jobs, _),
                 Response::Error(error),
             ) => fail(jobs, &reply_of(&error), done),
             (
                 QueuePhase::Reading(jobs)
                 | QueuePhase::Writing(jobs, ..)
+                | QueuePhase::Putting(jobs)
                 | QueuePhase::Adding(jobs, _),
                 _,
             ) => {
@@ -579,12 +605,12 @@ pub fn attempt(
 fn only_renews<W>(job: &Submission<W>) -> bool {
     job.steps
         .iter()
-        .all(|step| !step.writes || step.known == Shortcut::Renews)
+        .all(|step| !step.writes || step.shortcut == Shortcut::Renews)
 }
 
 /// Returns true if the submission's first command is refused on siblings or a damaged value.
 fn needs_value<W>(job: &Submission<W>, mode: Mode) -> bool {
-    job.steps.first().is_none_or(|step| match step.known {
+    job.steps.first().is_none_or(|step| match step.shortcut {
         Shortcut::Deletes | Shortcut::Presence => false,
         // On a strong key, this command alone would not even read.
         Shortcut::Replaces => mode != Mode::Strong,
@@ -640,7 +666,7 @@ fn after(entry: KeyState, reply: &WriteReply) -> Base {
 /// Returns the amounts to add, if all submissions are single increments with the same sign.
 fn additions<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
     let number = |job: &Submission<W>| match &job.steps[..] {
-        [step] => match step.known {
+        [step] => match step.shortcut {
             Shortcut::Adds(number) => Some(number),
             Shortcut::Nothing
             | Shortcut::Replaces
@@ -656,6 +682,16 @@ fn additions<W>(jobs: &[Submission<W>]) -> Option<Vec<i64>> {
         .try_fold(0_i64, |sum, number| sum.checked_add(*number));
     let one_way = numbers.iter().all(|n| *n >= 0) || numbers.iter().all(|n| *n <= 0);
     sum.filter(|_| one_way).map(|_| numbers)
+}
+
+fn causal_put<W>(job: &Submission<W>) -> Option<&CausalPut> {
+    job.steps.first()?.as_causal_put()
+}
+
+fn succeed<W>(jobs: Vec<Submission<W>>, reply: &Reply, done: &mut Vec<(W, Replies)>) {
+    for job in jobs {
+        done.push((job.waiter, Ok(Some(vec![reply.clone()]))));
+    }
 }
 
 /// Fails these commands and transactions with `error`. Those that only read never get the error

@@ -9,7 +9,9 @@
 //! | module | task |
 //! |---|---|
 //! | `connection` | reads commands, and writes their replies in order |
-//! | `session` | checks and dispatches commands; holds a connection's user, database and transaction |
+//! | `session` | checks commands; holds a connection's user, database and transaction |
+//! | `rights` | checks the right that a command's row names |
+//! | `dispatch` | calls the handler that a command's row names |
 //! | `input`, `outbox` | the bytes before they are parsed, and the replies before they are written |
 //! | `order` | which pipelined commands may run at the same time |
 //! | `transaction`, `exec` | what `MULTI` may queue, and how `EXEC` runs it |
@@ -42,6 +44,7 @@ mod command_info;
 mod connection;
 mod cursors;
 mod database;
+mod dispatch;
 mod exec;
 mod fair_cache;
 mod front;

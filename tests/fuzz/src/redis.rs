@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_harness::workspace;
 use quorate_redis::{
     Env,
-    command::{COMMANDS, KeyCommand, Scope, find},
+    command::{COMMANDS, find},
     rdb::{SnapshotEntry, SnapshotReader, Target},
     resp::{Encoder, Parser, Reply, Words},
     script::{Call, Script},
@@ -25,10 +25,10 @@ pub(crate) fn resp(input: &[u8]) -> Option<()> {
     let mut state = KeyState::default();
     for words in whole.0 {
         let Ok(command) = find(&words) else { continue };
-        let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
+        let Some(step) = words.get(2..).and_then(|rest| command.step(rest)) else {
             continue;
         };
-        encode(KeyCommand::new(command, apply, words[2..].to_vec()).run(&mut state, &mut env()));
+        encode(step.run(&mut state, &mut env()));
         check_storable(&state)?;
     }
     whole.1.is_none().then_some(())

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_redis::{
     Env,
-    command::{KeyCommand, Scope, find},
+    command::{KeyCommand, find},
     queue::{KeyQueue, Replies, Submission, TIMEOUT_MS},
     resp::{Reply, Words},
 };
@@ -95,10 +95,9 @@ fn words(action: &Action) -> Words {
 fn step(action: &Action) -> KeyCommand {
     let words = words(action);
     let command = find(&words).expect("the command exists");
-    let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
-        unreachable!("{} is about one key", command.name)
-    };
-    KeyCommand::new(command, apply, words[2..].to_vec())
+    command
+        .step(&words[2..])
+        .expect("the command is about one key")
 }
 
 /// Translates a Redis reply for the linearizability checker. Returns `None` if the reply does not show the

@@ -10,11 +10,7 @@ use proptest::prelude::*;
 use quorate_wire::Version;
 
 use super::*;
-use crate::{
-    Deadline,
-    command::{Scope, find},
-    resp::Encoder,
-};
+use crate::{Deadline, command::find, resp::Encoder};
 
 const VALUE_BYTES_MAX: usize = 10_000;
 
@@ -93,12 +89,9 @@ impl Register {
 fn job(waiter: usize, text: &str) -> Submission<usize> {
     let words: Vec<Bytes> = text.split(' ').map(|word| word.to_owned().into()).collect();
     let command = find(&words).unwrap();
-    let (Scope::Key(apply) | Scope::Each(apply, ..)) = command.scope else {
-        panic!("{text} is not about one key");
-    };
     Submission {
         waiter,
-        steps: vec![KeyCommand::new(command, apply, words[2..].to_vec())],
+        steps: vec![command.step(&words[2..]).unwrap()],
         watched: None,
     }
 }
@@ -123,6 +116,32 @@ fn with_siblings_a_new_expiry_is_a_renewal_and_a_racing_delete_wins() {
         let deleted = Response::Error(ErrorBody::new(ErrorCode::NotFound, "no value"));
         assert_eq!(queue.advance(Some(deleted), &mut env).ask, Some(read));
     }
+}
+
+#[test]
+fn a_causal_put_keeps_its_position_in_the_queue_and_is_sent_alone() {
+    let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
+    queue.push(job(0, "set k a"));
+    queue.push(Submission {
+        waiter: 1,
+        steps: vec![KeyCommand::causal_put("b".into(), Some("seen".into()))],
+        watched: None,
+    });
+    queue.push(job(2, "append k c"));
+    let mut register = Register::default();
+    let mut puts = Vec::new();
+    let mut answer = None;
+    while let Some(request) = queue.advance(answer, &mut Env::new(1)).ask {
+        answer = Some(register.answer(&request));
+        if let Request::Put(put) = request {
+            puts.push((put.value.unwrap(), put.context));
+        }
+    }
+    let seen = Some("seen".into());
+    assert_eq!(
+        puts,
+        [("a".into(), None), ("b".into(), seen), ("bc".into(), None)]
+    );
 }
 
 /// Runs commands one after the other.

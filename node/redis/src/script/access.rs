@@ -8,19 +8,14 @@ use super::{
     meter::{Allowance, MEMORY, Meter, STEP_BYTES},
 };
 use crate::{
-    command::{self, KeyCommand, Scope},
-    commands::{Env, no_time, parse_float},
+    command::{self, BlockingPop, CommandSpec, Cost, Handler, KeyCommand, ServerCommand},
+    commands::{Env, no_time},
     resp::Reply,
     value::{KeyState, Value},
 };
 
 /// The maximum number of commands that a script calls.
 const CALLS_MAX: usize = 100_000;
-/// The commands of the server that read or write other keys.
-const ON_OTHER_KEYS: &str =
-    "copy dbsize flushall flushdb keys randomkey scan sdiff sinter sintercard sunion";
-/// A script cannot wait, so a blocking pop acts as the command without the `b`.
-const BLOCKING: [&str; 4] = ["blpop", "brpop", "bzpopmax", "bzpopmin"];
 
 /// A script's access to its key.
 pub(super) struct Access {
@@ -90,10 +85,6 @@ impl Access {
     }
 
     fn command(&mut self, words: &[Bytes], meter: &mut Meter) -> Result<Reply> {
-        let is_called = |name: &&str| words[0].eq_ignore_ascii_case(name.as_bytes());
-        if let Some(name) = BLOCKING.into_iter().find(is_called) {
-            return self.pop(name, &words[1..], meter);
-        }
         let command = match command::find(words) {
             Ok(command) => command,
             Err(Reply::Error(error)) if error.starts_with("ERR unknown") => {
@@ -101,42 +92,60 @@ impl Access {
             }
             Err(_) => return Ok(wrong_number()),
         };
-        let name = command.name;
-        let (apply, stride, joined) = if let Scope::Key(apply) = command.scope {
-            (apply, words.len() - 1, None)
-        } else if let Scope::Each(apply, stride, joined) = command.scope {
-            (apply, stride, Some(joined))
-        } else if matches!(command.scope, Scope::Several)
-            || ON_OTHER_KEYS.split(' ').any(|other| other == name)
-        {
-            return Err(refuse(&format!("'{name}' works on several"), meter));
-        } else {
-            return Ok(self.without_key(name, &words[1..]));
-        };
-        self.check_keys(words[1..].iter().step_by(stride), meter)?;
-        if command.writes && !self.writes {
-            return Ok(Reply::error(
-                "Write commands are not allowed from read-only scripts.",
-            ));
+        let rest = &words[1..];
+        let is_forbidden = command.writes() && !self.writes;
+        match command.handler {
+            Handler::Key(apply, split) => {
+                self.check_keys(split.parts(rest).map(|part| &part[0]), meter)?;
+                if is_forbidden {
+                    return Ok(read_only());
+                }
+                let mut replies = Vec::new();
+                for part in split.parts(rest) {
+                    let step = command.partial_step(apply, part[1..].to_vec());
+                    replies.push(self.run(&step, self.cost(command, &part[1..]), meter)?);
+                }
+                Ok(match split.joined() {
+                    Some(joined) => command::join(replies, joined, false),
+                    None => replies.swap_remove(0),
+                })
+            }
+            // A script cannot wait, so a blocking pop makes one attempt.
+            Handler::Pop(pop) => {
+                self.check_keys(command.keys_of(words).into_iter().flatten(), meter)?;
+                if let Err(error) = BlockingPop::arguments(rest) {
+                    return Ok(error);
+                }
+                if is_forbidden {
+                    return Ok(read_only());
+                }
+                self.run(
+                    &pop.attempt(rest[0].clone()),
+                    self.cost(command, &[]),
+                    meter,
+                )
+            }
+            Handler::Keyspace(_) | Handler::CrossKey => Err(refuse(
+                &format!("'{}' works on several", command.name),
+                meter,
+            )),
+            Handler::Server(command) => Ok(self.without_key(command, rest)),
+            Handler::Script(_) | Handler::Exec | Handler::Subscription(_) => Ok(not_allowed()),
         }
-        let mut replies = Vec::new();
-        for part in words[1..].chunks(stride) {
-            meter.spend(self.cost(name, &part[1..]))?;
-            let step = KeyCommand::new(command, apply, part[1..].to_vec());
-            replies.push(step.run(&mut self.state, &mut self.env));
-        }
+    }
+
+    fn run(&mut self, step: &KeyCommand, cost: usize, meter: &mut Meter) -> Result<Reply> {
+        meter.spend(cost)?;
+        let reply = step.run(&mut self.state, &mut self.env);
         // `SETRANGE` and `SETBIT` make a large string from short arguments.
         if matches!(&self.state.value, Some(Value::String(bytes)) if bytes.len() > MEMORY) {
             return Err(meter.out_of_memory());
         }
-        Ok(match joined {
-            Some(joined) => command::join(replies, joined, false),
-            None => replies.swap_remove(0),
-        })
+        Ok(reply)
     }
 
     /// Estimates the steps of a command. Most commands go through the whole value.
-    fn cost(&self, name: &str, rest: &[Bytes]) -> usize {
+    fn cost(&self, command: &CommandSpec, rest: &[Bytes]) -> usize {
         let (elements, bytes) = match &self.state.value {
             None => (0, 0),
             Some(Value::String(bytes)) => (0, bytes.len()),
@@ -145,11 +154,11 @@ impl Access {
             Some(Value::Sorted(members)) => (members.len(), members.keys().map(Bytes::len).sum()),
             Some(Value::List(elements)) => (elements.len(), elements.iter().map(Bytes::len).sum()),
         };
-        let passes = match name {
+        let passes = match command.cost {
             // Each byte of a pattern may be tried on each byte of a name.
-            "hscan" | "sscan" | "zscan" => rest.iter().map(Bytes::len).sum(),
-            "bitcount" => 64,
-            _ => 1,
+            Cost::Pattern => rest.iter().map(Bytes::len).sum(),
+            Cost::Bits => 64,
+            Cost::Linear | Cost::Offset | Cost::Count => 1,
         };
         elements + bytes.saturating_mul(passes) / STEP_BYTES
     }
@@ -166,50 +175,26 @@ impl Access {
         Err(refuse(&format!("this one touched '{other}'"), meter))
     }
 
-    /// A blocking pop. `rest` has its keys and its timeout.
-    fn pop(&mut self, name: &'static str, rest: &[Bytes], meter: &mut Meter) -> Result<Reply> {
-        let [keys @ .., timeout] = rest else {
-            return Ok(wrong_number());
-        };
-        let Some(key) = keys.first() else {
-            return Ok(wrong_number());
-        };
-        self.check_keys(keys.iter(), meter)?;
-        match parse_float(timeout) {
-            None => return Ok(Reply::error("timeout is not a float or out of range")),
-            Some(seconds) if seconds < 0.0 => return Ok(Reply::error("timeout is negative")),
-            Some(_) => {}
-        }
-        let popped = self.command(&[Bytes::from(&name[1..]), key.clone()], meter)?;
-        let items = if let Reply::Array(items) = popped {
-            items
-        } else if let Reply::Bulk(_) = popped {
-            vec![popped]
-        } else if let Reply::Error(_) = popped {
-            return Ok(popped);
-        } else {
-            Vec::new()
-        };
-        if items.is_empty() {
-            return Ok(Reply::NilArray);
-        }
-        Ok(Reply::Array(
-            [vec![Reply::Bulk(key.clone())], items].concat(),
-        ))
-    }
-
-    fn without_key(&self, name: &str, rest: &[Bytes]) -> Reply {
-        match (name, rest) {
-            ("ping", []) => Reply::Simple("PONG"),
-            ("ping" | "echo", [text]) => Reply::Bulk(text.clone()),
-            ("ping", _) => wrong_number(),
-            ("time", _) => self.env.time_ms.map_or_else(no_time, |now_ms| {
+    fn without_key(&self, command: ServerCommand, rest: &[Bytes]) -> Reply {
+        match (command, rest) {
+            (ServerCommand::Ping, []) => Reply::Simple("PONG"),
+            (ServerCommand::Ping | ServerCommand::Echo, [text]) => Reply::Bulk(text.clone()),
+            (ServerCommand::Ping, _) => wrong_number(),
+            (ServerCommand::Time, _) => self.env.time_ms.map_or_else(no_time, |now_ms| {
                 let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
                 Reply::Array(parts.map(|part| Reply::text(part.to_string())).into())
             }),
-            _ => Reply::error("This Redis command is not allowed from script"),
+            _ => not_allowed(),
         }
     }
+}
+
+fn not_allowed() -> Reply {
+    Reply::error("This Redis command is not allowed from script")
+}
+
+fn read_only() -> Reply {
+    Reply::error("Write commands are not allowed from read-only scripts.")
 }
 
 fn wrong_number() -> Reply {

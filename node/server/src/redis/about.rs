@@ -1,14 +1,9 @@
-//! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `INFO`.
+//! Commands about the connection and the server, such as `HELLO`, `CLIENT`, `CONFIG` and `TIME`.
 
 use bytes::Bytes;
 use quorate_redis::{glob::Glob, no_time, resp::Reply};
 
-use super::{
-    command_info,
-    front::Front,
-    info::{REDIS_VERSION, info},
-    topology,
-};
+use super::{front::Front, info::REDIS_VERSION};
 
 /// The maximum length of a connection's name, in bytes.
 const NAME_BYTES_MAX: usize = 1 << 10;
@@ -50,11 +45,6 @@ impl Who {
     }
 }
 
-/// True for the commands that clients mix into pipelines, and whose replies do not depend on the data.
-pub(super) fn is_about(name: &str) -> bool {
-    matches!(name, "asking" | "client" | "echo" | "ping")
-}
-
 /// The settings that `CONFIG GET` reports.
 const SETTINGS: [(&str, &str); 8] = [
     ("appendfsync", "always"),
@@ -87,36 +77,21 @@ pub(super) fn ping(front: &Front, database: Option<u32>, rest: &[Bytes]) -> Resu
     front.standing.check(database).map(|()| reply)
 }
 
-/// Returns the reply to a command that needs no keys, or `None` for any other command.
-pub(super) fn answer(
-    who: &mut Who,
-    front: &Front,
-    name: &str,
-    rest: &[Bytes],
-) -> Option<Result<Reply, Reply>> {
-    Some(match name {
-        "echo" => Ok(Reply::Bulk(rest[0].clone())),
-        "time" => front.host.time_ms().ok_or_else(no_time).map(|now_ms| {
-            let seconds = now_ms / 1_000;
-            let micros = now_ms % 1_000 * 1_000;
-            let parts = [seconds, micros].map(|part| Reply::text(part.to_string()));
-            Reply::Array(parts.into())
-        }),
-        "client" => client(who, rest),
-        "command" => command_info::answer(rest),
-        "config" => config(rest),
-        "info" => Ok(Reply::text(info(front, rest))),
-        "cluster" => topology::cluster(front, rest),
-        "sentinel" => topology::sentinel(front, rest),
-        "role" => Ok(topology::role()),
-        "wait" => topology::wait(front, who.database, rest),
-        // Every node serves every key, for reading and for writing, so these modes change nothing.
-        "asking" | "readonly" | "readwrite" => Ok(Reply::OK),
-        // No functions are stored, so flushing them succeeds.
-        "function" if rest[0].eq_ignore_ascii_case(b"flush") => Ok(Reply::OK),
-        "function" => Err(Reply::error("functions are not supported; use EVAL")),
-        _ => return None,
-    })
+/// Answers `TIME` with the cluster's time: seconds and microseconds.
+pub(super) fn time(front: &Front) -> Result<Reply, Reply> {
+    let now_ms = front.host.time_ms().ok_or_else(no_time)?;
+    let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
+    Ok(Reply::Array(
+        parts.map(|part| Reply::text(part.to_string())).into(),
+    ))
+}
+
+/// Answers `FUNCTION`. No functions are stored, so flushing them succeeds.
+pub(super) fn function(rest: &[Bytes]) -> Result<Reply, Reply> {
+    if rest[0].eq_ignore_ascii_case(b"flush") {
+        return Ok(Reply::OK);
+    }
+    Err(Reply::error("functions are not supported; use EVAL"))
 }
 
 /// The answer to `HELLO`.
@@ -139,7 +114,7 @@ fn excerpt(word: &[u8]) -> String {
     String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned()
 }
 
-fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
     let id = i64::try_from(who.id).unwrap_or(i64::MAX);
     let described = |who: &Who| {
         format!(
@@ -169,7 +144,7 @@ fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
     }
 }
 
-fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn config(rest: &[Bytes]) -> Result<Reply, Reply> {
     match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
         (b"get", patterns) if patterns.len() > PATTERNS_MAX => Err(Reply::error(&format!(
             "CONFIG GET takes at most {PATTERNS_MAX} patterns"

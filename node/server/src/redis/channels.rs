@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_redis::{glob::Glob, resp::Reply};
+use quorate_redis::{command::Topic, glob::Glob, resp::Reply};
 use quorate_wire::Limit;
 use tokio::{
     sync::mpsc,
@@ -51,36 +51,24 @@ const MATCHING_THREADS: usize = 2;
 /// After this many bytes of messages, a publisher lets the connections of the subscribers run.
 const BURST_BYTES: u64 = 64 << 10;
 
-/// The kind of a subscription. Each kind has its own names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Topic {
-    Channel,
-    Pattern,
-    Shard,
+/// Refuses a name that is too long.
+pub(super) fn check_name(topic: Topic, name: &[u8]) -> Result<(), Reply> {
+    let (what, max) = match topic {
+        Topic::Channel | Topic::Shard => ("channel's name", CHANNEL_BYTES_MAX),
+        Topic::Pattern => ("pattern", PATTERN_BYTES_MAX),
+    };
+    if name.len() > max {
+        let message = format!("a {what} has at most {max} bytes; nothing was applied");
+        return Err(Reply::error(&message));
+    }
+    Ok(())
 }
 
-impl Topic {
-    /// Refuses a name that is too long.
-    pub(super) fn check(self, name: &[u8]) -> Result<(), Reply> {
-        let (what, max) = match self {
-            Self::Channel | Self::Shard => ("channel's name", CHANNEL_BYTES_MAX),
-            Self::Pattern => ("pattern", PATTERN_BYTES_MAX),
-        };
-        if name.len() > max {
-            let message = format!("a {what} has at most {max} bytes; nothing was applied");
-            return Err(Reply::error(&message));
-        }
-        Ok(())
-    }
-
-    /// Returns the bytes for which a subscription counts.
-    fn weight(self, name: &[u8]) -> usize {
-        match self {
-            Self::Channel | Self::Shard => SUBSCRIPTION_BYTES + name.len(),
-            Self::Pattern => {
-                SUBSCRIPTION_BYTES + PATTERN_WEIGHT * name.len().max(PATTERN_BYTES_MIN)
-            }
-        }
+/// Returns the bytes for which a subscription counts.
+fn weight_of(topic: Topic, name: &[u8]) -> usize {
+    match topic {
+        Topic::Channel | Topic::Shard => SUBSCRIPTION_BYTES + name.len(),
+        Topic::Pattern => SUBSCRIPTION_BYTES + PATTERN_WEIGHT * name.len().max(PATTERN_BYTES_MIN),
     }
 }
 
@@ -259,7 +247,7 @@ impl Channels {
         topic: Topic,
         names: &BTreeSet<Bytes>,
     ) -> Result<(), Reply> {
-        let weight: usize = names.iter().map(|name| topic.weight(name)).sum();
+        let weight: usize = names.iter().map(|name| weight_of(topic, name)).sum();
         let table = &mut *self.table();
         let of_user = self.subscribed.of(user);
         let is_greedy = of_user.used() + weight > self.subscribed.max() / SUBSCRIPTION_PARTS;
@@ -293,7 +281,10 @@ impl Channels {
                 table.pattern_bytes += name.len();
             }
             let at = subscribers.partition_point(|(other, _)| other.id < mailbox.id);
-            subscribers.insert(at, (mailbox.clone(), of_user.charge(topic.weight(name))));
+            subscribers.insert(
+                at,
+                (mailbox.clone(), of_user.charge(weight_of(topic, name))),
+            );
         }
         Ok(())
     }
@@ -316,7 +307,7 @@ impl Channels {
         };
         subscribers.remove(at);
         subscribers.shrink_to(2 * subscribers.len());
-        *held -= topic.weight(name);
+        *held -= weight_of(topic, name);
         if subscribers.is_empty() {
             names.remove(name);
             if topic == Topic::Pattern {
@@ -332,13 +323,12 @@ impl Channels {
         &self,
         host: &Host,
         user: &str,
-        name: &str,
+        topic: Topic,
         rest: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let [channel, payload] = rest else {
-            return Err(Reply::wrong_number(name));
-        };
-        Topic::Channel.check(channel)?;
+        let channel = &rest[0];
+        let payload = &rest[1];
+        check_name(topic, channel)?;
         if payload.len() > PAYLOAD_BYTES_MAX {
             return Err(Reply::error(&format!(
                 "a message has at most {PAYLOAD_BYTES_MAX} bytes; nothing was published. Store the \
@@ -346,7 +336,7 @@ impl Channels {
             )));
         }
         let message = Published {
-            is_sharded: name == "spublish",
+            is_sharded: topic == Topic::Shard,
             channel: channel.clone(),
             payload: payload.clone(),
         };

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_redis::{
     ScanOptions,
-    command::{CommandSpec, Joined, Scope, join},
+    command::{CommandSpec, DEL, Handler, InSorted, Joined, RangeCommand, Split, join},
     plan::{FIELD, MEMBER},
     queue::{TIMEOUT_MS, conflict, reply_of},
     resp::Reply,
@@ -79,45 +79,46 @@ impl RedisSession {
         command: &CommandSpec,
         words: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let Scope::Each(_, _, joined) = command.scope else {
-            return self
-                .range(database, command.name, &words[0], &words[1..])
-                .await;
+        let Handler::Key(_, Split::Each(_, joined)) = command.handler else {
+            return self.range(database, command, &words[0], &words[1..]).await;
         };
-        let replies = self.each(database, command.name, words).await;
-        Ok(join(replies, joined, command.writes))
+        let replies = self.each(database, command, words).await;
+        Ok(join(replies, joined, command.writes()))
     }
 
     /// Runs a command on one collection.
     pub(super) async fn range(
         &self,
         database: &Database,
-        name: &str,
+        command: &CommandSpec,
         key: &Bytes,
         rest: &[Bytes],
     ) -> Result<Reply, Reply> {
         let pages = |prefix| self.pages(database, key, prefix, PAGE);
-        match name {
-            "del" | "unlink" => self.delete(database, key).await,
-            "exists" | "touch" => Ok(Reply::flag(self.first(database, key).await?.is_some())),
-            "type" => Ok(Reply::Simple(match self.first(database, key).await? {
+        let InSorted::Range(command) = command.in_sorted else {
+            return Err(Reply::error("this command reads no range"));
+        };
+        match command {
+            RangeCommand::Del => self.delete(database, key).await,
+            RangeCommand::Exists => Ok(Reply::flag(self.first(database, key).await?.is_some())),
+            RangeCommand::Type => Ok(Reply::Simple(match self.first(database, key).await? {
                 None => "none",
                 Some(sort) if sort.starts_with(FIELD) => "hash",
                 Some(sort) if sort.starts_with(MEMBER) => "set",
                 Some(_) => "string",
             })),
-            "hlen" => count(pages(FIELD)).await,
-            "scard" => count(pages(MEMBER)).await,
-            "hscan" => self.scan_page(pages(FIELD), rest, true).await,
-            "sscan" => self.scan_page(pages(MEMBER), rest, false).await,
-            "smembers" => all(pages(MEMBER), |item| Ok(Reply::Bulk(member(item))))
+            RangeCommand::HLen => count(pages(FIELD)).await,
+            RangeCommand::SCard => count(pages(MEMBER)).await,
+            RangeCommand::HScan => self.scan_page(pages(FIELD), rest, true).await,
+            RangeCommand::SScan => self.scan_page(pages(MEMBER), rest, false).await,
+            RangeCommand::SMembers => all(pages(MEMBER), |item| Ok(Reply::Bulk(member(item))))
                 .await
                 .map(Reply::Set),
-            "hkeys" => all(pages(FIELD), |item| Ok(Reply::Bulk(member(item))))
+            RangeCommand::HKeys => all(pages(FIELD), |item| Ok(Reply::Bulk(member(item))))
                 .await
                 .map(Reply::Array),
-            "hvals" => all(pages(FIELD), value).await.map(Reply::Array),
-            _ => all(pages(FIELD), |item| {
+            RangeCommand::HVals => all(pages(FIELD), value).await.map(Reply::Array),
+            RangeCommand::HGetAll => all(pages(FIELD), |item| {
                 Ok((Reply::Bulk(member(item)), value(item)?))
             })
             .await
@@ -187,7 +188,7 @@ impl RedisSession {
                 Ok(None) => return Ok(Reply::flag(has_deleted)),
                 Err(error) => break error,
             };
-            let replies = self.run_on(database, "del", items.collect()).await;
+            let replies = self.run_on(database, &DEL, items.collect()).await;
             let joined = join(replies, Joined::Sum, true);
             let Reply::Integer(count) = joined else {
                 break joined;

@@ -3,44 +3,9 @@
 
 use bytes::Bytes;
 use quorate_redis::{
-    command::{COMMANDS, CommandSpec, Scope, find},
+    command::{COMMANDS, CommandSpec, Handler, KeyPositions, find, lookup},
     resp::Reply,
 };
-
-/// Which words of a command are keys. The name is word 0.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum KeyWords {
-    None,
-    /// Every `step`th word from the first argument to `last`. A negative `last` counts from the end.
-    Range {
-        last: i8,
-        step: u8,
-    },
-    /// The word at this place is the number of the keys that follow it.
-    Counted(u8),
-}
-
-fn key_words(command: &CommandSpec) -> KeyWords {
-    let until = |last| KeyWords::Range { last, step: 1 };
-    match (command.name, command.scope) {
-        ("eval" | "eval_ro" | "evalsha" | "evalsha_ro", _) => KeyWords::Counted(2),
-        ("sintercard" | "lmpop" | "zmpop", _) => KeyWords::Counted(1),
-        ("blpop" | "brpop" | "bzpopmax" | "bzpopmin", _) => until(-2),
-        (
-            "blmove" | "brpoplpush" | "copy" | "lmove" | "rename" | "renamenx" | "rpoplpush"
-            | "smove",
-            _,
-        ) => until(2),
-        ("msetnx", _) => KeyWords::Range { last: -1, step: 2 },
-        ("sdiff" | "sinter" | "sunion" | "watch", _) | (_, Scope::Several) => until(-1),
-        ("quorate.get" | "quorate.put", _) | (_, Scope::Key(_)) => until(1),
-        (_, Scope::Each(_, step, _)) => KeyWords::Range {
-            last: -1,
-            step: u8::try_from(step).unwrap_or(1),
-        },
-        (_, Scope::Server) => KeyWords::None,
-    }
-}
 
 fn map<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
     Reply::Map(
@@ -53,9 +18,9 @@ fn map<const N: usize>(fields: [(&str, Reply); N]) -> Reply {
 /// Returns the key specification: the word at which the search for keys begins, and how it goes on.
 fn key_spec(command: &CommandSpec) -> Option<Reply> {
     let number = |number: i8| Reply::Integer(number.into());
-    let (index, kind, spec) = match key_words(command) {
-        KeyWords::None => return None,
-        KeyWords::Range { last, step } => {
+    let (index, kind, spec) = match command.keys {
+        KeyPositions::None => return None,
+        KeyPositions::Range { last, step } => {
             // Here a last key that does not count from the end counts from the first key.
             let last = if last < 0 { last } else { last - 1 };
             let step = Reply::Integer(step.into());
@@ -66,7 +31,7 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
             ];
             (1, "range", spec)
         }
-        KeyWords::Counted(at) => {
+        KeyPositions::Counted(at) => {
             let spec = [("keynumidx", 0), ("firstkey", 1), ("keystep", 1)];
             (
                 at,
@@ -77,7 +42,7 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
     };
     let typed = |kind, spec| map([("type", Reply::text(kind)), ("spec", spec)]);
     let index = map([("index", Reply::Integer(index.into()))]);
-    let access = if command.writes { "RW" } else { "RO" };
+    let access = if command.writes() { "RW" } else { "RO" };
     Some(map([
         ("flags", Reply::Set(vec![Reply::Simple(access)])),
         ("begin_search", typed("index", index)),
@@ -86,22 +51,19 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
 }
 
 fn described(command: &CommandSpec) -> Reply {
-    let keys = key_words(command);
-    let mut flags = Vec::new();
-    let mut categories = Vec::new();
-    if command.writes {
+    let keys = command.keys;
+    let (mut flags, mut categories) = (Vec::new(), Vec::new());
+    if command.writes() {
         flags.push(Reply::Simple("write"));
         categories.push(Reply::Simple("@write"));
-    } else if keys != KeyWords::None
-        || matches!(command.name, "dbsize" | "keys" | "randomkey" | "scan")
-    {
+    } else if keys != KeyPositions::None || matches!(command.handler, Handler::Keyspace(_)) {
         flags.push(Reply::Simple("readonly"));
         categories.push(Reply::Simple("@read"));
     }
     let (first, last, step) = match keys {
-        KeyWords::None => (0, 0, 0),
-        KeyWords::Range { last, step } => (1, last, step),
-        KeyWords::Counted(_) => {
+        KeyPositions::None => (0, 0, 0),
+        KeyPositions::Range { last, step } => (1, last, step),
+        KeyPositions::Counted(_) => {
             flags.push(Reply::Simple("movablekeys"));
             (0, 0, 0)
         }
@@ -122,36 +84,14 @@ fn described(command: &CommandSpec) -> Reply {
     ])
 }
 
-/// Returns the keys among the words of a command. `None` if the number of keys is not valid.
-fn keys_among(keys: KeyWords, words: &[Bytes]) -> Option<Vec<&Bytes>> {
-    match keys {
-        KeyWords::None => Some(Vec::new()),
-        KeyWords::Range { last, step } => {
-            let from_end = || words.len().checked_add_signed(last.into());
-            let last = usize::try_from(last).ok().or_else(from_end)?;
-            Some(words.get(1..=last)?.iter().step_by(step.into()).collect())
-        }
-        KeyWords::Counted(at) => {
-            let (count, rest) = words.get(usize::from(at)..)?.split_first()?;
-            let count: usize = std::str::from_utf8(count).ok()?.parse().ok()?;
-            Some(rest.get(..count)?.iter().collect())
-        }
-    }
-}
-
-/// Returns the keys of a command. `None` if their number is not valid.
-pub(super) fn keys_of<'a>(command: &CommandSpec, words: &'a [Bytes]) -> Option<Vec<&'a Bytes>> {
-    keys_among(key_words(command), words)
-}
-
 /// Answers `COMMAND GETKEYS`. Clients recognize the errors by their words.
 fn get_keys(words: &[Bytes]) -> Result<Reply, Reply> {
     let invalid = || Reply::error("Invalid arguments specified for command");
-    let keys = match key_words(find(words).map_err(|_| invalid())?) {
-        KeyWords::None => return Err(Reply::error("The command has no key arguments")),
-        keys @ (KeyWords::Range { .. } | KeyWords::Counted(_)) => keys,
-    };
-    Ok(Reply::strings(keys_among(keys, words).ok_or_else(invalid)?))
+    let command = find(words).map_err(|_| invalid())?;
+    if command.keys == KeyPositions::None {
+        return Err(Reply::error("The command has no key arguments"));
+    }
+    Ok(Reply::strings(command.keys_of(words).ok_or_else(invalid)?))
 }
 
 /// Answers `COMMAND`.
@@ -160,11 +100,7 @@ pub(super) fn answer(rest: &[Bytes]) -> Result<Reply, Reply> {
     let Some((what, words)) = rest.split_first() else {
         return Ok(all());
     };
-    let of = |name: &Bytes| {
-        let mut all = COMMANDS.iter();
-        let found = all.find(|command| name.eq_ignore_ascii_case(command.name.as_bytes()));
-        found.map_or(Reply::Nil, described)
-    };
+    let of = |name: &Bytes| lookup(name).map_or(Reply::Nil, described);
     match (&what.to_ascii_lowercase()[..], words) {
         (b"count", []) => Ok(Reply::count(COMMANDS.len())),
         (b"info", []) => Ok(all()),
@@ -227,17 +163,7 @@ mod tests {
             ("eval s 1 a b", "a"),
             ("evalsha s 0 a", ""),
         ] {
-            let name = line.split(' ').next().unwrap();
-            let command = CommandSpec {
-                name,
-                ..*find(&words("PING")).unwrap()
-            };
-            let line = words(line);
-            let keys = words(keys);
-            assert_eq!(
-                keys_among(key_words(&command), &line),
-                Some(keys.iter().collect())
-            );
+            assert_eq!(get_keys(&words(line)), Ok(Reply::strings(&words(keys))));
         }
     }
 

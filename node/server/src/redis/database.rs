@@ -6,13 +6,16 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use quorate_client::Context;
 use quorate_core::{message::Role, serve::listing_position};
 use quorate_redis::{
-    command::{self, Joined, KeyCommand, join},
+    command::{
+        CommandSpec, DEL, Joined, KeyCommand, KeyspaceCommand, SMEMBERS, SetOperation, TYPE, join,
+    },
     glob::Glob,
+    plan::check_key,
     queue::{TIMEOUT_MS, conflicting, reply_of},
     resp::{Reply, held_by},
 };
 use quorate_wire::{
-    ErrorCode, GetReply, GetRequest, KeysRequest, Name, Request, Response, WriteRequest,
+    GetReply, GetRequest, KeysRequest, Name, Request, Response,
     name::{self, KEY_BYTES_MAX},
 };
 use tokio::time::timeout;
@@ -83,32 +86,35 @@ fn is_pace(option: &Bytes) -> bool {
 
 impl RedisSession {
     /// Runs a Redis command on several or all keys. The connection's earlier commands must have finished.
-    pub(super) async fn whole(&self, name: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn on_keyspace(
+        &self,
+        command: KeyspaceCommand,
+        rest: &[Bytes],
+    ) -> Result<Reply, Reply> {
         let database = self.database().await?;
-        match name {
-            "dbsize" => self.size(&database).await,
-            "keys" => Ok(Reply::strings(&self.all(&database, &rest[0]).await?)),
-            "scan" => self.scan(&database, rest).await,
-            "randomkey" => self.random_key(&database).await,
-            "flushdb" | "flushall" if !matches!(rest, [] | [_]) || !rest.iter().all(is_pace) => {
+        match command {
+            KeyspaceCommand::DbSize => self.size(&database).await,
+            KeyspaceCommand::Keys => Ok(Reply::strings(&self.all(&database, &rest[0]).await?)),
+            KeyspaceCommand::Scan => self.scan(&database, rest).await,
+            KeyspaceCommand::RandomKey => self.random_key(&database).await,
+            KeyspaceCommand::FlushDb | KeyspaceCommand::FlushAll
+                if !matches!(rest, [] | [_]) || !rest.iter().all(is_pace) =>
+            {
                 Err(syntax())
             }
-            "flushdb" => self.flush(&database).await,
-            "flushall" => {
+            KeyspaceCommand::FlushDb => self.flush(&database).await,
+            KeyspaceCommand::FlushAll => {
                 for number in self.front.keys.used(&self.caller).await? {
                     let database = self.numbered(number, Role::Write).await?;
                     self.flush(&database).await?;
                 }
                 Ok(Reply::OK)
             }
-            "copy" => self.copy(&database, rest).await,
-            "memory" => self.memory(&database, rest).await,
-            "object" => self.object(&database, rest).await,
-            "sdiff" | "sinter" | "sunion" => self.unite(&database, name, rest, usize::MAX).await,
-            "sintercard" => self.count_common(&database, rest).await,
-            "quorate.get" => self.get_all(&database, rest[0].clone()).await,
-            "quorate.put" => self.put_merged(&database, rest).await,
-            _ => Err(Reply::error(&format!("'{name}' is not supported"))),
+            KeyspaceCommand::Copy => self.copy(&database, rest).await,
+            KeyspaceCommand::Combine(operation) => {
+                self.combine(&database, operation, rest, usize::MAX).await
+            }
+            KeyspaceCommand::SInterCard => self.count_common(&database, rest).await,
         }
     }
 
@@ -291,7 +297,7 @@ impl RedisSession {
         let (keys, next) = self.after(database, from, limit).await?;
         let mut keys = self.matching(keys, pattern).await;
         if let Some(kind) = kind {
-            let kinds = self.each(database, "type", &keys).await;
+            let kinds = self.each(database, &TYPE, &keys).await;
             if let Some(error) = kinds.iter().find(|kind| matches!(kind, Reply::Error(_))) {
                 return Err(error.clone());
             }
@@ -314,20 +320,25 @@ impl RedisSession {
         Ok(Reply::Array(vec![next, Reply::strings(&keys)]))
     }
 
-    /// Runs the Redis command `name` on each key, with the key as its only argument. Stops at an error.
-    pub(super) async fn each(&self, database: &Database, name: &str, keys: &[Bytes]) -> Vec<Reply> {
+    /// Runs a command on each key, with the key as its only argument. Stops at an error.
+    pub(super) async fn each(
+        &self,
+        database: &Database,
+        command: &CommandSpec,
+        keys: &[Bytes],
+    ) -> Vec<Reply> {
         if !database.kind.is_sorted {
             return self
                 .run_on(
                     database,
-                    name,
+                    command,
                     keys.iter().cloned().map(Name::plain).collect(),
                 )
                 .await;
         }
         let mut replies = Vec::with_capacity(keys.len());
         for key in keys {
-            match self.range(database, name, key, &[]).await {
+            match self.range(database, command, key, &[]).await {
                 Ok(reply) => replies.push(reply),
                 Err(error) => {
                     replies.push(error);
@@ -374,7 +385,7 @@ impl RedisSession {
         loop {
             match self.page(database, from, PAGE).await {
                 Ok(page) => {
-                    replies.extend(self.each(database, "del", &page.keys).await);
+                    replies.extend(self.each(database, &DEL, &page.keys).await);
                     from = page.next;
                 }
                 Err(error) => replies.push(error),
@@ -402,20 +413,6 @@ impl RedisSession {
             return Err(unexpected());
         };
         Ok(reply)
-    }
-
-    /// Sends a write directly to the node, bypassing the key's queue of Redis commands. If the write's
-    /// condition fails, the reply is 0.
-    async fn write(&self, write: WriteRequest) -> Result<Reply, Reply> {
-        let write = WriteRequest {
-            timeout_ms: TIMEOUT_MS,
-            ..write
-        };
-        match self.front.keys.ask(&self.caller, Request::Put(write)).await {
-            Ok(_) => Ok(Reply::Integer(1)),
-            Err(error) if error.code == ErrorCode::Conflict => Ok(Reply::Integer(0)),
-            Err(error) => Err(reply_of(&error)),
-        }
     }
 
     /// `COPY FROM TO [DB N] [REPLACE]`: one atomic step on each of the two keys.
@@ -462,7 +459,8 @@ impl RedisSession {
     }
 
     /// `MEMORY USAGE KEY`: the bytes that each replica stores for a key.
-    async fn memory(&self, database: &Database, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn memory(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let database = &self.database().await?;
         let (true, Some(key)) = (is(&rest[0], "usage"), rest.get(1)) else {
             return Err(Reply::error("only MEMORY USAGE is supported"));
         };
@@ -472,7 +470,8 @@ impl RedisSession {
         Ok(values.next().map_or(Reply::Nil, bytes))
     }
 
-    async fn object(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn object(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let database = &self.database().await?;
         let [what, key] = rest else {
             return Err(Reply::wrong_number("object"));
         };
@@ -480,7 +479,7 @@ impl RedisSession {
             let message = "only OBJECT ENCODING and OBJECT REFCOUNT are supported";
             return Err(Reply::error(message));
         }
-        let kind = self.each(database, "type", std::slice::from_ref(key)).await;
+        let kind = self.each(database, &TYPE, std::slice::from_ref(key)).await;
         let encoding = match kind.first() {
             None | Some(Reply::Simple("none")) => return Ok(Reply::Nil),
             Some(Reply::Simple("string")) => "raw",
@@ -496,10 +495,10 @@ impl RedisSession {
         })
     }
 
-    async fn unite(
+    async fn combine(
         &self,
         database: &Arc<Database>,
-        name: &str,
+        operation: SetOperation,
         keys: &[Bytes],
         most: usize,
     ) -> Result<Reply, Reply> {
@@ -507,19 +506,18 @@ impl RedisSession {
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
             self.in_time()?;
-            sets.extend(self.each(database, "smembers", key).await);
+            sets.extend(self.each(database, &SMEMBERS, key).await);
             let most = if count == keys.len() {
                 most
             } else {
                 usize::MAX
             };
-            let name = name.to_owned();
-            let united = self
+            let combined = self
                 .front
                 .keys
                 .rations
-                .compute(&self.caller.user, move || command::unite(&name, sets, most));
-            sets = vec![united.await?];
+                .compute(&self.caller.user, move || operation.apply(sets, most));
+            sets = vec![combined.await?];
             self.front.check_reply(sets[0].bytes())?;
         }
         sets.pop().ok_or_else(unexpected)
@@ -546,7 +544,9 @@ impl RedisSession {
             }
             _ => return Err(syntax()),
         };
-        let common = self.unite(database, "sinter", keys, most).await?;
+        let common = self
+            .combine(database, SetOperation::Intersection, keys, most)
+            .await?;
         let Reply::Set(members) = common else {
             return Err(unexpected());
         };
@@ -554,8 +554,9 @@ impl RedisSession {
     }
 
     /// `QUORATE.GET KEY`: all values, and the context that a write needs to replace them.
-    async fn get_all(&self, database: &Database, key: Bytes) -> Result<Reply, Reply> {
-        let found = self.read(database, key).await?;
+    pub(super) async fn get_siblings(&self, key: &Bytes) -> Result<Reply, Reply> {
+        let database = &self.database().await?;
+        let found = self.read(database, key.clone()).await?;
         let values: Vec<Bytes> = found.siblings.into_iter().filter_map(|v| v.value).collect();
         let context = found
             .context
@@ -569,7 +570,8 @@ impl RedisSession {
     }
 
     /// `QUORATE.PUT KEY VALUE [CONTEXT]`: replaces the values that the context covers.
-    async fn put_merged(&self, database: &Database, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn causal_put(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+        let database = &self.database().await?;
         let (key, value, context) = match rest {
             [key, value] => (key, value, None),
             [key, value, text] => {
@@ -581,13 +583,13 @@ impl RedisSession {
             }
             _ => return Err(syntax()),
         };
-        self.write(WriteRequest {
-            bucket: database.bucket.clone(),
-            key: key.clone(),
-            value: Some(value.clone()),
-            context,
-            ..WriteRequest::default()
-        })
-        .await
+        check_key(key)?;
+        let name = Name::plain(key.clone());
+        let steps = vec![KeyCommand::causal_put(value.clone(), context)];
+        let receiver = self
+            .front
+            .keys
+            .submit(&self.caller, database, name, steps, None);
+        Ok(one(receiver).await)
     }
 }

@@ -1,22 +1,22 @@
-//! `WATCH` and `EXEC`.
+//! `MULTI`, `DISCARD`, `WATCH` and `EXEC`.
 
 use std::mem::take;
 
 use bytes::Bytes;
 use quorate_redis::{
-    blocking::BlockingPop,
-    command::{KeyCommand, Scope},
+    command::{BlockingPop, CommandSpec, Handler, KeyCommand},
     plan::check_key,
     resp::Reply,
 };
 use quorate_wire::Name;
 
 use super::{
+    dispatch::Nesting,
     keys::Database,
     outbox::{PendingReply, replies},
     rights::database_role,
     session::RedisSession,
-    transaction::{Queued, Transaction, Watch, several_keys},
+    transaction::{Queued, Transaction, Watch, not_in_transaction, several_keys},
 };
 use crate::memory::pool::ByteLease;
 
@@ -28,6 +28,22 @@ fn is_failure(reply: &Reply) -> bool {
 }
 
 impl RedisSession {
+    pub(super) fn multi(&mut self) -> Result<Reply, Reply> {
+        if self.transaction.is_some() {
+            return Err(Reply::error("MULTI calls can not be nested"));
+        }
+        self.transaction = Some(Transaction::default());
+        Ok(Reply::OK)
+    }
+
+    pub(super) fn discard(&mut self) -> Result<Reply, Reply> {
+        if self.transaction.take().is_none() {
+            return Err(Reply::error("DISCARD without MULTI"));
+        }
+        self.watch = Watch::Nothing;
+        Ok(Reply::OK)
+    }
+
     pub(super) async fn watch(&mut self, keys: &[Bytes]) -> Result<Reply, Reply> {
         if self.transaction.is_some() {
             return Err(Reply::error("WATCH inside MULTI is not allowed"));
@@ -197,16 +213,9 @@ impl RedisSession {
         room: &mut usize,
         held: &mut ByteLease,
     ) -> Reply {
-        let begun = match (
-            self.may_go_on(*room, held).await,
-            BlockingPop::named(command.name),
-        ) {
-            (Err(error), _) => Err(error),
-            (Ok(()), Some(pop)) => self
-                .pop(pop, command.name, &words[1..], false)
-                .await
-                .map(PendingReply::Ready),
-            (Ok(()), None) => self.begin(command, &words).await,
+        let begun = match self.may_go_on(*room, held).await {
+            Ok(()) => self.dispatch(command, &words, Nesting::InTransaction).await,
+            Err(error) => Err(error),
         };
         let (reply, _) = begun.unwrap_or_else(PendingReply::Ready).reply().await;
         held.grow(reply.bytes());
@@ -228,21 +237,29 @@ impl RedisSession {
     async fn steps(&self, database: &Database, queued: &[Queued]) -> Vec<KeyCommand> {
         let mut steps = Vec::with_capacity(queued.len());
         for Queued { command, words, .. } in queued.iter().filter(|one| one.key.is_some()) {
-            let step = match (command.scope, BlockingPop::named(command.name)) {
-                (Scope::Key(apply) | Scope::Each(apply, ..), _) => database
-                    .check_expiry(command.name)
-                    .map(|()| KeyCommand::whole(command, apply, words[2..].to_vec())),
-                (_, Some(pop)) => {
-                    BlockingPop::arguments(&words[1..]).map(|_| pop.attempt(words[1].clone()))
-                }
-                (_, None) => self
-                    .script(command.name, &words[1..])
-                    .await
-                    .map(|(_, step)| step),
-            };
+            let step = self.step(database, command, &words[1..]).await;
             let failing = |error: Reply| KeyCommand::custom(false, 0, move |_, _| error.clone());
             steps.push(step.unwrap_or_else(failing));
         }
         steps
+    }
+
+    async fn step(
+        &self,
+        database: &Database,
+        command: &CommandSpec,
+        rest: &[Bytes],
+    ) -> Result<KeyCommand, Reply> {
+        database.check_expiry(command)?;
+        if let Handler::Pop(pop) = command.handler {
+            BlockingPop::arguments(rest).map(|_| pop.attempt(rest[0].clone()))
+        } else if let Handler::Script(source) = command.handler {
+            let (_, step) = self.script(command, source, rest).await?;
+            Ok(step)
+        } else {
+            command
+                .step(&rest[1..])
+                .ok_or_else(|| not_in_transaction(command))
+        }
     }
 }

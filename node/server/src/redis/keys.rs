@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_core::message::Principal;
 use quorate_redis::{
     Env,
-    command::KeyCommand,
+    command::{CommandSpec, Flag, KeyCommand},
     plan::BucketKind,
     queue::{KeyQueue, Submission, TIMEOUT_MS, attempt, reply_of},
     resp::Reply,
@@ -54,8 +54,8 @@ pub(super) struct Database {
 
 impl Database {
     /// Refuses a command that cannot keep its promise because of the bucket's time to live.
-    pub(super) fn check_expiry(&self, name: &str) -> Result<(), Reply> {
-        if self.ttl_ms.is_some() && name == "persist" {
+    pub(super) fn check_expiry(&self, command: &CommandSpec) -> Result<(), Reply> {
+        if self.ttl_ms.is_some() && command.has(Flag::Persists) {
             let message = format!("bucket {} has a ttl, so every key expires", self.bucket);
             return Err(Reply::error(&message));
         }

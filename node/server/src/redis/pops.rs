@@ -11,8 +11,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use quorate_core::message::Role;
 use quorate_redis::{
-    blocking::BlockingPop,
-    command::KeyCommand,
+    command::{BlockingPop, KeyCommand},
     plan::check_key,
     queue::reply_of,
     resp::{Reply, held_by},
@@ -80,7 +79,7 @@ impl RedisSession {
             return Ok(Reply::NilArray);
         }
         let _blocked = Blocked::count(&self.front.stats.blocked);
-        self.wait_and_pop(&database, pop, name, keys, wait).await
+        self.wait_and_pop(&database, pop, keys, wait).await
     }
 
     /// Returns the element or an error, or `None` if the key is empty. A pop that `may_wait` takes nothing
@@ -114,7 +113,6 @@ impl RedisSession {
         &self,
         database: &Database,
         pop: BlockingPop,
-        name: &str,
         keys: &[Bytes],
         wait: Option<Duration>,
     ) -> Result<Reply, Reply> {
@@ -124,12 +122,7 @@ impl RedisSession {
             let too_many = || reply_of(&no_memory(Limit::Waiters, &front.host.metrics));
             let place = front
                 .lines
-                .join(
-                    &self.caller.user,
-                    &database.bucket,
-                    key,
-                    name.starts_with("bz"),
-                )
+                .join(&self.caller.user, &database.bucket, key, pop.is_zset())
                 .ok_or_else(too_many)?;
             places.push(place.ready(&front.keys, &self.caller, &front.standing, false));
         }

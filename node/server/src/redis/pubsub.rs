@@ -3,21 +3,15 @@
 use std::{collections::BTreeSet, future::pending, iter, sync::Arc};
 
 use bytes::Bytes;
-use quorate_redis::resp::Reply;
+use quorate_redis::{
+    command::{CommandSpec, Flag, SubscriptionChange, Topic},
+    resp::Reply,
+};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::channels::{Channels, Letter, Mailbox, Topic};
+use super::channels::{Channels, Letter, Mailbox, check_name};
 
-/// The commands that change subscriptions: each one's name and topic, and whether it subscribes.
-const COMMANDS: [(&str, Topic, bool); 6] = [
-    ("subscribe", Topic::Channel, true),
-    ("unsubscribe", Topic::Channel, false),
-    ("psubscribe", Topic::Pattern, true),
-    ("punsubscribe", Topic::Pattern, false),
-    ("ssubscribe", Topic::Shard, true),
-    ("sunsubscribe", Topic::Shard, false),
-];
 /// The most names in one command. Its confirmations are in memory all at once.
 const NAMES_MAX: usize = 16 << 10;
 
@@ -47,11 +41,6 @@ impl Subscriber {
         }
     }
 
-    /// True for the names of the commands that [`run`](Self::run) takes.
-    pub(super) fn runs(name: &str) -> bool {
-        COMMANDS.iter().any(|(known, ..)| *known == name)
-    }
-
     /// Returns the subscribed channels and patterns.
     pub(super) fn names(&self) -> impl Iterator<Item = &Bytes> {
         self.names.iter().flatten()
@@ -63,10 +52,11 @@ impl Subscriber {
 
     /// Returns the error for a command that a subscribed RESP2 connection may not send: its client could not
     /// tell the reply from a message. RESP3 allows all commands.
-    pub(super) fn refusal(&self, name: &str) -> Option<Reply> {
-        if !self.is_subscribed() || Self::runs(name) || matches!(name, "ping" | "quit" | "reset") {
+    pub(super) fn refusal(&self, command: &CommandSpec) -> Option<Reply> {
+        if !self.is_subscribed() || command.has(Flag::Subscribed) {
             return None;
         }
+        let name = command.name;
         // Client libraries recognise this error by its words.
         Some(Reply::error(&format!(
             "Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
@@ -104,16 +94,20 @@ impl Subscriber {
     ///
     /// When a client unsubscribes, the waiting messages come first: after the confirmation, it would take
     /// them for the replies to its next commands.
-    pub(super) fn run(&mut self, name: &str, rest: &[Bytes]) -> Result<Vec<Reply>, Reply> {
-        let command = COMMANDS.into_iter().find(|(known, ..)| *known == name);
-        let (name, topic, subscribes) = command.ok_or_else(|| Reply::error("unknown command"))?;
+    pub(super) fn run(
+        &mut self,
+        name: &'static str,
+        change: SubscriptionChange,
+        rest: &[Bytes],
+    ) -> Result<Vec<Reply>, Reply> {
         if rest.len() > NAMES_MAX {
             let message = format!("'{name}' takes at most {NAMES_MAX} names; nothing was applied");
             return Err(Reply::error(&message));
         }
-        if subscribes {
-            return self.subscribe(name, topic, rest);
-        }
+        let topic = match change {
+            SubscriptionChange::Subscribe(topic) => return self.subscribe(name, topic, rest),
+            SubscriptionChange::Unsubscribe(topic) => topic,
+        };
         let names = match rest {
             [] => self.names[topic as usize].iter().cloned().collect(),
             _ => rest.to_vec(),
@@ -156,7 +150,7 @@ impl Subscriber {
         topic: Topic,
         names: &[Bytes],
     ) -> Result<Vec<Reply>, Reply> {
-        names.iter().try_for_each(|name| topic.check(name))?;
+        names.iter().try_for_each(|name| check_name(topic, name))?;
         let new = names
             .iter()
             .filter(|name| !self.names[topic as usize].contains(*name));

@@ -1,4 +1,4 @@
-//! Says which right each Redis command needs. The table of access decides who has it.
+//! Authorizes Redis commands. The table of commands names the right; the access table says who has it.
 //!
 //! Connections share the queues of keys, which act as the node itself. So the session must check each
 //! command before it reaches a queue, or the cache of databases.
@@ -19,56 +19,19 @@ use quorate_redis::{
 };
 use quorate_wire::ErrorBody;
 
-/// What a command reaches.
-enum CommandReach<'a> {
-    /// No data and no messages.
-    Connection,
-    /// The selected database, with this role.
-    Database(Role),
-    AllDatabases,
-    /// These channels, or patterns of channels.
-    Channels(&'a [Bytes]),
-}
-
-const fn role_of(command: &CommandSpec) -> Role {
-    if command.writes {
+fn role_of(command: &CommandSpec, words: &[Bytes]) -> Role {
+    let may_write_elsewhere = command.scope == Scope::SourceDatabase && words.len() > 3;
+    if command.writes() && !may_write_elsewhere {
         Role::Write
     } else {
         Role::Read
     }
 }
 
-/// A command that is not named here counts as one on the database, so a new one is not open by mistake.
-fn reach<'a>(command: &CommandSpec, words: &'a [Bytes]) -> CommandReach<'a> {
-    if !matches!(command.scope, Scope::Server) {
-        return CommandReach::Database(role_of(command));
-    }
-    let is_verb = |verb: &str| words[1].eq_ignore_ascii_case(verb.as_bytes());
-    match command.name {
-        "flushall" => CommandReach::AllDatabases,
-        // The destination is checked when its number has been parsed.
-        "copy" if words.len() > 3 => CommandReach::Database(Role::Read),
-        "publish" | "spublish" => CommandReach::Channels(&words[1..2]),
-        "subscribe" | "psubscribe" | "ssubscribe" => CommandReach::Channels(&words[1..]),
-        "pubsub" if is_verb("numsub") || is_verb("shardnumsub") => {
-            CommandReach::Channels(&words[2..])
-        }
-        "asking" | "auth" | "client" | "cluster" | "command" | "config" | "discard" | "echo"
-        | "exec" | "function" | "hello" | "info" | "multi" | "ping" | "pubsub" | "punsubscribe"
-        | "quit" | "readonly" | "readwrite" | "reset" | "role" | "script" | "select"
-        | "sentinel" | "sunsubscribe" | "time" | "unsubscribe" | "unwatch" => {
-            CommandReach::Connection
-        }
-        _ => CommandReach::Database(role_of(command)),
-    }
-}
-
 /// Returns the role that a command needs on the selected database, if it uses that.
 pub(super) fn database_role(command: &CommandSpec, words: &[Bytes]) -> Option<Role> {
-    match reach(command, words) {
-        CommandReach::Database(role) => Some(role),
-        CommandReach::Connection | CommandReach::AllDatabases | CommandReach::Channels(_) => None,
-    }
+    matches!(command.scope, Scope::Database | Scope::SourceDatabase)
+        .then(|| role_of(command, words))
 }
 
 /// Refuses a command that the user may not run. `bucket` is that of the selected database.
@@ -79,16 +42,23 @@ pub(super) fn check_command(
     command: &CommandSpec,
     words: &[Bytes],
 ) -> Result<(), Reply> {
-    let role = role_of(command);
-    let checked = match reach(command, words) {
-        CommandReach::Connection => access.check(user, Right::new(role, Resource::Public)),
-        CommandReach::Database(role) => {
-            access.check(user, Right::new(role, Resource::Bucket(bucket)))
-        }
-        CommandReach::AllDatabases => access.check(user, Right::new(role, Resource::Cluster)),
-        CommandReach::Channels(names) => names
+    let role = role_of(command, words);
+    let check = |resource| access.check(user, Right::new(role, resource));
+    let check_channels = |names: &[Bytes]| {
+        names
             .iter()
-            .try_for_each(|name| check_channel(access, user, role, name)),
+            .try_for_each(|name| check_channel(access, user, role, name))
+    };
+    let is_subcommand = |name: &str| words[1].eq_ignore_ascii_case(name.as_bytes());
+    let checked = match command.scope {
+        Scope::Database | Scope::SourceDatabase => check(Resource::Bucket(bucket)),
+        Scope::AllDatabases => check(Resource::Cluster),
+        Scope::FirstChannel => check_channels(&words[1..2]),
+        Scope::Channels => check_channels(&words[1..]),
+        Scope::NumSub if is_subcommand("numsub") || is_subcommand("shardnumsub") => {
+            check_channels(&words[2..])
+        }
+        Scope::NumSub | Scope::Public => check(Resource::Public),
     };
     // Libraries recognise this error by its first words.
     checked.map_err(|why| {

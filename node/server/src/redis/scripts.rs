@@ -13,7 +13,7 @@ use bytes::Bytes;
 use quorate_core::message::Role;
 use quorate_redis::{
     Deadline,
-    command::KeyCommand,
+    command::{CommandSpec, KeyCommand, ScriptSource},
     queue::reply_of,
     resp::{ARGUMENT_BYTES_MAX, Reply},
     script::{Call, Script, sha_of},
@@ -123,11 +123,6 @@ impl Scripts {
         Self(Mutex::new(FairCache::new(CACHE_BYTES)))
     }
 
-    /// True for `EVAL` and its other forms.
-    pub(super) fn runs(name: &str) -> bool {
-        name.starts_with("eval")
-    }
-
     fn cache(&self) -> MutexGuard<'_, ScriptCache> {
         self.0.lock().expect("a panic ends the process")
     }
@@ -160,7 +155,8 @@ impl Scripts {
         &self,
         keys: &KeyQueues,
         user: &str,
-        name: &str,
+        command: &CommandSpec,
+        source: ScriptSource,
         rest: &[Bytes],
     ) -> Result<Call, Reply> {
         let count = std::str::from_utf8(&rest[1])
@@ -171,7 +167,7 @@ impl Scripts {
             usize::try_from(count).map_err(|_| Reply::error("Number of keys can't be negative"))?;
         let too_many = || Reply::error("Number of keys can't be greater than number of args");
         let (names, args) = rest[2..].split_at_checked(count).ok_or_else(too_many)?;
-        let script = if name.starts_with("evalsha") {
+        let script = if source == ScriptSource::Sha {
             let unknown =
                 || Reply::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned());
             self.find(user, &rest[0]).ok_or_else(unknown)?
@@ -182,7 +178,7 @@ impl Scripts {
             script,
             keys: names.to_vec(),
             args: args.to_vec(),
-            read_only: name.ends_with("_ro"),
+            read_only: !command.writes(),
         })
     }
 

@@ -1,4 +1,4 @@
-//! Checks and dispatches the commands of one connection, and keeps its user, database, protocol version
+//! Checks and orders the commands of one connection, and keeps its user, database, protocol version
 //! and transaction.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -9,9 +9,8 @@ use quorate_core::{
     message::{Principal, Role},
 };
 use quorate_redis::{
-    blocking::BlockingPop,
-    command::{CommandSpec, Joined, KeyCommand, Scope, find, join},
-    plan::{Plan, Steps, check_key},
+    command::{CommandSpec, Flag, Handler, KeyCommand, ScriptSource, ServerCommand, find},
+    plan::{Steps, check_key},
     queue::reply_of,
     resp::{Reply, Words, detached, held_by},
 };
@@ -22,15 +21,14 @@ use tokio_util::sync::CancellationToken;
 use super::{
     about::{self, Who},
     caller::{RedisCaller, abandoned},
-    command_info::keys_of,
     front::Front,
     keys::Database,
     order::Footprint,
     outbox::{Outbox, Over, PendingReply, Stalls, one},
     pubsub::Subscriber,
     rights,
-    scripts::{Scripts, SlowTime},
-    transaction::{QueuedBytes, Transaction, Watch, several_keys},
+    scripts::SlowTime,
+    transaction::{QueuedBytes, Transaction, Watch},
 };
 use crate::{
     access::{
@@ -163,7 +161,7 @@ impl RedisSession {
         if let Some(open) = self
             .transaction
             .as_mut()
-            .filter(|_| !is_immediate(command.name))
+            .filter(|_| !command.has(Flag::Immediate))
         {
             let queued = open.push(command, words, &self.watch, self.front.multi);
             open.is_broken |= queued.is_err();
@@ -171,33 +169,30 @@ impl RedisSession {
                 .answer(queued.err().unwrap_or(Reply::Simple("QUEUED")))
                 .await;
         }
-        if Subscriber::runs(command.name) {
-            let replies = self.subscriber.run(command.name, &words[1..]);
+        if let Handler::Subscription(change) = command.handler {
+            let replies = self.subscriber.run(command.name, change, &words[1..]);
             for reply in replies.unwrap_or_else(|refusal| vec![refusal]) {
                 self.answer(reply).await?;
             }
             return Ok(());
         }
-        if BlockingPop::named(command.name).is_some() && held_by(&words[1..]) <= BLOCKED_BYTES_MAX {
+        if matches!(command.handler, Handler::Pop(_)) && held_by(&words[1..]) <= BLOCKED_BYTES_MAX {
             words = detached(&words);
         }
         self.await_turn(command, &words).await?;
         if self.caller.ended.is_cancelled() {
             return Err(Over);
         }
-        self.is_query = !command.writes && command.name != "exec";
+        self.is_query = !command.writes() && !matches!(command.handler, Handler::Exec);
         self.database_role = rights::database_role(command, &words);
         self.began = Instant::now();
-        // Boxed, so that an idle connection does not hold the state of every command.
-        let begun = match command.name {
-            "exec" => Box::pin(self.execute()).await,
-            _ => self.begin(command, &words).await,
-        };
+        let begun = self.start(command, &words).await;
         let reply = begun
             .inspect_err(|error| self.audit_refusal(&words, error))
             .unwrap_or_else(PendingReply::Ready);
         self.outbox.send(self.who.version, reply).await?;
-        if command.name == "quit" || self.caller.ended.is_cancelled() {
+        let quits = matches!(command.handler, Handler::Server(ServerCommand::Quit));
+        if quits || self.caller.ended.is_cancelled() {
             return Err(Over);
         }
         Ok(())
@@ -217,7 +212,7 @@ impl RedisSession {
     }
 
     fn check_channel(&self, name: &[u8]) -> Result<(), Reply> {
-        let user = self.user.as_ref().ok_or_else(unknown_user)?;
+        let user = self.principal()?;
         rights::check_channel(&self.front.host.access(), user, Role::Read, name)
             .map_err(|why| reply_of(&why))
     }
@@ -241,7 +236,7 @@ impl RedisSession {
 
     /// Fails if the user may not act on this database with `role`.
     pub(super) fn check_database(&self, number: u32, role: Role) -> Result<(), Reply> {
-        let user = self.user.as_ref().ok_or_else(unknown_user)?;
+        let user = self.principal()?;
         let right = Right::new(role, Resource::Bucket(self.front.keys.bucket_name(number)));
         self.front
             .host
@@ -251,7 +246,7 @@ impl RedisSession {
     }
 
     /// Runs `PUBSUB`, and leaves out the channels that the user may not read.
-    async fn describe_channels(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) async fn describe_channels(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
         let mut reply = self
             .front
             .channels
@@ -271,17 +266,16 @@ impl RedisSession {
         words: &[Bytes],
     ) -> Result<&'static CommandSpec, Reply> {
         // A transaction must fail as a whole, so its scripts are refused when they are queued.
-        if self.user.is_some() && Scripts::runs(command.name) {
+        if self.user.is_some() && matches!(command.handler, Handler::Script(_)) {
             self.front.scripts()?;
         }
-        let needs_nothing = matches!(command.name, "auth" | "hello" | "quit" | "reset");
         if self.who.version == 2
-            && let Some(refusal) = self.subscriber.refusal(command.name)
+            && let Some(refusal) = self.subscriber.refusal(command)
         {
             return Err(refusal);
         }
         match &self.user {
-            _ if needs_nothing => Ok(command),
+            _ if command.has(Flag::NoAuth) => Ok(command),
             None => Err(unknown_user()),
             Some(user) => {
                 let bucket = self.front.keys.bucket_name(self.who.database);
@@ -303,31 +297,21 @@ impl RedisSession {
 
     /// Begins an entry of the audit log for this connection's user.
     pub(super) fn audit(&self, action: String) -> Result<AuditEntry, Reply> {
-        Ok(AuditEntry::begin(
-            self.user.as_ref().ok_or_else(unknown_user)?,
-            action,
-        ))
+        Ok(AuditEntry::begin(self.principal()?, action))
     }
 
     /// Waits until the command may start: until it can no longer overtake an earlier one in a way that shows.
     async fn await_turn(&mut self, command: &CommandSpec, words: &[Bytes]) -> Result<(), Over> {
-        let name = command.name;
+        if command.has(Flag::Unordered) {
+            return Ok(());
+        }
         let database = self.who.database;
-        let (key, writes) = match (command.scope, &self.transaction) {
-            (Scope::Each(_, stride, _), _) if words.len() > 1 + stride => (None, command.writes),
-            (Scope::Key(_) | Scope::Each(..), _) => (Some(&words[1]), command.writes),
-            _ if about::is_about(name)
-                || matches!(name, "discard" | "multi" | "select" | "unwatch") =>
-            {
-                return Ok(());
-            }
+        let (key, writes) = match (command.handler, &self.transaction) {
+            (Handler::Key(..), _) => (command.queue_key(words), command.writes()),
             // A connection with slow scripts gets one thread at a time, like everybody else.
             _ if !self.slow.is_zero() => return self.settle().await,
-            _ if Scripts::runs(name) => (
-                keys_of(command, words).and_then(|keys| keys.first().copied()),
-                command.writes,
-            ),
-            (_, Some(open)) if name == "exec" && !open.is_batch && open.key.is_some() => {
+            (Handler::Script(_), _) => (command.queue_key(words), command.writes()),
+            (Handler::Exec, Some(open)) if !open.is_batch && open.key.is_some() => {
                 (open.key.as_ref(), true)
             }
             _ => return self.settle().await,
@@ -362,79 +346,22 @@ impl RedisSession {
         Ok(())
     }
 
-    /// Starts a command. One that needs several requests has finished when this returns.
-    pub(super) async fn begin(
-        &mut self,
-        command: &CommandSpec,
-        words: &[Bytes],
-    ) -> Result<PendingReply, Reply> {
-        let name = command.name;
-        match command.scope {
-            Scope::Key(_) | Scope::Each(..) => {}
-            Scope::Several => return Err(several_keys(&format!("and '{name}' changes several"))),
-            Scope::Server if Scripts::runs(name) => {
-                return Box::pin(self.eval(name, &words[1..])).await;
-            }
-            Scope::Server => {
-                return Box::pin(self.serve(name, &words[1..]))
-                    .await
-                    .map(PendingReply::Ready);
-            }
-        }
-        let database = self.database().await?;
-        database.check_expiry(name)?;
-        let reply = match database.kind.plan(command, words)? {
-            Plan::Steps(mut steps, joined) if steps.len() == 1 => {
-                let (name, step) = steps.next().expect("there is one step");
-                let receiver =
-                    self.front
-                        .keys
-                        .submit(&self.caller, &database, name, vec![step], None);
-                return Ok(PendingReply::One(receiver, joined));
-            }
-            Plan::Steps(steps, joined) => {
-                let replies = self.run(&database, steps).await;
-                join(replies, joined.unwrap_or(Joined::Array), command.writes)
-            }
-            Plan::Ranges => {
-                self.settle()
-                    .await
-                    .map_err(|Over| error("ERR the connection closes"))?;
-                Box::pin(self.ranges(&database, command, &words[1..])).await?
-            }
-        };
-        Ok(PendingReply::Ready(reply))
-    }
-
     /// Returns the first key of a script, and the step that runs it.
     pub(super) async fn script(
         &self,
-        name: &str,
+        command: &CommandSpec,
+        source: ScriptSource,
         rest: &[Bytes],
     ) -> Result<(Option<Bytes>, KeyCommand), Reply> {
         let call = self
             .front
             .scripts()?
-            .call(&self.front.keys, &self.caller.user, name, rest)
+            .call(&self.front.keys, &self.caller.user, command, source, rest)
             .await?;
         Ok((
             call.keys.first().cloned(),
             self.slow.step(self.caller.clone(), call),
         ))
-    }
-
-    async fn eval(&self, name: &str, rest: &[Bytes]) -> Result<PendingReply, Reply> {
-        let keys = &self.front.keys;
-        let (key, step) = self.script(name, rest).await?;
-        let Some(key) = key else {
-            let (reply, held) = keys.run_keyless(&self.caller, step).await?;
-            return Ok(PendingReply::Held(reply, held));
-        };
-        check_key(&key)?;
-        let database = self.database().await?;
-        database.kind.check_plain(name)?;
-        let receiver = keys.submit(&self.caller, &database, Name::plain(key), vec![step], None);
-        Ok(PendingReply::One(receiver, None))
     }
 
     /// Fails if the current command has lost its grant, has used up its time, nobody waits for it, or the
@@ -540,14 +467,14 @@ impl RedisSession {
         }
     }
 
-    /// Runs the command `name` without arguments on each of these records, like [`run`](Self::run).
+    /// Runs a command without arguments on each of these records, like [`run`](Self::run).
     pub(super) async fn run_on(
         &self,
         database: &Database,
-        name: &str,
+        command: &CommandSpec,
         records: Vec<Name>,
     ) -> Vec<Reply> {
-        let step = KeyCommand::named(name, Vec::new()).expect("the table has this command");
+        let step = command.step(&[]).expect("the command works on a key");
         let steps = records
             .into_iter()
             .map(move |record| (record, step.clone()));
@@ -564,14 +491,14 @@ impl RedisSession {
     pub(super) async fn numbered(&self, number: u32, role: Role) -> Result<Arc<Database>, Reply> {
         self.check_database(number, role)?;
         self.check_ready()?;
-        let user = self.user.as_ref().ok_or_else(unknown_user)?;
+        let user = self.principal()?;
         self.front.keys.database(user, number).await
     }
 
     /// Refuses a command that needs the cluster while the node starts. Commands that only change the state
     /// of the connection are never refused for this: a client that missed the error of `SELECT` or `MULTI`
     /// would go on in the wrong state.
-    fn check_ready(&self) -> Result<(), Reply> {
+    pub(super) fn check_ready(&self) -> Result<(), Reply> {
         let host = &self.front.host;
         if host.is_ready() || host.is_draining() {
             return Ok(());
@@ -581,70 +508,22 @@ impl RedisSession {
         ))
     }
 
-    /// Runs a Redis command that is not a step on a key.
-    async fn serve(&mut self, name: &str, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let front = &self.front;
-        if let Some(pop) = BlockingPop::named(name) {
-            return self.pop(pop, name, rest, true).await;
-        }
-        match name {
-            "watch" => self.watch(rest).await,
-            "multi" if self.transaction.is_some() => {
-                Err(Reply::error("MULTI calls can not be nested"))
-            }
-            "multi" => {
-                self.transaction = Some(Transaction::default());
-                Ok(Reply::OK)
-            }
-            "discard" if self.transaction.take().is_none() => {
-                Err(Reply::error("DISCARD without MULTI"))
-            }
-            "discard" | "unwatch" => {
-                self.watch = Watch::Nothing;
-                Ok(Reply::OK)
-            }
-            "publish" | "spublish" => {
-                self.check_ready()?;
-                front
-                    .channels
-                    .publish(&front.host, &self.caller.user, name, rest)
-                    .await
-            }
-            "pubsub" => self.describe_channels(rest).await,
-            "script" => {
-                let role = self.user.as_ref().ok_or_else(unknown_user)?.role;
-                front
-                    .scripts()?
-                    .answer(&front.keys, &self.caller.user, role, rest)
-                    .await
-            }
-            "ping" if self.who.version == 2 && self.subscriber.is_subscribed() => {
-                Subscriber::pong(rest)
-            }
-            "ping" => {
-                let is_granted = self.check_database(self.who.database, Role::Read).is_ok();
-                about::ping(front, is_granted.then_some(self.who.database), rest)
-            }
-            "auth" => self.authenticate(rest),
-            "hello" => self.hello(rest),
-            "select" => self.select(&rest[0]),
-            "quit" => Ok(Reply::OK),
-            "reset" => {
-                self.who = Who::new(self.who.id);
-                self.user = None;
-                (self.transaction, self.watch) = (None, Watch::Nothing);
-                self.subscriber.reset();
-                Ok(Reply::Simple("RESET"))
-            }
-            _ => match about::answer(&mut self.who, front, name, rest) {
-                Some(reply) => reply,
-                None => self.whole(name, rest).await,
-            },
-        }
+    /// Returns the authenticated user, or the error `NOAUTH`.
+    pub(super) fn principal(&self) -> Result<&Principal, Reply> {
+        self.user.as_ref().ok_or_else(unknown_user)
+    }
+
+    pub(super) fn reset(&mut self) -> Reply {
+        self.who = Who::new(self.who.id);
+        self.user = None;
+        self.transaction = None;
+        self.watch = Watch::Nothing;
+        self.subscriber.reset();
+        Reply::Simple("RESET")
     }
 
     /// Authenticates the client with a bearer token: `AUTH TOKEN`, or `AUTH NAME TOKEN` with any name.
-    fn authenticate(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) fn authenticate(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
         if self.transport == Transport::Exposed {
             return Err(error(&format!("DENIED {NEEDS_TLS}")));
         }
@@ -684,7 +563,7 @@ impl RedisSession {
         Ok(Reply::OK)
     }
 
-    fn hello(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
+    pub(super) fn hello(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
         let mut version = self.who.version;
         let mut rest = rest.iter();
         if let Some(wanted) = rest.next() {
@@ -715,7 +594,7 @@ impl RedisSession {
         Ok(about::greeting(&self.who))
     }
 
-    fn select(&mut self, number: &Bytes) -> Result<Reply, Reply> {
+    pub(super) fn select(&mut self, number: &Bytes) -> Result<Reply, Reply> {
         let number = std::str::from_utf8(number)
             .ok()
             .and_then(|text| text.parse().ok());
@@ -726,12 +605,4 @@ impl RedisSession {
         self.who.database = number;
         Ok(Reply::OK)
     }
-}
-
-/// Returns true for commands that run at once even after `MULTI`, instead of being queued.
-fn is_immediate(name: &str) -> bool {
-    matches!(
-        name,
-        "exec" | "discard" | "multi" | "watch" | "quit" | "reset"
-    )
 }

@@ -5,19 +5,14 @@
 
 use bytes::Bytes;
 use quorate_redis::{
-    blocking::BlockingPop,
-    command::{CommandSpec, Scope},
+    command::{CommandSpec, Flag, Handler},
     resp::{Reply, Words, detached, held_by},
 };
 
-use super::{command_info::keys_of, pubsub::Subscriber, scripts::Scripts};
 use crate::{config::RedisMulti, memory::pool::SMALL_BYTES};
 
 /// The memory of a queued command and its step, in addition to its words.
 const QUEUED_BYTES: usize = 256;
-/// The commands without a key that do not depend on the data, and so may follow an atomic step.
-const KEYLESS: &str = "client cluster command config echo eval eval_ro evalsha evalsha_ro info ping publish \
-                       pubsub role script spublish time unwatch wait";
 
 /// The memory that the commands queued since `MULTI` occupy.
 #[derive(Clone, Copy, Default)]
@@ -72,15 +67,16 @@ pub(super) fn several_keys(why: &str) -> Reply {
     ))
 }
 
-/// Returns the key of a command that is one step in that key's queue.
-fn only_key(command: &CommandSpec, words: &[Bytes]) -> Option<Bytes> {
-    let is_step = match command.scope {
-        Scope::Key(_) => true,
-        Scope::Each(_, stride, _) => words.len() == 1 + stride,
-        Scope::Server if BlockingPop::named(command.name).is_some() => words.len() == 3,
-        Scope::Server | Scope::Several => Scripts::runs(command.name),
-    };
-    is_step.then(|| keys_of(command, words)?.first().copied().cloned())?
+/// Returns the error for a command that changes several keys atomically in Redis.
+pub(super) fn cross_key(command: &CommandSpec) -> Reply {
+    several_keys(&format!("and '{}' changes several", command.name))
+}
+
+pub(super) fn not_in_transaction(command: &CommandSpec) -> Reply {
+    Reply::error(&format!(
+        "'{}' is not possible in a transaction",
+        command.name
+    ))
 }
 
 impl Transaction {
@@ -92,14 +88,11 @@ impl Transaction {
         watch: &Watch,
         setting: RedisMulti,
     ) -> Result<(), Reply> {
-        let name = command.name;
-        if Subscriber::runs(name) || matches!(name, "auth" | "hello" | "select") {
-            return Err(Reply::error(&format!(
-                "'{name}' is not possible in a transaction"
-            )));
+        if command.has(Flag::NoMulti) {
+            return Err(not_in_transaction(command));
         }
-        if matches!(command.scope, Scope::Several) {
-            return Err(several_keys(&format!("and '{name}' changes several")));
+        if let Handler::CrossKey = command.handler {
+            return Err(cross_key(command));
         }
         let bytes = held_by(&words);
         let words = if bytes <= SMALL_BYTES {
@@ -107,13 +100,13 @@ impl Transaction {
         } else {
             words
         };
-        let key = only_key(command, &words);
+        let key = command.queue_key(&words).cloned();
         if let Watch::Key { key: watched, .. } = watch {
             self.key.get_or_insert_with(|| watched.clone());
         }
         self.is_batch |= match &key {
             Some(key) => self.key.get_or_insert_with(|| key.clone()) != key,
-            None => !KEYLESS.split(' ').any(|keyless| keyless == name),
+            None => !command.has(Flag::NoData),
         };
         match (self.is_batch, watch, setting) {
             (false, ..) | (true, Watch::Nothing, RedisMulti::InOrder) => {}

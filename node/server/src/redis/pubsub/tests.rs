@@ -5,6 +5,8 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+use quorate_redis::command::{Handler, lookup};
+
 use super::*;
 use crate::{memory::budget::MemoryBudget, redis::notes::Published};
 
@@ -35,8 +37,12 @@ fn shown(reply: &Reply) -> String {
 }
 
 fn run(subscriber: &mut Subscriber, command: &str) -> Vec<String> {
-    let name = command.split(' ').next().unwrap();
-    let replies = subscriber.run(name, &words(command)[1..]);
+    let words = words(command);
+    let spec = lookup(&words[0]).unwrap();
+    let Handler::Subscription(change) = spec.handler else {
+        panic!("{command} changes no subscription");
+    };
+    let replies = subscriber.run(spec.name, change, &words[1..]);
     replies
         .unwrap_or_else(|error| vec![error])
         .iter()
@@ -67,7 +73,10 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
     assert_eq!(run(&mut one, "subscribe a a b"), confirmed);
     assert_eq!(run(&mut one, "psubscribe [ac]*"), ["psubscribe [ac]* 3"]);
     assert_eq!(run(&mut one, "ssubscribe a"), ["ssubscribe a 1"]);
-    assert!(one.refusal("get").is_some() && one.refusal("ping").is_none());
+    assert!(
+        one.refusal(lookup(b"get").unwrap()).is_some()
+            && one.refusal(lookup(b"ping").unwrap()).is_none()
+    );
     let other = subscribed(&channels, "subscribe a");
     for (question, answer) in [
         ("CHANNELS", "a b"),
@@ -99,7 +108,11 @@ async fn a_message_reaches_each_subscription_once_and_none_that_has_ended() {
     assert_eq!(run(&mut one, "unsubscribe"), last);
     assert_eq!(channels.deliver("app", message("b", "3")).await, 0);
     one.reset();
-    assert!(!one.is_subscribed() && one.refusal("get").is_none() && channels.is_unused());
+    assert!(
+        !one.is_subscribed()
+            && one.refusal(lookup(b"get").unwrap()).is_none()
+            && channels.is_unused()
+    );
 }
 
 #[test]

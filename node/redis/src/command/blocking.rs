@@ -5,27 +5,30 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::step::KeyCommand;
 use crate::{
-    command::KeyCommand,
     commands::{Apply, lists, parse_float, sorted},
     resp::Reply,
 };
 
 /// A command that takes one element from the first of its keys that has one.
-#[derive(Clone, Copy, Debug)]
-pub struct BlockingPop(Apply);
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BlockingPop {
+    /// The first element of a list.
+    Left,
+    /// The last element of a list.
+    Right,
+    /// The member of a sorted set with the lowest score.
+    Min,
+    /// The member of a sorted set with the highest score.
+    Max,
+}
 
 impl BlockingPop {
-    /// Returns the blocking pop of this name, in lower case.
+    /// True if it takes from a sorted set.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Some(Self(match name {
-            "blpop" => lists::lpop,
-            "brpop" => lists::rpop,
-            "bzpopmax" => sorted::zpopmax,
-            "bzpopmin" => sorted::zpopmin,
-            _ => return None,
-        }))
+    pub const fn is_zset(self) -> bool {
+        matches!(self, Self::Min | Self::Max)
     }
 
     /// Splits the arguments into the keys and the longest wait. `None` is a wait without end.
@@ -49,12 +52,18 @@ impl BlockingPop {
     /// Returns one attempt on `key`. It replies with the key and the element, or with `NilArray`.
     #[must_use]
     pub fn attempt(self, key: Bytes) -> KeyCommand {
+        let pop: Apply = match self {
+            Self::Left => lists::lpop,
+            Self::Right => lists::rpop,
+            Self::Min => sorted::zpopmin,
+            Self::Max => sorted::zpopmax,
+        };
         KeyCommand::custom(true, key.len(), move |entry, env| {
             if entry.value.is_none() {
                 return Reply::NilArray;
             }
             let mut reply = vec![Reply::Bulk(key.clone())];
-            match self.0(entry, &[], env) {
+            match pop(entry, &[], env) {
                 Ok(Reply::Array(member_and_score)) => reply.extend(member_and_score),
                 Ok(element) => reply.push(element),
                 Err(error) => return error,
@@ -76,13 +85,18 @@ mod tests {
     fn an_attempt_names_its_key_and_changes_only_a_key_of_its_type() {
         let mut entry = KeyState::default();
         entry.store(Value::List(["a".into()].into()));
-        let mut run = |name| {
-            let attempt = BlockingPop::named(name).unwrap().attempt("k".into());
+        let mut run = |pop: BlockingPop| {
+            let attempt = pop.attempt("k".into());
             attempt.run(&mut entry, &mut Env::new(0))
         };
-        assert!(matches!(run("bzpopmin"), Reply::Error(error) if error.starts_with("WRONGTYPE")));
-        assert_eq!(run("blpop"), Reply::strings(&["k".into(), "a".into()]));
-        assert_eq!(run("blpop"), Reply::NilArray);
+        assert!(
+            matches!(run(BlockingPop::Min), Reply::Error(error) if error.starts_with("WRONGTYPE"))
+        );
+        assert_eq!(
+            run(BlockingPop::Left),
+            Reply::strings(&["k".into(), "a".into()])
+        );
+        assert_eq!(run(BlockingPop::Left), Reply::NilArray);
     }
 
     #[test]

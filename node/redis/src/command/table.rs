@@ -1,0 +1,441 @@
+//! The table of Redis commands. A row has the name, the arity, the flags and the handler, and then what
+//! differs from the defaults of `row`.
+
+use bytes::Bytes;
+
+use super::{
+    blocking::BlockingPop,
+    handler::{
+        Handler, InSorted, ItemCommand as Item, KeyspaceCommand as Keyspace, RangeCommand as Range,
+        ScriptSource, ServerCommand as Server,
+        Split::{self, Each, One},
+        SubscriptionChange, Topic,
+    },
+    join::{
+        Joined::{self, Array, Sum},
+        SetOperation::{Difference, Intersection, Union},
+    },
+    spec::{
+        CommandSpec, Cost,
+        Flag::{
+            self, Counter, Hash, Immediate, NoAuth, NoData, NoMulti, Persists, Subscribed,
+            Unordered, Write,
+        },
+        KeyPositions::{self, Counted},
+        Scope::{self, Public},
+    },
+    step::Shortcut::{self, Adds, Deletes, Renews, Replaces},
+};
+use crate::{
+    commands::{Apply, hashes, keys, lists, sets, sorted, strings},
+    resp::Reply,
+};
+
+/// All commands, sorted by name.
+#[rustfmt::skip]
+pub static COMMANDS: &[CommandSpec] = &[
+    string("append", 3, &[Write], strings::append),
+    server("asking", 1, &[Unordered], Server::Routing).scope(Public),
+    server("auth", -2, &[NoAuth, NoMulti], Server::Auth).scope(Public),
+    string("bitcount", -2, &[], strings::bitcount).cost(Cost::Bits),
+    cross_key("blmove", FIRST_TWO),
+    pop("blpop", BlockingPop::Left),
+    pop("brpop", BlockingPop::Right),
+    cross_key("brpoplpush", FIRST_TWO),
+    pop("bzpopmax", BlockingPop::Max),
+    pop("bzpopmin", BlockingPop::Min),
+    server("client", -2, &[NoData, Unordered], Server::Client).scope(Public),
+    server("cluster", -2, &[NoData], Server::Cluster).scope(Public),
+    server("command", -1, &[NoData], Server::Command).scope(Public),
+    server("config", -2, &[NoData], Server::Config).scope(Public),
+    keyspace("copy", -3, &[Write], Keyspace::Copy).scope(Scope::SourceDatabase).keys(FIRST_TWO),
+    keyspace("dbsize", 1, &[], Keyspace::DbSize),
+    string("decr", 2, &[Write, Counter], strings::decr).shortcut(|_| Adds(-1)),
+    string("decrby", 3, &[Write, Counter], strings::decrby).shortcut(Shortcut::of_decrby),
+    DEL,
+    string("delifeq", 3, &[Write], strings::delifeq),
+    server("discard", 1, &[Immediate, Unordered], Server::Discard).scope(Public),
+    server("echo", 2, &[NoData, Unordered], Server::Echo).scope(Public),
+    script("eval", &[Write, NoData], ScriptSource::Text),
+    script("eval_ro", &[NoData], ScriptSource::Text),
+    script("evalsha", &[Write, NoData], ScriptSource::Sha),
+    script("evalsha_ro", &[NoData], ScriptSource::Sha),
+    row("exec", 1, &[Immediate], Handler::Exec).scope(Public),
+    key("exists", -2, &[], keys::exists).each(1, Sum).range(Range::Exists),
+    key("expire", -3, &[Write], keys::expire).shortcut(|_| Renews),
+    key("expireat", -3, &[Write], keys::expireat).shortcut(|_| Renews),
+    key("expiretime", 2, &[], keys::expiretime),
+    keyspace("flushall", -1, &[Write], Keyspace::FlushAll).scope(Scope::AllDatabases),
+    keyspace("flushdb", -1, &[Write], Keyspace::FlushDb),
+    server("function", -2, &[], Server::Function).scope(Public),
+    string("get", 2, &[], strings::get),
+    string("getbit", 3, &[], strings::getbit),
+    string("getdel", 2, &[Write], strings::getdel),
+    key("getex", -2, &[Write], strings::getex).shortcut(|_| Renews),
+    string("getrange", 4, &[], strings::getrange),
+    string("getset", 3, &[Write], strings::getset),
+    key("hdel", -3, &[Write, Hash, Counter], hashes::hdel).items(Item::Del, Each(1, Sum)),
+    server("hello", -1, &[NoAuth, NoMulti], Server::Hello).scope(Public),
+    key("hexists", 3, &[Hash], hashes::hexists).items(Item::Exists, One),
+    key("hget", 3, &[Hash], hashes::hget).items(Item::Get, One),
+    key("hgetall", 2, &[Hash], hashes::hgetall).range(Range::HGetAll),
+    key("hincrby", 4, &[Write, Hash, Counter], hashes::hincrby).items(Item::IncrBy, One),
+    key("hincrbyfloat", 4, &[Write, Hash], hashes::hincrbyfloat).items(Item::IncrByFloat, One),
+    key("hkeys", 2, &[Hash], hashes::hkeys).range(Range::HKeys),
+    key("hlen", 2, &[Hash], hashes::hlen).range(Range::HLen),
+    key("hmget", -3, &[Hash], hashes::hmget).items(Item::Get, Each(1, Array)),
+    key("hmset", -4, &[Write, Hash], hashes::hmset).items(Item::Set, Each(2, Joined::Ok)),
+    key("hrandfield", -2, &[Hash], hashes::hrandfield).cost(Cost::Count),
+    key("hscan", -3, &[Hash], hashes::hscan).cost(Cost::Pattern).range(Range::HScan),
+    key("hset", -4, &[Write, Hash], hashes::hset).items(Item::Set, Each(2, Sum)),
+    key("hsetnx", 4, &[Write, Hash], hashes::hsetnx).items(Item::SetNx, One),
+    key("hstrlen", 3, &[Hash], hashes::hstrlen).items(Item::StrLen, One),
+    key("hvals", 2, &[Hash], hashes::hvals).range(Range::HVals),
+    string("incr", 2, &[Write, Counter], strings::incr).shortcut(|_| Adds(1)),
+    string("incrby", 3, &[Write, Counter], strings::incrby).shortcut(Shortcut::of_incrby),
+    string("incrbyfloat", 3, &[Write], strings::incrbyfloat),
+    server("info", -1, &[NoData], Server::Info).scope(Public),
+    keyspace("keys", 2, &[], Keyspace::Keys),
+    key("lindex", 3, &[], lists::lindex),
+    key("linsert", 5, &[Write], lists::linsert),
+    key("llen", 2, &[], lists::llen),
+    cross_key("lmove", FIRST_TWO).same_key(&key("lmove", 5, &[Write], lists::lmove).keys(FIRST_TWO)),
+    key("lpop", -2, &[Write], lists::lpop),
+    key("lpos", -3, &[], lists::lpos),
+    key("lpush", -3, &[Write], lists::lpush),
+    key("lpushx", -3, &[Write], lists::lpushx),
+    key("lrange", 4, &[], lists::lrange),
+    key("lrem", 4, &[Write], lists::lrem),
+    key("lset", 4, &[Write], lists::lset),
+    key("ltrim", 4, &[Write], lists::ltrim),
+    server("memory", -2, &[], Server::Memory),
+    string("mget", -2, &[], strings::get_any).each(1, Array),
+    string("mset", -3, &[Write], strings::set_plain).each(2, Joined::Ok).shortcut(|_| Replaces),
+    cross_key("msetnx", PAIRS),
+    server("multi", 1, &[Immediate, Unordered], Server::Multi).scope(Public),
+    server("object", -2, &[], Server::Object),
+    key("persist", 2, &[Write, Persists], keys::persist).shortcut(|_| Renews),
+    key("pexpire", -3, &[Write], keys::pexpire).shortcut(|_| Renews),
+    key("pexpireat", -3, &[Write], keys::pexpireat).shortcut(|_| Renews),
+    key("pexpiretime", 2, &[], keys::pexpiretime),
+    server("ping", -1, &[Subscribed, NoData, Unordered], Server::Ping).scope(Public),
+    string("psetex", 4, &[Write], strings::psetex).shortcut(Shortcut::of_setex),
+    subscribe("psubscribe", Topic::Pattern),
+    key("pttl", 2, &[], keys::pttl),
+    server("publish", 3, &[Write, NoData], Server::Publish(Topic::Channel)).scope(Scope::FirstChannel),
+    server("pubsub", -2, &[NoData], Server::PubSub).scope(Scope::NumSub),
+    unsubscribe("punsubscribe", Topic::Pattern),
+    server("quit", -1, &[NoAuth, Subscribed, Immediate], Server::Quit).scope(Public),
+    server("quorate.get", 2, &[], Server::QuorateGet).keys(FIRST),
+    server("quorate.put", -3, &[Write], Server::QuoratePut).keys(FIRST),
+    keyspace("randomkey", 1, &[], Keyspace::RandomKey),
+    server("readonly", 1, &[], Server::Routing).scope(Public),
+    server("readwrite", 1, &[], Server::Routing).scope(Public),
+    cross_key("rename", FIRST_TWO),
+    cross_key("renamenx", FIRST_TWO),
+    server("reset", 1, &[NoAuth, Subscribed, Immediate], Server::Reset).scope(Public),
+    server("role", 1, &[NoData], Server::Role).scope(Public),
+    key("rpop", -2, &[Write], lists::rpop),
+    cross_key("rpoplpush", FIRST_TWO)
+        .same_key(&key("rpoplpush", 3, &[Write], lists::rpoplpush).keys(FIRST_TWO)),
+    key("rpush", -3, &[Write], lists::rpush),
+    key("rpushx", -3, &[Write], lists::rpushx),
+    key("sadd", -3, &[Write], sets::sadd).items(Item::Set, Each(1, Sum)),
+    keyspace("scan", -2, &[], Keyspace::Scan),
+    key("scard", 2, &[], sets::scard).range(Range::SCard),
+    server("script", -2, &[NoData], Server::Script).scope(Public),
+    keyspace("sdiff", -2, &[], Keyspace::Combine(Difference)).keys(ALL),
+    cross_key("sdiffstore", ALL),
+    server("select", 2, &[NoMulti, Unordered], Server::Select).scope(Public),
+    server("sentinel", -2, &[], Server::Sentinel).scope(Public),
+    string("set", -3, &[Write], strings::set).shortcut(Shortcut::of_set),
+    string("setbit", 4, &[Write], strings::setbit).cost(Cost::Offset),
+    string("setex", 4, &[Write], strings::setex).shortcut(Shortcut::of_setex),
+    string("setnx", 3, &[Write], strings::setnx),
+    string("setrange", 4, &[Write], strings::setrange).cost(Cost::Offset),
+    keyspace("sinter", -2, &[], Keyspace::Combine(Intersection)).keys(ALL),
+    keyspace("sintercard", -3, &[], Keyspace::SInterCard).keys(Counted(1)),
+    cross_key("sinterstore", ALL),
+    key("sismember", 3, &[], sets::sismember).items(Item::Exists, One),
+    SMEMBERS,
+    key("smismember", -3, &[], sets::smismember).items(Item::Exists, Each(1, Array)),
+    cross_key("smove", FIRST_TWO),
+    key("spop", -2, &[Write], sets::spop),
+    server("spublish", 3, &[Write, NoData], Server::Publish(Topic::Shard)).scope(Scope::FirstChannel),
+    key("srandmember", -2, &[], sets::srandmember).cost(Cost::Count),
+    key("srem", -3, &[Write], sets::srem).items(Item::Del, Each(1, Sum)),
+    key("sscan", -3, &[], sets::sscan).cost(Cost::Pattern).range(Range::SScan),
+    subscribe("ssubscribe", Topic::Shard),
+    string("strlen", 2, &[], strings::strlen),
+    subscribe("subscribe", Topic::Channel),
+    string("substr", 4, &[], strings::getrange),
+    keyspace("sunion", -2, &[], Keyspace::Combine(Union)).keys(ALL),
+    cross_key("sunionstore", ALL),
+    unsubscribe("sunsubscribe", Topic::Shard),
+    server("time", 1, &[NoData], Server::Time).scope(Public),
+    key("touch", -2, &[], keys::exists).each(1, Sum).range(Range::Exists),
+    key("ttl", 2, &[], keys::ttl),
+    TYPE,
+    key("unlink", -2, &[Write, Counter], keys::del).each(1, Sum).shortcut(|_| Deletes).range(Range::Del),
+    unsubscribe("unsubscribe", Topic::Channel),
+    server("unwatch", 1, &[NoData, Unordered], Server::Unwatch).scope(Public),
+    server("wait", 3, &[NoData], Server::Wait),
+    server("watch", -2, &[Immediate], Server::Watch).keys(ALL),
+    key("zadd", -4, &[Write], sorted::zadd),
+    key("zcard", 2, &[], sorted::zcard),
+    key("zcount", 4, &[], sorted::zcount),
+    key("zincrby", 4, &[Write], sorted::zincrby),
+    key("zlexcount", 4, &[], sorted::zlexcount),
+    key("zmscore", -3, &[], sorted::zmscore),
+    key("zpopmax", -2, &[Write], sorted::zpopmax),
+    key("zpopmin", -2, &[Write], sorted::zpopmin),
+    key("zrandmember", -2, &[], sorted::zrandmember).cost(Cost::Count),
+    key("zrange", -4, &[], sorted::zrange),
+    key("zrangebylex", -4, &[], sorted::zrangebylex),
+    key("zrangebyscore", -4, &[], sorted::zrangebyscore),
+    key("zrank", -3, &[], sorted::zrank),
+    key("zrem", -3, &[Write], sorted::zrem),
+    key("zremrangebylex", 4, &[Write], sorted::zremrangebylex),
+    key("zremrangebyrank", 4, &[Write], sorted::zremrangebyrank),
+    key("zremrangebyscore", 4, &[Write], sorted::zremrangebyscore),
+    key("zrevrange", -4, &[], sorted::zrevrange),
+    key("zrevrangebylex", -4, &[], sorted::zrevrangebylex),
+    key("zrevrangebyscore", -4, &[], sorted::zrevrangebyscore),
+    key("zrevrank", -3, &[], sorted::zrevrank),
+    key("zscan", -3, &[], sorted::zscan).cost(Cost::Pattern),
+    key("zscore", 3, &[], sorted::zscore),
+];
+
+/// `DEL`, which the server also runs as a part of other commands.
+pub const DEL: CommandSpec = key("del", -2, &[Write, Counter], keys::del)
+    .each(1, Sum)
+    .shortcut(|_| Deletes)
+    .range(Range::Del);
+/// `SMEMBERS`, which the server also runs as a part of other commands.
+pub const SMEMBERS: CommandSpec = key("smembers", 2, &[], sets::smembers).range(Range::SMembers);
+/// `TYPE`, which the server also runs as a part of other commands.
+pub const TYPE: CommandSpec = key("type", 2, &[], keys::kind).range(Range::Type);
+
+/// Returns the command of this name, in any case.
+#[must_use]
+pub fn lookup(name: &[u8]) -> Option<&'static CommandSpec> {
+    let lower = || name.iter().map(u8::to_ascii_lowercase);
+    let found = COMMANDS.binary_search_by(|command| command.name.bytes().cmp(lower()));
+    found.ok().map(|index| &COMMANDS[index])
+}
+
+/// Looks up the Redis command that a client's words (name and arguments) call.
+///
+/// # Errors
+///
+/// If there is no such command, or it needs another number of arguments.
+pub fn find(words: &[Bytes]) -> Result<&'static CommandSpec, Reply> {
+    let named = words.first().and_then(|name| lookup(name));
+    let named = named.ok_or_else(|| unknown(words))?;
+    let same_key = named.same_key.filter(|_| words.get(1) == words.get(2));
+    let command = same_key.unwrap_or(named);
+    if command.accepts(words.len()) {
+        Ok(command)
+    } else {
+        Err(Reply::wrong_number(command.name))
+    }
+}
+
+fn unknown(words: &[Bytes]) -> Reply {
+    let excerpt =
+        |word: &Bytes| -> String { String::from_utf8_lossy(word).chars().take(128).collect() };
+    let quoted = |word| format!("'{}' ", excerpt(word));
+    let name = words.first().map(excerpt).unwrap_or_default();
+    let rest: String = words.iter().skip(1).take(8).map(quoted).collect();
+    Reply::error(&format!(
+        "unknown command '{name}', with args beginning with: {rest}"
+    ))
+}
+
+const FIRST: KeyPositions = KeyPositions::Range { last: 1, step: 1 };
+const FIRST_TWO: KeyPositions = KeyPositions::Range { last: 2, step: 1 };
+const ALL: KeyPositions = KeyPositions::Range { last: -1, step: 1 };
+const ALL_BUT_LAST: KeyPositions = KeyPositions::Range { last: -2, step: 1 };
+const PAIRS: KeyPositions = KeyPositions::Range { last: -1, step: 2 };
+
+/// By default a command needs a right on the database, so a new one is not open by mistake.
+const fn row(
+    name: &'static str,
+    arity: i32,
+    flags: &'static [Flag],
+    handler: Handler,
+) -> CommandSpec {
+    CommandSpec {
+        name,
+        arity,
+        flags,
+        handler,
+        keys: KeyPositions::None,
+        scope: Scope::Database,
+        in_sorted: InSorted::Refused,
+        cost: Cost::Linear,
+        shortcut: |_| Shortcut::Nothing,
+        same_key: None,
+    }
+}
+
+const fn key(name: &'static str, arity: i32, flags: &'static [Flag], apply: Apply) -> CommandSpec {
+    row(name, arity, flags, Handler::Key(apply, One)).keys(FIRST)
+}
+
+/// Like `key`, for a command that works alike in a sorted bucket.
+const fn string(
+    name: &'static str,
+    arity: i32,
+    flags: &'static [Flag],
+    apply: Apply,
+) -> CommandSpec {
+    CommandSpec {
+        in_sorted: InSorted::Unchanged,
+        ..key(name, arity, flags, apply)
+    }
+}
+
+const fn keyspace(
+    name: &'static str,
+    arity: i32,
+    flags: &'static [Flag],
+    command: Keyspace,
+) -> CommandSpec {
+    row(name, arity, flags, Handler::Keyspace(command))
+}
+
+const fn server(
+    name: &'static str,
+    arity: i32,
+    flags: &'static [Flag],
+    command: Server,
+) -> CommandSpec {
+    row(name, arity, flags, Handler::Server(command))
+}
+
+const fn pop(name: &'static str, pop: BlockingPop) -> CommandSpec {
+    row(name, -3, &[Write], Handler::Pop(pop)).keys(ALL_BUT_LAST)
+}
+
+const fn script(name: &'static str, flags: &'static [Flag], source: ScriptSource) -> CommandSpec {
+    row(name, -3, flags, Handler::Script(source)).keys(Counted(2))
+}
+
+const fn subscribe(name: &'static str, topic: Topic) -> CommandSpec {
+    let handler = Handler::Subscription(SubscriptionChange::Subscribe(topic));
+    row(name, -2, &[Subscribed, NoMulti], handler).scope(Scope::Channels)
+}
+
+const fn unsubscribe(name: &'static str, topic: Topic) -> CommandSpec {
+    let handler = Handler::Subscription(SubscriptionChange::Unsubscribe(topic));
+    row(name, -1, &[Subscribed, NoMulti], handler).scope(Public)
+}
+
+const fn cross_key(name: &'static str, keys: KeyPositions) -> CommandSpec {
+    row(name, -3, &[Write], Handler::CrossKey).keys(keys)
+}
+
+impl CommandSpec {
+    /// Makes the command take any number of keys, with `step` arguments each.
+    const fn each(mut self, step: u8, joined: Joined) -> Self {
+        let Handler::Key(_, split) = &mut self.handler else {
+            panic!("only a command on a key's value can be split");
+        };
+        *split = Each(step, joined);
+        self.keys(KeyPositions::Range { last: -1, step })
+    }
+
+    const fn keys(self, keys: KeyPositions) -> Self {
+        Self { keys, ..self }
+    }
+
+    const fn scope(self, scope: Scope) -> Self {
+        Self { scope, ..self }
+    }
+
+    const fn cost(self, cost: Cost) -> Self {
+        Self { cost, ..self }
+    }
+
+    const fn shortcut(self, shortcut: fn(&[Bytes]) -> Shortcut) -> Self {
+        Self { shortcut, ..self }
+    }
+
+    const fn items(mut self, command: Item, split: Split) -> Self {
+        self.in_sorted = InSorted::Items(command, split);
+        self
+    }
+
+    const fn range(mut self, command: Range) -> Self {
+        self.in_sorted = InSorted::Range(command);
+        self
+    }
+
+    const fn same_key(mut self, command: &'static Self) -> Self {
+        self.same_key = Some(command);
+        self
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        Env,
+        resp::Words,
+        value::{KeyState, Value},
+    };
+
+    #[test]
+    fn the_table_is_sorted_and_knows_how_many_arguments_there_are() {
+        assert!(COMMANDS.is_sorted_by(|a, b| a.name < b.name));
+        let words = |text: &'static str| -> Words {
+            text.split(' ').map(|word| word.as_bytes().into()).collect()
+        };
+        assert_eq!(find(&words("GeT a")).unwrap().name, "get");
+        let error = |text| match find(&words(text)) {
+            Err(Reply::Error(error)) => error,
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(
+            error("mset a 1 b"),
+            "ERR wrong number of arguments for 'mset' command"
+        );
+        assert_eq!(
+            error("xadd x 0"),
+            "ERR unknown command 'xadd', with args beginning with: 'x' '0' "
+        );
+    }
+
+    #[test]
+    fn a_list_can_be_turned_but_not_moved_to_another_key() {
+        let words = |text: &str| -> Words {
+            let words = text.split(' ');
+            words.map(|word| word.as_bytes().to_vec().into()).collect()
+        };
+        let elements = ["a", "b", "c"].map(Bytes::from);
+        let mut entry = KeyState::default();
+        entry.store(Value::List(elements.into()));
+        let mut run = |text: &str| {
+            let words = words(text);
+            let Handler::Key(apply, _) = find(&words).unwrap().handler else {
+                panic!("{text} changes two keys");
+            };
+            apply(&mut entry, &words[2..], &mut Env::new(0))
+        };
+        assert_eq!(run("RPOPLPUSH l l"), Ok(Reply::text("c")));
+        assert_eq!(run("LMOVE l l LEFT right"), Ok(Reply::text("c")));
+        assert_eq!(run("LMOVE l l right RIGHT"), Ok(Reply::text("c")));
+        assert!(run("LMOVE l l up down").is_err());
+        assert_eq!(
+            run("LRANGE l 0 -1"),
+            Ok(Reply::strings(&["a", "b", "c"].map(Bytes::from)))
+        );
+        assert!(matches!(
+            find(&words("RPOPLPUSH l m")).unwrap().handler,
+            Handler::CrossKey
+        ));
+        assert!(find(&words("LMOVE l l LEFT")).is_err());
+    }
+}
