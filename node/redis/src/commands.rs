@@ -101,12 +101,18 @@ pub(crate) fn syntax() -> Reply {
 
 /// Returns the indices from `start` to `end`, inclusive, in a sequence of `len` elements. Negative
 /// indices count from the end.
-pub(crate) fn places(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
+pub(crate) fn index_range(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     let length = i64::try_from(len).unwrap_or(i64::MAX);
-    let from_start = |place: i64| if place < 0 { place + length } else { place };
+    let from_start = |position: i64| {
+        if position < 0 {
+            position + length
+        } else {
+            position
+        }
+    };
     let start = from_start(start).max(0);
     let end = from_start(end).min(length - 1) + 1;
-    let index = |place: i64| usize::try_from(place).unwrap_or(0).min(len);
+    let index = |position: i64| usize::try_from(position).unwrap_or(0).min(len);
     index(start)..index(end).max(index(start))
 }
 

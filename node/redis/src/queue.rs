@@ -8,7 +8,7 @@
 //! The queue skips the read where it can: after its own last write, before a command that replaces
 //! the value, and for increments, which the key's replicas add up themselves.
 //!
-//! A script or transaction that lacks time or memory is undone, and put off until the server has what it
+//! A script or transaction that lacks time or memory is undone, and deferred until the server has what it
 //! needs.
 //!
 //! In buckets that are not strong, a write replaces what was read, and two nodes may write at the
@@ -32,9 +32,9 @@ use crate::{
 /// The maximum number of submissions (commands or transactions) that share one write of the key.
 const JOBS_MAX: usize = 256;
 /// The maximum number of retries of a conditional write that fails because another node wrote the key first.
-const LOSSES_MAX: u32 = 200;
+const CONFLICTS_MAX: u32 = 200;
 /// The longest time for such retries, in milliseconds.
-const LOSING_MS_MAX: u64 = 5_000;
+const RETRY_MS_MAX: u64 = 5_000;
 /// The most work (commands times bytes of value) that `advance` may do on a thread that serves
 /// requests. That takes a few milliseconds at most; heavier calls need a separate thread.
 const LIGHT_MAX: usize = 256 << 10;
@@ -63,7 +63,7 @@ pub struct Submission<W> {
 
 /// Why a script or transaction was undone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lack {
+pub enum Shortage {
     /// The [deadline](Env::deadline) has passed.
     Time,
     /// There is no room for replies of this many bytes.
@@ -72,7 +72,7 @@ pub enum Lack {
 
 /// What to do next for a key.
 #[derive(Debug)]
-pub struct QueueTurn<W> {
+pub struct QueueProgress<W> {
     /// The next read or write to send to the Quorate node; pass the response to
     /// [`KeyQueue::advance`]. `None` if no command waits, so the queue can be dropped.
     pub ask: Option<Request>,
@@ -112,10 +112,10 @@ pub struct KeyQueue<W> {
     waiting: VecDeque<Submission<W>>,
     phase: QueuePhase<W>,
     /// The key's state after this queue's last write, which saves the next read.
-    known: Option<Base>,
-    losses: u32,
+    cached: Option<Base>,
+    conflicts: u32,
     /// When the commands in progress first lost to another writer.
-    first_loss_ms: Option<u64>,
+    first_conflict_ms: Option<u64>,
     /// How many of the next commands or transactions run one at a time instead of in a batch, to find
     /// the one that makes the value too large.
     singly: usize,
@@ -123,8 +123,8 @@ pub struct KeyQueue<W> {
     value_bytes: usize,
     /// Takes the memory for a recipient's replies. Returns false if there is no room.
     hold: fn(&mut W, usize) -> bool,
-    /// Why the submission that is being read for was put off.
-    lack: Option<Lack>,
+    /// Why the submission that is being read for was deferred.
+    shortage: Option<Shortage>,
 }
 
 impl<W> KeyQueue<W> {
@@ -137,13 +137,13 @@ impl<W> KeyQueue<W> {
             mode,
             waiting: VecDeque::new(),
             phase: QueuePhase::Idle,
-            known: None,
-            losses: 0,
-            first_loss_ms: None,
+            cached: None,
+            conflicts: 0,
+            first_conflict_ms: None,
             singly: 0,
             value_bytes: 0,
             hold: |_, _| true,
-            lack: None,
+            shortage: None,
         }
     }
 
@@ -154,13 +154,15 @@ impl<W> KeyQueue<W> {
         Self { hold, ..self }
     }
 
-    /// Returns the recipient and the lack of a submission that the last [`advance`](Self::advance) has put
-    /// off. The queue's request is then a read for that submission alone, and an error in answer fails it.
-    pub fn put_off(&mut self) -> Option<(&mut W, Lack)> {
-        let (Some(lack), QueuePhase::Reading(jobs)) = (self.lack.take(), &mut self.phase) else {
+    /// Returns the recipient and the shortage of a submission that the last [`advance`](Self::advance) has
+    /// deferred. The queue's request is then a read for that submission alone, and an error in answer fails
+    /// it.
+    pub fn deferred(&mut self) -> Option<(&mut W, Shortage)> {
+        let (Some(shortage), QueuePhase::Reading(jobs)) = (self.shortage.take(), &mut self.phase)
+        else {
             return None;
         };
-        Some((&mut jobs.first_mut()?.waiter, lack))
+        Some((&mut jobs.first_mut()?.waiter, shortage))
     }
 
     /// Returns the recipient of the oldest submission.
@@ -193,7 +195,8 @@ impl<W> KeyQueue<W> {
         match (&self.phase, answer) {
             (QueuePhase::Reading(jobs), Some(Response::Got(reply))) => {
                 let values = reply.siblings.iter().filter_map(|only| only.value.as_ref());
-                (bytes, begun) = (values.map(Bytes::len).sum(), jobs);
+                bytes = values.map(Bytes::len).sum();
+                begun = jobs;
             }
             (QueuePhase::Writing(jobs, ..), Some(Response::Error(_))) => begun = jobs,
             _ => {}
@@ -206,24 +209,25 @@ impl<W> KeyQueue<W> {
     }
 
     /// Handles the node's answer to the queue's last request. Returns the next request and finished replies.
-    pub fn advance(&mut self, answer: Option<Response>, env: &mut Env) -> QueueTurn<W> {
+    pub fn advance(&mut self, answer: Option<Response>, env: &mut Env) -> QueueProgress<W> {
         let mut done = Vec::new();
         let mut ask = answer.and_then(|answer| self.answered(answer, env, &mut done));
         while ask.is_none() && !self.waiting.is_empty() {
             let most = if self.singly == 0 { JOBS_MAX } else { 1 };
             self.singly = self.singly.saturating_sub(1);
-            let count = self.alike().min(most);
+            let count = self.next_batch_len().min(most);
             let jobs = self.waiting.drain(..count).collect();
-            (self.losses, self.first_loss_ms) = (0, None);
+            self.conflicts = 0;
+            self.first_conflict_ms = None;
             ask = self.begin(jobs, env, &mut done);
         }
-        QueueTurn { ask, done }
+        QueueProgress { ask, done }
     }
 
     /// Returns how many times in a row another writer has come before the commands in progress.
     #[must_use]
-    pub const fn losses(&self) -> u32 {
-        self.losses
+    pub const fn conflicts(&self) -> u32 {
+        self.conflicts
     }
 
     /// Replaces a write that was not sent, because the key has probably changed since. Returns the read
@@ -238,17 +242,17 @@ impl<W> KeyQueue<W> {
 
     /// Counts a lost write. Returns the read that begins the next attempt, or fails the commands if they
     /// have lost too often or for too long.
-    fn lost(
+    fn retry_after_conflict(
         &mut self,
         jobs: Vec<Submission<W>>,
         env: &Env,
         done: &mut Vec<(W, Replies)>,
     ) -> Option<Request> {
-        self.losses += 1;
-        self.first_loss_ms = self.first_loss_ms.or(env.time_ms);
-        let times = self.first_loss_ms.zip(env.time_ms);
-        let is_late = times.is_some_and(|(first, now)| now > first + LOSING_MS_MAX);
-        if self.losses <= LOSSES_MAX && !is_late {
+        self.conflicts += 1;
+        self.first_conflict_ms = self.first_conflict_ms.or(env.time_ms);
+        let times = self.first_conflict_ms.zip(env.time_ms);
+        let is_late = times.is_some_and(|(first, now)| now > first + RETRY_MS_MAX);
+        if self.conflicts <= CONFLICTS_MAX && !is_late {
             return Some(self.read(jobs));
         }
         let message = "TRYAGAIN other writers kept changing the key; nothing was applied";
@@ -258,7 +262,7 @@ impl<W> KeyQueue<W> {
 
     /// Returns how many of the first waiting submissions may share a request. A counter cannot be written
     /// as a value, so its increments share one only with each other. A causal put shares none.
-    fn alike(&mut self) -> usize {
+    fn next_batch_len(&mut self) -> usize {
         let jobs = &*self.waiting.make_contiguous();
         let batchable = jobs
             .iter()
@@ -269,13 +273,13 @@ impl<W> KeyQueue<W> {
             return jobs.len();
         }
         let adds = |job: &Submission<W>| additions(std::slice::from_ref(job)).is_some();
-        let alike = jobs
+        let batchable_run = jobs
             .chunk_by(|a, b| adds(a) == adds(b))
             .next()
             .unwrap_or_default();
-        let mut counts = (1..=alike.len()).rev();
+        let mut counts = (1..=batchable_run.len()).rev();
         counts
-            .find(|count| !adds(&alike[0]) || additions(&alike[..*count]).is_some())
+            .find(|count| !adds(&batchable_run[0]) || additions(&batchable_run[..*count]).is_some())
             .unwrap_or(1)
     }
 
@@ -286,7 +290,7 @@ impl<W> KeyQueue<W> {
         done: &mut Vec<(W, Replies)>,
     ) -> Option<Request> {
         if let Some(put) = jobs.first().and_then(causal_put).cloned() {
-            self.known = None;
+            self.cached = None;
             self.phase = QueuePhase::Putting(jobs);
             return Some(Request::Put(WriteRequest {
                 value: Some(put.value),
@@ -295,7 +299,7 @@ impl<W> KeyQueue<W> {
             }));
         }
         let watched = jobs.iter().any(|job| job.watched.is_some());
-        if let Some(base) = self.known.take() {
+        if let Some(base) = self.cached.take() {
             return self.apply(jobs, base, env, false, done);
         }
         if matches!(self.mode, Mode::Strong | Mode::Counter) && !watched {
@@ -408,18 +412,18 @@ impl<W> KeyQueue<W> {
             };
             match ran {
                 Ok(replies) => answers.push(replies),
-                Err(lack) => {
+                Err(shortage) => {
                     // A later submission may lack only what the earlier ones have used.
-                    self.lack = answers.is_empty().then_some(lack);
+                    self.shortage = answers.is_empty().then_some(shortage);
                     break;
                 }
             }
         }
-        let is_put_off = answers.is_empty() && !jobs.is_empty();
-        for job in jobs.drain(answers.len() + usize::from(is_put_off)..).rev() {
+        let is_deferred = answers.is_empty() && !jobs.is_empty();
+        for job in jobs.drain(answers.len() + usize::from(is_deferred)..).rev() {
             self.waiting.push_front(job);
         }
-        if is_put_off {
+        if is_deferred {
             // The wait may be long, so the value is read again after it.
             return Some(self.read(jobs));
         }
@@ -467,7 +471,7 @@ impl<W> KeyQueue<W> {
                 return self.apply(jobs, base, env, true, done);
             }
             (QueuePhase::Writing(jobs, answers, entry), Response::Written(reply)) => {
-                self.known = (self.mode == Mode::Strong).then(|| after(entry, &reply));
+                self.cached = (self.mode == Mode::Strong).then(|| after(entry, &reply));
                 done.extend(jobs.into_iter().map(|job| job.waiter).zip(answers));
             }
             (QueuePhase::Adding(jobs, numbers), Response::Written(reply)) => {
@@ -494,7 +498,7 @@ impl<W> KeyQueue<W> {
                 QueuePhase::Writing(jobs, ..) | QueuePhase::Adding(jobs, _),
                 Response::Error(error),
             ) if matches!(error.code, ErrorCode::Conflict | ErrorCode::NotFound) => {
-                return self.lost(jobs, env, done);
+                return self.retry_after_conflict(jobs, env, done);
             }
             // The batch has made the value too large. Retry its commands one at a time, so that only
             // the culprit fails.
@@ -569,7 +573,7 @@ pub fn attempt(
     entry: &mut KeyState,
     env: &mut Env,
     hold: impl FnOnce(usize) -> bool,
-) -> Result<Replies, Lack> {
+) -> Result<Replies, Shortage> {
     let before = steps.iter().any(|step| step.writes).then(|| entry.clone());
     let mut replies = Vec::with_capacity(steps.len());
     let mut bytes = 0;
@@ -584,7 +588,7 @@ pub fn attempt(
         replies.push(reply);
     }
     let undone = if env.is_late() {
-        Err(Lack::Time)
+        Err(Shortage::Time)
     } else if is_too_large(bytes) {
         let most = REPLIES_BYTES_MAX >> 20;
         Ok(Err(Reply::error(&format!(
@@ -593,7 +597,7 @@ pub fn attempt(
     } else if hold(bytes) {
         return Ok(Ok(Some(replies)));
     } else {
-        Err(Lack::Memory(bytes))
+        Err(Shortage::Memory(bytes))
     };
     if let Some(before) = before {
         *entry = before;
@@ -631,8 +635,9 @@ fn fits(entry: &KeyState, size_bound: &mut usize, most: usize) -> bool {
 /// siblings of a field or member are no conflict if they are equal.
 #[must_use]
 pub fn conflict(sort: &[u8], siblings: &[Version]) -> Option<Reply> {
-    let (count, Some((_, field))) = (siblings.len(), sort.split_first()) else {
-        return (siblings.len() > 1).then(|| conflicting(siblings.len()));
+    let count = siblings.len();
+    let Some((_, field)) = sort.split_first() else {
+        return (count > 1).then(|| conflicting(count));
     };
     siblings
         .iter()

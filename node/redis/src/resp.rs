@@ -21,8 +21,8 @@ pub const ARGUMENT_BYTES_MAX: usize = 64 << 20;
 /// A longer word takes its buffer with it. Otherwise an idle connection would keep that memory.
 const OWN_BUFFER_BYTES: usize = 8 << 10;
 /// The largest command, in bytes and in arguments, of a client that has not authenticated.
-const STRANGER_BYTES_MAX: usize = 16 << 10;
-const STRANGER_ARGUMENTS_MAX: i64 = 10;
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
+const UNAUTHENTICATED_ARGUMENTS_MAX: i64 = 10;
 
 /// The name of a command and its arguments.
 pub type Words = Vec<Bytes>;
@@ -94,7 +94,8 @@ impl Parser {
             };
             if *left == 0 {
                 let words = std::mem::take(words);
-                (self.open, self.held) = (None, 0);
+                self.open = None;
+                self.held = 0;
                 return Ok(Some(words));
             }
             let length = match self.length {
@@ -132,7 +133,7 @@ impl Parser {
                 };
                 let count = number(&line[1..]).filter(|count| *count <= ARGUMENTS_MAX);
                 let count = count.ok_or("invalid multibulk length")?;
-                if !self.trusted && count > STRANGER_ARGUMENTS_MAX {
+                if !self.trusted && count > UNAUTHENTICATED_ARGUMENTS_MAX {
                     return Err("unauthenticated multibulk length".to_owned());
                 }
                 if count > 0 {
@@ -158,7 +159,7 @@ impl Parser {
         let length = number(length).and_then(|length| usize::try_from(length).ok());
         let length = length.filter(|length| *length <= ARGUMENT_BYTES_MAX);
         let length = length.ok_or("invalid bulk length")?;
-        if !self.trusted && STRANGER_BYTES_MAX < self.held + length {
+        if !self.trusted && UNAUTHENTICATED_BYTES_MAX < self.held + length {
             return Err("unauthenticated bulk length".to_owned());
         }
         Ok(length)

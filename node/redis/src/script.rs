@@ -19,7 +19,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use self::meter::MEMORY;
-use self::{access::Access, machine::Ending, meter::Meter};
+use self::{access::Access, machine::ScriptOutcome, meter::Meter};
 use crate::{
     commands::{Deadline, Env},
     resp::Reply,
@@ -182,12 +182,13 @@ impl Call {
             return Reply::error("Can not execute a script with write flag using *_ro command.");
         }
         let mut own_env = Env::new(env.random());
-        (own_env.time_ms, own_env.ttl_ms) = (env.time_ms, env.ttl_ms);
+        own_env.time_ms = env.time_ms;
+        own_env.ttl_ms = env.ttl_ms;
         let access = Access::new(self.keys.first(), entry, own_env, self.writes());
         let deadline = env.deadline.clone();
         let is_late = move || is_late() || deadline.as_deref().is_some_and(Deadline::has_passed);
         let meter = Meter::new(self.script.bytecode.len(), Box::new(is_late));
-        let Ending {
+        let ScriptOutcome {
             result,
             line,
             state,
@@ -200,16 +201,16 @@ impl Call {
                 reply
             }
             Err(error) => {
-                let place = line.map(|line| format!(", on @user_script:{line}"));
+                let position = line.map(|line| format!(", on @user_script:{line}"));
                 let sha = self.script.sha();
-                let place = place.unwrap_or_default();
+                let position = position.unwrap_or_default();
                 // Redis would have kept the writes, so the client must hear that they are gone.
                 let undone = if state.changed {
                     " Its writes were undone."
                 } else {
                     ""
                 };
-                Reply::Error(format!("{error} script: {sha}{place}.{undone}"))
+                Reply::Error(format!("{error} script: {sha}{position}.{undone}"))
             }
         }
     }

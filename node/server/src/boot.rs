@@ -1,6 +1,6 @@
 //! Starts and stops a node: opens its data directory, and connects the layers below.
 
-mod beginning;
+mod bootstrap;
 mod open;
 mod record;
 mod reload;

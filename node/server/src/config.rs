@@ -361,7 +361,8 @@ impl NodeConfig {
         for CertificateFiles { cert, key } in
             config.redis_tls.iter_mut().chain(&mut config.http_tls)
         {
-            (*cert, *key) = (dir.join(&*cert), dir.join(&*key));
+            *cert = dir.join(&*cert);
+            *key = dir.join(&*key);
         }
         config.dev_cut_file = config.dev_cut_file.map(|file| dir.join(file));
         if let Some(delay) = &mut config.dev_delay {

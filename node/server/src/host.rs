@@ -1,9 +1,9 @@
 //! Drives the node: passes it every input, and carries out its outputs.
 //!
-//! The node is behind one lock, and that is the only serial part of the server. A task that has read a
-//! chunk from a connection decodes its frames, takes the lock, and passes them all to the node. It
-//! releases the lock before it encodes the node's answers and messages into lanes (the send buffers of
-//! QUIC streams). So the messages of two threads may overtake each other, which the protocols tolerate.
+//! The node is behind one lock, and that is the only serial part of the server. A task that has read a chunk
+//! from a connection decodes its frames, takes the lock, and passes them all to the node. It releases the
+//! lock before it encodes the node's answers and messages into the send queues of QUIC streams. So the
+//! messages of two threads may overtake each other, which the protocols tolerate.
 //!
 //! No code touches the disk or awaits while it holds the lock. Nor does a request visit the other requests,
 //! the connections or the buckets there.
@@ -13,12 +13,12 @@ mod grants;
 mod load;
 mod membership;
 mod op_ids;
+mod quotas;
 mod relay;
 mod requests;
 pub(crate) mod resident;
 mod revocation;
 pub(crate) mod service;
-mod shares;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -130,7 +130,7 @@ struct HostState {
     busy: Duration,
     open: OpenRequests,
     next_request: u64,
-    shares: shares::RequestShares,
+    quotas: quotas::RequestQuotas,
     /// The instant at which the timer task will next wake up.
     armed: Option<Instant>,
     failure: Option<String>,
@@ -264,7 +264,7 @@ impl Host {
                 busy: Duration::ZERO,
                 open: OpenRequests::default(),
                 next_request: 0,
-                shares: shares::RequestShares::new(&parts.buffers.budget.limits()),
+                quotas: quotas::RequestQuotas::new(&parts.buffers.budget.limits()),
                 armed: None,
                 failure: None,
             }),
@@ -340,7 +340,7 @@ impl Host {
         let op = request.op;
         let took = now.since(request.since);
         if let Some(scope) = &request.scope {
-            scope.confine(&self.access(), &mut response);
+            scope.filter_response(&self.access(), &mut response);
         }
         if let Some(entry) = request.audit {
             entry.answered(&response);
@@ -351,14 +351,19 @@ impl Host {
         if let Some(bucket) = request.bucket {
             self.buffers.sizes.learn(bucket, &response);
         }
-        match request.asker {
+        match request.recipient {
             Recipient::Nobody => self.metrics.cancelled(op, took),
-            Recipient::Lane { batch, frame } => {
-                Buffers::check(&batch.lane.pool, &mut response, batch.room(), |limit| {
-                    self.metrics.limit_reached(limit);
-                });
+            Recipient::SendQueue { batch, frame } => {
+                Buffers::check(
+                    &batch.send_queue.pool,
+                    &mut response,
+                    batch.room(),
+                    |limit| {
+                        self.metrics.limit_reached(limit);
+                    },
+                );
                 self.metrics.served(op, &response, took);
-                answer(&batch.lane, frame, &response);
+                answer(&batch.send_queue, frame, &response);
             }
             Recipient::Task(task) => {
                 self.metrics.served(op, &response, took);
@@ -381,17 +386,17 @@ impl Host {
                 // A request that waits for a change must not keep the memory of the others for that long.
                 let batch = if let Request::Wait(_) | Request::Feed(_) = request {
                     Arc::new(ClientBatch {
-                        lane: batch.lane.clone(),
+                        send_queue: batch.send_queue.clone(),
                         leases: None,
                     })
                 } else {
                     batch.clone()
                 };
-                inner.begin(now, Recipient::Lane { batch, frame }, from, request);
+                inner.begin(now, Recipient::SendQueue { batch, frame }, from, request);
                 self.carry_out(inner);
             }
             if !cancelled.is_empty() {
-                let cancel = |frame: &u64| inner.open.cancel_frame(&batch.lane, *frame);
+                let cancel = |frame: &u64| inner.open.cancel_frame(&batch.send_queue, *frame);
                 let ids: BTreeSet<_> = cancelled.keys().flat_map(cancel).collect();
                 self.metrics.cancels.inc_by(ids.len() as u64);
                 inner.node.handle_cancel(now, &ids);
@@ -489,7 +494,7 @@ impl Host {
                             .push(Outgoing::Message(link.clone(), class, message));
                     }
                 }
-                Output::Meet(member) => self.meet(inner, &member),
+                Output::Meet(member) => self.ensure_link(inner, &member),
                 Output::Part(node) => {
                     if let Some(link) = inner.links.remove(&node) {
                         link.replace();
@@ -528,7 +533,8 @@ impl Host {
                         bucket: &|bucket| inner.node.view().bucket_name(bucket),
                     };
                     let wall_ms = || self.clock.now().wall_ms;
-                    self.recent_events.tell(&event, &names, &self.name, wall_ms);
+                    self.recent_events
+                        .record(&event, &names, &self.name, wall_ms);
                     if let Event::StoreFailed { reason } = event {
                         inner.failure = Some(reason);
                         self.failed.cancel();
@@ -539,7 +545,7 @@ impl Host {
     }
 
     /// Creates a link (an outgoing connection) to a member, unless a link to its current address exists.
-    fn meet(&self, inner: &mut HostState, member: &Member) {
+    fn ensure_link(&self, inner: &mut HostState, member: &Member) {
         let known = inner.links.get(&member.id);
         if known.is_some_and(|link| link.leads_to_member(member)) {
             return;

@@ -51,11 +51,11 @@ use quorate_core::{cluster::access::Right, message::ClientProtocol};
 use quorate_wire::ErrorCode;
 use tokio::{net::TcpListener, sync::watch};
 
-pub(super) use self::web::{HttpSettings, Web};
+pub(super) use self::web::{HttpFrontend, HttpSettings};
 use self::{
     refusal::{HttpError, Unaudited, Uncounted},
     target::KeyPath,
-    web::WebState,
+    web::HttpState,
 };
 use crate::{
     access::{
@@ -77,14 +77,18 @@ const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; c
 const VALUE_POLICY: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 
 /// Accepts connections until the node stops.
-pub(super) async fn serve(web: Web, listener: TcpListener, tls: watch::Receiver<PublicTls>) {
+pub(super) async fn serve(
+    web: HttpFrontend,
+    listener: TcpListener,
+    tls: watch::Receiver<PublicTls>,
+) {
     web.host
         .offer(ClientProtocol::Http, web.settings.address.offer());
     let web = Arc::new(web);
     server::serve(web.clone(), router(web), listener, tls).await;
 }
 
-fn router(web: Arc<Web>) -> Router {
+fn router(web: Arc<HttpFrontend>) -> Router {
     let open = Router::new()
         .route("/health/live", get(|| async { "live\n" }))
         .route("/health/quorum", get(quorum))
@@ -137,7 +141,7 @@ fn router(web: Arc<Web>) -> Router {
 }
 
 /// Handles every HTTP method on a key or a bucket under `/kv`.
-async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpError> {
+async fn kv(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let target = KeyPath::of(request.uri(), "/kv/")?;
     if !request.method().is_safe() {
@@ -159,7 +163,7 @@ async fn kv(State(web): WebState, request: Request) -> Result<Response, HttpErro
 /// A node that waits to be staged has finished starting, but serves nobody. So a load balancer adds
 /// `?admitted`.
 async fn ready(
-    State(web): WebState,
+    State(web): HttpState,
     request: Request,
 ) -> Result<(StatusCode, &'static str), HttpError> {
     let must_be_admitted = request.uri().query() == Some("admitted");
@@ -183,7 +187,7 @@ async fn ready(
 
 /// Tells a load balancer whether this node is ready and reaches a majority of the ring, or of its site if
 /// that can work alone.
-async fn quorum(State(web): WebState) -> (StatusCode, String) {
+async fn quorum(State(web): HttpState) -> (StatusCode, String) {
     if !web.host.is_ready() || web.host.is_barred() {
         return (StatusCode::SERVICE_UNAVAILABLE, "not ready\n".to_owned());
     }
@@ -203,7 +207,7 @@ async fn quorum(State(web): WebState) -> (StatusCode, String) {
     (status, said)
 }
 
-async fn metrics(State(web): WebState) -> impl IntoResponse {
+async fn metrics(State(web): HttpState) -> impl IntoResponse {
     (
         [(header::CONTENT_TYPE, METRICS_TYPE)],
         web.host.metrics_text(),
@@ -226,7 +230,7 @@ fn not_allowed(allowed: &str) -> HttpError {
 
 /// Checks every request except those for health and metrics.
 async fn guard(
-    State(web): WebState,
+    State(web): HttpState,
     Extension(registration): Extension<Arc<Registration>>,
     Extension(transport): Extension<Transport>,
     request: Request,
@@ -249,7 +253,7 @@ async fn guard(
 
 /// Adds the cluster's time, the site and security headers to every answer. While the node drains, also
 /// closes the connection.
-async fn finish(State(web): WebState, request: Request, next: Next) -> Response {
+async fn finish(State(web): HttpState, request: Request, next: Next) -> Response {
     let is_value = request.uri().path().starts_with("/kv/");
     let policy = if is_value { VALUE_POLICY } else { POLICY };
     let is_feed_stream = feed::is_stream(&request);
@@ -286,7 +290,7 @@ async fn finish(State(web): WebState, request: Request, next: Next) -> Response 
         response.headers_mut().insert(headers::TIME, time_ms.into());
     }
     headers::set(response.headers_mut(), headers::SITE, &web.host.site);
-    origin.share(response.headers_mut());
+    origin.allow_reading(response.headers_mut());
     if web.host.is_draining() {
         // Closing the connection makes the client reconnect, so that a load balancer can send it to
         // another node.

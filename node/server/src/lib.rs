@@ -16,7 +16,7 @@
 //! | `memory` | the memory budget and its pools |
 //! | `access` | users, tokens, admission of connections |
 //! | `observe` | metrics, logs, events |
-//! | `net` | frames, send buffers, links to peers |
+//! | `net` | frames, send queues, links to peers |
 //! | `disk` | the threads that read and write the store |
 //! | `host` | owns the node, and carries out its outputs |
 //! | `quic` | the front end for peers and native clients |

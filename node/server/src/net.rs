@@ -1,4 +1,4 @@
-//! The building blocks of connections: listeners, frames, send buffers, and links to peers.
+//! The building blocks of connections: listeners, frames, send queues, and links to peers.
 //!
 //! Nothing here calls the node. The host writes to these, and the front ends read from them.
 
@@ -7,6 +7,6 @@ pub(crate) mod buffers;
 pub(crate) mod clients;
 pub(crate) mod codec;
 pub(crate) mod frames;
-pub(crate) mod lane;
 pub(crate) mod link;
 pub(crate) mod listener;
+pub(crate) mod send_queue;

@@ -44,7 +44,9 @@ impl ExpiryOption {
         };
         let time = integer(rest.next().ok_or_else(syntax)?)?;
         let base = if is_relative { env.now_ms()? } else { 0 };
-        let at = (time > 0).then(|| point(time, factor, base)).flatten();
+        let at = (time > 0)
+            .then(|| absolute_ms(time, factor, base))
+            .flatten();
         let invalid = || Reply::error(&format!("invalid expire time in '{command}' command"));
         self.0 = Some(at.ok_or_else(invalid)?);
         Ok(true)
@@ -52,7 +54,7 @@ impl ExpiryOption {
 }
 
 /// Returns `base + time * factor` in Unix milliseconds, or `None` if that overflows 63 bits.
-fn point(time: i64, factor: i64, base: u64) -> Option<u64> {
+fn absolute_ms(time: i64, factor: i64, base: u64) -> Option<u64> {
     let base = i64::try_from(base).ok()?;
     let at = time.checked_mul(factor)?.checked_add(base)?;
     Some(u64::try_from(at).unwrap_or(0))
@@ -84,7 +86,7 @@ fn expire_at(
     let now_ms = env.now_ms()?;
     let base = if is_relative { now_ms } else { 0 };
     let invalid = || Reply::error(&format!("invalid expire time in '{name}' command"));
-    let at = point(time, factor, base).ok_or_else(invalid)?;
+    let at = absolute_ms(time, factor, base).ok_or_else(invalid)?;
     let mut if_none = false;
     let mut if_some = false;
     let mut if_later = false;

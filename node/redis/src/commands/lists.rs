@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     Env, Replied, Rest,
     collection::{edit, view},
-    integer, integer_of, is, places, some_count, syntax,
+    index_range, integer, integer_of, is, some_count, syntax,
 };
 use crate::{
     resp::Reply,
@@ -45,10 +45,12 @@ impl Side {
 }
 
 /// Returns the position for a list index. Negative indices count from the end.
-fn place(index: i64, len: usize) -> Option<usize> {
+fn position(index: i64, len: usize) -> Option<usize> {
     let length = i64::try_from(len).ok()?;
-    let place = if index < 0 { index + length } else { index };
-    usize::try_from(place).ok().filter(|place| *place < len)
+    let position = if index < 0 { index + length } else { index };
+    usize::try_from(position)
+        .ok()
+        .filter(|position| *position < len)
 }
 
 fn push(entry: &mut KeyState, items: Rest<'_>, side: Side) -> Replied {
@@ -114,7 +116,7 @@ pub(crate) fn rpop(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
 }
 
 /// Pops an element from one end of a list, and pushes it onto an end of the same list.
-fn turn(entry: &mut KeyState, from: Side, to: Side) -> Replied {
+fn rotate(entry: &mut KeyState, from: Side, to: Side) -> Replied {
     let mut elements = edit::<Elements>(entry)?;
     let Some(element) = from.take(&mut elements) else {
         return Ok(Reply::Nil);
@@ -126,11 +128,11 @@ fn turn(entry: &mut KeyState, from: Side, to: Side) -> Replied {
 
 /// `LMOVE` within one list. The first argument is the destination, which equals the key.
 pub(crate) fn lmove(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
-    turn(entry, Side::named(&rest[1])?, Side::named(&rest[2])?)
+    rotate(entry, Side::named(&rest[1])?, Side::named(&rest[2])?)
 }
 
 pub(crate) fn rpoplpush(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
-    turn(entry, Side::Right, Side::Left)
+    rotate(entry, Side::Right, Side::Left)
 }
 
 pub(crate) fn llen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
@@ -140,15 +142,17 @@ pub(crate) fn llen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied {
 pub(crate) fn lindex(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let index = integer_of(rest, 0)?;
     let elements = view::<Elements>(entry)?;
-    let place = place(index, elements.len());
-    Ok(Reply::maybe(place.and_then(|place| elements.get(place))))
+    let position = position(index, elements.len());
+    Ok(Reply::maybe(
+        position.and_then(|position| elements.get(position)),
+    ))
 }
 
 pub(crate) fn lrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {
     let start = integer_of(rest, 0)?;
     let end = integer_of(rest, 1)?;
     let elements = view::<Elements>(entry)?;
-    Ok(Reply::strings(elements.range(places(
+    Ok(Reply::strings(elements.range(index_range(
         start,
         end,
         elements.len(),
@@ -159,7 +163,7 @@ pub(crate) fn ltrim(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replie
     let start = integer_of(rest, 0)?;
     let end = integer_of(rest, 1)?;
     let elements = view::<Elements>(entry)?;
-    let kept = places(start, end, elements.len());
+    let kept = index_range(start, end, elements.len());
     if kept.len() < elements.len() {
         entry.store(Value::List(elements.range(kept).cloned().collect()));
     }
@@ -171,9 +175,9 @@ pub(crate) fn lset(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied
     if elements.is_empty() {
         return Err(Reply::error("no such key"));
     }
-    let place = place(integer_of(rest, 0)?, elements.len());
-    let place = place.ok_or_else(|| Reply::error("index out of range"))?;
-    elements[place] = rest[1].clone();
+    let position = position(integer_of(rest, 0)?, elements.len());
+    let position = position.ok_or_else(|| Reply::error("index out of range"))?;
+    elements[position] = rest[1].clone();
     elements.store();
     Ok(Reply::OK)
 }
@@ -278,13 +282,13 @@ mod tests {
     use super::{super::parse_integer, *};
 
     #[test]
-    fn negative_places_count_from_the_end() {
-        assert_eq!(place(-1, 3), Some(2));
-        assert_eq!(place(-4, 3), None);
-        assert_eq!(places(-2, -1, 5), 3..5);
-        assert_eq!(places(1, 0, 5), 1..1);
-        assert_eq!(places(-100, 100, 5), 0..5);
-        assert_eq!(places(7, 9, 5), 5..5);
+    fn negative_indices_count_from_the_end() {
+        assert_eq!(position(-1, 3), Some(2));
+        assert_eq!(position(-4, 3), None);
+        assert_eq!(index_range(-2, -1, 5), 3..5);
+        assert_eq!(index_range(1, 0, 5), 1..1);
+        assert_eq!(index_range(-100, 100, 5), 0..5);
+        assert_eq!(index_range(7, 9, 5), 5..5);
         assert_eq!(parse_integer(b"-0"), None);
     }
 }

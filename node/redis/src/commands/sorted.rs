@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::{
     Env, Replied, Rest,
     collection::{edit, view},
-    draw, integer, integer_of, is, parse_float, places, scanned, some_count, syntax,
+    draw, index_range, integer, integer_of, is, parse_float, scanned, some_count, syntax,
 };
 use crate::{
     resp::Reply,
@@ -217,7 +217,7 @@ enum By {
 fn range(all: &Ordered, by: By, min: &Bytes, max: &Bytes) -> Result<Range<usize>, Reply> {
     let (start, end) = match by {
         By::Rank => {
-            return Ok(places(integer(min)?, integer(max)?, all.len()));
+            return Ok(index_range(integer(min)?, integer(max)?, all.len()));
         }
         By::Score => {
             let bound = |text: &Bytes| {
@@ -292,8 +292,8 @@ fn show(entry: &KeyState, rest: Rest<'_>, mut by: By, mut reverse: bool, is_new:
         if reverse {
             all.reverse();
         }
-        let places = range(&all, by, &rest[0], &rest[1])?;
-        all[places].to_vec()
+        let index_range = range(&all, by, &rest[0], &rest[1])?;
+        all[index_range].to_vec()
     } else {
         // In reverse, the first bound is the greater one.
         let (min, max) = if reverse {
@@ -301,8 +301,8 @@ fn show(entry: &KeyState, rest: Rest<'_>, mut by: By, mut reverse: bool, is_new:
         } else {
             (&rest[0], &rest[1])
         };
-        let places = range(&all, by, min, max)?;
-        let mut chosen = all[places].to_vec();
+        let index_range = range(&all, by, min, max)?;
+        let mut chosen = all[index_range].to_vec();
         if reverse {
             chosen.reverse();
         }
@@ -357,8 +357,8 @@ pub(crate) fn zlexcount(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Re
 
 fn remove(entry: &mut KeyState, rest: Rest<'_>, by: By) -> Replied {
     let mut all = ordered(view::<Scores>(entry)?.into_owned());
-    let places = range(&all, by, &rest[0], &rest[1])?;
-    let gone = all.drain(places).count();
+    let index_range = range(&all, by, &rest[0], &rest[1])?;
+    let gone = all.drain(index_range).count();
     if gone > 0 {
         entry.store(Value::Sorted(all.into_iter().collect()));
     }

@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 
 use super::{
-    Env, Replied, Rest, add_decimals, integer, integer_of, is, keys::ExpiryOption, parse_integer,
-    places, syntax, wrong_type,
+    Env, Replied, Rest, add_decimals, index_range, integer, integer_of, is, keys::ExpiryOption,
+    parse_integer, syntax, wrong_type,
 };
 use crate::{
     resp::{ARGUMENT_BYTES_MAX, Reply},
@@ -172,13 +172,13 @@ pub(crate) fn strlen(entry: &mut KeyState, _: Rest<'_>, _: &mut Env) -> Replied 
     Ok(Reply::count(bytes(entry)?.len()))
 }
 
-/// Like [`places`], but an end before the start of the string means its first byte, as in `GETRANGE`.
+/// Like [`index_range`], but an end before the start of the string means its first byte, as in `GETRANGE`.
 fn part(start: i64, end: i64, len: usize) -> std::ops::Range<usize> {
     if start < 0 && end < start {
         return 0..0;
     }
     let first = i64::try_from(len).unwrap_or(i64::MAX).wrapping_neg();
-    places(start, end.max(first), len)
+    index_range(start, end.max(first), len)
 }
 
 pub(crate) fn getrange(entry: &mut KeyState, rest: Rest<'_>, _: &mut Env) -> Replied {

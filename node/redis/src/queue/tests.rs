@@ -152,13 +152,13 @@ fn run(register: &mut Register, commands: &[&str]) -> Vec<Reply> {
     for command in commands {
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         queue.push(job(0, command));
-        let mut turn = queue.advance(None, &mut env);
+        let mut progress = queue.advance(None, &mut env);
         loop {
-            for (_, answers) in turn.done {
+            for (_, answers) in progress.done {
                 replies.extend(answers.unwrap().unwrap());
             }
-            let Some(request) = turn.ask else { break };
-            turn = queue.advance(Some(register.answer(&request)), &mut env);
+            let Some(request) = progress.ask else { break };
+            progress = queue.advance(Some(register.answer(&request)), &mut env);
         }
     }
     replies
@@ -185,9 +185,9 @@ fn together_at(
     env.time_ms = time_ms;
     env.value_bytes_max = VALUE_BYTES_MAX;
     loop {
-        let turn = queue.advance(response, &mut env);
-        answers.extend(turn.done.into_iter().map(|(_, answers)| answers));
-        let Some(request) = turn.ask else {
+        let progress = queue.advance(response, &mut env);
+        answers.extend(progress.done.into_iter().map(|(_, answers)| answers));
+        let Some(request) = progress.ask else {
             return (answers, requests);
         };
         requests += 1;
@@ -272,10 +272,10 @@ fn conflicting_and_damaged_values_can_only_be_deleted() {
     };
     for command in ["get k", "set k c", "append k c"] {
         for (siblings, start) in [(&both[..], "-SIBLINGS"), (&damaged, "-ERR")] {
-            let turn = run(command, siblings);
-            let error = turn.done[0].1.clone().unwrap_err();
+            let progress = run(command, siblings);
+            let error = progress.done[0].1.clone().unwrap_err();
             assert!(
-                turn.ask.is_none() && shown(&error).starts_with(start),
+                progress.ask.is_none() && shown(&error).starts_with(start),
                 "{command}"
             );
         }
@@ -416,7 +416,7 @@ proptest! {
         let mut doubtful = Vec::new();
         for choice in choices.into_iter().chain([9, 10].repeat(10)) {
             let node = usize::from(choice % 2);
-            let turn = if choice < 7 {
+            let progress = if choice < 7 {
                 queues[node].push(job(sent, &format!("rpush k {sent}")));
                 sent += 1;
                 if asked[node].is_some() {
@@ -432,8 +432,8 @@ proptest! {
             } else {
                 continue;
             };
-            asked[node] = turn.ask;
-            for (waiter, answers) in turn.done {
+            asked[node] = progress.ask;
+            for (waiter, answers) in progress.done {
                 match answers {
                     Ok(_) => acknowledged.push(waiter),
                     Err(_) => doubtful.push(waiter),
@@ -460,33 +460,33 @@ fn without_the_time_no_expiry_is_computed() {
     let mut register = Register::default();
     let mut env = Env::new(1);
     queue.push(job(0, "set k a EX 10"));
-    let mut turn = queue.advance(None, &mut env);
-    while let Some(request) = turn.ask {
-        turn = queue.advance(Some(register.answer(&request)), &mut env);
+    let mut progress = queue.advance(None, &mut env);
+    while let Some(request) = progress.ask {
+        progress = queue.advance(Some(register.answer(&request)), &mut env);
     }
-    assert_eq!(turn.done, [(0, Ok(Some(vec![crate::no_time()])))]);
+    assert_eq!(progress.done, [(0, Ok(Some(vec![crate::no_time()])))]);
     assert_eq!(register.value, None);
 }
 
 #[test]
 fn a_queue_that_always_loses_gives_up_in_time_and_applies_nothing() {
-    for (step_ms, attempts) in [(0, LOSSES_MAX + 1), (2_000, 4)] {
+    for (step_ms, attempts) in [(0, CONFLICTS_MAX + 1), (2_000, 4)] {
         let mut register = Register::default();
         let mut env = Env::new(1);
         env.time_ms = Some(1_000);
         let mut queue = KeyQueue::new("redis".to_owned(), "k".into(), Mode::Strong);
         queue.push(job(0, "RPUSH k a"));
-        let mut turn = queue.advance(None, &mut env);
-        while let Some(request) = turn.ask {
+        let mut progress = queue.advance(None, &mut env);
+        while let Some(request) = progress.ask {
             if let Request::Put(_) = request {
                 register.version += 1;
                 env.time_ms = env.time_ms.map(|now_ms| now_ms + step_ms);
             }
-            turn = queue.advance(Some(register.answer(&request)), &mut env);
+            progress = queue.advance(Some(register.answer(&request)), &mut env);
         }
-        let error = shown(turn.done[0].1.as_ref().unwrap_err());
+        let error = shown(progress.done[0].1.as_ref().unwrap_err());
         assert!(error.contains("TRYAGAIN") && error.contains("nothing was applied"));
-        assert_eq!((queue.losses(), register.value), (attempts, None));
+        assert_eq!((queue.conflicts(), register.value), (attempts, None));
     }
 }
 
@@ -501,8 +501,8 @@ fn a_write_that_was_not_sent_is_made_anew() {
     run(&mut register, &["RPUSH k a"]);
     let read = queue.read_again().unwrap();
     let write = queue.advance(Some(register.answer(&read)), &mut env);
-    let turn = queue.advance(Some(register.answer(&write.ask.unwrap())), &mut env);
-    assert_eq!(turn.done, [(0, Ok(Some(vec![Reply::Integer(2)])))]);
+    let progress = queue.advance(Some(register.answer(&write.ask.unwrap())), &mut env);
+    assert_eq!(progress.done, [(0, Ok(Some(vec![Reply::Integer(2)])))]);
 }
 
 #[test]
@@ -523,13 +523,13 @@ fn replies_beyond_their_limit_undo_a_transaction_and_delay_single_commands() {
     }
     let mut register = Register::default();
     let mut env = Env::new(1);
-    let mut turn = queue.advance(None, &mut env);
+    let mut progress = queue.advance(None, &mut env);
     let mut done = Vec::new();
-    while let Some(request) = turn.ask {
-        turn = queue.advance(Some(register.answer(&request)), &mut env);
-        let large = turn.done.iter().filter(|(_, replies)| replies.is_ok());
+    while let Some(request) = progress.ask {
+        progress = queue.advance(Some(register.answer(&request)), &mut env);
+        let large = progress.done.iter().filter(|(_, replies)| replies.is_ok());
         assert!(large.count() <= REPLIES_BYTES_MAX >> 20);
-        done.append(&mut turn.done);
+        done.append(&mut progress.done);
     }
     assert!(done.iter().map(|(waiter, _)| *waiter).eq(0..=count));
     assert!(
@@ -552,12 +552,12 @@ impl Deadline for Alarm {
 type Done = Vec<(usize, Replies)>;
 
 /// Runs the queue until it is idle or puts a submission off. Returns who is done, and the read that is next.
-fn until_put_off(
+fn until_deferred(
     queue: &mut KeyQueue<usize>,
     register: &mut Register,
     mut answer: Option<Response>,
     alarm: Option<&Arc<Alarm>>,
-) -> (Done, Option<(Lack, Request)>) {
+) -> (Done, Option<(Shortage, Request)>) {
     let mut env = Env::new(1);
     let mut done = Vec::new();
     loop {
@@ -565,11 +565,11 @@ fn until_put_off(
             alarm.0.store(false, Ordering::Relaxed);
             alarm.clone() as _
         });
-        let turn = queue.advance(answer, &mut env);
-        done.extend(turn.done);
-        match (turn.ask, queue.put_off()) {
+        let progress = queue.advance(answer, &mut env);
+        done.extend(progress.done);
+        match (progress.ask, queue.deferred()) {
             (None, _) => return (done, None),
-            (Some(read), Some((_, lack))) => return (done, Some((lack, read))),
+            (Some(read), Some((_, shortage))) => return (done, Some((shortage, read))),
             (Some(request), None) => answer = Some(register.answer(&request)),
         }
     }
@@ -589,13 +589,13 @@ fn a_slow_transaction_is_undone_and_keeps_its_place() {
     for job in [job(0, "append k a"), slow, job(2, "append k c")] {
         queue.push(job);
     }
-    let (done, put_off) = until_put_off(&mut queue, &mut register, None, Some(&alarm));
-    let (lack, read) = put_off.unwrap();
-    assert_eq!((done.len(), lack), (1, Lack::Time));
+    let (done, deferred) = until_deferred(&mut queue, &mut register, None, Some(&alarm));
+    let (shortage, read) = deferred.unwrap();
+    assert_eq!((done.len(), shortage), (1, Shortage::Time));
     assert_eq!(register.value, Some("a".into()));
 
     let answer = Some(register.answer(&read));
-    let (done, _) = until_put_off(&mut queue, &mut register, answer, None);
+    let (done, _) = until_deferred(&mut queue, &mut register, answer, None);
     assert!(done.iter().map(|(waiter, _)| *waiter).eq([1, 2]));
     assert_eq!(register.value, Some("abc".into()));
 }
@@ -609,11 +609,14 @@ fn a_transaction_without_room_for_its_replies_is_undone_and_fails_alone() {
     let mut queue = queue.holding(|_, _| false);
     queue.push(greedy);
     queue.push(job(1, "append k kept"));
-    let (_, put_off) = until_put_off(&mut queue, &mut register, None, None);
-    assert_eq!(put_off.unwrap().0, Lack::Memory(2 * size_of::<Reply>() + 4));
+    let (_, deferred) = until_deferred(&mut queue, &mut register, None, None);
+    assert_eq!(
+        deferred.unwrap().0,
+        Shortage::Memory(2 * size_of::<Reply>() + 4)
+    );
 
     let refusal = Response::Error(ErrorBody::new(ErrorCode::Overloaded, "full"));
-    let (done, _) = until_put_off(&mut queue, &mut register, Some(refusal), None);
+    let (done, _) = until_deferred(&mut queue, &mut register, Some(refusal), None);
     assert_eq!(done[0], (0, Err(Reply::Error("TRYAGAIN full".to_owned()))));
     assert_eq!(register.value, Some("kept".into()));
 }

@@ -108,7 +108,8 @@ impl Target {
                 | Element::Array
                 | Element::Module => whole.add(element, self.value_bytes_max),
             };
-            (obstacle, is_live) = (obstacle.or_else(|| added.err()), true);
+            obstacle = obstacle.or_else(|| added.err());
+            is_live = true;
         })?;
         if !is_live {
             return Ok(Some(Obstacle::Expired));

@@ -54,25 +54,27 @@ fn what_is_not_the_protocol_is_refused_by_name() {
     ] {
         assert_eq!(all(bytes), Err(error.to_owned()));
     }
-    let mut stranger = Parser::default();
-    stranger.buffer().extend_from_slice(b"*1\r\n$100000\r\n");
+    let mut unauthenticated = Parser::default();
+    unauthenticated
+        .buffer()
+        .extend_from_slice(b"*1\r\n$100000\r\n");
     assert_eq!(
-        stranger.command(),
+        unauthenticated.command(),
         Err("unauthenticated bulk length".to_owned())
     );
 }
 
 #[test]
-fn a_stranger_cannot_divide_a_large_command_into_small_words() {
-    let mut stranger = Parser::default();
+fn an_unauthenticated_client_cannot_divide_a_large_command_into_small_words() {
+    let mut unauthenticated = Parser::default();
     let word = [&b"$9000\r\n"[..], &[b'x'; 9_000], b"\r\n"].concat();
-    stranger.buffer().extend_from_slice(b"*9\r\n");
-    stranger.buffer().extend_from_slice(&word);
-    assert_eq!(stranger.command(), Ok(None));
-    assert!((9_000..9_100).contains(&stranger.held()));
-    stranger.buffer().extend_from_slice(&word);
+    unauthenticated.buffer().extend_from_slice(b"*9\r\n");
+    unauthenticated.buffer().extend_from_slice(&word);
+    assert_eq!(unauthenticated.command(), Ok(None));
+    assert!((9_000..9_100).contains(&unauthenticated.held()));
+    unauthenticated.buffer().extend_from_slice(&word);
     assert_eq!(
-        stranger.command(),
+        unauthenticated.command(),
         Err("unauthenticated bulk length".to_owned())
     );
 }

@@ -121,8 +121,8 @@ impl Converter<'_> {
 
     fn sequence(&mut self, items: Vec<Reply>) -> Result<Value> {
         let table = self.lua.create_table_with_capacity(items.len(), 0)?;
-        for (item, place) in items.into_iter().zip(1..) {
-            table.raw_seti(place, self.value(item)?)?;
+        for (item, position) in items.into_iter().zip(1..) {
+            table.raw_seti(position, self.value(item)?)?;
         }
         Ok(Value::Table(table))
     }

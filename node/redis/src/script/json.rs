@@ -97,10 +97,11 @@ impl Writer<'_> {
         let mut last = 0;
         for pair in table.pairs::<Value, Value>() {
             self.meter.spend(1)?;
-            let Some(place) = pair?.0.as_usize().filter(|place| *place > 0) else {
+            let Some(position) = pair?.0.as_usize().filter(|position| *position > 0) else {
                 return Ok(0);
             };
-            (count, last) = (count + 1, last.max(place));
+            count = count + 1;
+            last = last.max(position);
         }
         if last > 10 && last > 2 * count {
             return Err(cannot("table: excessively sparse array"));
@@ -115,9 +116,9 @@ impl Writer<'_> {
         }
         let length = self.array_length(table)?;
         if length > 0 {
-            for place in 1..=length {
-                self.out.push(if place == 1 { b'[' } else { b',' });
-                self.value(&table.raw_get(place)?, depth)?;
+            for position in 1..=length {
+                self.out.push(if position == 1 { b'[' } else { b',' });
+                self.value(&table.raw_get(position)?, depth)?;
             }
             return self.put(b"]");
         }
@@ -166,9 +167,9 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn expected(&self, what: &str) -> Error {
-        let place = self.at + 1;
+        let position = self.at + 1;
         Error::runtime(format!(
-            "Expected {what} but found invalid token at character {place}"
+            "Expected {what} but found invalid token at character {position}"
         ))
     }
 

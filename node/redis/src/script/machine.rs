@@ -66,7 +66,7 @@ fn compile_unoptimized(source: &[u8]) -> std::result::Result<Vec<u8>, String> {
 }
 
 /// How a script has ended.
-pub(super) struct Ending {
+pub(super) struct ScriptOutcome {
     /// The script's reply, or the error that has ended it.
     pub(super) result: std::result::Result<Reply, String>,
     /// The line of the error, if it is known.
@@ -82,7 +82,7 @@ pub(super) fn run(
     args: &[Bytes],
     access: Access,
     meter: Meter,
-) -> Ending {
+) -> ScriptOutcome {
     // The machine is taken out while it runs, so that a panic drops it.
     let machine = IDLE.take().unwrap_or_else(|| {
         Machine::new().expect("the library is valid, and has no limit of memory yet")
@@ -110,7 +110,7 @@ pub(super) fn run(
     if is_clean && run.meter.stopped.is_none() && machine.lua.used_memory() <= KEPT_BYTES_MAX {
         IDLE.set(Some(machine));
     }
-    Ending {
+    ScriptOutcome {
         result: run.meter.stopped.map_or(result, Err),
         line: run.line,
         state: run.access.state,
@@ -217,12 +217,12 @@ impl Machine {
 
     fn strings(&self, words: &[Bytes]) -> Result<Value> {
         let table = self.lua.create_table_with_capacity(words.len(), 0)?;
-        for (word, place) in words.iter().zip(1..) {
+        for (word, position) in words.iter().zip(1..) {
             // Strings whose hashes collide take quadratic time.
             if let Some(run) = &mut *self.running.borrow_mut() {
                 run.meter.spend(1)?;
             }
-            table.raw_seti(place, self.lua.create_string(word)?)?;
+            table.raw_seti(position, self.lua.create_string(word)?)?;
         }
         Ok(Value::Table(table))
     }

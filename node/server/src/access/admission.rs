@@ -28,7 +28,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// It is aborted if it has not closed after this further time.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// So many waits for a busy node do not count towards those times: for the handshake, and the first request.
-const EXCUSED_WAITS: u8 = 2;
+const TIMER_PAUSES_MAX: u8 = 2;
 /// An address with up to this many unauthenticated connections is not suspected of a flood.
 const ADDRESS_ALLOWANCE: usize = 8;
 /// The time to authenticate that a connection has even on a full port. Without it, the connections of a burst
@@ -79,8 +79,8 @@ struct Admitted {
     busy: usize,
     /// When it began to count for its address, or was last used by its user.
     since: Instant,
-    excused_waits: u8,
-    /// When an excused wait began, while it lasts.
+    timer_pauses: u8,
+    /// Since when the login timer is paused.
     waits_since: Option<Instant>,
     signals: CloseSignals,
 }
@@ -231,7 +231,7 @@ impl Admission {
     ) -> Option<(usize, EvictionRank)> {
         let all = ports
             .iter()
-            .flat_map(|port| accounts(self.port(*port)).firsts());
+            .flat_map(|port| accounts(self.port(*port)).eviction_candidates());
         all.max_by_key(|(count, first)| (*count, std::cmp::Reverse(*first)))
     }
 
@@ -255,7 +255,7 @@ impl Admission {
             account: Account::Address,
             busy: 0,
             since: now,
-            excused_waits: 0,
+            timer_pauses: 0,
             waits_since: None,
             signals: signals.clone(),
         };
@@ -304,14 +304,14 @@ impl Admission {
             first
         } else {
             // Only HTTP clients expect that an idle connection closes.
-            let firsts = self.port(port).users.firsts();
+            let eviction_candidates = self.port(port).users.eviction_candidates();
             let own = self
                 .port(port)
                 .users
                 .ranks
                 .get(user)
                 .map_or(0, BTreeSet::len);
-            let longest = firsts
+            let longest = eviction_candidates
                 .filter(|(count, _)| *count >= own)
                 .map(|(_, first)| first)
                 .min();
@@ -357,8 +357,8 @@ impl Admission {
     /// Stops the time of an unauthenticated connection, because the node makes it wait.
     pub(super) fn pause(&mut self, id: ConnectionId, now: Instant) {
         self.update(id, |admitted| {
-            if admitted.excused_waits < EXCUSED_WAITS {
-                admitted.excused_waits += 1;
+            if admitted.timer_pauses < TIMER_PAUSES_MAX {
+                admitted.timer_pauses += 1;
                 admitted.waits_since = Some(now);
             }
         });
@@ -482,7 +482,7 @@ impl<K: Ord> Accounts<K> {
     }
 
     /// For each account: the number of its connections, and the first to evict.
-    fn firsts(&self) -> impl Iterator<Item = (usize, EvictionRank)> {
+    fn eviction_candidates(&self) -> impl Iterator<Item = (usize, EvictionRank)> {
         self.ranks
             .values()
             .filter_map(|ranks| Some((ranks.len(), *ranks.first()?)))
@@ -599,19 +599,23 @@ mod tests {
     #[test]
     fn requests_do_not_extend_the_time_to_authenticate() {
         let (mut all, now) = with_files(1_024);
-        let [stranger, user, member] = [(); 3].map(|()| all.open(Port::Quic, HERE, now));
+        let [unauthenticated_client, user, member] =
+            [(); 3].map(|()| all.open(Port::Quic, HERE, now));
         all.claim(user.0, "user", now).unwrap();
         all.exempt(member.0);
-        all.count_busy(stranger.0, 1, now + LOGIN_TIMEOUT);
+        all.count_busy(unauthenticated_client.0, 1, now + LOGIN_TIMEOUT);
         all.expire(now + LOGIN_TIMEOUT);
-        assert!(stranger.1.closing.is_cancelled() && !stranger.1.aborted.is_cancelled());
+        assert!(
+            unauthenticated_client.1.closing.is_cancelled()
+                && !unauthenticated_client.1.aborted.is_cancelled()
+        );
         all.expire(now + LOGIN_TIMEOUT + CLOSE_TIMEOUT);
-        assert!(stranger.1.aborted.is_cancelled());
+        assert!(unauthenticated_client.1.aborted.is_cancelled());
         assert!(!user.1.closing.is_cancelled() && !member.1.closing.is_cancelled());
     }
 
     #[test]
-    fn only_the_first_waits_for_a_busy_node_are_excused() {
+    fn only_the_first_waits_for_a_busy_node_pause_the_login_timer() {
         let (mut all, mut now) = with_files(1_024);
         let (id, signals) = all.open(Port::Http, HERE, now);
         for is_closed in [false, false, true] {

@@ -1,8 +1,8 @@
-//! The register of all connections to this node: where each comes from, whose it is, and a way to close it.
+//! The registry of all connections to this node: where each comes from, whose it is, and a way to close it.
 //!
 //! `admission.rs` decides which of them stay when there are too many.
 //!
-//! The register only asks a connection to close. The connection's task does that in the way of its protocol,
+//! The registry only asks a connection to close. The connection's task does that in the way of its protocol,
 //! and then drops its [`Registration`].
 
 use std::{
@@ -53,7 +53,7 @@ struct ConnectionEntry {
     closing: CancellationToken,
 }
 
-/// One connection in the register. Dropping it removes the connection.
+/// One connection in the registry. Dropping it removes the connection.
 #[derive(Debug)]
 pub(crate) struct Registration {
     all: Arc<Connections>,
@@ -224,7 +224,7 @@ impl Registration {
     }
 
     /// Awaits the connection's turn, without counting that towards its time to authenticate.
-    pub(crate) async fn excused<T>(&self, turn: impl Future<Output = T>) -> T {
+    pub(crate) async fn pause_login_timer<T>(&self, turn: impl Future<Output = T>) -> T {
         self.table().admission.pause(self.id, Instant::now());
         let outcome = turn.await;
         self.table().admission.resume(self.id, Instant::now());
@@ -283,7 +283,7 @@ impl Drop for Registration {
 
 #[cfg(test)]
 impl Connections {
-    /// Returns the register of a node with the least memory, and this many files.
+    /// Returns the registry of a node with the least memory, and this many files.
     pub(crate) fn with_files(files: usize) -> Arc<Self> {
         let budget = crate::memory::budget::MemoryBudget::new(None, None).unwrap();
         Self::new(ConnectionLimits::new(budget, files))

@@ -21,7 +21,7 @@ use quorate_ring::{BadRing, Member, NodeId, NodeUuid, Ring};
 use quorate_store::{Durability, Engine, FjallEngine, FjallOptions, Opened, Persist};
 
 use super::{
-    beginning::{self, read},
+    bootstrap::{self, read},
     record::MembershipFile,
 };
 use crate::{
@@ -49,7 +49,7 @@ pub(super) struct Booted {
     pub(super) credentials: Arc<Credentials>,
     pub(super) ring: Arc<Ring>,
     /// Asks other members to admit this node. `None` if the node knows no member's address.
-    pub(super) asker: Option<Joiner>,
+    pub(super) joiner: Option<Joiner>,
     pub(super) me: NodeId,
     pub(super) site: String,
     pub(super) keys: EndpointKeys,
@@ -72,10 +72,10 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         .own_member()
         .map_err(|error| ServeError::config(&error))?;
     let credentials = Arc::new(credentials);
-    let asker = Joiner {
+    let joiner = Joiner {
         credentials: credentials.clone(),
         me: me.clone(),
-        through: through(config),
+        seed_addresses: seed_addresses(config),
         cut: Cut::of(config),
     };
     let (mut engine, opened) = FjallEngine::open(
@@ -84,15 +84,16 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
     )?;
     report(&config.data_dir, &opened);
     let mut record = MembershipFile::read(config, cluster);
-    let site = beginning::bind_site(config, &engine, &me.site)?;
-    let known = beginning::find(config, &mut engine, cluster, &asker, &record)?;
+    let site = bootstrap::bind_site(config, &engine, &me.site)?;
+    let known = bootstrap::find(config, &mut engine, cluster, &joiner, &record)?;
     let writes = known.writes().into_iter().chain(site).collect();
     let identity = identify(config, &mut engine, cluster, me.id, &opened, writes)?;
     if !record.exists() {
-        record.note(&asker.through);
+        record.save(&joiner.seed_addresses);
     }
-    let stored_ring = StoredRing::read(|key| read(config, &engine, key).map_err(Unread::Store))
-        .map_err(|unread| unread.error(config))?;
+    let stored_ring =
+        StoredRing::read(|key| read(config, &engine, key).map_err(StoredRingError::Store))
+            .map_err(|unread| unread.error(config))?;
     let ring = match stored_ring.config() {
         Some(cluster_config) => Arc::new(cluster_config.reading()),
         None => Arc::new(known.founding.clone()),
@@ -115,7 +116,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         identity,
         durable_writes: config.store_durability() == Durability::Sync,
         limits: limits(config, budget),
-        gossip: pace(config),
+        gossip: gossip_timing(config),
         seed: u64::from_le_bytes(random()?),
     };
     let mut node = Node::new(options, clock.now())
@@ -129,7 +130,7 @@ pub(super) fn boot(config: &NodeConfig, clock: Clock) -> Result<Booted, ServeErr
         budget,
         credentials,
         ring,
-        asker: (!asker.through.is_empty()).then_some(asker),
+        joiner: (!joiner.seed_addresses.is_empty()).then_some(joiner),
         me: me.id,
         site: me.site,
         keys,
@@ -158,7 +159,7 @@ fn store_options(config: &NodeConfig, budget: MemoryBudget, open_files_max: usiz
 }
 
 /// The addresses of members that can tell this node about the cluster.
-fn through(config: &NodeConfig) -> Vec<String> {
+fn seed_addresses(config: &NodeConfig) -> Vec<String> {
     let founders = config.members.iter();
     let others = founders.filter(|member| member.name != config.name);
     let others = others.map(|member| member.address.clone());
@@ -221,7 +222,7 @@ fn known_members(
 }
 
 /// Selects the timing of gossip: faster if all members are on this machine, and no delay is simulated.
-fn pace(config: &NodeConfig) -> quorate_gossip::Config {
+fn gossip_timing(config: &NodeConfig) -> quorate_gossip::Config {
     let loopback = |address: &str| {
         let parsed = address.parse::<SocketAddr>();
         parsed.map_or_else(
@@ -240,18 +241,18 @@ fn pace(config: &NodeConfig) -> quorate_gossip::Config {
 }
 
 /// Why the stored ring cannot be used.
-enum Unread {
+enum StoredRingError {
     Store(ServeError),
     Bad(BadRing),
 }
 
-impl From<BadRing> for Unread {
+impl From<BadRing> for StoredRingError {
     fn from(error: BadRing) -> Self {
         Self::Bad(error)
     }
 }
 
-impl Unread {
+impl StoredRingError {
     fn error(self, config: &NodeConfig) -> ServeError {
         match self {
             Self::Store(error) => error,

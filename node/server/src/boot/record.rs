@@ -51,7 +51,7 @@ impl MembershipFile {
 
     /// Writes the members' addresses to the membership file, if they have changed. Call this only after the
     /// data directory has stored the membership, so that a failed first start leaves no such file.
-    pub(crate) fn note(&mut self, others: &[String]) {
+    pub(crate) fn save(&mut self, others: &[String]) {
         let Some(path) = &self.path else {
             return;
         };

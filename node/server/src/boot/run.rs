@@ -42,7 +42,7 @@ use crate::{
         store_thread::{self, StoreJoin, StoreThread},
     },
     host::{Dialler, DiskSpace, Host, HostParts, resident},
-    http::{self, Web},
+    http::{self, HttpFrontend},
     net::{address, buffers::Buffers, frames::code, link::Link, listener::BACKLOG},
     observe::{metrics::Metrics, telemetry},
     os::{clock::Clock, random},
@@ -50,7 +50,7 @@ use crate::{
         accept::{self, QuicAcceptor},
         join::Joiner,
     },
-    redis::{self, Front},
+    redis::{self, RedisFrontend},
     view::text,
 };
 
@@ -59,7 +59,7 @@ const LOG_VERBOSE: &str = "info,fjall=warn,lsm_tree=warn,quorate_server=debug,qu
 /// How long a graceful stop waits for requests in progress.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a graceful stop waits for peers and clients to learn that their connections are closed.
-const GOODBYE_TIMEOUT: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const HOST_STATUS_EVERY: Duration = Duration::from_secs(2);
 
 /// How a node stopped.
@@ -118,12 +118,12 @@ fn run(config: &NodeConfig, stop: &Stop, process: ProcessUse) -> Result<ExitReas
     }
     let sockets = Sockets::bind(config)?;
     let runtime = runtime(config.threads()).map_err(ServeError::Start)?;
-    let reason = runtime.block_on(Box::pin(live(
+    let reason = runtime.block_on(Box::pin(run_node(
         config, booted, sockets, clock, stop, process,
     )));
     // Shutting down the runtime ends the connections that are still open. Dropping it instead would
     // wait for a disk that hangs.
-    runtime.shutdown_timeout(GOODBYE_TIMEOUT);
+    runtime.shutdown_timeout(CLOSE_TIMEOUT);
     let reason = reason?;
     tracing::info!(?reason, "stopped");
     Ok(reason)
@@ -195,7 +195,7 @@ struct Server {
     public_tls: watch::Sender<files::PublicTls>,
     http_settings: http::HttpSettings,
     links: mpsc::UnboundedReceiver<Arc<Link>>,
-    asker: Option<Joiner>,
+    joiner: Option<Joiner>,
     me: NodeId,
     record: MembershipFile,
     store: StoreThread,
@@ -218,12 +218,12 @@ impl HttpTasks {
         // Only a client that does not read its answer takes longer.
         let closed = timeout(STOP_TIMEOUT / 2, self.tasks.wait());
         if at_once.run_until_cancelled(closed).await.is_none() {
-            let _ = timeout(GOODBYE_TIMEOUT, self.tasks.wait()).await;
+            let _ = timeout(CLOSE_TIMEOUT, self.tasks.wait()).await;
         }
     }
 }
 
-async fn live(
+async fn run_node(
     config: &NodeConfig,
     booted: Booted,
     sockets: Sockets,
@@ -267,16 +267,16 @@ async fn live(
     let reason = until_stopped(&host, stop).await;
     http_tasks.stop(&stop.now).await;
     endpoint.close(code(close::SHUTDOWN), b"the node stops");
-    let _ = timeout(GOODBYE_TIMEOUT, endpoint.wait_idle()).await;
+    let _ = timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
     ended.cancel();
     host.close_store();
-    let _ = timeout(GOODBYE_TIMEOUT, host.close_readers()).await;
+    let _ = timeout(CLOSE_TIMEOUT, host.close_readers()).await;
     // The completions task ends once the store's thread has flushed and dropped its end of the channel.
-    let impatient = async {
+    let forced = async {
         stop.now.cancelled().await;
         // A process that goes on needs its data directory back.
         sleep(if process == ProcessUse::Own {
-            GOODBYE_TIMEOUT
+            CLOSE_TIMEOUT
         } else {
             STOP_TIMEOUT
         })
@@ -295,7 +295,7 @@ async fn live(
     let is_closed = tokio::select! {
         biased;
         is_closed = closed => is_closed,
-        () = impatient => false,
+        () = forced => false,
     };
     if !is_closed {
         tracing::warn!("the disk is slow or hangs; the node stops without closing its store");
@@ -411,7 +411,7 @@ fn assemble(
             address: address::OwnAddress::new(http_bound, &member.address),
         },
         links: made,
-        asker: booted.asker,
+        joiner: booted.joiner,
         me: booted.me,
         record: booted.record,
         store,
@@ -437,8 +437,8 @@ impl Server {
             ended.clone(),
         );
         tasks.spawn(running);
-        if let Some(asker) = self.asker {
-            tasks.spawn(asker.remind(host.clone(), ended.clone()));
+        if let Some(joiner) = self.joiner {
+            tasks.spawn(joiner.retry_join(host.clone(), ended.clone()));
         }
         let acceptor = QuicAcceptor {
             host: host.clone(),
@@ -453,10 +453,10 @@ impl Server {
                 .run_until_cancelled_owned(host.clone().sweep()),
         );
         if let Some((listener, settings)) = self.redis {
-            let front = Front::new(host.clone(), settings, tasks.clone(), ended.clone());
-            tasks.spawn(redis::serve(Arc::new(front), listener));
+            let frontend = RedisFrontend::new(host.clone(), settings, tasks.clone(), ended.clone());
+            tasks.spawn(redis::serve(Arc::new(frontend), listener));
         }
-        let web = Web::new(
+        let web = HttpFrontend::new(
             host.clone(),
             self.http_settings,
             http_tasks.tasks.clone(),
@@ -561,7 +561,7 @@ async fn host_status_ticker(host: Arc<Host>, mut record: MembershipFile, ended: 
             host.set_host_status(host.check_disk());
             let others = host.others();
             if !others.is_empty() {
-                record.note(&others);
+                record.save(&others);
             }
             record
         });

@@ -1,10 +1,10 @@
 //! Cuts the network between the nodes of `quorate dev`, without root.
 //!
-//! `quorate dev cut` writes the [`Sides`] into a file. Each node drops the packets that it would
-//! send to a node on another side, so they vanish in both directions, and QUIC and the protocols
-//! above it see what they see in a real cut. Clients are on no side, and reach every node.
+//! `quorate dev cut` writes the [`Sides`] into a file. Each node drops the packets that it would send to a
+//! node on another side, so they vanish in both directions, and QUIC and the protocols above it see what
+//! they see in a real network partition. Clients are on no side, and reach every node.
 //!
-//! No request or message can start a cut. Only a node with `dev_cut_file` in its configuration
+//! No request or message can start a network partition. Only a node with `dev_cut_file` in its configuration
 //! reads the file, and that setting is refused unless the node listens on loopback.
 
 use std::{

@@ -43,7 +43,7 @@ const READ_COPIES: usize = 2;
 /// A scan holds one record of each file that it merges.
 const SCAN_COPIES: usize = 16;
 /// The expected size of a record falls by this fraction with each smaller one.
-const FORGETTING: usize = 32;
+const SIZE_DECAY: usize = 32;
 
 /// A finished read or scan. Its records count as memory until the node takes them.
 pub(crate) type ReadResult = (Completion, ByteLease);
@@ -233,7 +233,7 @@ impl Pool {
                 }
                 state = self.state();
                 state.mean = (state.mean * (SAMPLES - 1) + took) / SAMPLES;
-                state.largest = largest.max(state.largest - state.largest / FORGETTING);
+                state.largest = largest.max(state.largest - state.largest / SIZE_DECAY);
             }
             state.awake -= 1;
         }

@@ -36,7 +36,7 @@ impl ScopedRequest {
     }
 
     /// Removes from the answer what the user may not read.
-    pub(super) fn confine(&self, access: &AccessTable, response: &mut Response) {
+    pub(super) fn filter_response(&self, access: &AccessTable, response: &mut Response) {
         access.redact(&self.principal, response);
     }
 

@@ -19,7 +19,7 @@ impl Host {
             sleep(Duration::from_millis(left)).await;
             let ended = (self.load_time_ms() / 1_000).saturating_sub(1);
             let report = self.metrics.load.take(ended);
-            self.note_load(NodeId::of_name(&self.name), &report);
+            self.record_load(NodeId::of_name(&self.name), &report);
             let message = Message::Load(Box::new(report));
             for (_, link) in self.peers() {
                 if link.round_trip().is_some() {
@@ -29,9 +29,9 @@ impl Host {
         }
     }
 
-    pub(super) fn note_load(&self, from: NodeId, report: &LoadReport) {
+    pub(super) fn record_load(&self, from: NodeId, report: &LoadReport) {
         let now = self.load_time_ms() / 1_000;
-        self.metrics.load.note(now, from, report);
+        self.metrics.load.record(now, from, report);
     }
 
     /// The clock of load reports in Unix milliseconds: the cluster's, or this node's while that is unknown.

@@ -39,7 +39,7 @@ impl Host {
     }
 
     /// True for a node that has joined the cluster, but has not been given partitions of the ring yet.
-    pub(crate) fn waits_for_place(&self) -> bool {
+    pub(crate) fn awaits_partitions(&self) -> bool {
         let inner = self.inner();
         let member = inner
             .node
@@ -65,7 +65,7 @@ impl Host {
     }
 
     /// Waits until `node` is no peer any more. A new address does not end the wait.
-    pub(crate) async fn parted(&self, node: NodeId) {
+    pub(crate) async fn until_removed(&self, node: NodeId) {
         while let Some(link) = self.link(node) {
             link.is_replaced().await;
         }

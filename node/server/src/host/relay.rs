@@ -1,6 +1,6 @@
-//! Carries notes between the Redis interfaces of the nodes, past the node's state machine.
+//! Carries broadcasts between the Redis interfaces of the nodes, past the node's state machine.
 //!
-//! A note goes once to each peer that this node is connected to. Nothing is confirmed or repeated.
+//! A broadcast goes once to each peer that this node is connected to. Nothing is confirmed or repeated.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -18,33 +18,38 @@ use crate::net::link::Link;
 /// How long a publisher waits for peers that take messages more slowly than it sends them.
 const ROOM_WAIT: Duration = Duration::from_secs(1);
 
-/// The function that takes the notes of peers. A node without a Redis interface has none.
+/// The function that takes the broadcasts of peers. A node without a Redis interface has none.
 pub(super) type Receiver = OnceLock<Box<dyn Fn(NodeId, Bytes) + Send + Sync>>;
 
 impl Host {
-    /// Passes the notes of peers to `receive` from now on. It must not wait. Only the first call counts.
-    pub(crate) fn receive_notes(&self, receive: impl Fn(NodeId, Bytes) + Send + Sync + 'static) {
+    /// Passes the broadcasts of peers to `receive` from now on. It must not wait. Only the first call
+    /// counts.
+    pub(crate) fn receive_broadcasts(
+        &self,
+        receive: impl Fn(NodeId, Bytes) + Send + Sync + 'static,
+    ) {
         self.relayed.get_or_init(|| Box::new(receive));
     }
 
-    /// Hands a note to the Redis interface, and a load report to the history. Returns any other message.
+    /// Hands a broadcast to the Redis interface, and a load report to the history. Returns any other
+    /// message.
     pub(super) fn divert(&self, from: NodeId, message: Message) -> Option<Message> {
         if let Message::Load(report) = &message {
-            self.note_load(from, report);
+            self.record_load(from, report);
             return None;
         }
-        let Message::Redis { note } = message else {
+        let Message::Redis { note: payload } = message else {
             return Some(message);
         };
         if let Some(receive) = self.relayed.get() {
-            receive(from, note);
+            receive(from, payload);
         }
         None
     }
 
-    /// Sends a small note to all peers. It does not wait behind published messages.
-    pub(crate) fn tell_peers(&self, note: Bytes) {
-        let message = Message::Redis { note };
+    /// Sends a small broadcast to all peers. It does not wait behind published messages.
+    pub(crate) fn broadcast(&self, payload: Bytes) {
+        let message = Message::Redis { note: payload };
         for (_, link) in self.peers() {
             link.send(Class::Data, &message, &self.metrics);
         }
@@ -52,17 +57,17 @@ impl Host {
 
     /// Sends a published message to all peers, behind the earlier ones. A slow peer slows the publisher
     /// down. A peer that is out of reach, or makes no room in time, misses the message.
-    pub(crate) async fn publish(&self, note: Bytes) {
-        let message = Message::Redis { note };
+    pub(crate) async fn publish(&self, payload: Bytes) {
+        let message = Message::Redis { note: payload };
         let until = Instant::now() + ROOM_WAIT;
         for (peer, link) in self.peers() {
-            let patience = || {
+            let max_wait = || {
                 if self.inner().node.view().out_of_reach().contains(&peer) {
                     return Duration::ZERO;
                 }
                 until.saturating_duration_since(Instant::now())
             };
-            link.publish(&message, patience, &self.metrics).await;
+            link.publish(&message, max_wait, &self.metrics).await;
         }
     }
 

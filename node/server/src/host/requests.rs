@@ -14,15 +14,15 @@ use tokio::sync::oneshot;
 use super::grants::ScopedRequest;
 use crate::{
     memory::{estimates::BucketSlot, pool::Permit},
-    net::{codec::ClientBatch, lane::Lane},
+    net::{codec::ClientBatch, send_queue::SendQueue},
     observe::{audit::AuditEntry, metrics::Op},
 };
 
 /// A request that has no answer yet.
 pub(super) struct OpenRequest {
-    /// Its part of the user's share, or the limit that has refused it.
+    /// Its part of the user's quota, or the limit that has refused it.
     pub(super) permit: Result<Permit, Limit>,
-    pub(super) asker: Recipient,
+    pub(super) recipient: Recipient,
     pub(super) op: Op,
     pub(super) bucket: Option<BucketSlot>,
     pub(super) since: Instant,
@@ -32,8 +32,10 @@ pub(super) struct OpenRequest {
 
 impl OpenRequest {
     fn frame(&self) -> Option<ClientFrame> {
-        match &self.asker {
-            Recipient::Lane { batch, frame } => Some(ClientFrame::new(&batch.lane, *frame)),
+        match &self.recipient {
+            Recipient::SendQueue { batch, frame } => {
+                Some(ClientFrame::new(&batch.send_queue, *frame))
+            }
             Recipient::Task(_) | Recipient::Nobody => None,
         }
     }
@@ -45,7 +47,7 @@ impl OpenRequest {
 
 /// The receiver of an answer.
 pub(super) enum Recipient {
-    Lane {
+    SendQueue {
         batch: Arc<ClientBatch>,
         frame: u64,
     },
@@ -55,7 +57,7 @@ pub(super) enum Recipient {
 }
 
 /// Names a frame of a QUIC client. Connection and stream are addresses in memory, which stay unique because
-/// an open request keeps its lane alive.
+/// an open request keeps its send queue alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientFrame {
     connection: usize,
@@ -64,11 +66,11 @@ struct ClientFrame {
 }
 
 impl ClientFrame {
-    fn new(lane: &Lane, id: u64) -> Self {
+    fn new(send_queue: &SendQueue, id: u64) -> Self {
         Self {
-            // The lanes of one connection share their pool.
-            connection: Arc::as_ptr(&lane.pool).addr(),
-            stream: ptr::from_ref(lane).addr(),
+            // The send queues of one connection share their pool.
+            connection: Arc::as_ptr(&send_queue.pool).addr(),
+            stream: ptr::from_ref(send_queue).addr(),
             id,
         }
     }
@@ -125,26 +127,26 @@ impl OpenRequests {
     /// Lets the answer to a request go to nobody. Returns `None` if the request is not open.
     pub(super) fn cancel(&mut self, id: u64) -> Option<RequestId> {
         let mut request = self.remove(id)?;
-        request.asker = Recipient::Nobody;
+        request.recipient = Recipient::Nobody;
         self.insert(id, request);
         Some(RequestId(id))
     }
 
-    /// Cancels the requests that came in frames with this id on the stream of `lane`, and returns them.
-    pub(super) fn cancel_frame(&mut self, lane: &Lane, id: u64) -> BTreeSet<RequestId> {
-        let frame = ClientFrame::new(lane, id);
+    /// Cancels the requests that came in frames with this id on the stream of `send_queue`, and returns them.
+    pub(super) fn cancel_frame(&mut self, send_queue: &SendQueue, id: u64) -> BTreeSet<RequestId> {
+        let frame = ClientFrame::new(send_queue, id);
         self.cancel_frames(frame..=frame)
     }
 
-    /// Cancels the requests on all streams of the connection that `lane` belongs to, and returns them.
-    pub(super) fn cancel_connection(&mut self, lane: &Lane) -> BTreeSet<RequestId> {
+    /// Cancels the requests on all streams of the connection that `send_queue` belongs to, and returns them.
+    pub(super) fn cancel_connection(&mut self, send_queue: &SendQueue) -> BTreeSet<RequestId> {
         let first = ClientFrame {
             stream: 0,
-            ..ClientFrame::new(lane, 0)
+            ..ClientFrame::new(send_queue, 0)
         };
         let last = ClientFrame {
             stream: usize::MAX,
-            ..ClientFrame::new(lane, u64::MAX)
+            ..ClientFrame::new(send_queue, u64::MAX)
         };
         self.cancel_frames(first..=last)
     }
@@ -162,14 +164,14 @@ mod tests {
     use super::*;
     use crate::memory::pool::BytePool;
 
-    fn request(lane: &Arc<Lane>, frame: u64) -> OpenRequest {
+    fn request(send_queue: &Arc<SendQueue>, frame: u64) -> OpenRequest {
         let batch = Arc::new(ClientBatch {
-            lane: lane.clone(),
+            send_queue: send_queue.clone(),
             leases: None,
         });
         OpenRequest {
             permit: Err(Limit::Waiters),
-            asker: Recipient::Lane { batch, frame },
+            recipient: Recipient::SendQueue { batch, frame },
             op: Op::Admin,
             bucket: None,
             since: Instant::START,
@@ -182,7 +184,7 @@ mod tests {
     fn a_cancellation_reaches_only_its_own_stream_or_connection() {
         let pool = BytePool::new(1);
         let [stream, neighbour, foreign] =
-            [pool.clone(), pool, BytePool::new(1)].map(|pool| Arc::new(Lane::new(pool)));
+            [pool.clone(), pool, BytePool::new(1)].map(|pool| Arc::new(SendQueue::new(pool)));
         let mut open = OpenRequests::default();
         open.insert(1, request(&stream, 7));
         open.insert(2, request(&stream, 7));
@@ -197,10 +199,13 @@ mod tests {
             open.cancel_connection(&stream),
             BTreeSet::from([3, 4].map(RequestId))
         );
-        assert!(matches!(open.remove(4).unwrap().asker, Recipient::Nobody));
         assert!(matches!(
-            open.remove(5).unwrap().asker,
-            Recipient::Lane { .. }
+            open.remove(4).unwrap().recipient,
+            Recipient::Nobody
+        ));
+        assert!(matches!(
+            open.remove(5).unwrap().recipient,
+            Recipient::SendQueue { .. }
         ));
         assert!(open.by_frame.is_empty());
     }

@@ -21,7 +21,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_BLOCKED: Duration = Duration::from_millis(25);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long the allocator returns freed memory at once, after the process was last found large.
-const THRIFT: Duration = Duration::from_secs(5);
+const EAGER_PURGE_TIME: Duration = Duration::from_secs(5);
 /// What remains of a pool when memory is critical. It suffices for the requests with small values.
 const SPARE_BYTES: usize = 1 << 20;
 /// With less of the budget left, the process takes no further huge pages. Those that are partly used waste
@@ -67,7 +67,10 @@ pub(crate) fn watch(
                     set(thrifty);
                     mimalloc::collect(true);
                 }
-            } else if was_large.take_if(|at| at.elapsed() > THRIFT).is_some() {
+            } else if was_large
+                .take_if(|at| at.elapsed() > EAGER_PURGE_TIME)
+                .is_some()
+            {
                 set(usual);
             }
             if bytes > critical {

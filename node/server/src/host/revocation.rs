@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use super::Host;
 use crate::{
     access::user::{BadCredential, Proof, User},
-    net::lane::Lane,
+    net::send_queue::SendQueue,
     observe::audit,
 };
 
@@ -105,10 +105,10 @@ impl Host {
         self.inner().open.has_own_revocation(address)
     }
 
-    /// Cancels the requests on all streams of the QUIC connection that `lane` belongs to.
-    pub(crate) fn cancel_connection(&self, lane: &Lane) {
+    /// Cancels the requests on all streams of the QUIC connection that `send_queue` belongs to.
+    pub(crate) fn cancel_connection(&self, send_queue: &SendQueue) {
         self.input(|inner, now| {
-            let ids = inner.open.cancel_connection(lane);
+            let ids = inner.open.cancel_connection(send_queue);
             inner.node.handle_cancel(now, &ids);
         });
     }

@@ -85,7 +85,7 @@ impl Host {
 
     /// True if clients may send their tokens to this member: it is not barred, and the certificate that it
     /// has shown last is still valid.
-    fn vouches_for(&self, name: &str) -> bool {
+    fn is_trusted_member(&self, name: &str) -> bool {
         if name == self.name {
             return !self.is_barred();
         }
@@ -99,14 +99,14 @@ impl Host {
     /// The name and the address of each other trusted member of this site that serves Redis clients now.
     pub(crate) fn redis_peers(&self) -> Vec<(String, String)> {
         let mut peers = self.inner().node.view().redis_peers();
-        peers.retain(|(name, _)| self.vouches_for(name));
+        peers.retain(|(name, _)| self.is_trusted_member(name));
         peers
     }
 
     /// The trusted members of the ring, each with the HTTP address that it has last sent to this node.
     pub(crate) fn http_addresses(&self) -> Vec<(Member, Option<String>)> {
         let mut members = self.inner().node.view().http_addresses();
-        members.retain(|(member, _)| self.vouches_for(&member.name));
+        members.retain(|(member, _)| self.is_trusted_member(&member.name));
         members
     }
 

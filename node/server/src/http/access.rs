@@ -12,14 +12,14 @@ use quorate_core::{cluster::access::Right, message::Principal};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio_util::sync::CancellationToken;
 
-use super::{headers::SITE, refusal::HttpError, web::Web};
+use super::{headers::SITE, refusal::HttpError, web::HttpFrontend};
 use crate::{
     access::{Registration, user::User},
     net::address::host_of,
 };
 
-impl Web {
-    /// Enters the user of a request in the register. The result is cancelled when its access ends.
+impl HttpFrontend {
+    /// Enters the user of a request in the registry. The result is cancelled when its access ends.
     pub(super) fn register_user(
         &self,
         registration: &Registration,

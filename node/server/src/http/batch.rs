@@ -24,10 +24,10 @@ use serde::{
 use serde_json::{Map, Value, json};
 
 use super::{
-    body::{client_is_there, receive},
+    body::{detect_disconnect, receive},
     refusal::{HttpError, invalid, status},
     target, unused,
-    web::{Web, WebState},
+    web::{HttpFrontend, HttpState},
     write_spec::{Precondition, Translated, WriteKind, WriteSpec},
 };
 use crate::{
@@ -43,7 +43,7 @@ use crate::{
 /// The maximum number of operations in a request (limit `batch_operations`).
 const OPERATIONS_MAX: usize = 1_000;
 /// The maximum number of operations of one batch that run concurrently.
-const UNDER_WAY_MAX: usize = 32;
+const IN_FLIGHT_MAX: usize = 32;
 /// The maximum number of bytes of all values in one answer (limit `batch_answer_bytes`). It is half of the
 /// smallest memory for answers, so a client that does not read leaves room for others.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
@@ -225,7 +225,7 @@ impl BatchOperation {
 }
 
 /// An operation of a batch whose answer is outstanding.
-struct Begun {
+struct PendingOperation {
     bucket: String,
     key: Name,
     is_conditional: bool,
@@ -237,7 +237,7 @@ struct Begun {
 type Answer = Result<(quorate_wire::Response, Option<String>), ErrorBody>;
 
 /// Executes a batch.
-pub(super) async fn run(State(web): WebState, request: Request) -> Result<Response, HttpError> {
+pub(super) async fn run(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
     let principal = web.principal(request.headers())?;
     let (head, body) = unused::parameters(request).await?.into_parts();
     let (body, _held) = receive(&web, &principal, &head.headers, body).await?;
@@ -251,7 +251,7 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
         )));
     }
     let timeout_ms = target::timeout_ms(batch.timeout.as_deref())?;
-    client_is_there(&web).await;
+    detect_disconnect(&web).await;
     let mut waiting = FuturesOrdered::new();
     let mut results = Results {
         all: Vec::new(),
@@ -262,7 +262,7 @@ pub(super) async fn run(State(web): WebState, request: Request) -> Result<Respon
     let mut expected_bytes = 0;
     let mut operations = batch.operations.into_iter();
     loop {
-        while waiting.len() < UNDER_WAY_MAX
+        while waiting.len() < IN_FLIGHT_MAX
             && expected_bytes < room
             && let Some(operation) = operations.next()
         {
@@ -287,7 +287,7 @@ struct Results {
 }
 
 impl Results {
-    fn push(&mut self, web: &Web, begun: Begun, answer: Answer) {
+    fn push(&mut self, web: &HttpFrontend, begun: PendingOperation, answer: Answer) {
         let (mut answer, op_id) =
             answer.unwrap_or_else(|error| (quorate_wire::Response::Error(error), None));
         Buffers::check(self.held.pool(), &mut answer, usize::MAX, |limit| {
@@ -372,18 +372,18 @@ fn failed(error: ErrorBody) -> (StatusCode, Value) {
 
 /// Translates an operation. The future carries it out.
 fn begin(
-    web: &Web,
+    web: &HttpFrontend,
     principal: &Principal,
     operation: BatchOperation,
     timeout_ms: u32,
-) -> (Begun, impl Future<Output = Answer>) {
+) -> (PendingOperation, impl Future<Output = Answer>) {
     let name = operation.name();
     let may_be_strong = |bucket: &str| web.host.may_be_strong(bucket);
     let translated = name
         .clone()
         .and_then(|name| operation.translate(name, timeout_ms, may_be_strong));
     let valid = translated.as_ref().ok();
-    let begun = Begun {
+    let begun = PendingOperation {
         bucket: operation.bucket,
         key: name.unwrap_or_default(),
         is_conditional: valid.is_some_and(|valid| valid.is_conditional),

@@ -12,7 +12,7 @@ use quorate_core::message::Principal;
 use quorate_wire::{Limit, frame};
 use tokio::{task::yield_now, time::timeout};
 
-use super::{refusal::HttpError, web::Web};
+use super::{refusal::HttpError, web::HttpFrontend};
 use crate::{
     memory::pool::{ByteLease, SMALL_BYTES},
     net::buffers::{MEMORY_WAIT, no_memory},
@@ -31,7 +31,7 @@ fn too_long() -> HttpError {
 
 /// Receives the body of a request, and reserves memory for it.
 pub(super) async fn receive(
-    web: &Web,
+    web: &HttpFrontend,
     principal: &Principal,
     headers: &HeaderMap,
     body: Body,
@@ -56,7 +56,7 @@ pub(super) async fn receive(
 
 /// Makes `held` grow as the body arrives, so an announcement alone costs nothing. A small body never waits.
 async fn collect(
-    web: &Web,
+    web: &HttpFrontend,
     mut held: ByteLease,
     mut body: Body,
     length: usize,
@@ -93,7 +93,7 @@ async fn collect(
 /// ago. Reading a request does not reveal that its connection has been closed; only the next poll
 /// of the sockets does, and then the connection drops this future. So wait for that poll, in a
 /// separate task, because this task is also woken by parts of its body.
-pub(super) async fn client_is_there(web: &Web) {
+pub(super) async fn detect_disconnect(web: &HttpFrontend) {
     // Ignore a join error, which only means that the node is stopping.
     let _ = web.tasks.spawn(yield_now()).await;
 }

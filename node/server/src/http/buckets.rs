@@ -16,7 +16,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use super::{
     body::receive,
     refusal::HttpError,
-    web::{Web, WebState},
+    web::{HttpFrontend, HttpState},
 };
 use crate::view::{self, cluster::BucketView};
 
@@ -36,7 +36,7 @@ pub(super) struct IndexBody {
 }
 
 pub(super) async fn show(
-    State(web): WebState,
+    State(web): HttpState,
     name: Names<String>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
@@ -47,7 +47,7 @@ pub(super) async fn show(
 
 /// Creates the bucket, or changes the given settings if it exists.
 pub(super) async fn put(
-    State(web): WebState,
+    State(web): HttpState,
     name: Names<String>,
     request: Request,
 ) -> Result<Response, HttpError> {
@@ -58,12 +58,12 @@ pub(super) async fn put(
     let create = BucketChange::Create(options.clone()).of(&name);
     let error = match ask(&web, &principal, create).await {
         Ok(bucket) => return Ok(answer(StatusCode::CREATED, bucket)),
-        Err(error) if error.is_conflict() || error.is_passing() => error,
+        Err(error) if error.is_conflict() || error.is_transient() => error,
         Err(error) => return Err(error),
     };
     let show = BucketRequest::Show { name: name.clone() };
     let bucket = match ask(&web, &principal, show).await {
-        // This needs no majority, so an application can also start on the small side of a cut.
+        // This needs no majority, so an application can also start on the small side of a network partition.
         Ok(bucket) if has_settings(&bucket, &options) => bucket,
         Ok(_) if error.is_conflict() => {
             ask(&web, &principal, BucketChange::Set(options).of(name)).await?
@@ -74,7 +74,7 @@ pub(super) async fn put(
 }
 
 pub(super) async fn remove(
-    State(web): WebState,
+    State(web): HttpState,
     name: Names<String>,
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
@@ -86,7 +86,7 @@ pub(super) async fn remove(
 
 /// Creates the index, unless the same one exists.
 pub(super) async fn put_index(
-    State(web): WebState,
+    State(web): HttpState,
     path: Names<(String, String)>,
     request: Request,
 ) -> Result<Response, HttpError> {
@@ -103,7 +103,7 @@ pub(super) async fn put_index(
     let create = BucketChange::CreateIndex(index.clone()).of(&bucket);
     let error = match ask(&web, &principal, create).await {
         Ok(bucket) => return Ok(answer(StatusCode::CREATED, bucket)),
-        Err(error) if error.is_conflict() || error.is_passing() => error,
+        Err(error) if error.is_conflict() || error.is_transient() => error,
         Err(error) => return Err(error),
     };
     let bucket = ask(&web, &principal, BucketRequest::Show { name: bucket }).await?;
@@ -121,7 +121,7 @@ pub(super) async fn put_index(
 }
 
 pub(super) async fn remove_index(
-    State(web): WebState,
+    State(web): HttpState,
     path: Names<(String, String)>,
     headers: HeaderMap,
 ) -> Result<StatusCode, HttpError> {
@@ -135,7 +135,8 @@ fn has_settings(bucket: &BucketInfo, options: &BucketOptions) -> bool {
     let mut has = view::json(BucketView::new(bucket));
     let wanted = view::json(options);
     // The view leaves these out if they are off.
-    (has["sorted"], has["feed_ms"]) = (bucket.sorted.into(), bucket.feed_ms.into());
+    has["sorted"] = bucket.sorted.into();
+    has["feed_ms"] = bucket.feed_ms.into();
     let mut wanted = wanted.as_object().into_iter().flatten();
     wanted.all(|(setting, value)| value.is_null() || has[setting] == *value)
 }
@@ -146,7 +147,7 @@ pub(super) fn names<T>(path: Names<T>) -> Result<T, HttpError> {
 }
 
 /// Reads a JSON body. An empty one counts as `{}`.
-async fn body<T: DeserializeOwned>(web: &Web, request: Request) -> Result<T, HttpError> {
+async fn body<T: DeserializeOwned>(web: &HttpFrontend, request: Request) -> Result<T, HttpError> {
     let (head, body) = request.into_parts();
     let principal = web.principal(&head.headers)?;
     let (body, _held) = receive(web, &principal, &head.headers, body).await?;
@@ -156,14 +157,14 @@ async fn body<T: DeserializeOwned>(web: &Web, request: Request) -> Result<T, Htt
 }
 
 async fn ask(
-    web: &Web,
+    web: &HttpFrontend,
     principal: &Principal,
     request: BucketRequest,
 ) -> Result<BucketInfo, HttpError> {
     let quorate_wire::Response::Bucket(bucket) =
         web.ask(request.within(TIMEOUT_MS), principal).await?
     else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     Ok(bucket)
 }

@@ -13,11 +13,11 @@ use tokio::{
     time::timeout,
 };
 
-use super::{headers::SITE, refusal::HttpError, web::Web};
+use super::{headers::SITE, refusal::HttpError, web::HttpFrontend};
 use crate::access::Registration;
 
 /// How long a closing connection waits for a request that may be on its way.
-pub(super) const CROSSING_TIME: Duration = Duration::from_millis(100);
+pub(super) const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
 /// How long it discards the rest of a request. Closing a socket with unread bytes resets the connection, and
 /// the client may lose its answer.
 const LINGER: Duration = Duration::from_secs(2);
@@ -27,7 +27,7 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     refusal: Option<Limit>,
     registration: &Registration,
-    web: &Web,
+    web: &HttpFrontend,
 ) {
     let closing = async {
         if let Some(limit) = refusal {
@@ -36,7 +36,7 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
                 .await?;
             stream.shutdown().await?;
         }
-        timeout(CROSSING_TIME, stream.read_u8()).await??;
+        timeout(IN_FLIGHT_GRACE, stream.read_u8()).await??;
         if let Some(limit) = refusal {
             web.host.metrics.refused(limit);
         }
@@ -46,7 +46,7 @@ pub(super) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     let _: Result<io::Result<u64>, _> = timeout(LINGER, closing).await;
 }
 
-fn refusal_text(limit: Limit, registration: &Registration, web: &Web) -> String {
+fn refusal_text(limit: Limit, registration: &Registration, web: &HttpFrontend) -> String {
     // A browser may read this long after, on a connection that it has opened in advance. After 408 it sends
     // its request again. Any other status would close an `EventSource` for good.
     // Probes and proxies also expect 408 on a connection that they have left unused.

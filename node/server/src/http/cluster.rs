@@ -18,7 +18,7 @@ use serde_json::Value;
 use super::{
     refusal::HttpError,
     target::{KeyPath, query},
-    web::{Web, WebState},
+    web::{HttpFrontend, HttpState},
 };
 use crate::{
     access::transport::{Plaintext, Transport},
@@ -36,7 +36,7 @@ const TIMEOUT_MS: u32 = 5_000;
 type JsonResult = Result<Json<Value>, HttpError>;
 
 async fn ask(
-    web: &Web,
+    web: &HttpFrontend,
     headers: &HeaderMap,
     request: quorate_wire::Request,
 ) -> Result<quorate_wire::Response, HttpError> {
@@ -51,11 +51,11 @@ pub(super) struct StatusBody<'a> {
 }
 
 /// `/v1/status`: the output of `cluster status`, and the name of this node.
-pub(super) async fn status(State(web): WebState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn status(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let quorate_wire::Response::Status(reply) =
         ask(&web, &headers, quorate_wire::Request::Status).await?
     else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     Ok(Json(view::json(StatusBody {
         status: StatusView::new(&reply),
@@ -80,7 +80,7 @@ struct NodeAddress {
 
 /// `/v1/nodes`: where the members of the ring serve HTTP. Asks no other node.
 pub(super) async fn nodes(
-    State(web): WebState,
+    State(web): HttpState,
     Extension(transport): Extension<Transport>,
     headers: HeaderMap,
 ) -> JsonResult {
@@ -118,7 +118,7 @@ pub(super) async fn nodes(
 }
 
 /// `/v1/repair`: reports whether the replicas agree, in the JSON of `repair --wait`. Does not start a repair.
-pub(super) async fn sync(State(web): WebState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn sync(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = MaintenanceRequest::Repair {
         bucket: None,
         start: false,
@@ -127,7 +127,7 @@ pub(super) async fn sync(State(web): WebState, headers: HeaderMap) -> JsonResult
     let quorate_wire::Response::Maintenance(MaintenanceReply::Repair(reply)) =
         ask(&web, &headers, request).await?
     else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     Ok(Json(view::json(SyncView::new(&reply))))
 }
@@ -142,11 +142,11 @@ pub(super) struct RingBody<'a> {
 
 /// `/v1/ring`: the output of `ring show`, the most replicas of any bucket in this site, and the partitions
 /// that move.
-pub(super) async fn ring(State(web): WebState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn ring(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let quorate_wire::Response::Ring(reply) =
         ask(&web, &headers, quorate_wire::Request::Ring).await?
     else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     let ring = Ring::from_bytes(&reply.ring);
     let ring = ring.map_err(|error| HttpError::bad(error.to_string()))?;
@@ -167,16 +167,16 @@ pub(super) async fn ring(State(web): WebState, headers: HeaderMap) -> JsonResult
     })))
 }
 
-async fn list(web: &Web, headers: &HeaderMap) -> Result<Vec<BucketInfo>, HttpError> {
+async fn list(web: &HttpFrontend, headers: &HeaderMap) -> Result<Vec<BucketInfo>, HttpError> {
     let request = BucketRequest::List.within(TIMEOUT_MS);
     let quorate_wire::Response::Buckets(list) = ask(web, headers, request).await? else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     Ok(list)
 }
 
 /// `/v1/buckets`: the output of `bucket list`.
-pub(super) async fn buckets(State(web): WebState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn buckets(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let buckets = &list(&web, &headers).await?;
     Ok(Json(view::json(BucketsView { buckets })))
 }
@@ -196,7 +196,7 @@ pub(super) struct ExplainQuery {
 }
 
 /// `/v1/explain/BUCKET/KEY`: the output of `explain`.
-pub(super) async fn explain(State(web): WebState, request: Request) -> JsonResult {
+pub(super) async fn explain(State(web): HttpState, request: Request) -> JsonResult {
     query::<ExplainQuery>(request.uri())?;
     let target = KeyPath::of(request.uri(), "/v1/explain/")?;
     let key = target.name()?;
@@ -208,7 +208,7 @@ pub(super) async fn explain(State(web): WebState, request: Request) -> JsonResul
     });
     let quorate_wire::Response::Explained(reply) = ask(&web, request.headers(), explain).await?
     else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     let explained = ExplainView::new(&target.bucket, &key, &reply);
     Ok(Json(view::json(explained)))
@@ -222,10 +222,10 @@ pub(super) struct TransfersBody<'a> {
 }
 
 /// `/v1/transfers`: the output of `ring transfers`, and the staged changes.
-pub(super) async fn transfers(State(web): WebState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn transfers(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = RingRequest::Transfers.within(TIMEOUT_MS);
     let quorate_wire::Response::RingChange(answer) = ask(&web, &headers, request).await? else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     Ok(Json(view::json(TransfersBody {
         transfers: TransfersView::new(&answer),
@@ -234,10 +234,10 @@ pub(super) async fn transfers(State(web): WebState, headers: HeaderMap) -> JsonR
 }
 
 /// `/v1/plan`: the output of `ring plan`.
-pub(super) async fn plan(State(web): WebState, headers: HeaderMap) -> JsonResult {
+pub(super) async fn plan(State(web): HttpState, headers: HeaderMap) -> JsonResult {
     let request = RingRequest::Plan.within(TIMEOUT_MS);
     let quorate_wire::Response::Plan(plan) = ask(&web, &headers, request).await? else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     Ok(Json(view::json(PlanView::new(&plan))))
 }

@@ -61,7 +61,7 @@ impl Origin {
     }
 
     /// Lets an allowed origin read an answer, and all headers that the answer has so far.
-    pub(super) fn share(self, headers: &mut HeaderMap) {
+    pub(super) fn allow_reading(self, headers: &mut HeaderMap) {
         match self {
             Self::Absent => return,
             Self::Unlisted => {}

@@ -25,7 +25,7 @@ use super::{
     proxy,
     refusal::HttpError,
     target::{KeyPath, bytes_of, query, sites_of, timeout_ms, wait_of},
-    web::Web,
+    web::HttpFrontend,
 };
 use crate::view::{
     self,
@@ -68,7 +68,7 @@ pub(super) struct GetQuery {
 }
 
 pub(super) async fn get(
-    web: &Web,
+    web: &HttpFrontend,
     principal: &Principal,
     target: KeyPath,
     request: Request,
@@ -76,7 +76,7 @@ pub(super) async fn get(
     let query: GetQuery = query(request.uri())?;
     let key = target.name()?;
     let headers = request.headers();
-    let get = request_of(&target, &query, brought(headers)?)?;
+    let get = request_of(&target, &query, session_contexts(headers)?)?;
     let unless = known_tag(headers).and_then(|tag| tag.map(context_of).transpose());
     let wait_max = proxy::wait_max(&request);
     let answer = match (unless, &query.wait[..]) {
@@ -124,7 +124,7 @@ pub(super) async fn get(
 }
 
 /// Returns the causal contexts in the request's headers. The read must be at least as new as each.
-fn brought(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
+fn session_contexts(headers: &HeaderMap) -> Result<Vec<Bytes>, HttpError> {
     let parse = |text: &HeaderValue| context_of(text.to_str().unwrap_or("?"));
     headers.get_all(CONTEXT).iter().map(parse).collect()
 }
@@ -173,7 +173,7 @@ fn single(version: &Version) -> Response {
     response
 }
 
-fn multipart(web: &Web, to: &Principal, versions: &[Version]) -> Response {
+fn multipart(web: &HttpFrontend, to: &Principal, versions: &[Version]) -> Response {
     let mut hash = blake3::Hasher::new();
     for version in versions {
         hash.update(version.value.as_deref().unwrap_or_default());
@@ -222,7 +222,7 @@ pub(super) struct KeysQuery {
 }
 
 pub(super) async fn keys(
-    web: &Web,
+    web: &HttpFrontend,
     principal: &Principal,
     bucket: String,
     uri: &Uri,
@@ -237,7 +237,7 @@ pub(super) async fn keys(
         timeout_ms: timeout_ms(query.timeout.as_deref())?,
     });
     let quorate_wire::Response::Keys(reply) = web.ask(request, principal).await? else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     Ok(axum::Json(page(&bucket, &reply)).into_response())
 }

@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     refusal::HttpError,
-    web::{Web, WebState},
+    web::{HttpFrontend, HttpState},
 };
 use crate::{access::Registration, host::Host};
 
@@ -29,14 +29,17 @@ use crate::{access::Registration, host::Host};
 const QUEUE: usize = 16;
 const KEEP_ALIVE: &str = ": still here\n\n";
 /// The interval between keep-alive comments in the event stream.
-const BEAT: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// How long the stream pauses before it fetches new events, so that rapid repeats arrive as one entry.
 const PAUSE: Duration = Duration::from_millis(200);
 /// A reader that accepts no data for this time is disconnected.
-const PATIENCE: Duration = Duration::from_secs(20);
+const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Checks that the client may read, by sending a harmless request to the node.
-pub(super) async fn permit(web: &Web, headers: &HeaderMap) -> Result<Principal, HttpError> {
+pub(super) async fn authorize(
+    web: &HttpFrontend,
+    headers: &HeaderMap,
+) -> Result<Principal, HttpError> {
     let principal = web.principal(headers)?;
     web.ask(quorate_wire::Request::Ring, &principal)
         .await
@@ -55,10 +58,10 @@ fn may_see(host: &Host, principal: &Principal, event: &Value) -> bool {
 
 /// `/v1/events`: the latest events.
 pub(super) async fn recent(
-    State(web): WebState,
+    State(web): HttpState,
     headers: HeaderMap,
 ) -> Result<Json<Value>, HttpError> {
-    let principal = permit(&web, &headers).await?;
+    let principal = authorize(&web, &headers).await?;
     let kept = web.host.recent_events.since(0).into_iter();
     let entries: Vec<Value> = kept
         .map(|entry| entry.json)
@@ -69,13 +72,13 @@ pub(super) async fn recent(
 
 /// `/events`: the latest events, followed by new ones as they happen.
 pub(super) async fn stream(
-    State(web): WebState,
+    State(web): HttpState,
     Extension(registration): Extension<Arc<Registration>>,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
     let ended = web.register_user(&registration, &headers)?;
-    let principal = permit(&web, &headers).await?;
-    let Some(place) = web.streams.try_acquire(&principal.name) else {
+    let principal = authorize(&web, &headers).await?;
+    let Some(permit) = web.streams.try_acquire(&principal.name) else {
         web.host.metrics.refused(Limit::HttpEventStreams);
         return Err(HttpError::overloaded(Limit::HttpEventStreams));
     };
@@ -85,18 +88,18 @@ pub(super) async fn stream(
     let host = web.host.clone();
     let stop = web.stop.clone();
     web.tasks.spawn(async move {
-        let told = Box::pin(tell(sender, &host, &principal, after.unwrap_or(0)));
+        let told = Box::pin(send_events(sender, &host, &principal, after.unwrap_or(0)));
         let _ = stop
             .run_until_cancelled(ended.run_until_cancelled(told))
             .await;
-        drop(place);
+        drop(permit);
     });
     let kind = [(header::CONTENT_TYPE, "text/event-stream")];
     Ok((kind, Body::new(body)).into_response())
 }
 
 /// Sends the node's events to one HTTP client until it disconnects.
-async fn tell(
+async fn send_events(
     mut sender: Sender<Bytes, Infallible>,
     host: &Host,
     principal: &Principal,
@@ -117,7 +120,7 @@ async fn tell(
             send(&mut sender, text).await?;
         }
         sleep(PAUSE).await;
-        while timeout(BEAT, news.changed()).await.is_err() {
+        while timeout(KEEP_ALIVE_EVERY, news.changed()).await.is_err() {
             send(&mut sender, KEEP_ALIVE).await?;
         }
     }
@@ -128,6 +131,6 @@ pub(super) async fn send(
     sender: &mut Sender<Bytes, Infallible>,
     text: impl Into<Bytes>,
 ) -> Option<()> {
-    let sent = timeout(PATIENCE, sender.send_data(text.into())).await;
+    let sent = timeout(SEND_TIMEOUT, sender.send_data(text.into())).await;
     sent.ok()?.ok()
 }

@@ -26,7 +26,7 @@ use super::{
     refusal::HttpError,
     target::{KeyPath, query, timeout_ms, wait_of},
     unused,
-    web::{Web, WebState},
+    web::{HttpFrontend, HttpState},
 };
 use crate::{
     access::Registration,
@@ -75,12 +75,12 @@ pub(super) struct FeedView<'a> {
 }
 
 pub(super) async fn follow(
-    State(web): WebState,
+    State(web): HttpState,
     Extension(registration): Extension<Arc<Registration>>,
     request: Request,
 ) -> Result<Response, HttpError> {
-    let (given, mut headers): (FeedParameters, _) =
-        (query(request.uri())?, request.headers().clone());
+    let given: FeedParameters = query(request.uri())?;
+    let mut headers = request.headers().clone();
     let is_stream = is_stream(&request);
     let token = given
         .token
@@ -129,7 +129,7 @@ pub(super) async fn follow(
         timeout_ms: timeout_ms(given.timeout.as_deref())?.saturating_add(WAIT_MS_MAX),
     };
     let principal = web.principal(&headers)?;
-    let place = (is_stream || wait_ms > 0)
+    let permit = (is_stream || wait_ms > 0)
         .then(|| web.waiting(&principal))
         .transpose()?;
     let first = page(&web, &headers, &request).await;
@@ -149,13 +149,13 @@ pub(super) async fn follow(
     }
     // A browser gives up for good at any status but 200. So only an error that lasts is sent as one.
     let first = match first {
-        Err(error) if !error.is_resync() && !error.is_passing() => return Err(error),
+        Err(error) if !error.is_resync() && !error.is_transient() => return Err(error),
         first => first,
     };
     request.wait_ms = WAIT_MS_MAX;
     let (mut sender, body) = Channel::<Bytes, Infallible>::new(1);
     web.clone().tasks.spawn(async move {
-        let told = Box::pin(tell(
+        let told = Box::pin(send_events(
             &web,
             &principal.name,
             &headers,
@@ -170,7 +170,7 @@ pub(super) async fn follow(
             let text = format!("event: error\ndata: {}\n\n", access_ended().json());
             send(&mut sender, text).await;
         }
-        drop(place);
+        drop(permit);
     });
     // Only a new connection lets a load balancer choose another node when the stream has ended.
     let headers = [
@@ -212,22 +212,22 @@ pub(super) async fn ask_to_reconnect(refusal: Response) -> Response {
 
 /// Reads a page. The token is checked before and after, because it may be revoked while the page waits.
 async fn page(
-    web: &Web,
+    web: &HttpFrontend,
     headers: &HeaderMap,
     request: &FeedRequest,
 ) -> Result<FeedReply, HttpError> {
     let request = quorate_wire::Request::Feed(request.clone());
     let principal = web.principal(headers)?;
     let quorate_wire::Response::Changes(page) = web.ask(request, &principal).await? else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     web.principal(headers).map(|_| page)
 }
 
 /// Sends page after page, until the client leaves or stops reading. At most one waits to be sent.
 /// The stream ends if this node lacks a majority, so that the client reconnects to another one.
-async fn tell(
-    web: &Web,
+async fn send_events(
+    web: &HttpFrontend,
     user: &str,
     headers: &HeaderMap,
     sender: &mut Sender<Bytes, Infallible>,
@@ -262,12 +262,13 @@ async fn tell(
                     error.json()
                 )
                 .ok()?;
-                (request.cursor, request.from_now) = (Bytes::new(), false);
+                request.cursor = Bytes::new();
+                request.from_now = false;
                 request.digests.clear();
                 last_digests.clear();
             }
             Err(error)
-                if error.is_passing() && !error.is_unavailable() && !web.host.is_draining() =>
+                if error.is_transient() && !error.is_unavailable() && !web.host.is_draining() =>
             {
                 text.push_str(": waiting\n\n");
                 tokio::time::sleep(PAUSE).await;

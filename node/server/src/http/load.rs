@@ -5,14 +5,14 @@ pub(super) mod view;
 use axum::{Json, extract::State, http::HeaderMap};
 
 use self::view::LoadView;
-use super::{events::permit, refusal::HttpError, web::WebState};
+use super::{events::authorize, refusal::HttpError, web::HttpState};
 
 /// `/v1/load`: the requests that all nodes have answered in each second of the last five minutes.
 pub(super) async fn recent(
-    State(web): WebState,
+    State(web): HttpState,
     headers: HeaderMap,
 ) -> Result<Json<LoadView>, HttpError> {
-    permit(&web, &headers).await?;
+    authorize(&web, &headers).await?;
     let host = &web.host;
     let history = host.metrics.load.history();
     let now = host.load_time_ms() / 1_000;

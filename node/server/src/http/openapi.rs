@@ -321,7 +321,8 @@ fn cluster(api: &mut Api) {
         ("/openapi.json", "openapi", "This document", JSON),
     ] {
         let open = api.add("get", path, id, summary);
-        (open.json["security"], open.json["responses"]) = (json!([]), json!({}));
+        open.json["security"] = json!([]);
+        open.json["responses"] = json!({});
         let open = open.answer(200, summary, kind, json!({})).errors(&[400]);
         if matches!(id, "ready" | "quorum") {
             open.answer(503, "It does not", TEXT, json!({}));
@@ -468,7 +469,8 @@ impl Operation<'_> {
 /// Returns the schema of what a handler reads, without references.
 fn inlined<T: JsonSchema>() -> Value {
     let settings = SchemaSettings::draft2020_12().with(|settings| {
-        (settings.inline_subschemas, settings.meta_schema) = (true, None);
+        settings.inline_subschemas = true;
+        settings.meta_schema = None;
     });
     settings.into_generator().into_root_schema_for::<T>().into()
 }

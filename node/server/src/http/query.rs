@@ -20,7 +20,7 @@ use super::{
     refusal::HttpError,
     target::{KeyPath, parameter, query, timeout_ms, wait_of},
     unused,
-    web::{Web, WebState},
+    web::{HttpFrontend, HttpState},
 };
 use crate::view::{self, data::ItemView};
 
@@ -77,7 +77,7 @@ pub(super) struct PageView<'a> {
     examined: u32,
 }
 
-pub(super) async fn items(State(web): WebState, request: Request) -> Result<Response, HttpError> {
+pub(super) async fn items(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
     let target = KeyPath::of(request.uri(), "/items/")?;
     let key = target
         .key
@@ -85,7 +85,7 @@ pub(super) async fn items(State(web): WebState, request: Request) -> Result<Resp
     page(&web, target.bucket, Source::Items(key), request).await
 }
 
-pub(super) async fn find(State(web): WebState, request: Request) -> Result<Response, HttpError> {
+pub(super) async fn find(State(web): HttpState, request: Request) -> Result<Response, HttpError> {
     unused::refuse(
         "an index",
         &[("key", parameter(request.uri(), "key")?.is_some())],
@@ -99,7 +99,7 @@ pub(super) async fn find(State(web): WebState, request: Request) -> Result<Respo
 }
 
 async fn page(
-    web: &Web,
+    web: &HttpFrontend,
     bucket: String,
     source: Source,
     request: Request,

@@ -70,7 +70,7 @@ impl HttpError {
     }
 
     /// Returns the error for an answer of the wrong kind from the node, which is a bug.
-    pub(super) fn odd() -> Self {
+    pub(super) fn unexpected_answer() -> Self {
         let message = "the node sent an answer of the wrong kind";
         Self::from(ErrorBody::new(ErrorCode::Internal, message))
     }
@@ -93,7 +93,7 @@ impl HttpError {
     }
 
     /// True if the same request may succeed later.
-    pub(super) fn is_passing(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         self.status == StatusCode::SERVICE_UNAVAILABLE
     }
 

@@ -1,7 +1,7 @@
 //! Accepts HTTP connections, and limits their number, their duration and the size of their headers.
 //!
-//! A connection is closed if it sends nothing, sends too slowly, or does not read its answer. The
-//! register decides who gives way if there are too many.
+//! A connection is closed if it sends nothing, sends too slowly, or does not read its answer. The registry
+//! decides who is evicted if there are too many.
 
 use std::{convert::Infallible, io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -30,9 +30,9 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tokio_util::either::Either;
 
 use super::{
-    closing::{CROSSING_TIME, close},
-    stall::Impatient,
-    web::Web,
+    closing::{IN_FLIGHT_GRACE, close},
+    stall::WriteTimeout,
+    web::HttpFrontend,
 };
 use crate::{
     access::{Port, Registration, transport::Transport},
@@ -62,7 +62,7 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What the tasks of all connections share.
 struct HttpServer {
-    web: Arc<Web>,
+    web: Arc<HttpFrontend>,
     router: TowerToHyperService<Router>,
     tls: watch::Receiver<PublicTls>,
     starting: Permits,
@@ -70,7 +70,7 @@ struct HttpServer {
 
 /// Accepts connections until the node stops.
 pub(super) async fn serve(
-    web: Arc<Web>,
+    web: Arc<HttpFrontend>,
     router: Router,
     listener: TcpListener,
     tls: watch::Receiver<PublicTls>,
@@ -127,14 +127,14 @@ impl HttpServer {
 
     async fn serve_one(&self, stream: TcpStream, registration: &Arc<Registration>) {
         // Each stage is boxed, so that a connection holds the memory of only one.
-        let greeted = Box::pin(self.greet(stream, registration)).await;
+        let greeted = Box::pin(self.negotiate_tls(stream, registration)).await;
         match greeted {
             Ok(Either::Left(plain)) => {
                 let transport = self.web.settings.plaintext.transport(&plain);
-                Box::pin(self.converse(plain, transport, registration)).await;
+                Box::pin(self.serve_connection(plain, transport, registration)).await;
             }
             Ok(Either::Right(tls)) => {
-                Box::pin(self.converse(tls, Transport::Tls, registration)).await;
+                Box::pin(self.serve_connection(tls, Transport::Tls, registration)).await;
             }
             Err(error) => tracing::debug!(%error, "http connection refused"),
         }
@@ -151,7 +151,7 @@ impl HttpServer {
     }
 
     /// Detects from the first byte whether a client uses TLS, and then completes the handshake.
-    async fn greet(
+    async fn negotiate_tls(
         &self,
         stream: TcpStream,
         registration: &Registration,
@@ -165,7 +165,7 @@ impl HttpServer {
         let has_spoken = tokio::select! {
             biased;
             peeked = timeout(HEADERS_TIMEOUT, stream.peek(&mut first)) => peeked.is_ok(),
-            () = closed_after(CROSSING_TIME) => false,
+            () = closed_after(IN_FLIGHT_GRACE) => false,
         };
         if !has_spoken {
             registration.closing.cancel();
@@ -187,7 +187,7 @@ impl HttpServer {
     async fn pace(&self, registration: &Registration) {
         let user = registration.user_name();
         let permit = if user.is_empty() {
-            Box::pin(registration.excused(self.starting.acquire(&user))).await
+            Box::pin(registration.pause_login_timer(self.starting.acquire(&user))).await
         } else {
             self.starting.acquire(&user).await
         };
@@ -198,13 +198,13 @@ impl HttpServer {
         });
     }
 
-    async fn converse<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         stream: S,
         transport: Transport,
         registration: &Arc<Registration>,
     ) {
-        let mut stream = Impatient::new(stream, WRITE_TIMEOUT, registration.clone());
+        let mut stream = WriteTimeout::new(stream, WRITE_TIMEOUT, registration.clone());
         let refusal = self.answer(&mut stream, transport, registration).await;
         close(&mut stream, refusal, registration, &self.web).await;
     }

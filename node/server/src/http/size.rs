@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::{
     buckets::{Names, names},
     refusal::HttpError,
-    web::{Web, WebState},
+    web::{HttpFrontend, HttpState},
 };
 use crate::{
     memory::estimates::read_bytes,
@@ -35,7 +35,7 @@ const READS_AT_ONCE: usize = 4;
 
 /// `/v1/buckets/NAME/size`: the keys, items and bytes of a bucket, each exact or marked as not.
 pub(super) async fn measure(
-    State(web): WebState,
+    State(web): HttpState,
     name: Names<String>,
     headers: HeaderMap,
 ) -> Result<Json<SizeView>, HttpError> {
@@ -59,7 +59,7 @@ pub(super) async fn measure(
 }
 
 struct BucketReader<'a> {
-    web: &'a Web,
+    web: &'a HttpFrontend,
     principal: &'a Principal,
     bucket: &'a str,
 }
@@ -80,7 +80,7 @@ impl BucketReader<'_> {
                 timeout_ms: TIMEOUT_MS,
             });
             let Response::Keys(page) = self.ask(request).await? else {
-                return Err(HttpError::odd());
+                return Err(HttpError::unexpected_answer());
             };
             listed.extend(page.items);
             let Some(next) = page.cursor else {

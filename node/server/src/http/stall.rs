@@ -18,9 +18,9 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use crate::access::{Busy, Registration};
 
 /// A stream with a timeout for writes.
-pub(super) struct Impatient<S> {
+pub(super) struct WriteTimeout<S> {
     stream: S,
-    patience: Duration,
+    max_wait: Duration,
     alarm: Pin<Box<Sleep>>,
     registration: Arc<Registration>,
     /// Marks the connection as busy while the other side accepts no data. The end of its user's access ends
@@ -28,12 +28,12 @@ pub(super) struct Impatient<S> {
     waiting: Option<(Busy, Pin<Box<WaitForCancellationFutureOwned>>)>,
 }
 
-impl<S> Impatient<S> {
-    pub(super) fn new(stream: S, patience: Duration, registration: Arc<Registration>) -> Self {
+impl<S> WriteTimeout<S> {
+    pub(super) fn new(stream: S, max_wait: Duration, registration: Arc<Registration>) -> Self {
         Self {
             stream,
-            patience,
-            alarm: Box::pin(sleep(patience)),
+            max_wait,
+            alarm: Box::pin(sleep(max_wait)),
             registration,
             waiting: None,
         }
@@ -51,7 +51,7 @@ impl<S> Impatient<S> {
         if self.waiting.is_none() {
             let ended = Box::pin(self.registration.access_ended().cancelled_owned());
             self.waiting = Some((self.registration.busy(), ended));
-            self.alarm.as_mut().reset(Instant::now() + self.patience);
+            self.alarm.as_mut().reset(Instant::now() + self.max_wait);
         }
         if let Some((_, ended)) = &mut self.waiting
             && ended.as_mut().poll(context).is_ready()
@@ -65,7 +65,7 @@ impl<S> Impatient<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Impatient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -75,7 +75,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Impatient<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -113,7 +113,7 @@ mod tests {
     #[tokio::test]
     async fn who_does_not_read_is_given_up_and_who_reads_is_not() {
         let (near, mut far) = tokio::io::duplex(4);
-        let mut near = Impatient::new(
+        let mut near = WriteTimeout::new(
             near,
             Duration::from_millis(1),
             Connections::with_files(1_024).admit_local(Port::Http),

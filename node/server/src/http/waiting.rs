@@ -6,14 +6,14 @@ use quorate_core::message::Principal;
 use quorate_wire::{Limit, Request, Response, WaitRequest, Watched};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{refusal::HttpError, web::Web};
+use super::{refusal::HttpError, web::HttpFrontend};
 
 /// The pause of a waiter whose read the node has refused for now.
 const BACKOFF: Duration = Duration::from_millis(100);
 /// The memory that a waiter reserves after its answer has found none.
 const LARGE_ANSWER_BYTES: usize = 1 << 20;
 
-impl Web {
+impl HttpFrontend {
     /// Returns the answer to a read as soon as it differs, or `Unchanged` after `wait`. The token is checked
     /// again before the answer.
     pub(super) async fn wait_for(

@@ -40,7 +40,7 @@ pub(crate) struct HttpSettings {
 }
 
 /// The node, and the limits of its HTTP interface.
-pub(crate) struct Web {
+pub(crate) struct HttpFrontend {
     pub(super) host: Arc<Host>,
     pub(super) settings: HttpSettings,
     pub(super) tasks: TaskTracker,
@@ -51,9 +51,9 @@ pub(crate) struct Web {
     pub(super) large_answers: Arc<BytePool>,
 }
 
-pub(super) type WebState = State<Arc<Web>>;
+pub(super) type HttpState = State<Arc<HttpFrontend>>;
 
-impl Web {
+impl HttpFrontend {
     pub(crate) fn new(
         host: Arc<Host>,
         settings: HttpSettings,
@@ -83,7 +83,7 @@ impl Web {
         ([(header::CONTENT_TYPE, "application/json")], body).into_response()
     }
 
-    /// Takes a place for a request that waits.
+    /// Takes a permit for a request that waits.
     pub(super) fn waiting(&self, from: &Principal) -> Result<Permit, HttpError> {
         if self
             .host

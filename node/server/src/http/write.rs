@@ -15,12 +15,12 @@ use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
-    body::{client_is_there, receive},
+    body::{detect_disconnect, receive},
     headers::{CONTEXT, OP_ID, RESENT, set, set_context, set_siblings, set_version, untagged},
     refusal::HttpError,
     target::{KeyPath, query, sites_of, timeout_ms},
     unused,
-    web::{Web, answered},
+    web::{HttpFrontend, answered},
     write_spec::{Operand, Precondition, WriteKind, WriteSpec},
 };
 use crate::view::{self, data::WriteView};
@@ -64,7 +64,7 @@ pub(super) struct WriteQuery {
 
 /// Answers a `PUT`, `POST` or `DELETE` of a key.
 pub(super) async fn run(
-    web: &Web,
+    web: &HttpFrontend,
     principal: &Principal,
     target: KeyPath,
     mut request: Request,
@@ -148,7 +148,7 @@ fn precondition(
 }
 
 async fn send(
-    web: &Web,
+    web: &HttpFrontend,
     principal: &Principal,
     spec: WriteSpec<'_>,
 ) -> Result<Response, HttpError> {
@@ -164,7 +164,7 @@ async fn send(
     };
     let mut request = write.complete(web, principal).await?;
     let _permit = web.admit(&mut request, principal).await?;
-    client_is_there(web).await;
+    detect_disconnect(web).await;
     let pending = web.host.ask(request, principal);
     let op_id = pending.op_id().unwrap_or_default();
     let answer = answered(web.outcome(pending).await);
@@ -177,7 +177,7 @@ async fn send(
         }
     };
     let quorate_wire::Response::Written(reply) = answer.map_err(refused)? else {
-        return Err(HttpError::odd());
+        return Err(HttpError::unexpected_answer());
     };
     let json = view::json(WriteView::new(bucket, &key, &reply));
     let mut response = axum::Json(json).into_response();

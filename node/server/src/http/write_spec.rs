@@ -15,7 +15,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use super::{refusal::invalid, unused, web::Web};
+use super::{refusal::invalid, unused, web::HttpFrontend};
 use crate::view::text::parse_duration;
 
 /// The kind of a write. `increment` adds `by` to a counter, or to a number in a strong bucket. `append`
@@ -267,7 +267,7 @@ impl Translated {
     /// Returns the request, ready to be sent. After an error, nothing was applied.
     pub(super) async fn complete(
         mut self,
-        web: &Web,
+        web: &HttpFrontend,
         principal: &Principal,
     ) -> Result<Request, ErrorBody> {
         if self.needs_read
@@ -282,7 +282,7 @@ impl Translated {
 
 /// Reads the key, and gives the delete the context of that read. The read's time is taken off its timeout.
 async fn read_context(
-    web: &Web,
+    web: &HttpFrontend,
     principal: &Principal,
     delete: &mut WriteRequest,
 ) -> Result<(), ErrorBody> {

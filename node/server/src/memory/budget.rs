@@ -59,71 +59,71 @@ impl MemoryBudget {
     }
 
     /// Returns the total divided by `parts`, but at most `max`.
-    fn share(self, parts: usize, max: usize) -> usize {
+    fn fraction(self, parts: usize, max: usize) -> usize {
         (self.total / parts).min(max)
     }
 
     /// The most bytes of clients' writes, from their arrival to their answer.
     pub(crate) fn request_bytes(self) -> usize {
-        self.share(32, 128 * MIB)
+        self.fraction(32, 128 * MIB)
     }
 
     /// The most bytes of answers, from the start of their request until the client has them.
     pub(crate) fn answer_bytes(self) -> usize {
-        self.share(16, 256 * MIB)
+        self.fraction(16, 256 * MIB)
     }
 
     /// The most bytes of messages that wait to be sent, for all peers together.
     pub(crate) fn peer_bytes(self) -> usize {
-        self.share(8, 256 * MIB)
+        self.fraction(8, 256 * MIB)
     }
 
     /// The most bytes of records that the threads which read the store hold. They are part of the reserve.
     pub(crate) fn read_bytes(self) -> usize {
-        self.share(32, 512 * MIB)
+        self.fraction(32, 512 * MIB)
     }
 
     pub(crate) fn quic_connections(self) -> usize {
-        self.share(256 * KIB, 8_192)
+        self.fraction(256 * KIB, 8_192)
     }
 
     /// At this limit, connections may outgrow the reserve. So `resident.rs` stops them earlier
     /// if the rest of the budget is in use.
     pub(crate) fn http_connections(self) -> usize {
-        self.share(48 * KIB, 65_536)
+        self.fraction(48 * KIB, 65_536)
     }
 
     pub(crate) fn redis_connections(self) -> usize {
-        self.share(128 * KIB, 10_000)
+        self.fraction(128 * KIB, 10_000)
     }
 
     /// The most bytes of Redis subscriptions. They are part of the reserve, as are the next two shares.
     pub(crate) fn subscription_bytes(self) -> usize {
-        self.share(64, 64 * MIB)
+        self.fraction(64, 64 * MIB)
     }
 
     /// The most bytes of published messages that Redis subscribers have not read.
     pub(crate) fn backlog_bytes(self) -> usize {
-        self.share(32, 128 * MIB)
+        self.fraction(32, 128 * MIB)
     }
 
     /// The most bytes of published messages that wait to be sent to peers. As many may wait after their
     /// arrival.
     pub(crate) fn relay_bytes(self) -> usize {
-        self.share(64, 64 * MIB)
+        self.fraction(64, 64 * MIB)
     }
 
     /// The most bytes of Redis pipelines whose clients do not read their replies yet. They are part of the
     /// reserve.
     pub(crate) fn pipeline_bytes(self) -> usize {
-        self.share(8, 1_024 * MIB)
+        self.fraction(8, 1_024 * MIB)
     }
 
     /// The most bytes that a client may send ahead on its connection, while this many are open.
     pub(crate) fn client_window(self, connections: usize) -> usize {
         // A power of two seldom changes when clients come and go.
-        let share = self.total / 64 / connections.max(1);
-        1 << share.clamp(32 * KIB, 16 * MIB).ilog2()
+        let fraction = self.total / 64 / connections.max(1);
+        1 << fraction.clamp(32 * KIB, 16 * MIB).ilog2()
     }
 
     /// The most bytes that a peer may send ahead, while this many are connected.
@@ -132,11 +132,11 @@ impl MemoryBudget {
     }
 
     fn store_queue_bytes(self) -> usize {
-        self.share(8, 256 * MIB)
+        self.fraction(8, 256 * MIB)
     }
 
     fn memtable_bytes(self) -> usize {
-        self.share(32, 64 * MIB)
+        self.fraction(32, 64 * MIB)
     }
 
     /// The most bytes of both caches together.
@@ -153,17 +153,17 @@ impl MemoryBudget {
     pub(crate) fn limits(self) -> Limits {
         let usual = Limits::default();
         Limits {
-            requests_max: self.share(64 * KIB, usual.requests_max),
+            requests_max: self.fraction(64 * KIB, usual.requests_max),
             // The server paces requests by their expected size. This limit holds if it is mistaken.
             // Only writes get the last quarter, and their bytes are in the pool of requests already.
             request_bytes_max: (2 * self.request_bytes() + self.answer_bytes()) / 3 * 4,
-            replica_keys_max: self.share(32 * KIB, usual.replica_keys_max),
+            replica_keys_max: self.fraction(32 * KIB, usual.replica_keys_max),
             store_bytes_max: self.store_queue_bytes(),
             // A hit in this cache needs no other thread, so it gets more than the block cache.
             recent_bytes_max: self.cache_bytes() / 4 * 3,
-            waiters_max: self.share(32 * KIB, 131_072),
+            waiters_max: self.fraction(32 * KIB, 131_072),
             // A replica has listeners for the waiters of all nodes.
-            watchers_max: self.share(4 * KIB, 1 << 20),
+            watchers_max: self.fraction(4 * KIB, 1 << 20),
             hints_max: self.total / (4 * KIB),
             ..usual
         }

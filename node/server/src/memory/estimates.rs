@@ -21,7 +21,7 @@ const FIRST_ESTIMATE: usize = 1 << 20;
 const SAMPLES_FALLING: usize = 16;
 const SAMPLES_RISING: usize = 4;
 
-/// The place of a bucket among the estimates.
+/// The index of a bucket among the estimates.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BucketSlot(usize);
 

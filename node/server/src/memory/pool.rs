@@ -23,12 +23,12 @@ use tokio::sync::{Notify, Semaphore};
 pub(crate) const SMALL_BYTES: usize = 16 << 10;
 
 /// A part does not count as full below this many bytes, even if the node's pool is. So one slow peer does
-/// not make the lanes to the others drop their messages.
+/// not make the send queues to the others drop their messages.
 const FLOOR_BYTES: usize = 512 << 10;
 
 /// If there are many permits, this many tasks of a user may take theirs in one round of the scheduler.
 /// Otherwise a long queue would move by only one task a round, however many permits are free.
-const PERMIT_TURNS: usize = 64;
+const PERMIT_WAKEUPS: usize = 64;
 
 /// A number of bytes that buffers share.
 #[derive(Debug)]
@@ -66,8 +66,8 @@ pub(crate) struct Permit {
 
 impl Permits {
     pub(crate) fn new(count: usize) -> Self {
-        let turns = if count > PERMIT_TURNS {
-            PERMIT_TURNS
+        let turns = if count > PERMIT_WAKEUPS {
+            PERMIT_WAKEUPS
         } else {
             1
         };

@@ -1,8 +1,8 @@
 //! The memory of requests, answers and messages on their way, shared by QUIC, HTTP and Redis.
 //!
-//! The size of a write is known before it arrives. The size of an answer is not, so a request reserves
-//! an estimate before it starts. Requests wait while their pool is full, which slows
-//! their clients down. If the estimate was much too low, the large answers are refused.
+//! The size of a write is known before it arrives. The size of an answer is not, so a request reserves an
+//! estimate before it starts. Requests wait while their pool is full, which is backpressure on their
+//! clients. If the estimate was much too low, the large answers are refused.
 
 use std::{sync::Arc, time::Duration};
 

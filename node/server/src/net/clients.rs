@@ -10,39 +10,39 @@ use std::sync::{Arc, Mutex, Weak};
 use bytes::BytesMut;
 use quorate_wire::{Response, RingReply};
 
-use super::lane::Lane;
+use super::send_queue::SendQueue;
 
-/// The connected clients, each represented by its first lane (the send buffer of a QUIC stream).
+/// The connected clients, each represented by its first send queue.
 #[derive(Debug, Default)]
-pub(crate) struct Clients(Mutex<Vec<Weak<Lane>>>);
+pub(crate) struct Clients(Mutex<Vec<Weak<SendQueue>>>);
 
 impl Clients {
-    /// Adds a client. `lane` is the send buffer of the stream on which the client sent its hello.
-    pub(crate) fn add(&self, lane: &Arc<Lane>) {
-        let mut lanes = self.0.lock().expect("a panic ends the process");
+    /// Adds a client. `send_queue` belongs to the stream on which the client sent its hello.
+    pub(crate) fn add(&self, send_queue: &Arc<SendQueue>) {
+        let mut send_queues = self.0.lock().expect("a panic ends the process");
         // Remove disconnected clients whenever the list would have to grow.
-        if lanes.len() == lanes.capacity() {
-            lanes.retain(|lane| lane.strong_count() > 0);
+        if send_queues.len() == send_queues.capacity() {
+            send_queues.retain(|send_queue| send_queue.strong_count() > 0);
             // Without spare room, each new client would cause another sweep.
-            let live = lanes.len();
-            lanes.reserve(live);
+            let live = send_queues.len();
+            send_queues.reserve(live);
         }
-        lanes.push(Arc::downgrade(lane));
+        send_queues.push(Arc::downgrade(send_queue));
     }
 
     /// Sends every client the ring that `current` returns. It is called under the list's lock, so that an
     /// older ring cannot overtake a newer one.
     pub(crate) fn send_ring(&self, current: impl FnOnce() -> RingReply) {
-        let lanes = self.0.lock().expect("a panic ends the process");
+        let send_queues = self.0.lock().expect("a panic ends the process");
         let response = Response::Ring(current());
         let mut frame = BytesMut::new();
         if let Err(error) = response.append_to(&mut frame, 0) {
             tracing::warn!(%error, "the ring cannot be sent to clients");
             return;
         }
-        for lane in lanes.iter().filter_map(Weak::upgrade) {
-            // Skip clients that are gone or whose send buffer is full.
-            let _ = lane.offer(|buffer| {
+        for send_queue in send_queues.iter().filter_map(Weak::upgrade) {
+            // Skip clients that are gone or whose send queue is full.
+            let _ = send_queue.offer(|buffer| {
                 buffer.extend_from_slice(&frame);
                 Ok(())
             });
@@ -58,15 +58,15 @@ mod tests {
     #[test]
     fn everyone_who_is_there_is_told_and_nobody_else_is_remembered() {
         let clients = Clients::default();
-        let lane = || {
-            let lane = Arc::new(Lane::new(BytePool::new(1 << 20)));
-            lane.open();
-            lane
+        let send_queue = || {
+            let send_queue = Arc::new(SendQueue::new(BytePool::new(1 << 20)));
+            send_queue.open();
+            send_queue
         };
-        let stays = lane();
+        let stays = send_queue();
         clients.add(&stays);
         for _ in 0..100 {
-            clients.add(&lane());
+            clients.add(&send_queue());
         }
         clients.send_ring(RingReply::default);
         assert!(stays.take().is_some());

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use quorate_core::message::{Message, wire};
 use quorate_wire::{ErrorBody, ErrorCode, Frame, Request, Response, frame::kind};
 
-use super::lane::{Lane, PushError};
+use super::send_queue::{PushError, SendQueue};
 use crate::{memory::pool::ByteLease, observe::metrics::Metrics};
 
 /// A client's requests wait while it holds one of this many parts of the memory for answers.
@@ -16,7 +16,7 @@ const ANSWER_PARTS_MAX: usize = ANSWER_PARTS - 1;
 
 /// Requests of one client that start together. Each holds a reference until it is answered.
 pub(crate) struct ClientBatch {
-    pub(crate) lane: Arc<Lane>,
+    pub(crate) send_queue: Arc<SendQueue>,
     /// The memory for the answers, and for the requests.
     pub(crate) leases: Option<[ByteLease; 2]>,
 }
@@ -25,7 +25,7 @@ impl ClientBatch {
     /// Returns the size of the largest answer that the connection may still take. A connection within
     /// its part of the memory takes any, and no other gets beyond `ANSWER_PARTS_MAX` parts.
     pub(crate) fn room(&self) -> usize {
-        let pool = &self.lane.pool;
+        let pool = &self.send_queue.pool;
         let reserved = self.leases.as_ref().map_or(0, |[own, _]| own.bytes());
         match pool.used().saturating_sub(reserved) {
             held if held < pool.max() => usize::MAX,
@@ -53,24 +53,24 @@ pub(crate) fn remove_cancelled(frames: &mut Vec<Frame>) {
 }
 
 /// Sends a response to a client. If the response is too large for a frame, sends an error instead.
-pub(crate) fn answer(lane: &Lane, frame: u64, response: &Response) {
-    match lane.push(|buffer| response.append_to(buffer, frame)) {
+pub(crate) fn answer(send_queue: &SendQueue, frame: u64, response: &Response) {
+    match send_queue.push(|buffer| response.append_to(buffer, frame)) {
         // The client has disconnected.
         Ok(()) | Err(PushError::Closed | PushError::Full) => {}
         Err(PushError::Encode(error)) => {
             let text = format!("the answer does not fit into a frame: {error}");
             let error = Response::Error(ErrorBody::new(ErrorCode::Internal, text));
-            let _ = lane.push(|buffer| error.append_to(buffer, frame));
+            let _ = send_queue.push(|buffer| error.append_to(buffer, frame));
         }
     }
 }
 
 /// Decodes a client's request. If it is invalid, sends the client an error and returns `None`.
-pub(crate) fn decode_request(frame: &Frame, lane: &Lane) -> Option<Request> {
+pub(crate) fn decode_request(frame: &Frame, send_queue: &SendQueue) -> Option<Request> {
     let refuse = |error| {
         let text = format!("the request cannot be read: {error}");
         let error = ErrorBody::new(ErrorCode::InvalidArgument, text);
-        answer(lane, frame.id, &Response::Error(error));
+        answer(send_queue, frame.id, &Response::Error(error));
     };
     Request::decode(frame.kind, &frame.body)
         .map_err(refuse)

@@ -1,4 +1,4 @@
-//! A link: the outgoing connection to one peer, with a lane (a send buffer) per class of messages.
+//! A link: the outgoing connection to one peer, with a send queue per class of messages.
 //!
 //! A link reconnects for as long as it exists. It only sends; the peer has its own link back to
 //! this node. Without a connection, messages are dropped: the protocols tolerate any loss, and old
@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     buffers::Buffers,
     frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, code},
-    lane::{Lane, PushError},
+    send_queue::{PushError, SendQueue},
 };
 use crate::{
     access::user::{BadCredential, User},
@@ -35,17 +35,18 @@ use crate::{
     observe::metrics::Metrics,
 };
 
-/// The size of the send buffer for control messages, which are small and few.
+/// The size of the send queue for control messages, which are small and few.
 const CONTROL_BYTES_MAX: usize = 4 << 20;
-/// The lanes for requests and for background copies may each fill this part of the memory for all peers.
-/// So one slow peer leaves room for the others. If it fills its lane, requests use other replicas.
-const LANE_PARTS: usize = 3;
+/// The send queues for requests and for background copies may each fill this part of the memory for all
+/// peers. So one slow peer leaves room for the others. If it fills its send queue, requests use other
+/// replicas.
+const SEND_QUEUE_PARTS: usize = 3;
 /// A larger data message uses the bulk stream, so that small messages need not wait behind it.
 const LARGE_BYTES: usize = 128 << 10;
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// The outgoing connection to one peer, with its send buffers.
+/// The outgoing connection to one peer, with its send queues.
 #[derive(Debug)]
 pub(crate) struct Link {
     name: String,
@@ -53,12 +54,12 @@ pub(crate) struct Link {
     config: Mutex<quinn::ClientConfig>,
     hello: Hello,
     cluster: u128,
-    control: Lane,
-    data: Lane,
-    bulk: Lane,
+    control: SendQueue,
+    data: SendQueue,
+    bulk: SendQueue,
     /// Messages that Redis clients have published. With a stream and memory of their own, they stay in
     /// order whatever their size, and take no room from replication.
-    published: Lane,
+    published: SendQueue,
     connection: Mutex<Option<Connection>>,
     peer: Mutex<Option<Arc<User>>>,
     /// Why the last attempt to connect failed.
@@ -102,10 +103,10 @@ impl Link {
             config: Mutex::new(config),
             hello,
             cluster,
-            control: Lane::new(BytePool::new(CONTROL_BYTES_MAX)),
-            data: Lane::new(buffers.peers.part(LANE_PARTS)),
-            bulk: Lane::new(buffers.peers.part(LANE_PARTS)),
-            published: Lane::new(buffers.relay.part(LANE_PARTS)),
+            control: SendQueue::new(BytePool::new(CONTROL_BYTES_MAX)),
+            data: SendQueue::new(buffers.peers.part(SEND_QUEUE_PARTS)),
+            bulk: SendQueue::new(buffers.peers.part(SEND_QUEUE_PARTS)),
+            published: SendQueue::new(buffers.relay.part(SEND_QUEUE_PARTS)),
             connection: Mutex::new(None),
             peer: Mutex::new(None),
             failure: Mutex::new(None),
@@ -152,14 +153,14 @@ impl Link {
 
     /// Sends a message to the peer. If that is not possible, drops the message and counts the drop.
     pub(crate) fn send(&self, class: Class, message: &Message, metrics: &Metrics) {
-        let (lane, name) = match class {
+        let (send_queue, name) = match class {
             Class::Gossip => return self.send_gossip(message, metrics),
             Class::Control => (&self.control, "control"),
             Class::Data => (&self.data, "data"),
             Class::Bulk => (&self.bulk, "bulk"),
         };
         let mut large = None;
-        let pushed = lane.offer(|buffer| {
+        let pushed = send_queue.offer(|buffer| {
             let start = buffer.len();
             wire::append(message, buffer)?;
             if class != Class::Control && LARGE_BYTES < buffer.len() - start {
@@ -185,25 +186,26 @@ impl Link {
         }
     }
 
-    /// Sends a published message. If the lane is full, waits for room as long as `patience` says, and then
-    /// drops the message.
+    /// Sends a published message. If the send queue is full, waits for room as long as `max_wait` says, and
+    /// then drops the message.
     pub(crate) async fn publish(
         &self,
         message: &Message,
-        patience: impl FnOnce() -> Duration,
+        max_wait: impl FnOnce() -> Duration,
         metrics: &Metrics,
     ) {
-        let lane = &self.published;
+        let send_queue = &self.published;
         // Even a timeout of zero would wait for the timer's next tick.
         let wait = async {
-            let patience = patience();
-            !patience.is_zero() && timeout(patience, lane.pool.reserve(0)).await.is_ok()
+            let max_wait = max_wait();
+            !max_wait.is_zero() && timeout(max_wait, send_queue.pool.reserve(0)).await.is_ok()
         };
-        // The wait also fails if only the lanes to other peers stay full, so look again.
-        let has_room = !lane.pool.is_full() || wait.await || !lane.pool.is_full();
-        // Not `offer`: another publisher may fill the lane meanwhile, and that must not cost this message.
+        // The wait also fails if only the send queues to other peers stay full, so look again.
+        let has_room = !send_queue.pool.is_full() || wait.await || !send_queue.pool.is_full();
+        // Not `offer`: another publisher may fill the send queue meanwhile, and that must not cost this
+        // message.
         let pushed = if has_room {
-            lane.push(|buffer| wire::append(message, buffer))
+            send_queue.push(|buffer| wire::append(message, buffer))
         } else {
             Err(PushError::Full)
         };
@@ -275,7 +277,7 @@ impl Link {
     }
 
     /// Reconnects at once, because the peer has just connected to this node.
-    pub(crate) fn note_back(&self) {
+    pub(crate) fn reconnect_now(&self) {
         self.back.notify_one();
     }
 
@@ -308,7 +310,8 @@ impl Link {
                     self.set_failure(None);
                     tracing::info!(peer = self.name, address = self.address, "connected");
                     let since = Instant::now();
-                    let reason = self.serve(connection, control, || check(&peer)).await;
+                    let (send, frames) = control;
+                    let reason = self.serve(connection, send, frames, || check(&peer)).await;
                     tracing::info!(peer = self.name, %reason, "disconnected");
                     told = false;
                     if since.elapsed() > BACKOFF_MAX {
@@ -326,12 +329,12 @@ impl Link {
                     self.set_failure(Some(format!("{}: {error}", self.address)));
                 }
             }
-            let jitter = backoff.mul_f64(spread(Instant::now()));
+            let pause = backoff.mul_f64(jitter(Instant::now()));
             // Wait out the backoff, unless the peer connects to us first. Both branches are cancel-safe.
             tokio::select! {
                 biased;
                 () = self.back.notified() => {}
-                () = sleep(jitter) => {}
+                () = sleep(pause) => {}
             }
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }
@@ -359,7 +362,8 @@ impl Link {
     async fn serve(
         &self,
         connection: Connection,
-        (mut control, mut frames): (quinn::SendStream, Frames),
+        mut control: quinn::SendStream,
+        mut frames: Frames,
         check: impl Fn() -> Result<(), BadCredential>,
     ) -> String {
         let open = || connection.open_uni();
@@ -399,8 +403,8 @@ impl Link {
             reason = connection.closed() => reason.to_string(),
         };
         self.set_connection(None);
-        for lane in [&self.control, &self.data, &self.bulk, &self.published] {
-            lane.close();
+        for send_queue in [&self.control, &self.data, &self.bulk, &self.published] {
+            send_queue.close();
         }
         connection.close(code(close::REPLACED), b"another connection follows");
         reason
@@ -415,7 +419,7 @@ impl Link {
 }
 
 /// A jitter factor from 0.5 to 1.5, so that nodes that lost each other do not reconnect simultaneously.
-fn spread(now: Instant) -> f64 {
+fn jitter(now: Instant) -> f64 {
     let noise = xxhash_rust::xxh3::xxh3_64(format!("{now:?}").as_bytes()) % 1_000;
     #[expect(clippy::cast_precision_loss, reason = "below a thousand")]
     let fraction = noise as f64 / 1_000.0;

@@ -36,7 +36,7 @@ pub(crate) async fn accept(
                 let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES);
                 return (stream, address);
             }
-            Err(error) if is_the_clients(&error) => {}
+            Err(error) if is_connection_error(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "no connection can be accepted");
                 // Trying again at once would be a busy loop.
@@ -46,7 +46,7 @@ pub(crate) async fn accept(
     }
 }
 
-fn is_the_clients(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionAborted

@@ -24,12 +24,12 @@ const TEXT_BYTES_MAX: usize = 1_024;
 /// How many refusals of one user are logged in a period.
 const REFUSALS_MAX: u32 = 100;
 const REFUSALS_PERIOD: Duration = Duration::from_mins(1);
-/// The most users with an allowance of their own. Further ones share that of strangers.
+/// The most users with an allowance of their own. Further ones share that of unauthenticated clients.
 const USERS_MAX: usize = 1_024;
 /// The time between two reports of one user's suppressed refusals.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// The allowances by user name; `None` stands for all strangers.
+/// The allowances by user name; `None` stands for all unauthenticated clients.
 static ALLOWANCES: Mutex<BTreeMap<Option<String>, RefusalAllowance>> = Mutex::new(BTreeMap::new());
 
 /// Counts the refusals of one user in one period.
@@ -57,7 +57,7 @@ fn address() -> Option<SocketAddr> {
     ADDRESS.try_with(|address| *address).ok()
 }
 
-fn cut(text: &str) -> &str {
+fn truncate(text: &str) -> &str {
     &text[..text.floor_char_boundary(TEXT_BYTES_MAX)]
 }
 
@@ -172,8 +172,8 @@ impl Drop for AuditEntry {
             user = self.who.name,
             credential = self.who.credential.to_string(),
             address = self.address.map(display),
-            action = cut(&self.action),
-            outcome = self.outcome.as_deref().map_or("unknown: the request was cancelled", cut),
+            action = truncate(&self.action),
+            outcome = self.outcome.as_deref().map_or("unknown: the request was cancelled", truncate),
             "request"
         );
     }
@@ -225,8 +225,8 @@ pub(crate) fn refusal(who: Option<&Principal>, action: &str, why: &str) {
             user = who.map(|who| who.name.as_str()),
             credential = who.map(|who| who.credential.to_string()),
             address = address().map(display),
-            action = cut(action),
-            outcome = cut(why),
+            action = truncate(action),
+            outcome = truncate(why),
             "refused"
         );
     }

@@ -266,7 +266,7 @@ impl Metrics {
             dropped: family(
                 &mut registry,
                 "peer_messages_dropped",
-                "Messages to peers not sent, by lane",
+                "Messages to peers not sent, by class",
             ),
             agreement: family(
                 &mut registry,
@@ -355,8 +355,8 @@ impl Metrics {
             .inc();
     }
 
-    pub(crate) fn dropped(&self, lane: &'static str) {
-        self.dropped.get_or_create(&[("lane", lane)]).inc();
+    pub(crate) fn dropped(&self, class: &'static str) {
+        self.dropped.get_or_create(&[("class", class)]).inc();
     }
 
     pub(crate) fn agreement(&self, step: &'static str) {
@@ -406,7 +406,9 @@ impl Metrics {
         self.background.show_spent(&now.spent);
         self.background
             .show_tombstones(now.tombstones.0, now.tombstones.1);
-        self.background.show_feeds(now.logs, now.waiters);
+        let (log_bytes, oldest_ms) = now.logs;
+        self.background
+            .show_feeds(log_bytes, oldest_ms, now.waiters);
         self.reads.show(&now.hedging);
         self.busy
             .inner()

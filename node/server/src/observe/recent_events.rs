@@ -66,14 +66,14 @@ impl Default for RecentEvents {
 
 impl RecentEvents {
     /// Adds an entry for an event, if operators want to know of its kind.
-    pub(crate) fn tell(
+    pub(crate) fn record(
         &self,
         event: &Event,
         names: &Names<'_>,
         node: &str,
         wall_ms: impl FnOnce() -> u64,
     ) {
-        let Some(mut json) = told(event, names) else {
+        let Some(mut json) = to_json(event, names) else {
             return;
         };
         let mut kept = self.kept.lock().expect("a panic ends the process");
@@ -116,7 +116,7 @@ fn identity(json: &Value) -> String {
     common.to_string()
 }
 
-fn told(event: &Event, names: &Names<'_>) -> Option<Value> {
+fn to_json(event: &Event, names: &Names<'_>) -> Option<Value> {
     let name = names.node;
     #[expect(
         clippy::wildcard_enum_match_arm,
@@ -198,12 +198,12 @@ mod tests {
     use super::*;
     use quorate_ring::{Phase, RingEpoch};
 
-    fn tell(recent_events: &RecentEvents, event: &Event) {
+    fn record(recent_events: &RecentEvents, event: &Event) {
         let names = Names {
             node: &|id| format!("node {id}"),
             bucket: &|_| "carts".to_owned(),
         };
-        recent_events.tell(event, &names, "n1", || 0);
+        recent_events.record(event, &names, "n1", || 0);
     }
 
     fn ring(epoch: u64) -> Event {
@@ -218,14 +218,14 @@ mod tests {
     fn the_last_entries_are_kept_and_readers_are_told_of_new_ones() {
         let recent_events = RecentEvents::default();
         for epoch in 1..=KEPT as u64 + 2 {
-            tell(&recent_events, &ring(epoch));
+            record(&recent_events, &ring(epoch));
         }
         let late = recent_events.since(3);
         assert_eq!(late.first().unwrap().number, 4);
         assert_eq!(late.len(), KEPT - 1);
         let mut news = recent_events.watch();
         assert!(!news.has_changed().unwrap());
-        tell(&recent_events, &Event::Ready);
+        record(&recent_events, &Event::Ready);
         let newest = *news.borrow_and_update();
         let next = recent_events.since(newest - 1);
         let json = &next[0].json;
@@ -242,11 +242,11 @@ mod tests {
             key: RecordKey::new(0, BucketId(1), key.into()),
             count,
         };
-        tell(&recent_events, &siblings(b"busy", 25));
-        tell(&recent_events, &Event::Ready);
-        tell(&recent_events, &siblings(b"\xff", 25));
+        record(&recent_events, &siblings(b"busy", 25));
+        record(&recent_events, &Event::Ready);
+        record(&recent_events, &siblings(b"\xff", 25));
         for count in 26..=100 {
-            tell(&recent_events, &siblings(b"busy", count));
+            record(&recent_events, &siblings(b"busy", count));
         }
         let kept = recent_events.since(0);
         let kinds: Vec<_> = kept
@@ -266,7 +266,7 @@ mod tests {
     #[test]
     fn each_step_of_a_change_of_the_ring_is_told() {
         let recent_events = RecentEvents::default();
-        tell(&recent_events, &ring(7));
+        record(&recent_events, &ring(7));
         let json = &recent_events.since(0)[0].json;
         assert_eq!(
             (&json["kind"], &json["epoch"], &json["state"]),
@@ -277,7 +277,7 @@ mod tests {
     #[test]
     fn what_every_request_causes_is_not_told() {
         let recent_events = RecentEvents::default();
-        tell(
+        record(
             &recent_events,
             &Event::Refused {
                 limit: quorate_wire::Limit::KeyQueue,

@@ -17,7 +17,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::CorruptRecord { key } => {
             metrics.corrupt.inc();
             let bucket = key.bucket.0;
-            let key = mark(&key.key);
+            let key = fingerprint(&key.key);
             tracing::error!(
                 bucket,
                 key,
@@ -26,7 +26,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::EqualDotsDiffer { key, from } => {
             let bucket = key.bucket.0;
-            let key = mark(&key.key);
+            let key = fingerprint(&key.key);
             let from = name(*from);
             tracing::error!(bucket, key, from, "two values under one dot: not merged");
         }
@@ -40,7 +40,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::ManySiblings { key, count } => {
             let bucket = key.bucket.0;
-            let key = mark(&key.key);
+            let key = fingerprint(&key.key);
             tracing::warn!(bucket, key, count, "many siblings");
         }
         Event::Refused { limit } => {
@@ -59,7 +59,7 @@ pub(crate) fn report(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         Event::StampAhead { key, stamp } => {
             metrics.stamps_ahead.inc();
             let bucket = key.bucket.0;
-            let key = mark(&key.key);
+            let key = fingerprint(&key.key);
             tracing::debug!(bucket, key, %stamp, "a record has a timestamp in the future");
         }
         Event::Queried {
@@ -145,7 +145,7 @@ fn report_background(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &M
         }
         Event::ManyItems { key } => {
             let bucket = key.bucket.0;
-            let key = mark(&key.parts().0);
+            let key = fingerprint(&key.parts().0);
             tracing::warn!(
                 bucket,
                 key,
@@ -240,7 +240,7 @@ fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metr
         Event::Collected { gone, key, .. } => {
             metrics.background.collected(*gone);
             tracing::debug!(
-                key = mark(&key.key),
+                key = fingerprint(&key.key),
                 gone,
                 "a tombstone was removed: all owners agreed"
             );
@@ -257,7 +257,7 @@ fn report_removal(event: &Event, name: &dyn Fn(NodeId) -> String, metrics: &Metr
 }
 
 /// Returns a key's length and hash, which may be logged in its place.
-pub(crate) fn mark(key: &Bytes) -> String {
+pub(crate) fn fingerprint(key: &Bytes) -> String {
     format!("{} bytes #{:08x}", key.len(), xxh3_64(key) >> 32)
 }
 
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_key_is_not_shown() {
-        let mark = mark(&Bytes::from_static(b"secret"));
-        assert!(mark.starts_with("6 bytes #") && !mark.contains("secret"));
+        let fingerprint = fingerprint(&Bytes::from_static(b"secret"));
+        assert!(fingerprint.starts_with("6 bytes #") && !fingerprint.contains("secret"));
     }
 }

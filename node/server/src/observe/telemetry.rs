@@ -81,7 +81,8 @@ impl Period {
     fn admits(&mut self, now: Instant) -> bool {
         if self.began + REPEATS_PERIOD <= now {
             LOST.fetch_add(self.lines.saturating_sub(REPEATS_MAX), Ordering::Relaxed);
-            (self.began, self.lines) = (now, 0);
+            self.began = now;
+            self.lines = 0;
         }
         self.lines += 1;
         self.lines <= REPEATS_MAX

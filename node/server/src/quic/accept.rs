@@ -33,7 +33,7 @@ use crate::{
     net::{
         codec::ANSWER_PARTS,
         frames::{Frames, HANDSHAKE_TIMEOUT, HandshakeError, ReceiveError, code},
-        lane::{Lane, LaneError},
+        send_queue::{SendQueue, SendQueueError},
     },
     observe::audit,
 };
@@ -172,7 +172,7 @@ impl QuicAcceptor {
         }
     }
 
-    /// Serves a connection until it ends, or the register closes it.
+    /// Serves a connection until it ends, or the registry closes it.
     async fn serve(
         &self,
         connection: &Connection,
@@ -257,7 +257,7 @@ impl QuicAcceptor {
         let id = NodeId::of_name(&user.principal.name);
         let (hello, (send, control)) = self.hello(connection).await?;
         if hello.joins {
-            let answer = join::answer(&self.host, &user.principal, (send, control));
+            let answer = join::answer(&self.host, &user.principal, send, control);
             let answered = timeout(2 * HANDSHAKE_TIMEOUT, answer).await;
             return answered.unwrap_or(Ok(())).map_err(AcceptError::Handshake);
         }
@@ -265,7 +265,7 @@ impl QuicAcceptor {
         let Some(link) = link.filter(|link| link.leads_to(&user.principal.name) && id != self.me)
         else {
             connection.close(code(close::ROLE), b"not a member of the cluster");
-            // An applicant dials every second until it is staged. The audit log has its requests to join.
+            // A joining node dials every second until it is staged. The audit log has its requests to join.
             if self.host.is_applicant(id) {
                 return Ok(());
             }
@@ -275,17 +275,17 @@ impl QuicAcceptor {
         let _send = send;
         connection.set_max_concurrent_bi_streams(VarInt::from_u32(1));
         connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS_MAX));
-        link.note_back();
+        link.reconnect_now();
         registration.authenticate(user.clone())?;
         let peers = self.host.connections.members();
         set_window(connection, self.host.buffers.budget.peer_window(peers));
-        self.spawn_peer_lane(connection, id, control);
-        let mut parted = std::pin::pin!(self.host.parted(id));
+        self.spawn_peer_stream(connection, id, control);
+        let mut until_removed = std::pin::pin!(self.host.until_removed(id));
         loop {
             // All three branches are cancel-safe.
             tokio::select! {
                 biased;
-                () = &mut parted => {
+                () = &mut until_removed => {
                     connection.close(code(close::ROLE), b"not a member of the cluster");
                     break;
                 }
@@ -294,7 +294,7 @@ impl QuicAcceptor {
                     Err(_) => break,
                 },
                 stream = connection.accept_uni() => match stream {
-                    Ok(stream) => self.spawn_peer_lane(connection, id, Frames::new(stream)),
+                    Ok(stream) => self.spawn_peer_stream(connection, id, Frames::new(stream)),
                     Err(_) => break,
                 },
             }
@@ -310,14 +310,14 @@ impl QuicAcceptor {
         }
     }
 
-    fn spawn_peer_lane(&self, connection: &Connection, from: NodeId, mut lane: Frames) {
+    fn spawn_peer_stream(&self, connection: &Connection, from: NodeId, mut send_queue: Frames) {
         let host = self.host.clone();
         let connection = connection.clone();
-        lane.allow_messages();
+        send_queue.allow_messages();
         self.tasks.spawn(async move {
             let mut frames = Vec::new();
             let ended = loop {
-                match lane.receive(&mut frames).await {
+                match send_queue.receive(&mut frames).await {
                     Ok(true) => {}
                     Ok(false) => break None,
                     Err(error) => break Some(error),
@@ -352,18 +352,18 @@ impl QuicAcceptor {
             .part(ANSWER_PARTS);
         let arriving = BytePool::new(self.host.buffers.requests.max() / ARRIVING_PARTS);
         let spawn = |send, frames| {
-            self.spawn_client_lane(connection, &principal, &pool, &arriving, send, frames)
+            self.spawn_client_stream(connection, &principal, &pool, &arriving, send, frames)
         };
-        let lane = spawn(send, frames);
-        self.host.clients.add(&lane);
+        let send_queue = spawn(send, frames);
+        self.host.clients.add(&send_queue);
         let host = self.host.clone();
         let gone = connection.clone();
         self.tasks.spawn(async move {
             if gone.closed().await == quinn::ConnectionError::LocallyClosed {
-                host.cancel_connection(&lane);
+                host.cancel_connection(&send_queue);
             }
         });
-        // A lane lasts as long as its connection, and so does its permit.
+        // A send queue lasts as long as its connection, and so does its permit.
         let mut permits = Vec::new();
         while let Ok((send, recv)) = connection.accept_bi().await {
             tokio::select! {
@@ -376,7 +376,7 @@ impl QuicAcceptor {
         Ok(())
     }
 
-    fn spawn_client_lane(
+    fn spawn_client_stream(
         &self,
         connection: &Connection,
         principal: &Arc<Principal>,
@@ -384,15 +384,15 @@ impl QuicAcceptor {
         arriving: &Arc<BytePool>,
         mut send: quinn::SendStream,
         requests: Frames,
-    ) -> Arc<Lane> {
-        let lane = Arc::new(Lane::new(pool.clone()));
-        lane.open();
-        let writer = lane.clone();
+    ) -> Arc<SendQueue> {
+        let send_queue = Arc::new(SendQueue::new(pool.clone()));
+        send_queue.open();
+        let writer = send_queue.clone();
         let gone = connection.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 biased;
-                error = writer.write_to(&mut send) => if matches!(error, LaneError::Stalled) {
+                error = writer.write_to(&mut send) => if matches!(error, SendQueueError::Stalled) {
                     gone.close(code(close::PROTOCOL), b"answers are not read");
                 },
                 _ = gone.closed() => {}
@@ -403,7 +403,7 @@ impl QuicAcceptor {
             host: self.host.clone(),
             connection: connection.clone(),
             principal: principal.clone(),
-            answers: lane.clone(),
+            answers: send_queue.clone(),
             requests: self.host.buffers.requests.of(&principal.name),
             arriving: arriving.clone(),
         };
@@ -414,7 +414,7 @@ impl QuicAcceptor {
             let ended = audit::from_address(address, intake.run(requests, window)).await;
             close_if_garbage(&intake.connection, ended.err());
         });
-        lane
+        send_queue
     }
 }
 

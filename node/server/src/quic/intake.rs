@@ -19,7 +19,7 @@ use crate::{
         buffers::{MEMORY_WAIT, no_memory},
         codec::{ClientBatch, answer, cancelled, decode_request, remove_cancelled},
         frames::{ARRIVAL_TIMEOUT, Arrived, Frames, ReceiveError},
-        lane::Lane,
+        send_queue::SendQueue,
     },
 };
 
@@ -32,7 +32,7 @@ pub(crate) struct Intake {
     pub(crate) host: Arc<Host>,
     pub(crate) connection: Connection,
     pub(crate) principal: Arc<Principal>,
-    pub(crate) answers: Arc<Lane>,
+    pub(crate) answers: Arc<SendQueue>,
     /// The user's share of the memory for requests.
     pub(crate) requests: Arc<BytePool>,
     /// The large frames that are arriving on all streams of the connection. So a client that sends slowly
@@ -146,8 +146,8 @@ impl Intake {
                 self.refuse(id, limit);
             }
         }
-        let lane = self.answers.clone();
-        let batch = Arc::new(ClientBatch { lane, leases });
+        let send_queue = self.answers.clone();
+        let batch = Arc::new(ClientBatch { send_queue, leases });
         self.host
             .requests(requests, &cancelled, &batch, &self.principal);
     }

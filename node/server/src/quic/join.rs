@@ -36,14 +36,14 @@ use crate::{
 const ASK_MAX: Duration = Duration::from_secs(15);
 const ASK_EVERY: Duration = Duration::from_millis(500);
 /// How often a node that has joined but owns no partitions yet checks that the cluster still knows it.
-const REMIND_EVERY: Duration = Duration::from_secs(10);
+const RETRY_EVERY: Duration = Duration::from_secs(10);
 
 /// Asks the members of a cluster to admit this node.
 pub(crate) struct Joiner {
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) me: Member,
     /// The addresses of members, asked in this order.
-    pub(crate) through: Vec<String>,
+    pub(crate) seed_addresses: Vec<String>,
     pub(crate) cut: Option<Cut>,
 }
 
@@ -112,7 +112,7 @@ impl Joiner {
     /// Asks all members in turn until one answers. Blocks, because the server's runtime does not
     /// exist yet. `member` says that this node was a member before.
     pub(crate) fn ask_all(&self, member: bool) -> Result<Welcome, ServeError> {
-        if self.through.is_empty() {
+        if self.seed_addresses.is_empty() {
             let problems = Vec::new();
             return Err(ServeError::NotJoined { problems });
         }
@@ -122,7 +122,7 @@ impl Joiner {
             let mut told = false;
             loop {
                 let mut problems = Vec::new();
-                for address in &self.through {
+                for address in &self.seed_addresses {
                     match self.ask(address).await {
                         Ok((_, welcome)) => return Ok(welcome),
                         Err(error) => {
@@ -150,13 +150,13 @@ impl Joiner {
 
     /// Returns who has answered at `address`, and its answer.
     async fn ask(&self, address: &str) -> Result<(User, Welcome), AskError> {
-        let asked = Box::pin(self.converse(address));
+        let asked = Box::pin(self.exchange(address));
         timeout(HANDSHAKE_TIMEOUT, asked)
             .await
             .unwrap_or(Err(AskError::Silent))
     }
 
-    async fn converse(&self, address: &str) -> Result<(User, Welcome), AskError> {
+    async fn exchange(&self, address: &str) -> Result<(User, Welcome), AskError> {
         // This connection has its own socket, so check here whether a simulated network partition blocks it.
         if let (Some(cut), Ok(address)) = (&self.cut, address.parse())
             && cut.separates(address)
@@ -186,19 +186,19 @@ impl Joiner {
 
     /// Repeats the join request to a member from time to time, in three cases:
     ///
-    /// - The node waits for its place in the ring. The member that it asked first may have failed
+    /// - The node waits for its partitions. The member that it asked first may have failed
     ///   before it informed the others.
     /// - The node has no connection to any other node, and needs their present addresses.
     /// - No other node connects to this one. They may use an outdated address, which this node
     ///   corrects when it learns of it.
-    pub(crate) async fn remind(mut self, host: Arc<Host>, ended: CancellationToken) {
-        let turns = self.through.iter().cycle();
+    pub(crate) async fn retry_join(mut self, host: Arc<Host>, ended: CancellationToken) {
+        let turns = self.seed_addresses.iter().cycle();
         for address in turns {
-            let rest = sleep(REMIND_EVERY);
+            let rest = sleep(RETRY_EVERY);
             if ended.run_until_cancelled(rest).await.is_none() {
                 return;
             }
-            if !host.waits_for_place() && host.reaches_anybody() && host.is_reached() {
+            if !host.awaits_partitions() && host.reaches_anybody() && host.is_reached() {
                 continue;
             }
             if host.is_barred() {
@@ -226,7 +226,8 @@ impl Joiner {
 pub(crate) async fn answer(
     host: &Host,
     applicant: &Principal,
-    (mut send, mut frames): (SendStream, Frames),
+    mut send: SendStream,
+    mut frames: Frames,
 ) -> Result<(), HandshakeError> {
     let name = applicant.name.as_str();
     let question = frames.one().await?;

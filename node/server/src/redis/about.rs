@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_redis::{glob::Glob, no_time, resp::Reply};
 
-use super::{front::Front, info::REDIS_VERSION};
+use super::{frontend::RedisFrontend, info::REDIS_VERSION};
 
 /// The maximum length of a connection's name, in bytes.
 const NAME_BYTES_MAX: usize = 1 << 10;
@@ -11,7 +11,7 @@ const NAME_BYTES_MAX: usize = 1 << 10;
 const PATTERNS_MAX: usize = 64;
 
 /// The id, name, RESP version and selected database of a connection.
-pub(super) struct Who {
+pub(super) struct ClientState {
     pub(super) id: u64,
     name: Bytes,
     /// The RESP protocol version of this connection: 2 or 3.
@@ -19,7 +19,7 @@ pub(super) struct Who {
     pub(super) database: u32,
 }
 
-impl Who {
+impl ClientState {
     pub(super) const fn new(id: u64) -> Self {
         Self {
             id,
@@ -68,18 +68,22 @@ const ENCODINGS: [&str; 5] = [
 ];
 
 /// Answers `PING`. `database` is `None` outside the user's grant, so the answer tells nothing of its bucket.
-pub(super) fn ping(front: &Front, database: Option<u32>, rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn ping(
+    frontend: &RedisFrontend,
+    database: Option<u32>,
+    rest: &[Bytes],
+) -> Result<Reply, Reply> {
     let reply = match rest {
         [] => Reply::Simple("PONG"),
         [text] => Reply::Bulk(text.clone()),
         _ => return Err(Reply::wrong_number("ping")),
     };
-    front.standing.check(database).map(|()| reply)
+    frontend.readiness.check(database).map(|()| reply)
 }
 
 /// Answers `TIME` with the cluster's time: seconds and microseconds.
-pub(super) fn time(front: &Front) -> Result<Reply, Reply> {
-    let now_ms = front.host.time_ms().ok_or_else(no_time)?;
+pub(super) fn time(frontend: &RedisFrontend) -> Result<Reply, Reply> {
+    let now_ms = frontend.host.time_ms().ok_or_else(no_time)?;
     let parts = [now_ms / 1_000, now_ms % 1_000 * 1_000];
     Ok(Reply::Array(
         parts.map(|part| Reply::text(part.to_string())).into(),
@@ -95,13 +99,13 @@ pub(super) fn function(rest: &[Bytes]) -> Result<Reply, Reply> {
 }
 
 /// The answer to `HELLO`.
-pub(super) fn greeting(who: &Who) -> Reply {
-    let id = i64::try_from(who.id).unwrap_or(i64::MAX);
+pub(super) fn greeting(client: &ClientState) -> Reply {
+    let id = i64::try_from(client.id).unwrap_or(i64::MAX);
     let pair = |name: &str, value| (Reply::text(name), value);
     Reply::Map(vec![
         pair("server", Reply::text("redis")),
         pair("version", Reply::text(REDIS_VERSION)),
-        pair("proto", Reply::Integer(who.version.into())),
+        pair("proto", Reply::Integer(client.version.into())),
         pair("id", Reply::Integer(id)),
         pair("mode", Reply::text("standalone")),
         pair("role", Reply::text("master")),
@@ -114,21 +118,21 @@ fn excerpt(word: &[u8]) -> String {
     String::from_utf8_lossy(&word[..word.len().min(128)]).into_owned()
 }
 
-pub(super) fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
-    let id = i64::try_from(who.id).unwrap_or(i64::MAX);
-    let described = |who: &Who| {
+pub(super) fn client(client: &mut ClientState, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let id = i64::try_from(client.id).unwrap_or(i64::MAX);
+    let described = |client: &ClientState| {
         format!(
             "id={id} name={} db={} resp={}",
-            String::from_utf8_lossy(&who.name),
-            who.database,
-            who.version
+            String::from_utf8_lossy(&client.name),
+            client.database,
+            client.version
         )
     };
     match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
         (b"id", []) => Ok(Reply::Integer(id)),
-        (b"getname", []) if who.name.is_empty() => Ok(Reply::Nil),
-        (b"getname", []) => Ok(Reply::Bulk(who.name.clone())),
-        (b"setname", [name]) => who.set_name(name).map(|()| Reply::OK),
+        (b"getname", []) if client.name.is_empty() => Ok(Reply::Nil),
+        (b"getname", []) => Ok(Reply::Bulk(client.name.clone())),
+        (b"setname", [name]) => client.set_name(name).map(|()| Reply::OK),
         // These give the client library's name, version and capabilities. Accept and ignore them.
         (b"setinfo", [_, _]) | (b"capa", [_, ..]) => Ok(Reply::OK),
         // No client is evicted for its memory, and no key records its last use.
@@ -136,7 +140,7 @@ pub(super) fn client(who: &mut Who, rest: &[Bytes]) -> Result<Reply, Reply> {
             b"on" | b"off" => Ok(Reply::OK),
             _ => Err(Reply::error("syntax error")),
         },
-        (b"info", []) => Ok(Reply::text(described(who))),
+        (b"info", []) => Ok(Reply::text(described(client))),
         _ => {
             let name = excerpt(&rest[0]);
             Err(Reply::error(&format!("CLIENT {name} is not supported")))

@@ -1,4 +1,5 @@
-//! For whom the Redis port works: the user whose shares the work takes, and the connection that waits for it.
+//! For whom the Redis port works: the user whose quotas the work takes, and the connection that waits for
+//! it.
 
 use std::sync::Arc;
 
@@ -33,8 +34,8 @@ impl RedisCaller {
         }
     }
 
-    /// The identity of the caller's requests. It takes the user's shares, and may write
-    /// everything: one request may combine the commands of several users, whose sessions have checked them.
+    /// The identity of the caller's requests. It takes the user's quotas, and may write everything: one
+    /// request may combine the commands of several users, whose sessions have checked them.
     pub(super) fn principal(&self) -> Principal {
         Principal::internal(&self.user, Role::Write)
     }

@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::notes::{Note, Published};
+use super::broadcast::{Broadcast, Published};
 use crate::{
     host::Host,
     memory::{
@@ -96,13 +96,13 @@ struct Backlog {
 }
 
 /// A message for one connection. It is part of the connection's backlog until it is dropped.
-pub(super) struct Letter {
+pub(super) struct QueuedMessage {
     delivery: Arc<Delivery>,
     backlog: Arc<Backlog>,
 }
 
-impl Letter {
-    /// Returns the reply for the subscriber. Its payload keeps the letter until the reply is written.
+impl QueuedMessage {
+    /// Returns the reply for the subscriber. Its payload keeps the message until the reply is written.
     pub(super) fn into_reply(self) -> Reply {
         let Delivery {
             message, pattern, ..
@@ -119,13 +119,13 @@ impl Letter {
     }
 }
 
-impl AsRef<[u8]> for Letter {
+impl AsRef<[u8]> for QueuedMessage {
     fn as_ref(&self) -> &[u8] {
         &self.delivery.message.payload
     }
 }
 
-impl Drop for Letter {
+impl Drop for QueuedMessage {
     fn drop(&mut self) {
         let backlog = &self.backlog;
         let delivery = &self.delivery;
@@ -140,7 +140,7 @@ impl Drop for Letter {
 #[derive(Clone)]
 pub(super) struct Mailbox {
     id: u64,
-    letters: mpsc::UnboundedSender<Letter>,
+    sender: mpsc::UnboundedSender<QueuedMessage>,
     backlog: Arc<Backlog>,
 }
 
@@ -206,12 +206,12 @@ impl Channels {
         self.subscribed.used() == 0
     }
 
-    /// Returns a new mailbox and its letters. `overflowed` is cancelled if too many stay unread.
+    /// Returns a new mailbox and its receiver. `overflowed` is cancelled if too many stay unread.
     pub(super) fn mailbox(
         &self,
         overflowed: CancellationToken,
-    ) -> (Mailbox, mpsc::UnboundedReceiver<Letter>) {
-        let (letters, receiver) = mpsc::unbounded_channel();
+    ) -> (Mailbox, mpsc::UnboundedReceiver<QueuedMessage>) {
+        let (sender, receiver) = mpsc::unbounded_channel();
         let backlog = Arc::new(Backlog {
             bytes: AtomicUsize::new(0),
             position: AtomicU64::new(0),
@@ -230,7 +230,7 @@ impl Channels {
         (
             Mailbox {
                 id,
-                letters,
+                sender,
                 backlog,
             },
             receiver,
@@ -254,13 +254,13 @@ impl Channels {
         if is_greedy || self.subscribed.used() + weight > self.subscribed.max() {
             let limit = Limit::RedisSubscriptions;
             (self.refused)(limit);
-            let place = if is_greedy {
+            let scope = if is_greedy {
                 "for this user"
             } else {
                 "on this node"
             };
             return Err(Reply::error(&format!(
-                "limit {limit} is reached {place}; nothing was applied. Unsubscribe from \
+                "limit {limit} is reached {scope}; nothing was applied. Unsubscribe from \
                  something, or use another node"
             )));
         }
@@ -340,7 +340,7 @@ impl Channels {
             channel: channel.clone(),
             payload: payload.clone(),
         };
-        host.publish(Note::Published(message.clone()).encode())
+        host.publish(Broadcast::Published(message.clone()).encode())
             .await;
         Ok(Reply::count(self.deliver(user, message).await))
     }
@@ -424,7 +424,7 @@ impl Channels {
             });
             let lease = self
                 .unread
-                .charge(MESSAGE_BYTES + subscribers.len() * size_of::<Letter>());
+                .charge(MESSAGE_BYTES + subscribers.len() * size_of::<QueuedMessage>());
             table.position += lease.bytes() as u64;
             let delivery = Arc::new(Delivery {
                 message: message.clone(),
@@ -459,12 +459,12 @@ impl Channels {
                 .fetch_max(delivery.position, Ordering::Relaxed);
         }
         let delivery = delivery.clone();
-        let letter = Letter { delivery, backlog };
+        let queued = QueuedMessage { delivery, backlog };
         if unread > self.unread.max() / 2 {
-            self.disconnect(&letter.backlog);
+            self.disconnect(&queued.backlog);
             return false;
         }
-        mailbox.letters.send(letter).is_ok()
+        mailbox.sender.send(queued).is_ok()
     }
 
     /// Frees half of the memory for backlogs: disconnects all who hold a message that is older than the
@@ -502,7 +502,7 @@ impl Channels {
         match (&*verb, names) {
             ("channels" | "shardchannels", [] | [_]) => {
                 let pattern = names.first().cloned().unwrap_or_else(|| "*".into());
-                Topic::Pattern.check(&pattern)?;
+                check_name(Topic::Pattern, &pattern)?;
                 let glob = Glob::new(&pattern)?;
                 let copy =
                     |table: &ChannelTable| table.names[topic as usize].keys().cloned().collect();

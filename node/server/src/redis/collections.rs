@@ -34,10 +34,10 @@ impl Pages<'_> {
         if self.is_over {
             return Ok(None);
         }
-        self.session.in_time()?;
+        self.session.check_may_continue()?;
         let answer = self
             .session
-            .front
+            .frontend
             .keys
             .ask(&self.session.caller, Request::Query(self.request.clone()))
             .await;
@@ -46,7 +46,8 @@ impl Pages<'_> {
         else {
             return Err(unexpected());
         };
-        (self.is_over, self.request.cursor) = (cursor.is_none(), cursor.unwrap_or_default());
+        self.is_over = cursor.is_none();
+        self.request.cursor = cursor.unwrap_or_default();
         Ok(Some(items))
     }
 }
@@ -215,7 +216,10 @@ impl RedisSession {
             .unwrap_or(PAGE)
             .clamp(PAGE / 10, PAGE);
         if options.cursor != 0 {
-            pages.request.cursor = self.front.cursors.find(&self.caller.user, options.cursor)?;
+            pages.request.cursor = self
+                .frontend
+                .cursors
+                .find(&self.caller.user, options.cursor)?;
         }
         let mut items = pages.next().await?.unwrap_or_default();
         if let Some(pattern) = options.pattern {
@@ -224,9 +228,9 @@ impl RedisSession {
                 items
             };
             items = self
-                .front
+                .frontend
                 .keys
-                .rations
+                .quotas
                 .compute(&self.caller.user, matching)
                 .await;
         }
@@ -240,9 +244,9 @@ impl RedisSession {
             );
         }
         let next = (!pages.is_over).then(|| {
-            self.front.cursors.keep(
+            self.frontend.cursors.keep(
                 &self.caller.user,
-                self.front.keys.random(),
+                self.frontend.keys.random(),
                 pages.request.cursor,
             )
         });
@@ -269,7 +273,7 @@ async fn all<T>(
     let mut all = Vec::new();
     let mut held = pages
         .session
-        .front
+        .frontend
         .host
         .buffers
         .answers

@@ -52,7 +52,8 @@ fn key_spec(command: &CommandSpec) -> Option<Reply> {
 
 fn described(command: &CommandSpec) -> Reply {
     let keys = command.keys;
-    let (mut flags, mut categories) = (Vec::new(), Vec::new());
+    let mut flags = Vec::new();
+    let mut categories = Vec::new();
     if command.writes() {
         flags.push(Reply::Simple("write"));
         categories.push(Reply::Simple("@write"));

@@ -25,9 +25,9 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    front::Front,
+    frontend::RedisFrontend,
     input::{Input, InputEnd},
-    outbox::{Outbox, Outgoing, Over, Stalls},
+    outbox::{Disconnect, Outbox, Outgoing, Stalls},
     session::{COMMAND_BYTES, RedisSession},
     transaction::QueuedBytes,
 };
@@ -51,8 +51,8 @@ const LINGER_BYTES: u64 = 4 << 20;
 const ANSWER_BYTES: usize = 1 << 20;
 
 /// Serves a client until it leaves, or the node stops.
-pub(super) async fn converse<S>(
-    front: &Arc<Front>,
+pub(super) async fn serve_connection<S>(
+    frontend: &Arc<RedisFrontend>,
     stream: S,
     transport: Transport,
     registration: &Arc<Registration>,
@@ -63,7 +63,7 @@ pub(super) async fn converse<S>(
     let (outbox, outgoing) = Outbox::new();
     let stalls = Stalls::default();
     let session = RedisSession::new(
-        front.clone(),
+        frontend.clone(),
         registration.clone(),
         transport,
         outbox,
@@ -72,19 +72,19 @@ pub(super) async fn converse<S>(
     let writer = ReplyWriter {
         stream: writer,
         registration: registration.clone(),
-        answers: front.host.buffers.answers.clone(),
-        large_replies: front.keys.rations.replies.clone(),
+        answers: frontend.host.buffers.answers.clone(),
+        large_replies: frontend.keys.quotas.replies.clone(),
         answer_bytes: Arc::new(AtomicUsize::new(ANSWER_BYTES)),
         stalls: stalls.clone(),
         left: session.caller.left.clone(),
     };
     let mut input = Input::new(
         reader,
-        front.ahead.clone(),
+        frontend.ahead.clone(),
         stalls.watch(),
         session.caller.left.clone(),
     );
-    let mut conversation = Conversation {
+    let mut commands = CommandReader {
         session,
         parser: Parser::default(),
         has_authenticated: false,
@@ -95,10 +95,10 @@ pub(super) async fn converse<S>(
     };
     let gone = CancellationToken::new();
     let ends = gone.clone().drop_guard();
-    let overflowed = conversation.session.subscriber.overflowed();
-    let left = conversation.session.caller.left.clone();
+    let overflowed = commands.session.subscriber.overflowed();
+    let left = commands.session.caller.left.clone();
     let evicted = registration.closing.clone();
-    let writing = front.tasks.spawn(async move {
+    let writing = frontend.tasks.spawn(async move {
         overflowed
             .run_until_cancelled(evicted.run_until_cancelled(Box::pin(write(writer, outgoing))))
             .await;
@@ -106,17 +106,17 @@ pub(super) async fn converse<S>(
         // A blocking pop must not take an element that nobody can send.
         left.cancel();
     });
-    // Biased: once the register closes the connection, its command is dropped, and no other starts.
-    let farewell = tokio::select! {
+    // Biased: once the registry closes the connection, its command is dropped, and no other starts.
+    let last_error = tokio::select! {
         biased;
         () = registration.closing.cancelled() => None,
-        farewell = conversation.run(&mut input, &gone) => farewell,
+        last_error = commands.run(&mut input, &gone) => last_error,
     };
     input.close();
-    if let Some(error) = farewell {
-        let _ = input.during(conversation.session.answer(error)).await;
+    if let Some(error) = last_error {
+        let _ = input.during(commands.session.answer(error)).await;
     }
-    drop(conversation);
+    drop(commands);
     // Let the writer task send the replies to the last commands.
     let _ = input.during(writing).await;
     // Closing a socket with unread bytes resets the connection, and the client may lose the last answer.
@@ -127,7 +127,7 @@ pub(super) async fn converse<S>(
 }
 
 /// The state of the task that reads a connection.
-struct Conversation {
+struct CommandReader {
     session: RedisSession,
     parser: Parser,
     has_authenticated: bool,
@@ -141,22 +141,22 @@ struct Conversation {
     since: Option<Instant>,
 }
 
-impl Conversation {
+impl CommandReader {
     /// Runs commands until the connection has to close. Returns the error that says why, if there is one.
     async fn run<R: AsyncRead + Unpin>(
         &mut self,
         input: &mut Input<R>,
         gone: &CancellationToken,
     ) -> Option<Reply> {
-        let front = self.session.front.clone();
-        let mut closing = std::pin::pin!(front.closing());
+        let frontend = self.session.frontend.clone();
+        let mut closing = std::pin::pin!(frontend.closing());
         loop {
             loop {
                 match self.parser.command() {
                     // Nobody can fill the memory for pipelines without a token.
                     Ok(Some(words)) if !self.has_authenticated => {
                         self.command(words).await.ok()?;
-                        input.pool = front.ahead.of(&self.session.caller.user);
+                        input.pool = frontend.ahead.of(&self.session.caller.user);
                     }
                     Ok(Some(words)) => input.during(self.command(words)).await.ok()?,
                     Ok(None) => break,
@@ -164,7 +164,7 @@ impl Conversation {
                 }
             }
             match make_room(
-                &front,
+                &frontend,
                 &self.session.caller.user,
                 &mut self.parser,
                 self.session.held(),
@@ -186,37 +186,37 @@ impl Conversation {
                 read = input.read(self.parser.buffer()) => match read {
                     Ok(()) => {}
                     Err(InputEnd::Closed) => return None,
-                    Err(InputEnd::Overflowed) => return Some(overflow(&front)),
+                    Err(InputEnd::Overflowed) => return Some(overflow(&frontend)),
                 },
                 message = self.session.message() => match message {
                     Ok(message) => self.session.answer(message).await.ok()?,
                     Err(refusal) => return Some(refusal),
                 },
-                farewell = stalled(&front, &caller.user, self.since) => return farewell,
+                last_error = stalled(&frontend, &caller.user, self.since) => return last_error,
             }
         }
     }
 
-    async fn command(&mut self, mut words: Words) -> Result<(), Over> {
+    async fn command(&mut self, mut words: Words) -> Result<(), Disconnect> {
         let session = &mut self.session;
-        self.ahead += hold(&session.front, &session.caller.user, &mut words) + COMMAND_BYTES;
+        self.ahead += hold(&session.frontend, &session.caller.user, &mut words) + COMMAND_BYTES;
         self.large = None;
         let answers = session.outbox.waiting() * self.answer_bytes.load(Ordering::Relaxed);
-        if self.ahead.max(answers) > session.front.window() {
-            session.settle().await?;
+        if self.ahead.max(answers) > session.frontend.window() {
+            session.drain_pipeline().await?;
             self.ahead = 0;
         }
         session.handle(words).await?;
         self.since.take_if(|_| session.held().all == 0);
-        self.parser.trusted = session.is_known();
+        self.parser.trusted = session.is_authenticated();
         self.has_authenticated |= self.parser.trusted;
         Ok(())
     }
 }
 
 /// Returns the error that takes the place of the first command which a full node has discarded.
-fn overflow(front: &Front) -> Reply {
-    front.host.metrics.refused(Limit::RedisPipeline);
+fn overflow(frontend: &RedisFrontend) -> Reply {
+    frontend.host.metrics.refused(Limit::RedisPipeline);
     Reply::error(&format!(
         "limit {} is reached: this command and all later ones were not run, and the connection closes. \
          Read the replies while you send, or send shorter pipelines",
@@ -225,12 +225,12 @@ fn overflow(front: &Front) -> Reply {
 }
 
 /// Counts a large command as memory until it has run. Returns its size.
-fn hold(front: &Front, user: &str, words: &mut Words) -> usize {
+fn hold(frontend: &RedisFrontend, user: &str, words: &mut Words) -> usize {
     let bytes = held_by(words);
     if SMALL_BYTES < bytes
         && let Some(largest) = words.iter_mut().max_by_key(|word| word.len())
     {
-        let lease = front.host.buffers.requests.of(user).charge(bytes);
+        let lease = frontend.host.buffers.requests.of(user).charge(bytes);
         *largest = lease.attach(std::mem::take(largest));
     }
     bytes
@@ -239,7 +239,7 @@ fn hold(front: &Front, user: &str, words: &mut Words) -> usize {
 /// Reserves the memory for a large command that is arriving, and for the `queued` commands of a
 /// transaction. Returns true if the connection holds much memory.
 async fn make_room(
-    front: &Front,
+    frontend: &RedisFrontend,
     user: &str,
     parser: &mut Parser,
     queued: QueuedBytes,
@@ -254,7 +254,7 @@ async fn make_room(
             "Protocol error: unauthenticated request is too big",
         ));
     }
-    let pool = &front.host.buffers.requests.of(user);
+    let pool = &frontend.host.buffers.requests.of(user);
     let missing = parser.missing();
     // One connection leaves room for others, but may always send a value of the largest size.
     let room = (pool.max() / 2).max(BODY_BYTES_MAX);
@@ -276,7 +276,7 @@ async fn make_room(
     // A command with many words should seldom have to reserve again.
     *held = reserve_in_time(pool, room.min(needed + (needed - missing) / 2)).await;
     if held.is_none() {
-        front.host.metrics.refused(Limit::RequestBytesInFlight);
+        frontend.host.metrics.refused(Limit::RequestBytesInFlight);
         let message = "TRYAGAIN too many large commands arrive at the same time";
         return Err(Reply::Error(message.to_owned()));
     }
@@ -286,20 +286,20 @@ async fn make_room(
 
 /// Waits until a client that has held much memory `since` then is silent or slow for too long. Never
 /// returns for other clients. A silent client must go before others are refused; it gets an error.
-async fn stalled(front: &Front, user: &str, since: Option<Instant>) -> Option<Reply> {
+async fn stalled(frontend: &RedisFrontend, user: &str, since: Option<Instant>) -> Option<Reply> {
     let Some(since) = since else {
         return pending().await;
     };
-    let pool = front.host.buffers.requests.of(user);
+    let pool = frontend.host.buffers.requests.of(user);
     let wanted = async {
         sleep(MEMORY_WAIT / 2).await;
         while !(pool.is_full() && pool.is_awaited()) {
             sleep(MEMORY_WAIT / 8).await;
         }
     };
-    let patience = STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()));
-    timeout(patience, wanted).await.ok()?;
-    front.host.metrics.refused(Limit::RequestBytesInFlight);
+    let max_wait = STALL_TIMEOUT.min(ARRIVAL_TIMEOUT.saturating_sub(since.elapsed()));
+    timeout(max_wait, wanted).await.ok()?;
+    frontend.host.metrics.refused(Limit::RequestBytesInFlight);
     let message = "TRYAGAIN a large command or transaction paused while other clients needed its memory; \
                    nothing of it was applied";
     Some(Reply::Error(message.to_owned()))
@@ -387,7 +387,7 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         // Replies come from queues that connections share, so a connection has no part of the memory
         // for answers. One that does not read its large replies must go before others are refused. That
         // loses the replies to its writes, so a pool that is merely full is no reason.
-        let given_up = async {
+        let timed_out = async {
             let since = Instant::now();
             let _stall = self.stalls.begin();
             let mut unwanted = since;
@@ -411,7 +411,7 @@ impl<S: AsyncWrite> ReplyWriter<S> {
         let written = tokio::select! {
             biased;
             written = written => written,
-            () = given_up => return false,
+            () = timed_out => return false,
         };
         // A client may send commands and close without reading. Those still run, so only their replies are
         // dropped. The connection ends with its input.

@@ -80,7 +80,7 @@ fn is(option: &[u8], word: &str) -> bool {
 }
 
 /// Returns true for the options `SYNC` and `ASYNC` of `FLUSHDB`, which have no effect here.
-fn is_pace(option: &Bytes) -> bool {
+fn is_flush_mode(option: &Bytes) -> bool {
     is(option, "async") || is(option, "sync")
 }
 
@@ -98,14 +98,14 @@ impl RedisSession {
             KeyspaceCommand::Scan => self.scan(&database, rest).await,
             KeyspaceCommand::RandomKey => self.random_key(&database).await,
             KeyspaceCommand::FlushDb | KeyspaceCommand::FlushAll
-                if !matches!(rest, [] | [_]) || !rest.iter().all(is_pace) =>
+                if !matches!(rest, [] | [_]) || !rest.iter().all(is_flush_mode) =>
             {
                 Err(syntax())
             }
             KeyspaceCommand::FlushDb => self.flush(&database).await,
             KeyspaceCommand::FlushAll => {
-                for number in self.front.keys.used(&self.caller).await? {
-                    let database = self.numbered(number, Role::Write).await?;
+                for number in self.frontend.keys.used(&self.caller).await? {
+                    let database = self.database_at(number, Role::Write).await?;
                     self.flush(&database).await?;
                 }
                 Ok(Reply::OK)
@@ -119,14 +119,14 @@ impl RedisSession {
     }
 
     async fn page(&self, database: &Database, from: u64, limit: u32) -> Result<ScanPage, Reply> {
-        self.in_time()?;
+        self.check_may_continue()?;
         let limit = limit.clamp(PAGE_MIN, PAGE);
         let expected = reserve_in_time(
-            &self.front.pages.of(&self.caller.user),
+            &self.frontend.pages.of(&self.caller.user),
             limit as usize * KEY_BYTES_MAX,
         )
         .await;
-        let _expected = expected.ok_or_else(|| self.front.no_room())?;
+        let _expected = expected.ok_or_else(|| self.frontend.no_room())?;
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
             cursor: cursor(from),
@@ -134,7 +134,7 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
         });
-        let answer = self.front.keys.ask(&self.caller, request).await;
+        let answer = self.frontend.keys.ask(&self.caller, request).await;
         let Response::Keys(mut reply) = answer.map_err(|error| reply_of(&error))? else {
             return Err(unexpected());
         };
@@ -157,7 +157,7 @@ impl RedisSession {
         keys.dedup();
         Ok(ScanPage {
             _held: self
-                .front
+                .frontend
                 .host
                 .buffers
                 .answers
@@ -187,9 +187,9 @@ impl RedisSession {
             keys.retain(|key| pattern.matches(key));
             keys
         };
-        self.front
+        self.frontend
             .keys
-            .rations
+            .quotas
             .compute(&self.caller.user, matching)
             .await
     }
@@ -208,9 +208,9 @@ impl RedisSession {
             let page = self.page(database, from, PAGE).await?;
             let keys = self.matching(page.keys, pattern.clone()).await;
             let bytes = held_by(&keys) + keys.len() * size_of::<Reply>();
-            self.front.check_reply(held.bytes() + bytes)?;
+            self.frontend.check_reply(held.bytes() + bytes)?;
             if !held.try_grow(bytes) {
-                return Err(self.front.no_room());
+                return Err(self.frontend.no_room());
             }
             // A slice would keep its whole page alive.
             found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
@@ -229,7 +229,8 @@ impl RedisSession {
         let mut from = 0;
         loop {
             let page = self.page(database, from, PAGE).await?;
-            (count, from) = (count + page.keys.len(), page.next);
+            count = count + page.keys.len();
+            from = page.next;
             if from == 0 {
                 return Ok(Reply::count(count));
             }
@@ -267,7 +268,8 @@ impl RedisSession {
         let given = number(&rest[0])
             .filter(|given| (given / CURSOR_MODULUS).leading_zeros() >= CURSOR_SHIFT);
         let given = given.ok_or_else(|| Reply::error("invalid cursor"))?;
-        let remainder = self.front.keys.bucket_id(&self.caller, database).await? % CURSOR_MODULUS;
+        let remainder =
+            self.frontend.keys.bucket_id(&self.caller, database).await? % CURSOR_MODULUS;
         if given != 0 && given % CURSOR_MODULUS != remainder {
             let message =
                 "invalid cursor: it is of another or an earlier database; begin again with 0";
@@ -306,7 +308,7 @@ impl RedisSession {
             let mut kinds = kinds.iter().map(is_it);
             keys.retain(|_| kinds.next() == Some(true));
         }
-        let buffers = &self.front.host.buffers;
+        let buffers = &self.frontend.host.buffers;
         let keys: Vec<_> = keys
             .into_iter()
             .map(|key| buffers.hold(&self.caller.user, key))
@@ -350,7 +352,7 @@ impl RedisSession {
     }
 
     async fn random_key(&self, database: &Arc<Database>) -> Result<Reply, Reply> {
-        let somewhere = self.front.keys.random();
+        let somewhere = self.frontend.keys.random();
         for mut from in [somewhere, 0] {
             // Keep fetching pages: a page can be empty although keys follow, if other buckets have
             // many records.
@@ -408,7 +410,7 @@ impl RedisSession {
             timeout_ms: TIMEOUT_MS,
             ..GetRequest::default()
         });
-        let answer = self.front.keys.ask(&self.caller, get).await;
+        let answer = self.frontend.keys.ask(&self.caller, get).await;
         let Response::Got(reply) = answer.map_err(|error| reply_of(&error))? else {
             return Err(unexpected());
         };
@@ -418,7 +420,7 @@ impl RedisSession {
     /// `COPY FROM TO [DB N] [REPLACE]`: one atomic step on each of the two keys.
     async fn copy(&self, database: &Arc<Database>, rest: &[Bytes]) -> Result<Reply, Reply> {
         database.kind.check_plain("copy")?;
-        let mut target = self.who.database;
+        let mut target = self.client.database;
         let mut replaces = false;
         let mut options = rest[2..].iter();
         while let Some(option) = options.next() {
@@ -437,7 +439,7 @@ impl RedisSession {
                 return Err(syntax());
             }
         }
-        let target = self.numbered(target, Role::Write).await?;
+        let target = self.database_at(target, Role::Write).await?;
         target.kind.check_plain("copy")?;
         if rest[0] == rest[1] && target.bucket == database.bucket {
             return Err(Reply::error("source and destination objects are the same"));
@@ -452,7 +454,7 @@ impl RedisSession {
         let step = KeyCommand::copy_of(stored, version.expires_at_ms, replaces);
         let destination = Name::plain(rest[1].clone());
         Ok(one(self
-            .front
+            .frontend
             .keys
             .submit(&self.caller, &target, destination, vec![step], None))
         .await)
@@ -461,7 +463,7 @@ impl RedisSession {
     /// `MEMORY USAGE KEY`: the bytes that each replica stores for a key.
     pub(super) async fn memory(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
         let database = &self.database().await?;
-        let (true, Some(key)) = (is(&rest[0], "usage"), rest.get(1)) else {
+        let Some(key) = rest.get(1).filter(|_| is(&rest[0], "usage")) else {
             return Err(Reply::error("only MEMORY USAGE is supported"));
         };
         let found = self.read(database, key.clone()).await?.siblings;
@@ -505,7 +507,7 @@ impl RedisSession {
         // Fold the sets in one at a time, so that only the result so far and one more set are in memory.
         let mut sets = Vec::new();
         for (count, key) in (1..).zip(keys.chunks(1)) {
-            self.in_time()?;
+            self.check_may_continue()?;
             sets.extend(self.each(database, &SMEMBERS, key).await);
             let most = if count == keys.len() {
                 most
@@ -513,12 +515,12 @@ impl RedisSession {
                 usize::MAX
             };
             let combined = self
-                .front
+                .frontend
                 .keys
-                .rations
+                .quotas
                 .compute(&self.caller.user, move || operation.apply(sets, most));
             sets = vec![combined.await?];
-            self.front.check_reply(sets[0].bytes())?;
+            self.frontend.check_reply(sets[0].bytes())?;
         }
         sets.pop().ok_or_else(unexpected)
     }
@@ -587,7 +589,7 @@ impl RedisSession {
         let name = Name::plain(key.clone());
         let steps = vec![KeyCommand::causal_put(value.clone(), context)];
         let receiver = self
-            .front
+            .frontend
             .keys
             .submit(&self.caller, database, name, steps, None);
         Ok(one(receiver).await)

@@ -15,7 +15,7 @@ use quorate_wire::Name;
 use super::{
     about, command_info,
     info::info,
-    outbox::{Over, PendingReply},
+    outbox::{Disconnect, PendingReply},
     pubsub::Subscriber,
     session::RedisSession,
     topology,
@@ -79,7 +79,7 @@ impl RedisSession {
             Plan::Steps(mut steps, joined) if steps.len() == 1 => {
                 let (name, step) = steps.next().expect("there is one step");
                 let receiver =
-                    self.front
+                    self.frontend
                         .keys
                         .submit(&self.caller, &database, name, vec![step], None);
                 return Ok(PendingReply::One(receiver, joined));
@@ -89,9 +89,9 @@ impl RedisSession {
                 join(replies, joined.unwrap_or(Joined::Array), command.writes())
             }
             Plan::Ranges => {
-                self.settle()
+                self.drain_pipeline()
                     .await
-                    .map_err(|Over| Reply::error("the connection closes"))?;
+                    .map_err(|Disconnect| Reply::error("the connection closes"))?;
                 Box::pin(self.ranges(&database, command, &words[1..])).await?
             }
         };
@@ -104,7 +104,7 @@ impl RedisSession {
         source: ScriptSource,
         rest: &[Bytes],
     ) -> Result<PendingReply, Reply> {
-        let keys = &self.front.keys;
+        let keys = &self.frontend.keys;
         let (key, step) = self.script(command, source, rest).await?;
         let Some(key) = key else {
             let (reply, held) = keys.run_keyless(&self.caller, step).await?;
@@ -118,26 +118,29 @@ impl RedisSession {
     }
 
     async fn on_server(&mut self, command: ServerCommand, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let front = &self.front;
+        let frontend = &self.frontend;
         let user = &self.caller.user;
         match command {
             ServerCommand::Auth => self.authenticate(rest),
-            ServerCommand::Client => about::client(&mut self.who, rest),
-            ServerCommand::Cluster => topology::cluster(front, rest),
+            ServerCommand::Client => about::client(&mut self.client, rest),
+            ServerCommand::Cluster => topology::cluster(frontend, rest),
             ServerCommand::Command => command_info::answer(rest),
             ServerCommand::Config => about::config(rest),
             ServerCommand::Discard => self.discard(),
             ServerCommand::Echo => Ok(Reply::Bulk(rest[0].clone())),
             ServerCommand::Function => about::function(rest),
             ServerCommand::Hello => self.hello(rest),
-            ServerCommand::Info => Ok(Reply::text(info(front, rest))),
+            ServerCommand::Info => Ok(Reply::text(info(frontend, rest))),
             ServerCommand::Memory => self.memory(rest).await,
             ServerCommand::Multi => self.multi(),
             ServerCommand::Object => self.object(rest).await,
             ServerCommand::Ping => self.ping(rest),
             ServerCommand::Publish(topic) => {
                 self.check_ready()?;
-                front.channels.publish(&front.host, user, topic, rest).await
+                frontend
+                    .channels
+                    .publish(&frontend.host, user, topic, rest)
+                    .await
             }
             ServerCommand::PubSub => self.describe_channels(rest).await,
             ServerCommand::Quit | ServerCommand::Routing => Ok(Reply::OK),
@@ -147,25 +150,34 @@ impl RedisSession {
             ServerCommand::Role => Ok(topology::role()),
             ServerCommand::Script => {
                 let role = self.principal()?.role;
-                front.scripts()?.answer(&front.keys, user, role, rest).await
+                frontend
+                    .scripts()?
+                    .answer(&frontend.keys, user, role, rest)
+                    .await
             }
             ServerCommand::Select => self.select(&rest[0]),
-            ServerCommand::Sentinel => topology::sentinel(front, rest),
-            ServerCommand::Time => about::time(front),
+            ServerCommand::Sentinel => topology::sentinel(frontend, rest),
+            ServerCommand::Time => about::time(frontend),
             ServerCommand::Unwatch => {
                 self.watch = Watch::Nothing;
                 Ok(Reply::OK)
             }
-            ServerCommand::Wait => topology::wait(front, self.who.database, rest),
+            ServerCommand::Wait => topology::wait(frontend, self.client.database, rest),
             ServerCommand::Watch => self.watch(rest).await,
         }
     }
 
     fn ping(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
-        if self.who.version == 2 && self.subscriber.is_subscribed() {
+        if self.client.version == 2 && self.subscriber.is_subscribed() {
             return Subscriber::pong(rest);
         }
-        let is_granted = self.check_database(self.who.database, Role::Read).is_ok();
-        about::ping(&self.front, is_granted.then_some(self.who.database), rest)
+        let is_granted = self
+            .check_database(self.client.database, Role::Read)
+            .is_ok();
+        about::ping(
+            &self.frontend,
+            is_granted.then_some(self.client.database),
+            rest,
+        )
     }
 }

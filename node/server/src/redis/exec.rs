@@ -50,7 +50,7 @@ impl RedisSession {
         }
         let before = std::mem::replace(&mut self.watch, Watch::Failed);
         check_key(&keys[0])?;
-        let database = self.who.database;
+        let database = self.client.database;
         // A slice would keep the memory of its whole command.
         let key = Bytes::copy_from_slice(&keys[0]);
         let this = (&database, &key);
@@ -64,7 +64,7 @@ impl RedisSession {
             Watch::Nothing => {
                 let bucket = self.database().await?;
                 bucket.kind.check_plain("watch")?;
-                let bucket_id = self.front.keys.bucket_id(&self.caller, &bucket).await?;
+                let bucket_id = self.frontend.keys.bucket_id(&self.caller, &bucket).await?;
                 let version = self.read(&bucket, key.clone()).await?.version;
                 let version =
                     version.ok_or_else(|| Reply::error("WATCH needs a bucket in strong mode"))?;
@@ -87,7 +87,7 @@ impl RedisSession {
         let (watched, version) = match take(&mut self.watch) {
             _ if transaction.is_broken => return Err(aborted("of previous errors")),
             Watch::Failed => return Err(aborted("its WATCH failed")),
-            Watch::Key { database, .. } if database != self.who.database => {
+            Watch::Key { database, .. } if database != self.client.database => {
                 return Err(several_keys("and WATCH was in another database"));
             }
             Watch::Key {
@@ -97,7 +97,13 @@ impl RedisSession {
                 ..
             } => {
                 let database = self.database().await?;
-                if self.front.keys.bucket_id(&self.caller, &database).await? != bucket_id {
+                if self
+                    .frontend
+                    .keys
+                    .bucket_id(&self.caller, &database)
+                    .await?
+                    != bucket_id
+                {
                     return Ok(PendingReply::Ready(Reply::NilArray));
                 }
                 (Some(key), Some(version))
@@ -123,7 +129,7 @@ impl RedisSession {
         check_key(&key)?;
         let steps = self.steps(&database, &queued).await;
         let receiver =
-            self.front
+            self.frontend
                 .keys
                 .submit(&self.caller, &database, Name::plain(key), steps, version);
         if queued.iter().all(|one| one.key.is_some()) {
@@ -136,7 +142,7 @@ impl RedisSession {
         // The commands without a key follow the step, so a subscriber finds what it has written.
         let mut stepped = stepped.into_iter();
         let mut all = Vec::new();
-        let mut room = self.front.reply_bytes_max();
+        let mut room = self.frontend.reply_bytes_max();
         for one in queued {
             all.push(match one.key {
                 Some(_) => stepped.next().unwrap_or(Reply::Nil),
@@ -154,9 +160,9 @@ impl RedisSession {
         let count = queued.len();
         let mut left = queued.into_iter().peekable();
         let mut all = Vec::new();
-        let mut room = self.front.reply_bytes_max();
+        let mut room = self.frontend.reply_bytes_max();
         let mut held = self
-            .front
+            .frontend
             .host
             .buffers
             .answers
@@ -195,12 +201,12 @@ impl RedisSession {
         room: usize,
         held: &ByteLease,
     ) -> Result<Vec<Reply>, Reply> {
-        self.may_go_on(room, held).await?;
+        self.check_batch_may_continue(room, held).await?;
         check_key(&key)?;
         let database = self.database().await?;
         let steps = self.steps(&database, group).await;
         let receiver =
-            self.front
+            self.frontend
                 .keys
                 .submit(&self.caller, &database, Name::plain(key), steps, None);
         Ok(replies(receiver).await.0?.unwrap_or_default())
@@ -213,7 +219,7 @@ impl RedisSession {
         room: &mut usize,
         held: &mut ByteLease,
     ) -> Reply {
-        let begun = match self.may_go_on(*room, held).await {
+        let begun = match self.check_batch_may_continue(*room, held).await {
             Ok(()) => self.dispatch(command, &words, Nesting::InTransaction).await,
             Err(error) => Err(error),
         };
@@ -223,14 +229,14 @@ impl RedisSession {
         reply
     }
 
-    async fn may_go_on(&self, room: usize, held: &ByteLease) -> Result<(), Reply> {
+    async fn check_batch_may_continue(&self, room: usize, held: &ByteLease) -> Result<(), Reply> {
         if room == 0 {
             return Err(Reply::error(
                 "not run, because the earlier replies of the transaction are too large",
             ));
         }
-        self.front.await_room(&self.caller, held).await?;
-        self.in_time()
+        self.frontend.await_room(&self.caller, held).await?;
+        self.check_may_continue()
     }
 
     /// Returns the steps of the commands that have a key. A command with a bad argument replies its error.

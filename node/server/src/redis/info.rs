@@ -8,7 +8,7 @@ use std::{
 use bytes::Bytes;
 use quorate_gossip::Instant;
 
-use super::front::Front;
+use super::frontend::RedisFrontend;
 use crate::{access::Port, host::service::ServiceStage, os::process};
 
 /// The Redis release that this interface reports. Client libraries choose their commands by this version.
@@ -24,7 +24,7 @@ impl InfoText {
 }
 
 /// The title of a section, and the function that writes its fields.
-type Section = (&'static str, fn(&Front, &mut InfoText));
+type Section = (&'static str, fn(&RedisFrontend, &mut InfoText));
 
 const SECTIONS: [Section; 8] = [
     ("Server", server),
@@ -38,7 +38,7 @@ const SECTIONS: [Section; 8] = [
 ];
 
 /// Returns the named sections, or all if none is named.
-pub(super) fn info(front: &Front, names: &[Bytes]) -> String {
+pub(super) fn info(frontend: &RedisFrontend, names: &[Bytes]) -> String {
     let is_named = |word: &str| {
         let mut names = names.iter();
         names.any(|name| name.eq_ignore_ascii_case(word.as_bytes()))
@@ -46,7 +46,7 @@ pub(super) fn info(front: &Front, names: &[Bytes]) -> String {
     let is_all = names.is_empty() || ["all", "default", "everything"].into_iter().any(is_named);
     let section = |(title, write): &Section| {
         let mut text = InfoText(format!("# {title}\r\n"));
-        write(front, &mut text);
+        write(frontend, &mut text);
         text.0
     };
     let wanted = SECTIONS
@@ -55,33 +55,33 @@ pub(super) fn info(front: &Front, names: &[Bytes]) -> String {
     wanted.map(section).collect::<Vec<_>>().join("\r\n")
 }
 
-fn server(front: &Front, text: &mut InfoText) {
-    let uptime = front.host.clock.mono().since(Instant::START).as_secs();
+fn server(frontend: &RedisFrontend, text: &mut InfoText) {
+    let uptime = frontend.host.clock.mono().since(Instant::START).as_secs();
     text.field("redis_version", REDIS_VERSION);
     text.field("redis_mode", "standalone");
     text.field("server_name", "quorate");
     text.field("quorate_version", env!("CARGO_PKG_VERSION"));
-    text.field("node", &front.host.name);
+    text.field("node", &frontend.host.name);
     text.field("os", std::env::consts::OS);
     text.field("arch_bits", usize::BITS);
     text.field("process_id", std::process::id());
-    text.field("run_id", &front.stats.run_id);
-    text.field("tcp_port", front.standing.address.bound.port());
+    text.field("run_id", &frontend.stats.run_id);
+    text.field("tcp_port", frontend.readiness.address.bound.port());
     text.field("uptime_in_seconds", uptime);
     text.field("uptime_in_days", uptime / 86_400);
 }
 
-fn clients(front: &Front, text: &mut InfoText) {
-    let most = front.host.connections.limits.of(Port::Redis);
+fn clients(frontend: &RedisFrontend, text: &mut InfoText) {
+    let most = frontend.host.connections.limits.of(Port::Redis);
     text.field(
         "connected_clients",
-        front.host.connections.served(Port::Redis),
+        frontend.host.connections.served(Port::Redis),
     );
     text.field("maxclients", most);
-    text.field("blocked_clients", front.stats.blocked.load(Relaxed));
+    text.field("blocked_clients", frontend.stats.blocked.load(Relaxed));
 }
 
-fn memory(front: &Front, text: &mut InfoText) {
+fn memory(frontend: &RedisFrontend, text: &mut InfoText) {
     if let Some(bytes) = process::resident() {
         let hundredths = (bytes as u64 * 100) >> 20;
         let human = format!("{}.{:02}M", hundredths / 100, hundredths % 100);
@@ -92,19 +92,19 @@ fn memory(front: &Front, text: &mut InfoText) {
     // The data is on disk, so memory does not limit it, and no key is ever evicted.
     text.field("maxmemory", 0);
     text.field("maxmemory_policy", "noeviction");
-    text.field("memory_budget", front.host.buffers.budget.total());
+    text.field("memory_budget", frontend.host.buffers.budget.total());
 }
 
-fn persistence(front: &Front, text: &mut InfoText) {
-    let is_starting = front.host.service().stage == ServiceStage::Starting;
+fn persistence(frontend: &RedisFrontend, text: &mut InfoText) {
+    let is_starting = frontend.host.service().stage == ServiceStage::Starting;
     text.field("loading", u8::from(is_starting));
     text.field("rdb_bgsave_in_progress", 0);
     text.field("aof_enabled", 1);
     text.field("aof_rewrite_in_progress", 0);
 }
 
-fn stats(front: &Front, text: &mut InfoText) {
-    let stats = &front.stats;
+fn stats(frontend: &RedisFrontend, text: &mut InfoText) {
+    let stats = &frontend.stats;
     text.field(
         "total_connections_received",
         stats.connections.load(Relaxed),
@@ -114,23 +114,23 @@ fn stats(front: &Front, text: &mut InfoText) {
     text.field("evicted_keys", 0);
 }
 
-fn replication(front: &Front, text: &mut InfoText) {
-    let service = front.host.service();
+fn replication(frontend: &RedisFrontend, text: &mut InfoText) {
+    let service = frontend.host.service();
     text.field("role", "master");
     text.field("connected_slaves", 0);
-    text.field("ring_epoch", front.host.ring_epoch());
+    text.field("ring_epoch", frontend.host.ring_epoch());
     text.field("ring_members", service.members);
     text.field("ring_members_reached", service.reached);
 }
 
-fn cpu(_: &Front, text: &mut InfoText) {
+fn cpu(_: &RedisFrontend, text: &mut InfoText) {
     if let Some((user, system)) = process::cpu_times() {
         text.field("used_cpu_sys", format!("{:.6}", system.as_secs_f64()));
         text.field("used_cpu_user", format!("{:.6}", user.as_secs_f64()));
     }
 }
 
-fn cluster(_: &Front, text: &mut InfoText) {
+fn cluster(_: &RedisFrontend, text: &mut InfoText) {
     // At 1, libraries replace their plain client with one for Redis Cluster, and give up databases and
     // commands on several keys. Clients for Redis Cluster ask `CLUSTER SLOTS` instead.
     text.field("cluster_enabled", 0);

@@ -20,10 +20,10 @@ use crate::memory::pool::{ByteLease, BytePool, SMALL_BYTES};
 /// The most bytes that are read ahead at once.
 const PIECE_BYTES: usize = 64 << 10;
 /// How long a client may neither read nor be read, before the rest of its pipeline is given up.
-const PATIENCE: Duration = Duration::from_secs(3);
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// After this time of a command, the connection looks whether its client has left.
-const LONG: Duration = Duration::from_secs(1);
+const DISCONNECT_CHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// Why no more commands will come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
 
     /// Never returns. Cancel-safe.
     async fn read_ahead<T>(&mut self) -> T {
-        let long = Instant::now() + LONG;
+        let long = Instant::now() + DISCONNECT_CHECK_AFTER;
         while self.await_reason(long).await {
             if self.end.is_some() {
                 self.left.cancel();
@@ -119,7 +119,7 @@ impl<R: AsyncRead + Unpin> Input<R> {
                         _ = self.pool.reserve(0) => {}
                     }
                 };
-                if timeout(PATIENCE, relief).await.is_err() {
+                if timeout(MEMORY_TIMEOUT, relief).await.is_err() {
                     self.end = Some(InputEnd::Overflowed);
                 }
                 continue;

@@ -29,9 +29,9 @@ use tokio_util::task::TaskTracker;
 
 use super::{
     caller::RedisCaller,
+    contention::{Attempt, Contention},
     outbox::{Outcome, only},
-    rations::{Rations, SlowPermit, deadline, hold},
-    turns::{Attempt, Turns},
+    quotas::{Quotas, SlowPermit, deadline, hold},
 };
 use crate::{
     host::Host,
@@ -40,7 +40,7 @@ use crate::{
 };
 
 /// How long a bucket's settings are cached.
-const FRESH: Duration = Duration::from_secs(5);
+const SETTINGS_TTL: Duration = Duration::from_secs(5);
 
 /// A Redis database, and the bucket that stores its keys.
 #[derive(Debug)]
@@ -86,11 +86,11 @@ pub(super) struct KeyQueues {
     tasks: TaskTracker,
     /// The name of the bucket behind each Redis database.
     names: Vec<String>,
-    pub(super) rations: Rations,
+    pub(super) quotas: Quotas,
     /// A permit for each request in progress. Redis clients wait for one, because they do not retry a
     /// refusal. They get a third of the node's requests, so the user's other clients are not refused.
     requests: Permits,
-    pub(super) turns: Turns,
+    pub(super) contention: Contention,
     inner: Mutex<QueueTable>,
 }
 
@@ -106,8 +106,8 @@ impl KeyQueues {
         let relay = host.clone();
         Self {
             requests: Permits::new(host.buffers.budget.limits().requests_max / 3),
-            turns: Turns::new(move |note| relay.tell_peers(note.encode())),
-            rations: Rations::new(host.clone()),
+            contention: Contention::new(move |broadcast| relay.broadcast(broadcast.encode())),
+            quotas: Quotas::new(host.clone()),
             host,
             tasks,
             names,
@@ -123,7 +123,7 @@ impl KeyQueues {
         self.inner.lock().expect("a panic ends the process")
     }
 
-    /// Sends a request to the node within the shares of the caller, whose session has checked its rights.
+    /// Sends a request to the node within the quotas of the caller, whose session has checked its rights.
     pub(super) async fn ask(
         &self,
         caller: &RedisCaller,
@@ -195,17 +195,17 @@ impl KeyQueues {
             key: Bytes::copy_from_slice(&name.key),
             ..name
         };
-        let place = (Arc::from(&*database.bucket), name);
-        match self.inner().arrived.entry(place) {
+        let queue_key = (Arc::from(&*database.bucket), name);
+        match self.inner().arrived.entry(queue_key) {
             hash_map::Entry::Occupied(mut jobs) => jobs.get_mut().push(job),
             hash_map::Entry::Vacant(vacant) => {
-                let place = vacant.key().clone();
+                let queue_key = vacant.key().clone();
                 let bucket = database.bucket.clone();
-                let queue = KeyQueue::new(bucket, place.1.clone(), database.kind.mode)
+                let queue = KeyQueue::new(bucket, queue_key.1.clone(), database.kind.mode)
                     .holding(|waiter: &mut ReplySender, bytes| hold(&mut waiter.held, bytes));
                 vacant.insert(vec![job]);
                 self.tasks
-                    .spawn(self.clone().carry_out(place, queue, caller.clone()));
+                    .spawn(self.clone().run_queue(queue_key, queue, caller.clone()));
             }
         }
         answers
@@ -233,34 +233,36 @@ impl KeyQueues {
                 )
             };
             let ran;
-            (ran, held, slow) = self.rations.compute(&caller.user, run).await;
+            (ran, held, slow) = self.quotas.compute(&caller.user, run).await;
             let supplied = match ran {
                 Ok(replies) => return Ok((only(replies), held)),
-                Err(lack) => self.rations.supply(caller, lack, &mut held, slow).await,
+                Err(shortage) => self.quotas.supply(caller, shortage, &mut held, slow).await,
             };
             slow = supplied.map_err(|error| reply_of(&error))?;
         }
     }
 
     /// Runs the queued Redis commands of one key until none is left.
-    async fn carry_out(
+    async fn run_queue(
         self: Arc<Self>,
-        place: BucketAndKey,
+        queue_key: BucketAndKey,
         mut queue: KeyQueue<ReplySender>,
         opener: Arc<RedisCaller>,
     ) {
         let mut env = Env::new(self.random());
         let mut answer = None;
-        let mut line = self.turns.line(&place.0, &place.1, env.random());
+        let mut contender = self
+            .contention
+            .contender(&queue_key.0, &queue_key.1, env.random());
         let mut slow: Option<SlowPermit> = None;
-        while let Some(jobs) = self.take(&place, answer.is_none()) {
+        while let Some(jobs) = self.take(&queue_key, answer.is_none()) {
             for job in jobs {
                 env.ttl_ms = job.waiter.ttl_ms;
                 env.value_bytes_max = job.waiter.value_bytes_max;
                 queue.push(job);
             }
             let keys = self.clone();
-            // The user of the oldest submission pays for a heavy turn.
+            // The user of the oldest submission pays for a heavy batch.
             let is_heavy = !queue.is_light(answer.as_ref());
             let payer = queue
                 .first()
@@ -271,25 +273,26 @@ impl KeyQueues {
                 env.time_ms = keys.host.time_ms();
                 (queue.advance(answer, &mut env), queue, env, slow)
             };
-            let turn;
-            (turn, queue, env, slow) = match payer {
-                Some(caller) => self.rations.compute(&caller.user, advance).await,
+            let progress;
+            (progress, queue, env, slow) = match payer {
+                Some(caller) => self.quotas.compute(&caller.user, advance).await,
                 None => advance(),
             };
-            if !turn.done.is_empty() {
-                line.leave();
+            if !progress.done.is_empty() {
+                contender.release();
                 // The submission that had the permit is done.
                 slow = None;
             }
-            for (ReplySender { sender, held, .. }, answers) in turn.done {
+            for (ReplySender { sender, held, .. }, answers) in progress.done {
                 // Ignore a send error: the Redis client has disconnected.
                 drop(sender.send((answers, Some(held))));
             }
             // A permit lasts for one run.
-            if let (had, Some((waiter, lack))) = (slow.take(), queue.put_off()) {
+            let had = slow.take();
+            if let Some((waiter, shortage)) = queue.deferred() {
                 match self
-                    .rations
-                    .supply(&waiter.caller, lack, &mut waiter.held, had)
+                    .quotas
+                    .supply(&waiter.caller, shortage, &mut waiter.held, had)
                     .await
                 {
                     Ok(permit) => slow = permit,
@@ -299,9 +302,12 @@ impl KeyQueues {
                     }
                 }
             }
-            answer = match turn.ask {
+            answer = match progress.ask {
                 Some(mut request) => {
-                    if line.wait(Attempt::of(&request, queue.losses())).await {
+                    if contender
+                        .wait(Attempt::of(&request, queue.conflicts()))
+                        .await
+                    {
                         request = queue.read_again().unwrap_or(request);
                     }
                     let caller = queue.first().map_or(&opener, |first| &first.caller).clone();
@@ -318,11 +324,15 @@ impl KeyQueues {
 
     /// Takes the newly submitted Redis commands for a key. Returns `None` if there are none and the
     /// queue is idle; the key's task must then end.
-    fn take(&self, place: &BucketAndKey, is_idle: bool) -> Option<Vec<Submission<ReplySender>>> {
+    fn take(
+        &self,
+        queue_key: &BucketAndKey,
+        is_idle: bool,
+    ) -> Option<Vec<Submission<ReplySender>>> {
         let mut inner = self.inner();
-        let jobs = std::mem::take(inner.arrived.get_mut(place)?);
+        let jobs = std::mem::take(inner.arrived.get_mut(queue_key)?);
         if is_idle && jobs.is_empty() {
-            inner.arrived.remove(place);
+            inner.arrived.remove(queue_key);
             return None;
         }
         Some(jobs)
@@ -341,7 +351,7 @@ impl KeyQueues {
         number: u32,
     ) -> Result<Arc<Database>, Reply> {
         if let Some((since, database)) = self.inner().databases.get(&number)
-            && since.elapsed() < FRESH
+            && since.elapsed() < SETTINGS_TTL
         {
             return Ok(database.clone());
         }

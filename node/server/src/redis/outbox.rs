@@ -15,7 +15,7 @@ use crate::memory::pool::ByteLease;
 const PIPELINE_MAX: usize = 256;
 
 /// The error that tells the caller to close the connection.
-pub(super) struct Over;
+pub(super) struct Disconnect;
 
 /// The replies to the commands of one submission, and their memory if it is counted.
 pub(super) type Outcome = (Replies, Option<ByteLease>);
@@ -107,8 +107,15 @@ impl Outbox {
     }
 
     /// Queues a reply behind those of all earlier commands.
-    pub(super) async fn send(&mut self, version: u8, reply: PendingReply) -> Result<(), Over> {
-        self.sender.send((version, reply)).await.map_err(|_| Over)?;
+    pub(super) async fn send(
+        &mut self,
+        version: u8,
+        reply: PendingReply,
+    ) -> Result<(), Disconnect> {
+        self.sender
+            .send((version, reply))
+            .await
+            .map_err(|_| Disconnect)?;
         self.sent += 1;
         Ok(())
     }
@@ -129,10 +136,10 @@ impl Outbox {
     }
 
     /// Waits until all earlier commands of this connection are done.
-    pub(super) async fn settle(&mut self) -> Result<(), Over> {
+    pub(super) async fn drain_pipeline(&mut self) -> Result<(), Disconnect> {
         let sent = self.sent;
         let settled = self.completed.wait_for(|completed| sent <= *completed);
-        settled.await.map(drop).map_err(|_| Over)
+        settled.await.map(drop).map_err(|_| Disconnect)
     }
 }
 

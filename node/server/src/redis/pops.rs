@@ -66,11 +66,11 @@ impl RedisSession {
         let database = self.database().await?;
         database.kind.check_plain(name)?;
         // Even the first attempt may take long, so the connection must notice from now on that its client
-        // leaves. It gets a turn to see whether that has happened already.
+        // leaves. Yielding lets it see whether that has happened already.
         let _stall = may_wait.then(|| self.stalls.begin());
         yield_now().await;
         for key in keys {
-            self.in_time()?;
+            self.check_may_continue()?;
             if let Some(reply) = self.attempt(&database, pop, key, may_wait).await {
                 return Ok(reply);
             }
@@ -78,7 +78,7 @@ impl RedisSession {
         if !may_wait {
             return Ok(Reply::NilArray);
         }
-        let _blocked = Blocked::count(&self.front.stats.blocked);
+        let _blocked = Blocked::count(&self.frontend.stats.blocked);
         self.wait_and_pop(&database, pop, keys, wait).await
     }
 
@@ -102,7 +102,7 @@ impl RedisSession {
             take.run(entry, env)
         });
         let reply = one(self
-            .front
+            .frontend
             .keys
             .submit(&self.caller, database, name, vec![step], None))
         .await;
@@ -116,15 +116,15 @@ impl RedisSession {
         keys: &[Bytes],
         wait: Option<Duration>,
     ) -> Result<Reply, Reply> {
-        let front = &*self.front;
-        let mut places = FuturesUnordered::new();
+        let frontend = &*self.frontend;
+        let mut waiters = FuturesUnordered::new();
         for key in keys {
-            let too_many = || reply_of(&no_memory(Limit::Waiters, &front.host.metrics));
-            let place = front
-                .lines
+            let too_many = || reply_of(&no_memory(Limit::Waiters, &frontend.host.metrics));
+            let waiter = frontend
+                .wait_queues
                 .join(&self.caller.user, &database.bucket, key, pop.is_zset())
                 .ok_or_else(too_many)?;
-            places.push(place.ready(&front.keys, &self.caller, &front.standing, false));
+            waiters.push(waiter.ready(&frontend.keys, &self.caller, &frontend.readiness, false));
         }
         let mut over = pin!(async {
             match wait {
@@ -132,11 +132,11 @@ impl RedisSession {
                 None => pending().await,
             }
         });
-        let mut access_changes = front.host.access_changed.subscribe();
+        let mut access_changes = frontend.host.access_changed.subscribe();
         loop {
-            self.check_database(self.who.database, Role::Write)?;
+            self.check_database(self.client.database, Role::Write)?;
             // Only the waiting is ever cancelled. A cancelled pop would lose its element.
-            let place = tokio::select! {
+            let waiter = tokio::select! {
                 biased;
                 _ = self.closing.run_until_cancelled(self.caller.left.cancelled()) => {
                     let message = "UNBLOCKED the connection closes; nothing was taken";
@@ -144,15 +144,20 @@ impl RedisSession {
                 }
                 Ok(()) = access_changes.changed() => continue,
                 () = &mut over => return Ok(Reply::NilArray),
-                Some(place) = places.next() => place?,
+                Some(waiter) = waiters.next() => waiter?,
             };
-            let is_stuck = match self.attempt(database, pop, place.key(), true).await {
+            let has_wrong_type = match self.attempt(database, pop, waiter.key(), true).await {
                 // As in Redis, a value of another type does not end the waiting.
                 Some(Reply::Error(error)) if error.starts_with("WRONGTYPE") => true,
                 Some(reply) => return Ok(reply),
                 None => false,
             };
-            places.push(place.ready(&front.keys, &self.caller, &front.standing, is_stuck));
+            waiters.push(waiter.ready(
+                &frontend.keys,
+                &self.caller,
+                &frontend.readiness,
+                has_wrong_type,
+            ));
         }
     }
 }

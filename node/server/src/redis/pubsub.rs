@@ -10,7 +10,7 @@ use quorate_redis::{
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::channels::{Channels, Letter, Mailbox, check_name};
+use super::channels::{Channels, Mailbox, QueuedMessage, check_name};
 
 /// The most names in one command. Its confirmations are in memory all at once.
 const NAMES_MAX: usize = 16 << 10;
@@ -22,7 +22,7 @@ pub(super) struct Subscriber {
     pub(super) user: String,
     overflowed: CancellationToken,
     /// Created by the first subscription.
-    mail: Option<(Mailbox, mpsc::UnboundedReceiver<Letter>)>,
+    mail: Option<(Mailbox, mpsc::UnboundedReceiver<QueuedMessage>)>,
     /// The subscribed names of each topic.
     names: [BTreeSet<Bytes>; 3],
     /// The bytes for which the subscriptions count.
@@ -81,10 +81,10 @@ impl Subscriber {
 
     /// Waits for the next published message. Cancel-safe.
     pub(super) async fn message(&mut self) -> Reply {
-        if let Some((_, letters)) = &mut self.mail
-            && let Some(letter) = letters.recv().await
+        if let Some((_, receiver)) = &mut self.mail
+            && let Some(queued) = receiver.recv().await
         {
-            return letter.into_reply();
+            return queued.into_reply();
         }
         pending().await
     }
@@ -121,11 +121,11 @@ impl Subscriber {
             confirmations.push(self.confirmation(name, topic, None));
         }
         let mut replies = Vec::new();
-        if let Some((_, letters)) = &mut self.mail {
+        if let Some((_, receiver)) = &mut self.mail {
             // Other subscriptions may go on, so take only what is there now.
-            let count = letters.len();
-            let waiting = iter::from_fn(|| letters.try_recv().ok()).take(count);
-            replies.extend(waiting.map(Letter::into_reply));
+            let count = receiver.len();
+            let waiting = iter::from_fn(|| receiver.try_recv().ok()).take(count);
+            replies.extend(waiting.map(QueuedMessage::into_reply));
         }
         replies.append(&mut confirmations);
         Ok(replies)
@@ -133,7 +133,7 @@ impl Subscriber {
 
     /// Ends all subscriptions without confirmations, and drops the waiting messages.
     pub(super) fn reset(&mut self) {
-        let Some((mailbox, _letters)) = self.mail.take() else {
+        let Some((mailbox, _receiver)) = self.mail.take() else {
             return;
         };
         for topic in [Topic::Channel, Topic::Pattern, Topic::Shard] {

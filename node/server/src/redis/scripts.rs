@@ -23,7 +23,7 @@ use super::{
     caller::{RedisCaller, abandoned},
     fair_cache::FairCache,
     keys::KeyQueues,
-    rations::BRIEF,
+    quotas::FIRST_SLICE,
 };
 
 /// The most bytes of compiled scripts.
@@ -66,7 +66,7 @@ impl SlowTime {
                 env.deadline = Some(Arc::new(Passed));
                 return Reply::Nil;
             }
-            let brief = env.deadline.clone().filter(|deadline| !deadline.is_final());
+            let first_slice = env.deadline.clone().filter(|deadline| !deadline.is_final());
             let left =
                 TIME_MAX.saturating_sub(Duration::from_millis(spent_ms.load(Ordering::Relaxed)));
             if left.is_zero() {
@@ -74,20 +74,20 @@ impl SlowTime {
                     "TRYAGAIN earlier scripts of this client took too long; nothing was applied";
                 return Reply::Error(message.to_owned());
             }
-            // A pipeline of slow scripts must not take the brief time once for each of them.
-            if left < TIME_MAX && brief.is_some() {
+            // A pipeline of slow scripts must not take the first time slice once for each of them.
+            if left < TIME_MAX && first_slice.is_some() {
                 env.deadline = Some(Arc::new(Passed));
                 return Reply::Nil;
             }
             let began = Instant::now();
             let reply = call.run_until(entry, env, move || began.elapsed() > left);
-            // A brief run counts its processor time, which a busy machine does not stretch.
-            let took = match brief {
-                Some(brief) if brief.has_passed() => began.elapsed().min(BRIEF),
+            // A run in its first time slice counts its CPU time, which a busy machine does not stretch.
+            let took = match first_slice {
+                Some(first_slice) if first_slice.has_passed() => began.elapsed().min(FIRST_SLICE),
                 Some(_) => Duration::ZERO,
                 None => began.elapsed(),
             };
-            if took >= BRIEF {
+            if took >= FIRST_SLICE {
                 spent_ms.fetch_add(
                     u64::try_from(took.as_millis()).unwrap_or(0),
                     Ordering::Relaxed,
@@ -143,7 +143,7 @@ impl Scripts {
             return Ok(script);
         }
         let source = source.clone();
-        let script = Arc::new(keys.rations.compute(user, || compile(source)).await?);
+        let script = Arc::new(keys.quotas.compute(user, || compile(source)).await?);
         let bytes = ENTRY_BYTES + script.size();
         self.cache()
             .put(user, script.sha().to_owned(), script.clone(), bytes);
@@ -190,7 +190,8 @@ impl Scripts {
         role: Role,
         rest: &[Bytes],
     ) -> Result<Reply, Reply> {
-        let is_pace = |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
+        let is_flush_mode =
+            |word: &Bytes| matches!(&word.to_ascii_lowercase()[..], b"sync" | b"async");
         match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
             (b"load", [source]) => Ok(Reply::text(self.load(keys, user, source).await?.sha())),
             (b"exists", shas @ [_, ..]) => {
@@ -199,7 +200,7 @@ impl Scripts {
                     .map(|sha| Reply::flag(self.find(user, sha).is_some()));
                 Ok(Reply::Array(known.collect()))
             }
-            (b"flush", pace @ ([] | [_])) if pace.iter().all(is_pace) => {
+            (b"flush", pace @ ([] | [_])) if pace.iter().all(is_flush_mode) => {
                 if role == Role::Read {
                     return Err(Reply::Error(format!(
                         "NOPERM User {user} needs the role write for SCRIPT FLUSH"

@@ -19,12 +19,12 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    about::{self, Who},
+    about::{self, ClientState},
     caller::{RedisCaller, abandoned},
-    front::Front,
+    frontend::RedisFrontend,
     keys::Database,
     order::Footprint,
-    outbox::{Outbox, Over, PendingReply, Stalls, one},
+    outbox::{Disconnect, Outbox, PendingReply, Stalls, one},
     pubsub::Subscriber,
     rights,
     scripts::SlowTime,
@@ -54,14 +54,14 @@ const COMMAND_TIME: Duration = Duration::from_mins(1);
 
 /// The state of one Redis connection.
 pub(super) struct RedisSession {
-    pub(super) front: Arc<Front>,
+    pub(super) frontend: Arc<RedisFrontend>,
     transport: Transport,
     pub(super) outbox: Outbox,
     pub(super) stalls: Stalls,
     /// Cancelled when the node closes all its connections.
     pub(super) closing: CancellationToken,
     pub(super) caller: Arc<RedisCaller>,
-    pub(super) who: Who,
+    pub(super) client: ClientState,
     pub(super) subscriber: Subscriber,
     pub(super) transaction: Option<Transaction>,
     pub(super) watch: Watch,
@@ -90,23 +90,23 @@ fn unknown_user() -> Reply {
 
 impl RedisSession {
     pub(super) fn new(
-        front: Arc<Front>,
+        frontend: Arc<RedisFrontend>,
         registration: Arc<Registration>,
         transport: Transport,
         outbox: Outbox,
         stalls: Stalls,
     ) -> Self {
         Self {
-            who: Who::new(front.next_session()),
-            access_changes: front.host.access_changed.subscribe(),
+            client: ClientState::new(frontend.next_session()),
+            access_changes: frontend.host.access_changed.subscribe(),
             database_role: None,
-            subscriber: Subscriber::new(front.channels.clone()),
-            closing: front.standing.closing(),
+            subscriber: Subscriber::new(frontend.channels.clone()),
+            closing: frontend.readiness.closing(),
             caller: Arc::new(RedisCaller::new(
-                front.keys.rations.replies.clone(),
+                frontend.keys.quotas.replies.clone(),
                 &registration.closing,
             )),
-            front,
+            frontend,
             transport,
             outbox,
             stalls,
@@ -130,24 +130,24 @@ impl RedisSession {
     }
 
     /// Returns true if the client has authenticated.
-    pub(super) const fn is_known(&self) -> bool {
+    pub(super) const fn is_authenticated(&self) -> bool {
         self.user.is_some()
     }
 
     /// Queues a reply behind those of all earlier commands.
-    pub(super) async fn answer(&mut self, reply: Reply) -> Result<(), Over> {
+    pub(super) async fn answer(&mut self, reply: Reply) -> Result<(), Disconnect> {
         self.outbox
-            .send(self.who.version, PendingReply::Ready(reply))
+            .send(self.client.version, PendingReply::Ready(reply))
             .await
     }
 
     /// Checks and runs one Redis command, and queues its reply.
-    pub(super) async fn handle(&mut self, mut words: Words) -> Result<(), Over> {
+    pub(super) async fn handle(&mut self, mut words: Words) -> Result<(), Disconnect> {
         if let Err(refusal) = self.check_subscriptions() {
             self.answer(refusal).await?;
-            return Err(Over);
+            return Err(Disconnect);
         }
-        self.front.stats.count_command();
+        self.frontend.stats.count_command();
         let command = match find(&words).and_then(|command| self.permitted(command, &words)) {
             Ok(command) => command,
             Err(refusal) => {
@@ -163,7 +163,7 @@ impl RedisSession {
             .as_mut()
             .filter(|_| !command.has(Flag::Immediate))
         {
-            let queued = open.push(command, words, &self.watch, self.front.multi);
+            let queued = open.push(command, words, &self.watch, self.frontend.multi);
             open.is_broken |= queued.is_err();
             return self
                 .answer(queued.err().unwrap_or(Reply::Simple("QUEUED")))
@@ -179,9 +179,9 @@ impl RedisSession {
         if matches!(command.handler, Handler::Pop(_)) && held_by(&words[1..]) <= BLOCKED_BYTES_MAX {
             words = detached(&words);
         }
-        self.await_turn(command, &words).await?;
+        self.await_predecessors(command, &words).await?;
         if self.caller.ended.is_cancelled() {
-            return Err(Over);
+            return Err(Disconnect);
         }
         self.is_query = !command.writes() && !matches!(command.handler, Handler::Exec);
         self.database_role = rights::database_role(command, &words);
@@ -190,10 +190,10 @@ impl RedisSession {
         let reply = begun
             .inspect_err(|error| self.audit_refusal(&words, error))
             .unwrap_or_else(PendingReply::Ready);
-        self.outbox.send(self.who.version, reply).await?;
+        self.outbox.send(self.client.version, reply).await?;
         let quits = matches!(command.handler, Handler::Server(ServerCommand::Quit));
         if quits || self.caller.ended.is_cancelled() {
-            return Err(Over);
+            return Err(Disconnect);
         }
         Ok(())
     }
@@ -213,7 +213,7 @@ impl RedisSession {
 
     fn check_channel(&self, name: &[u8]) -> Result<(), Reply> {
         let user = self.principal()?;
-        rights::check_channel(&self.front.host.access(), user, Role::Read, name)
+        rights::check_channel(&self.frontend.host.access(), user, Role::Read, name)
             .map_err(|why| reply_of(&why))
     }
 
@@ -237,8 +237,11 @@ impl RedisSession {
     /// Fails if the user may not act on this database with `role`.
     pub(super) fn check_database(&self, number: u32, role: Role) -> Result<(), Reply> {
         let user = self.principal()?;
-        let right = Right::new(role, Resource::Bucket(self.front.keys.bucket_name(number)));
-        self.front
+        let right = Right::new(
+            role,
+            Resource::Bucket(self.frontend.keys.bucket_name(number)),
+        );
+        self.frontend
             .host
             .access()
             .check(user, right)
@@ -248,7 +251,7 @@ impl RedisSession {
     /// Runs `PUBSUB`, and leaves out the channels that the user may not read.
     pub(super) async fn describe_channels(&self, rest: &[Bytes]) -> Result<Reply, Reply> {
         let mut reply = self
-            .front
+            .frontend
             .channels
             .describe(&self.caller.user, rest)
             .await?;
@@ -267,9 +270,9 @@ impl RedisSession {
     ) -> Result<&'static CommandSpec, Reply> {
         // A transaction must fail as a whole, so its scripts are refused when they are queued.
         if self.user.is_some() && matches!(command.handler, Handler::Script(_)) {
-            self.front.scripts()?;
+            self.frontend.scripts()?;
         }
-        if self.who.version == 2
+        if self.client.version == 2
             && let Some(refusal) = self.subscriber.refusal(command)
         {
             return Err(refusal);
@@ -278,8 +281,8 @@ impl RedisSession {
             _ if command.has(Flag::NoAuth) => Ok(command),
             None => Err(unknown_user()),
             Some(user) => {
-                let bucket = self.front.keys.bucket_name(self.who.database);
-                rights::check_command(&self.front.host.access(), user, bucket, command, words)
+                let bucket = self.frontend.keys.bucket_name(self.client.database);
+                rights::check_command(&self.frontend.host.access(), user, bucket, command, words)
                     .map(|()| command)
             }
         }
@@ -301,23 +304,27 @@ impl RedisSession {
     }
 
     /// Waits until the command may start: until it can no longer overtake an earlier one in a way that shows.
-    async fn await_turn(&mut self, command: &CommandSpec, words: &[Bytes]) -> Result<(), Over> {
+    async fn await_predecessors(
+        &mut self,
+        command: &CommandSpec,
+        words: &[Bytes],
+    ) -> Result<(), Disconnect> {
         if command.has(Flag::Unordered) {
             return Ok(());
         }
-        let database = self.who.database;
+        let database = self.client.database;
         let (key, writes) = match (command.handler, &self.transaction) {
             (Handler::Key(..), _) => (command.queue_key(words), command.writes()),
             // A connection with slow scripts gets one thread at a time, like everybody else.
-            _ if !self.slow.is_zero() => return self.settle().await,
+            _ if !self.slow.is_zero() => return self.drain_pipeline().await,
             (Handler::Script(_), _) => (command.queue_key(words), command.writes()),
             (Handler::Exec, Some(open)) if !open.is_batch && open.key.is_some() => {
                 (open.key.as_ref(), true)
             }
-            _ => return self.settle().await,
+            _ => return self.drain_pipeline().await,
         };
         // The members of a key in a sorted bucket have a queue each.
-        let key = key.filter(|key| check_key(key).is_ok() && self.front.keys.is_plain(database));
+        let key = key.filter(|key| check_key(key).is_ok() && self.frontend.keys.is_plain(database));
         let mut footprint = Footprint {
             // An idle connection keeps this key, and must not keep the memory of its command.
             key: key.map(|key| (database, Bytes::copy_from_slice(key))),
@@ -325,11 +332,11 @@ impl RedisSession {
         };
         if let Some((running, until)) = &self.running
             && !self.outbox.has_completed(*until)
-            && self.front.pipeline == RedisPipeline::InOrder
+            && self.frontend.pipeline == RedisPipeline::InOrder
         {
             match running.and(&footprint) {
                 Some(both) => footprint = both,
-                None => self.settle().await?,
+                None => self.drain_pipeline().await?,
             }
         }
         self.running = Some((footprint, self.outbox.sent() + 1));
@@ -337,8 +344,8 @@ impl RedisSession {
     }
 
     /// Waits until all earlier commands of this connection are done.
-    pub(super) async fn settle(&mut self) -> Result<(), Over> {
-        self.outbox.settle().await?;
+    pub(super) async fn drain_pipeline(&mut self) -> Result<(), Disconnect> {
+        self.outbox.drain_pipeline().await?;
         self.running = None;
         if !self.slow.is_zero() {
             self.slow = SlowTime::default();
@@ -354,9 +361,15 @@ impl RedisSession {
         rest: &[Bytes],
     ) -> Result<(Option<Bytes>, KeyCommand), Reply> {
         let call = self
-            .front
+            .frontend
             .scripts()?
-            .call(&self.front.keys, &self.caller.user, command, source, rest)
+            .call(
+                &self.frontend.keys,
+                &self.caller.user,
+                command,
+                source,
+                rest,
+            )
             .await?;
         Ok((
             call.keys.first().cloned(),
@@ -366,11 +379,11 @@ impl RedisSession {
 
     /// Fails if the current command has lost its grant, has used up its time, nobody waits for it, or the
     /// node stops.
-    pub(super) fn in_time(&self) -> Result<(), Reply> {
+    pub(super) fn check_may_continue(&self) -> Result<(), Reply> {
         if let Some(role) = self.database_role {
-            self.check_database(self.who.database, role)?;
+            self.check_database(self.client.database, role)?;
         }
-        if self.front.stop.is_cancelled() {
+        if self.frontend.stop.is_cancelled() {
             return Err(error("TRYAGAIN the node stops"));
         }
         if self.is_query && self.caller.left.is_cancelled() {
@@ -396,24 +409,24 @@ impl RedisSession {
         let mut writes = false;
         // The memory of the tiny values. Larger ones are counted one by one.
         let mut held = self
-            .front
+            .frontend
             .host
             .buffers
             .answers
             .of(&self.caller.user)
             .charge(0);
         loop {
-            let width = (self.front.window() / COMMAND_BYTES).min(STEPS_MAX);
+            let width = (self.frontend.window() / COMMAND_BYTES).min(STEPS_MAX);
             while !has_failed && receivers.len() < width && steps.len() > 0 {
                 if receivers.len() >= OWN_STEPS + permits.len() {
-                    let Ok(permit) = self.front.steps.try_acquire() else {
+                    let Ok(permit) = self.frontend.steps.try_acquire() else {
                         break;
                     };
                     permits.push(permit);
                 }
                 let (name, step) = steps.next().expect("a step is left");
                 writes |= step.writes;
-                receivers.push_back(self.front.keys.submit(
+                receivers.push_back(self.frontend.keys.submit(
                     &self.caller,
                     database,
                     name,
@@ -435,24 +448,26 @@ impl RedisSession {
             let reply = tokio::select! {
                 biased;
                 reply = one(oldest) => reply,
-                () = self.front.jammed(&self.caller, holds), if !writes => self.front.no_room(),
+                () = self.frontend.memory_deadlock(&self.caller, holds), if !writes => {
+                    self.frontend.no_room()
+                }
             };
             // The reply's own size is bounded by that of the command, which is counted already.
             bytes += reply.bytes() - size_of::<Reply>();
             has_failed |= matches!(reply, Reply::Error(_));
-            let mut go_on = self.front.check_reply(bytes);
+            let mut go_on = self.frontend.check_reply(bytes);
             if !has_failed
                 && let Reply::Bulk(value) = &reply
                 && value.len() <= TINY_BYTES
             {
                 held.grow(value.len());
-                go_on = go_on.and(self.front.await_room(&self.caller, &held).await);
+                go_on = go_on.and(self.frontend.await_room(&self.caller, &held).await);
             }
             let go_on = go_on.and_then(|()| {
                 if steps.len() == 0 {
                     Ok(())
                 } else {
-                    self.in_time()
+                    self.check_may_continue()
                 }
             });
             replies.push(reply);
@@ -483,23 +498,30 @@ impl RedisSession {
 
     /// Returns the bucket of the selected database.
     pub(super) async fn database(&self) -> Result<Arc<Database>, Reply> {
-        self.numbered(self.who.database, self.database_role.unwrap_or(Role::Read))
-            .await
+        self.database_at(
+            self.client.database,
+            self.database_role.unwrap_or(Role::Read),
+        )
+        .await
     }
 
     /// Returns the bucket of the database with this number, if the user may act on it with `role`.
-    pub(super) async fn numbered(&self, number: u32, role: Role) -> Result<Arc<Database>, Reply> {
+    pub(super) async fn database_at(
+        &self,
+        number: u32,
+        role: Role,
+    ) -> Result<Arc<Database>, Reply> {
         self.check_database(number, role)?;
         self.check_ready()?;
         let user = self.principal()?;
-        self.front.keys.database(user, number).await
+        self.frontend.keys.database(user, number).await
     }
 
     /// Refuses a command that needs the cluster while the node starts. Commands that only change the state
     /// of the connection are never refused for this: a client that missed the error of `SELECT` or `MULTI`
     /// would go on in the wrong state.
     pub(super) fn check_ready(&self) -> Result<(), Reply> {
-        let host = &self.front.host;
+        let host = &self.frontend.host;
         if host.is_ready() || host.is_draining() {
             return Ok(());
         }
@@ -514,7 +536,7 @@ impl RedisSession {
     }
 
     pub(super) fn reset(&mut self) -> Reply {
-        self.who = Who::new(self.who.id);
+        self.client = ClientState::new(self.client.id);
         self.user = None;
         self.transaction = None;
         self.watch = Watch::Nothing;
@@ -531,8 +553,8 @@ impl RedisSession {
             return Err(Reply::error("syntax error"));
         };
         let token = String::from_utf8_lossy(token);
-        let user = self.front.host.user_of_token(&token).map_err(|why| {
-            self.front
+        let user = self.frontend.host.user_of_token(&token).map_err(|why| {
+            self.frontend
                 .host
                 .audit_refusal(&token, "AUTH", &why.to_string());
             error("WRONGPASS invalid username-password pair or user is disabled.")
@@ -547,24 +569,24 @@ impl RedisSession {
             self.subscriber.reset();
         }
         if self.registration.authenticate(user).is_err() {
-            self.front
+            self.frontend
                 .host
                 .metrics
                 .refused(quorate_wire::Limit::RedisConnections);
-            self.front.stats.count_rejected();
+            self.frontend.stats.count_rejected();
             self.caller.ended.cancel();
             return Err(Reply::error("max number of clients reached"));
         }
         self.subscriber.user.clone_from(&principal.name);
         let caller = Arc::make_mut(&mut self.caller);
         caller.user.clone_from(&principal.name);
-        caller.replies = self.front.keys.rations.replies.of(&principal.name);
+        caller.replies = self.frontend.keys.quotas.replies.of(&principal.name);
         self.user = Some(principal);
         Ok(Reply::OK)
     }
 
     pub(super) fn hello(&mut self, rest: &[Bytes]) -> Result<Reply, Reply> {
-        let mut version = self.who.version;
+        let mut version = self.client.version;
         let mut rest = rest.iter();
         if let Some(wanted) = rest.next() {
             version = match &wanted[..] {
@@ -579,7 +601,7 @@ impl RedisSession {
                     let token = rest.next().ok_or_else(|| Reply::wrong_number("hello"))?;
                     self.authenticate(std::slice::from_ref(token))?;
                 }
-                (b"setname", Some(name)) => self.who.set_name(name)?,
+                (b"setname", Some(name)) => self.client.set_name(name)?,
                 _ => return Err(Reply::error("Syntax error in HELLO")),
             }
         }
@@ -590,8 +612,8 @@ impl RedisSession {
                            time";
             return Err(error(message));
         }
-        self.who.version = version;
-        Ok(about::greeting(&self.who))
+        self.client.version = version;
+        Ok(about::greeting(&self.client))
     }
 
     pub(super) fn select(&mut self, number: &Bytes) -> Result<Reply, Reply> {
@@ -602,7 +624,7 @@ impl RedisSession {
         if number >= REDIS_DATABASES {
             return Err(Reply::error("DB index is out of range"));
         }
-        self.who.database = number;
+        self.client.database = number;
         Ok(Reply::OK)
     }
 }

@@ -14,7 +14,7 @@ use crc::{CRC_16_XMODEM, Crc};
 use quorate_redis::resp::Reply;
 use quorate_wire::Mode;
 
-use super::{front::Front, stats::id_of};
+use super::{frontend::RedisFrontend, stats::id_of};
 use crate::host::service::ServiceStage;
 
 /// The number of hash slots of Redis Cluster.
@@ -32,34 +32,34 @@ struct ServingNode {
     is_me: bool,
 }
 
-fn node_id(front: &Front, name: &str) -> String {
-    id_of(&[&front.host.cluster.to_le_bytes(), name.as_bytes()].concat())
+fn node_id(frontend: &RedisFrontend, name: &str) -> String {
+    id_of(&[&frontend.host.cluster.to_le_bytes(), name.as_bytes()].concat())
 }
 
 /// Returns the serving nodes, at least one, in the order of their ids. Fails if the client should ask
 /// another node.
-fn serving(front: &Front) -> Result<Vec<ServingNode>, Reply> {
+fn serving(frontend: &RedisFrontend) -> Result<Vec<ServingNode>, Reply> {
     let peer = |(name, address): (String, String)| {
         let (host, port) = address.rsplit_once(':')?;
         Some(ServingNode {
-            id: node_id(front, &name),
+            id: node_id(frontend, &name),
             host: host.trim_matches(['[', ']']).to_owned(),
             port: port.parse().ok()?,
             is_me: false,
         })
     };
-    let peers = front.host.redis_peers().into_iter();
+    let peers = frontend.host.redis_peers().into_iter();
     let mut nodes: Vec<_> = peers.filter_map(peer).collect();
-    let own = &front.standing.address;
-    match front.standing.check_any() {
+    let own = &frontend.readiness.address;
+    match frontend.readiness.check_any() {
         Ok(()) => nodes.push(ServingNode {
-            id: node_id(front, &front.host.name),
+            id: node_id(frontend, &frontend.host.name),
             host: own.host.clone(),
             port: own.bound.port(),
             is_me: true,
         }),
         // A draining node knows the others well. One that starts or is cut off does not.
-        Err(_) if front.host.service().stage == ServiceStage::Draining && !nodes.is_empty() => {}
+        Err(_) if frontend.host.service().stage == ServiceStage::Draining && !nodes.is_empty() => {}
         Err(refusal) => return Err(refusal),
     }
     nodes.sort_unstable_by(|a, b| a.id.cmp(&b.id));
@@ -67,7 +67,7 @@ fn serving(front: &Front) -> Result<Vec<ServingNode>, Reply> {
 }
 
 /// Returns each node with the first and the last of its hash slots.
-fn shares(nodes: &[ServingNode]) -> impl Iterator<Item = (&ServingNode, usize, usize)> {
+fn slot_ranges(nodes: &[ServingNode]) -> impl Iterator<Item = (&ServingNode, usize, usize)> {
     let first = |at: usize| at * SLOTS / nodes.len();
     let all = nodes.iter().enumerate();
     all.map(move |(at, node)| (node, first(at), first(at + 1) - 1))
@@ -89,17 +89,17 @@ fn map(fields: impl IntoIterator<Item = (&'static str, Reply)>) -> Reply {
 }
 
 /// Answers `CLUSTER`.
-pub(super) fn cluster(front: &Front, rest: &[Bytes]) -> Result<Reply, Reply> {
-    let epoch = front.host.ring_epoch();
+pub(super) fn cluster(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let epoch = frontend.host.ring_epoch();
     match (&rest[0].to_ascii_lowercase()[..], &rest[1..]) {
-        (b"slots", []) => Ok(slots(&serving(front)?)),
-        (b"shards", []) => Ok(shards(&serving(front)?)),
-        (b"nodes", []) => Ok(Reply::text(node_lines(&serving(front)?, epoch))),
+        (b"slots", []) => Ok(slots(&serving(frontend)?)),
+        (b"shards", []) => Ok(shards(&serving(frontend)?)),
+        (b"nodes", []) => Ok(Reply::text(node_lines(&serving(frontend)?, epoch))),
         (b"info", []) => {
-            let count = serving(front).map_or(0, |nodes| nodes.len());
+            let count = serving(frontend).map_or(0, |nodes| nodes.len());
             Ok(Reply::text(cluster_info(count, epoch)))
         }
-        (b"myid", []) => Ok(Reply::text(node_id(front, &front.host.name))),
+        (b"myid", []) => Ok(Reply::text(node_id(frontend, &frontend.host.name))),
         (b"keyslot", [key]) => Ok(Reply::count(slot(key))),
         _ => Err(Reply::error(
             "only CLUSTER INFO, KEYSLOT, MYID, NODES, SHARDS and SLOTS are supported; \
@@ -118,7 +118,7 @@ fn slots(nodes: &[ServingNode]) -> Reply {
         ]);
         Reply::Array(vec![Reply::count(first), Reply::count(last), master])
     };
-    Reply::Array(shares(nodes).map(range).collect())
+    Reply::Array(slot_ranges(nodes).map(range).collect())
 }
 
 fn shards(nodes: &[ServingNode]) -> Reply {
@@ -135,12 +135,12 @@ fn shards(nodes: &[ServingNode]) -> Reply {
         let range = Reply::Array([first, last].map(Reply::count).into());
         map([("slots", range), ("nodes", Reply::Array(vec![master]))])
     };
-    Reply::Array(shares(nodes).map(shard).collect())
+    Reply::Array(slot_ranges(nodes).map(shard).collect())
 }
 
 fn node_lines(nodes: &[ServingNode], epoch: u64) -> String {
     let mut lines = String::new();
-    for (node, first, last) in shares(nodes) {
+    for (node, first, last) in slot_ranges(nodes) {
         let ServingNode { id, host, port, .. } = node;
         let flags = if node.is_me {
             "myself,master"
@@ -171,8 +171,8 @@ fn cluster_info(nodes: usize, epoch: u64) -> String {
 }
 
 /// Answers `SENTINEL`.
-pub(super) fn sentinel(front: &Front, rest: &[Bytes]) -> Result<Reply, Reply> {
-    let nodes = serving(front)?;
+pub(super) fn sentinel(frontend: &RedisFrontend, rest: &[Bytes]) -> Result<Reply, Reply> {
+    let nodes = serving(frontend)?;
     let master = nodes.iter().find(|node| node.is_me).unwrap_or(&nodes[0]);
     let others = || nodes.iter().filter(|node| !node.is_me);
     let fields = |node: &ServingNode, name, flags| {
@@ -223,7 +223,11 @@ pub(super) fn role() -> Reply {
 
 /// Answers `WAIT` at once, with the copies beyond the first that every acknowledged write to the database
 /// has. More copies usually follow, but no node reports them.
-pub(super) fn wait(front: &Front, database: u32, rest: &[Bytes]) -> Result<Reply, Reply> {
+pub(super) fn wait(
+    frontend: &RedisFrontend,
+    database: u32,
+    rest: &[Bytes],
+) -> Result<Reply, Reply> {
     let number = |word: &Bytes| {
         let number = std::str::from_utf8(word)
             .ok()
@@ -234,8 +238,8 @@ pub(super) fn wait(front: &Front, database: u32, rest: &[Bytes]) -> Result<Reply
     if number(&rest[1])? < 0 {
         return Err(Reply::error("timeout is negative"));
     }
-    let members = front.host.service().members;
-    let copies = front.standing.bucket(database).map_or(0, |bucket| {
+    let members = frontend.host.service().members;
+    let copies = frontend.readiness.bucket(database).map_or(0, |bucket| {
         if bucket.mode == Mode::Strong {
             usize::from(bucket.n).min(members) / 2 + 1
         } else {
@@ -263,7 +267,7 @@ mod tests {
     fn every_slot_has_one_node() {
         for count in 1..=100 {
             let mut next = 0;
-            for (_, first, last) in shares(&nodes(count)) {
+            for (_, first, last) in slot_ranges(&nodes(count)) {
                 assert!(first == next && first < last);
                 next = last + 1;
             }

@@ -1,7 +1,7 @@
 //! Lets the clients of blocking pops wait for their keys.
 //!
-//! The clients of one key form a line. Only the first asks the cluster to wait for a value, so a node has one
-//! waiter for a key, and serves its clients in order. There is no order between nodes.
+//! The clients of one key form a wait queue. Only the first asks the cluster to wait for a value, so a node
+//! has one long poll for a key, and serves its clients in order. There is no order between nodes.
 
 use std::{
     collections::HashMap,
@@ -20,38 +20,38 @@ use tokio::{sync::OwnedMutexGuard, time::sleep};
 use super::{
     caller::RedisCaller,
     keys::{KeyQueues, unexpected},
-    standing::Standing,
+    readiness::Readiness,
 };
 use crate::memory::pool::{Permit, Permits};
 
 /// The most keys for which clients wait. The other half of the node's waiters is left to other interfaces.
-const LINES_MAX: usize = 8_192;
-/// The most places in all lines together.
-const PLACES_MAX: usize = 65_536;
+const QUEUES_MAX: usize = 8_192;
+/// The most waiters in all wait queues together.
+const WAITERS_MAX: usize = 65_536;
 /// How long one request waits for a value, in milliseconds.
 const WAIT_MS: u32 = 30_000;
-/// The pause after a wait that failed for a passing reason, such as the death of a replica.
+/// The pause after a wait that failed for a transient reason, such as the death of a replica.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
 /// A bucket, a key, and whether the clients want a sorted set. Those do not stand behind clients of a list.
-type LineName = (String, Bytes, bool);
-/// The first client of a line holds this lock. It is fair.
+type WaitQueueKey = (String, Bytes, bool);
+/// The first client of a wait queue holds this lock. It is fair.
 type Head = Arc<tokio::sync::Mutex<()>>;
 
-/// The lines of a node.
-pub(super) struct Lines {
-    table: Mutex<LineTable>,
+/// The wait queues of a node.
+pub(super) struct WaitQueues {
+    table: Mutex<WaitQueueTable>,
     keys: Permits,
-    places: Permits,
+    waiters: Permits,
 }
 
-/// The head of each line, its length, and the permit of the user who began it.
-type LineTable = HashMap<LineName, (Head, usize, Permit)>;
+/// The head of each wait queue, its length, and the permit of the user who began it.
+type WaitQueueTable = HashMap<WaitQueueKey, (Head, usize, Permit)>;
 
-/// A client's place in the line of one key. It leaves the line when it is dropped.
-pub(super) struct Place<'a> {
-    all: &'a Lines,
-    name: LineName,
+/// A client in the wait queue of one key. It leaves the wait queue when it is dropped.
+pub(super) struct Waiter<'a> {
+    all: &'a WaitQueues,
+    name: WaitQueueKey,
     head: Head,
     held: Option<OwnedMutexGuard<()>>,
     /// The context of the value that ended the last wait.
@@ -59,31 +59,31 @@ pub(super) struct Place<'a> {
     _permit: Permit,
 }
 
-impl Lines {
+impl WaitQueues {
     pub(super) fn new() -> Self {
         Self {
             table: Mutex::default(),
-            keys: Permits::never_above(LINES_MAX),
-            places: Permits::never_above(PLACES_MAX),
+            keys: Permits::never_above(QUEUES_MAX),
+            waiters: Permits::never_above(WAITERS_MAX),
         }
     }
 
-    fn table(&self) -> MutexGuard<'_, LineTable> {
+    fn table(&self) -> MutexGuard<'_, WaitQueueTable> {
         self.table.lock().expect("a panic ends the process")
     }
 
-    /// Returns a place at the end of a key's line. `None` if too many clients wait.
+    /// Returns a waiter at the end of a key's wait queue. `None` if too many clients wait.
     pub(super) fn join(
         &self,
         user: &str,
         bucket: &str,
         key: &[u8],
         is_zset: bool,
-    ) -> Option<Place<'_>> {
+    ) -> Option<Waiter<'_>> {
         // A slice would keep the connection's whole buffer alive.
         let name = (bucket.to_owned(), Bytes::copy_from_slice(key), is_zset);
         let mut table = self.table();
-        let permit = self.places.try_acquire(user)?;
+        let permit = self.waiters.try_acquire(user)?;
         if !table.contains_key(&name) {
             table.insert(
                 name.clone(),
@@ -92,7 +92,7 @@ impl Lines {
         }
         let (head, length, _) = table.get_mut(&name)?;
         *length += 1;
-        Some(Place {
+        Some(Waiter {
             all: self,
             name,
             head: head.clone(),
@@ -103,25 +103,25 @@ impl Lines {
     }
 }
 
-impl Place<'_> {
+impl Waiter<'_> {
     pub(super) const fn key(&self) -> &Bytes {
         &self.name.1
     }
 
-    /// Waits until this place is the first of its line, and the key has a value. It stays the first until it
-    /// is dropped, also if a client of another node takes the value. With `is_stuck`, the value that ended
-    /// the last wait does not count. Fails if this node loses the bucket's quorum.
+    /// Waits until this waiter is the first of its wait queue, and the key has a value. It stays the first
+    /// until it is dropped, also if a client of another node takes the value. With `has_wrong_type`, the
+    /// value that ended the last wait does not count. Fails if this node loses the bucket's quorum.
     pub(super) async fn ready(
         mut self,
         keys: &KeyQueues,
         caller: &RedisCaller,
-        standing: &Standing,
-        is_stuck: bool,
+        readiness: &Readiness,
+        has_wrong_type: bool,
     ) -> Result<Self, Reply> {
         if self.held.is_none() {
             self.held = Some(self.head.clone().lock_owned().await);
         }
-        let mut unless = self.seen.take().filter(|_| is_stuck);
+        let mut unless = self.seen.take().filter(|_| has_wrong_type);
         loop {
             let (bucket, key, _) = self.name.clone();
             let get = GetRequest {
@@ -146,9 +146,9 @@ impl Place<'_> {
                 Ok(Response::Unchanged) => {}
                 Ok(_) => return Err(unexpected()),
                 Err(error)
-                    if is_passing(error.code) || error.limit == Some(Limit::RequestsInFlight) =>
+                    if is_transient(error.code) || error.limit == Some(Limit::RequestsInFlight) =>
                 {
-                    standing.check_quorum(std::slice::from_ref(&self.name.0))?;
+                    readiness.check_quorum(std::slice::from_ref(&self.name.0))?;
                     sleep(RETRY_AFTER).await;
                 }
                 Err(error) => return Err(reply_of(&error)),
@@ -157,14 +157,14 @@ impl Place<'_> {
     }
 }
 
-const fn is_passing(code: ErrorCode) -> bool {
+const fn is_transient(code: ErrorCode) -> bool {
     matches!(
         code,
         ErrorCode::Unavailable | ErrorCode::Stale | ErrorCode::UnknownOutcome
     )
 }
 
-impl Drop for Place<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         let mut table = self.all.table();
         if let Some((_, length, _)) = table.get_mut(&self.name) {
@@ -181,15 +181,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_table_refuses_new_keys_until_a_line_ends() {
-        let lines = Lines::new();
-        let join = |number: usize| lines.join("flood", "b", &number.to_le_bytes(), false);
-        let mut places: Vec<_> = (0..LINES_MAX).map_while(join).collect();
-        assert!(lines.join("shop", "b", b"jobs", false).is_some());
-        assert!(join(LINES_MAX).is_none() && join(0).is_some());
-        places.pop();
-        assert!(join(LINES_MAX).is_some());
-        drop(places);
-        assert!(lines.table().is_empty() && lines.places.held_by("flood") == 0);
+    fn a_full_table_refuses_new_keys_until_a_queue_empties() {
+        let wait_queues = WaitQueues::new();
+        let join = |number: usize| wait_queues.join("flood", "b", &number.to_le_bytes(), false);
+        let mut waiters: Vec<_> = (0..QUEUES_MAX).map_while(join).collect();
+        assert!(wait_queues.join("shop", "b", b"jobs", false).is_some());
+        assert!(join(QUEUES_MAX).is_none() && join(0).is_some());
+        waiters.pop();
+        assert!(join(QUEUES_MAX).is_some());
+        drop(waiters);
+        assert!(wait_queues.table().is_empty() && wait_queues.waiters.held_by("flood") == 0);
     }
 }

@@ -89,7 +89,8 @@ impl<'a> SiteView<'a> {
     }
 }
 
-/// Combines what the nodes of two sites report about each other. During a cut, only one side answers.
+/// Combines what the nodes of two sites report about each other. During a network partition, only one side
+/// answers.
 fn lag(nodes: &[NodeStatus], site: &str, other: &str) -> Option<SiteLag> {
     let reports = |from: &str, about: &str| -> Vec<&SiteLag> {
         let lags = nodes

@@ -161,7 +161,7 @@ impl Background {
         self.tombstones[1].set(i64::try_from(waiting).unwrap_or(i64::MAX));
     }
 
-    pub(super) fn show_feeds(&self, (bytes, oldest_ms): (usize, Option<u64>), waiters: usize) {
+    pub(super) fn show_feeds(&self, bytes: usize, oldest_ms: Option<u64>, waiters: usize) {
         self.log_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
         self.log_oldest
             .set(i64::try_from(oldest_ms.unwrap_or(0) / 1_000).unwrap_or(i64::MAX));

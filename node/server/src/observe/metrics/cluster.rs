@@ -1,4 +1,4 @@
-//! Metrics of the node's place in the cluster: partitions, transfers, synchronised replicas, links.
+//! Metrics of the node's role in the cluster: partitions, transfers, synchronised replicas, links.
 //!
 //! The gauges are updated when the metrics are requested. Counting the partitions of a large ring
 //! is slow, so this happens only once for each ring.
@@ -25,7 +25,7 @@ use super::family::{Label, family, single};
 /// One label whose values are names of nodes or sites.
 type NameLabel = [(&'static str, String); 1];
 
-/// The metrics of the node's place in its cluster.
+/// The metrics of the node's role in its cluster.
 #[derive(Debug)]
 pub(crate) struct ClusterMetrics {
     owned: Family<Label, Gauge>,
@@ -44,7 +44,7 @@ pub(crate) struct ClusterMetrics {
     counted: Mutex<(u64, Vec<Placement>)>,
 }
 
-/// A snapshot of the node's place in its cluster, from which the gauges are updated.
+/// A snapshot of the node's role in its cluster, from which the gauges are updated.
 pub(crate) struct ClusterState<'a> {
     pub(crate) config: &'a ClusterConfig,
     pub(crate) me: NodeId,

@@ -28,8 +28,8 @@ impl GossipMetrics {
     pub(super) fn new(registry: &mut Registry) -> Self {
         let all = Family::<GossipLabels, Counter>::default();
         let series = |direction| {
-            array::from_fn(|place| {
-                let kind = KINDS[place];
+            array::from_fn(|index| {
+                let kind = KINDS[index];
                 all.get_or_create(&GossipLabels { kind, direction }).clone()
             })
         };
@@ -46,15 +46,15 @@ impl GossipMetrics {
     }
 
     pub(crate) fn sent(&self, kind: &Kind) {
-        self.sent[place(kind)].inc();
+        self.sent[index(kind)].inc();
     }
 
     pub(crate) fn received(&self, kind: &Kind) {
-        self.received[place(kind)].inc();
+        self.received[index(kind)].inc();
     }
 }
 
-const fn place(kind: &Kind) -> usize {
+const fn index(kind: &Kind) -> usize {
     match kind {
         Kind::Ping(_) => 0,
         Kind::Ack(_) => 1,

@@ -121,7 +121,7 @@ impl Load {
     }
 
     /// Adds a report to the history, and forgets the seconds that are too far from the second `now`.
-    pub(crate) fn note(&self, now: u64, from: NodeId, report: &LoadReport) {
+    pub(crate) fn record(&self, now: u64, from: NodeId, report: &LoadReport) {
         let kept = now.saturating_sub(KEPT_SECONDS)..=now + AHEAD_SECONDS;
         let mut history = self.locked();
         let is_new = !history.contains_key(&report.second);
@@ -215,8 +215,8 @@ mod tests {
         slow.count(Op::Put, &error(ErrorCode::Unavailable), Duration::ZERO);
         slow.count(Op::Keys, &error(ErrorCode::Denied), Duration::ZERO);
         slow.count(Op::Admin, &error(ErrorCode::Denied), Duration::ZERO);
-        fast.note(8, NodeId::new(1), &fast.take(7));
-        fast.note(8, NodeId::new(2), &slow.take(7));
+        fast.record(8, NodeId::new(1), &fast.take(7));
+        fast.record(8, NodeId::new(2), &slow.take(7));
 
         let sum = &fast.history()[&7];
         assert_eq!((sum.reads, sum.writes, sum.others), (100, 1, 1));
@@ -243,7 +243,7 @@ mod tests {
     fn the_history_is_bounded_whatever_the_clocks_say() {
         let load = Load::new();
         for second in (0..2_000).chain([u64::MAX]) {
-            load.note(1_000, NodeId::new(1), &load.take(second));
+            load.record(1_000, NodeId::new(1), &load.take(second));
         }
         let kept = 1_000 - KEPT_SECONDS..=1_000 + AHEAD_SECONDS;
         assert!(load.history().into_keys().eq(kept));

@@ -8,7 +8,7 @@ use std::{
 use quorate_redis::command::{Handler, lookup};
 
 use super::*;
-use crate::{memory::budget::MemoryBudget, redis::notes::Published};
+use crate::{memory::budget::MemoryBudget, redis::broadcast::Published};
 
 const MIB: usize = 1 << 20;
 

@@ -18,7 +18,7 @@ use tokio_util::{
 
 use super::{
     caller::RedisCaller, channels::Channels, cursors::ScanCursors, keys::KeyQueues,
-    scripts::Scripts, standing::Standing, stats::Stats, waiting::Lines,
+    readiness::Readiness, scripts::Scripts, stats::Stats, waiting::WaitQueues,
 };
 use crate::{
     access::{Port, transport::Plaintext},
@@ -54,7 +54,7 @@ pub(crate) struct RedisSettings {
 }
 
 /// The state that all Redis connections share: the handle of the node, and the limits.
-pub(crate) struct Front {
+pub(crate) struct RedisFrontend {
     pub(super) host: Arc<Host>,
     pub(super) keys: Arc<KeyQueues>,
     pub(super) channels: Arc<Channels>,
@@ -62,10 +62,10 @@ pub(crate) struct Front {
     pub(super) tasks: TaskTracker,
     pub(super) stop: CancellationToken,
     pub(super) cursors: ScanCursors,
-    pub(super) standing: Arc<Standing>,
+    pub(super) readiness: Arc<Readiness>,
     pub(super) stats: Stats,
     scripts: Option<Scripts>,
-    pub(super) lines: Lines,
+    pub(super) wait_queues: WaitQueues,
     /// The memory for the input of stalled connections.
     pub(super) ahead: Arc<BytePool>,
     /// A permit for each further step of a command on many keys.
@@ -78,7 +78,7 @@ pub(crate) struct Front {
     sessions: AtomicU64,
 }
 
-impl Front {
+impl RedisFrontend {
     pub(crate) fn new(
         host: Arc<Host>,
         RedisSettings {
@@ -96,13 +96,13 @@ impl Front {
     ) -> Self {
         let counting = host.clone();
         let refused = move |limit| counting.metrics.refused(limit);
-        let standing = Standing::new(host.clone(), buckets.clone(), address, stop.clone());
+        let readiness = Readiness::new(host.clone(), buckets.clone(), address, stop.clone());
         Self {
             channels: Arc::new(Channels::new(host.buffers.budget, refused)),
-            standing: Arc::new(standing),
+            readiness: Arc::new(readiness),
             stats: Stats::new(seed),
             scripts: scripts.then(Scripts::new),
-            lines: Lines::new(),
+            wait_queues: WaitQueues::new(),
             ahead: BytePool::new(host.buffers.budget.pipeline_bytes()),
             steps: Semaphore::new(SHARED_STEPS_MAX),
             pages: host.buffers.answers.part(PAGE_PARTS),
@@ -155,7 +155,7 @@ impl Front {
     /// Completes once some time has passed, the memory for answers is full, and the caller `holds` some.
     /// Commands that keep values while they wait for more block each other, and every other request. So they
     /// give up before those others are refused.
-    pub(super) async fn jammed(&self, caller: &RedisCaller, holds: impl Fn() -> bool) {
+    pub(super) async fn memory_deadlock(&self, caller: &RedisCaller, holds: impl Fn() -> bool) {
         loop {
             sleep(MEMORY_WAIT / 4).await;
             if self.host.buffers.answers.of(&caller.user).is_full() && holds() {
@@ -184,7 +184,7 @@ impl Front {
     /// Completes when the connections that are open now have to close: the node stops, is drained, or
     /// has lost its quorum. A connection makes this future once, so that it misses none of these.
     pub(super) fn closing(&self) -> WaitForCancellationFutureOwned {
-        self.standing.closing().cancelled_owned()
+        self.readiness.closing().cancelled_owned()
     }
 
     pub(super) fn next_session(&self) -> u64 {

@@ -1,8 +1,8 @@
 //! Limits what scripts and transactions take from other clients: threads, and memory for replies.
 //!
-//! Nobody knows their cost before they run, but a run can be undone. So each first gets a brief time, and the
-//! memory that is free. One that needs more is undone. It waits for what it lacked, and then runs again.
-//! While it waits, it holds no thread. A slow run that misses its deadline fails.
+//! Nobody knows their cost before they run, but a run can be undone. So each first gets a short time slice,
+//! and the memory that is free. One that needs more is undone. It waits for what it lacked, and then runs
+//! again. While it waits, it holds no thread. A slow run that misses its deadline fails.
 //!
 //! Each user has a fair share of the threads and of the memory.
 
@@ -12,7 +12,7 @@ use std::{
 };
 
 use nix::time::ClockId;
-use quorate_redis::{Deadline, queue::Lack};
+use quorate_redis::{Deadline, queue::Shortage};
 use quorate_wire::{ErrorBody, ErrorCode, Limit};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -26,19 +26,19 @@ use crate::{
 
 /// The maximum number of threads that apply expensive Redis commands of one user at a time.
 const THREADS_MAX: usize = 4;
-/// How many threads may run a script or transaction for longer than [`BRIEF`]. A user gets one of them, so
-/// it leaves a core to the others even on a small machine.
+/// How many threads may run a script or transaction for longer than [`FIRST_SLICE`]. A user gets one of
+/// them, so it leaves a core to the others even on a small machine.
 const SLOW_THREADS_MAX: usize = 2;
-/// The processor time of a slow run. It is longer than that of a script, which has its own error.
-const SLOW: Duration = Duration::from_secs(5);
-/// The processor time that the scripts and transactions of a key get at first.
-pub(super) const BRIEF: Duration = Duration::from_millis(20);
+/// The CPU time of a slow run. It is longer than that of a script, which has its own error.
+const SLOW_SLICE: Duration = Duration::from_secs(5);
+/// The CPU time that the scripts and transactions of a key get at first.
+pub(super) const FIRST_SLICE: Duration = Duration::from_millis(20);
 /// Large replies get one of this many parts of the memory for answers. A reply of the largest size on top of
 /// that still leaves room for the answers to other requests.
 const REPLY_PARTS: usize = 4;
 
 /// The threads and the memory for expensive commands.
-pub(super) struct Rations {
+pub(super) struct Quotas {
     host: Arc<Host>,
     threads: Permits,
     slow: Permits,
@@ -48,13 +48,13 @@ pub(super) struct Rations {
     pub(super) replies: Arc<BytePool>,
 }
 
-/// The right to run for longer than [`BRIEF`].
+/// The right to run for longer than [`FIRST_SLICE`].
 pub(super) struct SlowPermit {
     left: CancellationToken,
     _permits: [Permit; 2],
 }
 
-impl Rations {
+impl Quotas {
     pub(super) fn new(host: Arc<Host>) -> Self {
         Self {
             threads: Permits::new(THREADS_MAX),
@@ -87,20 +87,20 @@ impl Rations {
     pub(super) async fn supply(
         &self,
         caller: &RedisCaller,
-        lack: Lack,
+        shortage: Shortage,
         held: &mut ByteLease,
         slow: Option<SlowPermit>,
     ) -> Result<Option<SlowPermit>, ErrorBody> {
-        if slow.is_some() && lack == Lack::Time && !caller.left.is_cancelled() {
-            let seconds = SLOW.as_secs();
+        if slow.is_some() && shortage == Shortage::Time && !caller.left.is_cancelled() {
+            let seconds = SLOW_SLICE.as_secs();
             let message = format!(
                 "the commands computed for over {seconds} s; nothing was applied. Send fewer at a time"
             );
             return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
         }
-        let is_slow = slow.is_some() || lack == Lack::Time;
+        let is_slow = slow.is_some() || shortage == Shortage::Time;
         drop(slow);
-        if let Lack::Memory(bytes) = lack {
+        if let Shortage::Memory(bytes) = shortage {
             // Runs that kept their memory while they wait for more would block each other.
             *held = caller.replies.charge(0);
             let lease = reserve_in_time(&caller.replies, bytes).await;
@@ -130,9 +130,14 @@ pub(super) fn hold(held: &mut ByteLease, bytes: usize) -> bool {
     bytes <= held.bytes().max(TINY_BYTES) || held.try_grow(bytes - held.bytes())
 }
 
-/// Returns the deadline of a run on this thread, which is brief unless it has the permit.
+/// Returns the deadline of a run on this thread, which gets only the first time slice unless it has the
+/// permit.
 pub(super) fn deadline(slow: Option<&SlowPermit>) -> Arc<dyn Deadline> {
-    let time = if slow.is_some() { SLOW } else { BRIEF };
+    let time = if slow.is_some() {
+        SLOW_SLICE
+    } else {
+        FIRST_SLICE
+    };
     Arc::new(ThreadDeadline {
         left: slow.map(|permit| permit.left.clone()),
         end: thread_time() + time,
@@ -140,7 +145,7 @@ pub(super) fn deadline(slow: Option<&SlowPermit>) -> Arc<dyn Deadline> {
     })
 }
 
-/// Counts processor time, so that a short script does not seem slow on a busy machine.
+/// Counts CPU time, so that a short script does not seem slow on a busy machine.
 #[derive(Debug)]
 struct ThreadDeadline {
     /// Ends a slow run early.
@@ -184,9 +189,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_computing_uses_up_the_brief_time() {
+    fn only_computing_uses_up_the_first_slice() {
         let deadline = deadline(None);
-        std::thread::sleep(2 * BRIEF);
+        std::thread::sleep(2 * FIRST_SLICE);
         assert!(!deadline.has_passed());
         while !deadline.has_passed() {}
         assert!(deadline.has_passed());

@@ -1,6 +1,7 @@
-//! The notes that the Redis interfaces of the nodes send each other, and their bytes.
+//! The broadcasts that the Redis interfaces of the nodes send each other, and their bytes.
 //!
-//! The first byte names the kind of a note. Numbers are big-endian. A reader drops a note of an unknown kind.
+//! The first byte names the kind of a broadcast. Numbers are big-endian. A reader drops a broadcast of an
+//! unknown kind.
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 
@@ -18,18 +19,19 @@ pub(super) struct Published {
     pub(super) payload: Bytes,
 }
 
-/// A place in the line for a key. The lower ticket goes first.
+/// A position among the writers of a contended key, as in Lamport's bakery algorithm. The lower ticket goes
+/// first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Ticket {
     /// Higher than all numbers that the node had seen when it drew the ticket.
     pub(super) number: u64,
     /// A random number, which decides between tickets that were drawn at the same time.
-    pub(super) lot: u64,
+    pub(super) tiebreak: u64,
 }
 
 /// What one node tells the others. Keys are named by a hash: a collision only costs time.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Note {
+pub(super) enum Broadcast {
     Published(Published),
     /// The sender asks for a turn to write the key.
     Claim {
@@ -42,7 +44,7 @@ pub(super) enum Note {
     },
 }
 
-impl Note {
+impl Broadcast {
     pub(super) fn encode(&self) -> Bytes {
         let mut out = Vec::new();
         match self {
@@ -61,7 +63,7 @@ impl Note {
                 out.put_u8(CLAIM);
                 out.put_u64(*key);
                 out.put_u64(ticket.number);
-                out.put_u64(ticket.lot);
+                out.put_u64(ticket.tiebreak);
             }
             Self::Release { key } => {
                 out.put_u8(RELEASE);
@@ -71,7 +73,7 @@ impl Note {
         out.into()
     }
 
-    /// Returns `None` if the bytes are no note that this release knows.
+    /// Returns `None` if the bytes are no broadcast that this release knows.
     pub(super) fn decode(mut bytes: Bytes) -> Option<Self> {
         let kind = bytes.try_get_u8().ok()?;
         let first = bytes.try_get_u64().ok()?;
@@ -88,8 +90,8 @@ impl Note {
             }
             CLAIM => {
                 let number = bytes.try_get_u64().ok()?;
-                let lot = bytes.try_get_u64().ok()?;
-                let ticket = Ticket { number, lot };
+                let tiebreak = bytes.try_get_u64().ok()?;
+                let ticket = Ticket { number, tiebreak };
                 Some(Self::Claim { key: first, ticket })
             }
             RELEASE => Some(Self::Release { key: first }),
@@ -105,31 +107,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_note_has_fixed_bytes_and_a_cut_one_is_dropped() {
+    fn every_broadcast_has_fixed_bytes_and_a_truncated_one_is_dropped() {
         let published = |is_sharded, payload: &'static str| {
-            Note::Published(Published {
+            Broadcast::Published(Published {
                 is_sharded,
                 channel: "ch".into(),
                 payload: payload.into(),
             })
         };
-        let ticket = Ticket { number: 2, lot: 3 };
-        for (note, hex) in [
+        let ticket = Ticket {
+            number: 2,
+            tiebreak: 3,
+        };
+        for (broadcast, hex) in [
             (published(false, "hi"), "01 0000000000000002 6368 6869"),
             (published(true, ""), "02 0000000000000002 6368"),
             (
-                Note::Claim { key: 1, ticket },
+                Broadcast::Claim { key: 1, ticket },
                 "03 0000000000000001 0000000000000002 0000000000000003",
             ),
-            (Note::Release { key: 1 }, "04 0000000000000001"),
+            (Broadcast::Release { key: 1 }, "04 0000000000000001"),
         ] {
-            let bytes = note.encode();
+            let bytes = broadcast.encode();
             assert_eq!(HEXLOWER.encode(&bytes), hex.replace(' ', ""));
-            assert_eq!(Note::decode(bytes.clone()), Some(note));
+            assert_eq!(Broadcast::decode(bytes.clone()), Some(broadcast));
             for end in 0..bytes.len().min(11) {
-                assert_eq!(Note::decode(bytes.slice(..end)), None);
+                assert_eq!(Broadcast::decode(bytes.slice(..end)), None);
             }
         }
-        assert_eq!(Note::decode(vec![9; 30].into()), None);
+        assert_eq!(Broadcast::decode(vec![9; 30].into()), None);
     }
 }

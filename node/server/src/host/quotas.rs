@@ -1,6 +1,6 @@
-//! Shares the node's requests and waiters among users, on all ports together.
+//! Divides the node's requests and waiters among users, on all ports together.
 //!
-//! The core has one limit for each, whoever asks. These shares keep a single user from reaching it.
+//! The core has one limit for each, whoever asks. These quotas keep a single user from reaching it.
 
 use quorate_core::{
     effect::api::{Moment, RequestId},
@@ -20,12 +20,12 @@ use crate::{
 };
 
 /// A permit for each request that has no answer yet.
-pub(super) struct RequestShares {
+pub(super) struct RequestQuotas {
     running: Permits,
     waiting: Permits,
 }
 
-impl RequestShares {
+impl RequestQuotas {
     pub(super) fn new(limits: &Limits) -> Self {
         Self {
             running: Permits::never_above(limits.requests_max),
@@ -49,15 +49,15 @@ impl HostState {
     pub(super) fn begin(
         &mut self,
         now: Moment,
-        asker: Recipient,
+        recipient: Recipient,
         from: &Principal,
         request: Request,
     ) -> u64 {
         self.next_request += 1;
         let id = self.next_request;
         let open = OpenRequest {
-            asker,
-            permit: self.shares.admit(&from.name, &request),
+            recipient,
+            permit: self.quotas.admit(&from.name, &request),
             op: Op::of(&request),
             bucket: BucketSlot::of(&request),
             since: now.mono,

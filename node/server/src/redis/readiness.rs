@@ -1,4 +1,4 @@
-//! Decides whether this node is of use to Redis clients now, and gives them a reason to leave if it is not.
+//! Decides whether this node is ready for Redis clients now, and gives them a reason to leave if it is not.
 //!
 //! | the node | `PING` | open connections | new connections | named to clients |
 //! |---|---|---|---|---|
@@ -44,8 +44,8 @@ const WATCH_EVERY: Duration = Duration::from_millis(100);
 /// The pause after a failed attempt to listen again.
 const LISTEN_AGAIN: Duration = Duration::from_secs(1);
 
-/// Whether this node is of use to Redis clients.
-pub(super) struct Standing {
+/// Whether this node is ready for Redis clients.
+pub(super) struct Readiness {
     host: Arc<Host>,
     /// The name of the bucket behind each Redis database.
     buckets: Vec<String>,
@@ -56,7 +56,7 @@ pub(super) struct Standing {
     is_drained: watch::Sender<bool>,
 }
 
-impl Standing {
+impl Readiness {
     pub(super) fn new(
         host: Arc<Host>,
         buckets: Vec<String>,
@@ -136,16 +136,16 @@ impl Standing {
 
     /// Follows the state of the node: tells the peers, and closes connections. Never returns.
     pub(super) async fn watch(self: Arc<Self>) {
-        let mut was_useful = false;
+        let mut was_ready = false;
         loop {
             let service = self.host.service();
-            let is_useful = self.check_buckets(service, &self.buckets).is_ok();
-            if is_useful != was_useful {
-                let offer = self.address.offer().filter(|_| is_useful);
+            let is_ready = self.check_buckets(service, &self.buckets).is_ok();
+            if is_ready != was_ready {
+                let offer = self.address.offer().filter(|_| is_ready);
                 self.host.offer(ClientProtocol::Redis, offer);
             }
             let is_drained = service.stage == ServiceStage::Drained;
-            let has_lost_quorum = was_useful && !is_useful && service.stage == ServiceStage::Ready;
+            let has_lost_quorum = was_ready && !is_ready && service.stage == ServiceStage::Ready;
             if is_drained || has_lost_quorum {
                 self.token().cancel();
             }
@@ -155,7 +155,7 @@ impl Standing {
             }
             self.is_drained
                 .send_if_modified(|was| std::mem::replace(was, is_drained) != is_drained);
-            was_useful = is_useful;
+            was_ready = is_ready;
             sleep(WATCH_EVERY).await;
         }
     }

@@ -1,12 +1,12 @@
-//! Lets the nodes take turns at a key that all of them write.
+//! Prevents starvation on a key that several nodes write: an advisory ticket lock lets them take turns.
 //!
 //! The queue that wrote a key last knows its value, and writes again at once. The queues of other nodes must
 //! read first, so they would lose every time. A queue that keeps losing therefore draws a ticket, and sends
 //! it to all nodes as a claim. A queue that hears of a claim draws a later ticket before it writes, and
 //! waits for the earlier ones. So the nodes write in rounds until only one of them is left.
 //!
-//! Turns are advice; only the condition of a write keeps a key correct. A claim runs out by itself, so a lost
-//! note or a dead node only costs time. A key with one writer causes no notes.
+//! The lock is advisory; only the condition of a write keeps a key correct. A claim runs out by itself, so a
+//! lost broadcast or a dead node only costs time. A key with one writer causes no broadcasts.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -22,20 +22,21 @@ use tokio::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::notes::{Note, Ticket};
+use super::broadcast::{Broadcast, Ticket};
 
-/// A queue claims a turn after this many lost writes in a row. One loss may just be an outdated cache.
-const LOSSES_BEFORE_CLAIM: u32 = 2;
+/// A queue claims a turn after this many write conflicts in a row. One conflict may just be an outdated
+/// cache.
+const CONFLICTS_BEFORE_CLAIM: u32 = 2;
 /// How long a claim counts, and the longest wait of one attempt.
-const CLAIM_LASTS: Duration = Duration::from_millis(500);
+const CLAIM_TTL: Duration = Duration::from_millis(500);
 /// The most keys whose claims a node remembers. It ignores claims of further keys.
 const KEYS_MAX: usize = 8_192;
 
 /// What a queue's next request means for the other writers of its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Attempt {
-    /// A read that follows this many lost writes.
-    Read { losses: u32 },
+    /// A read that follows this many write conflicts.
+    Read { conflicts: u32 },
     /// A write that fails if the key has changed since it was read.
     Conditional,
     /// A write that cannot lose, but makes others lose.
@@ -43,20 +44,20 @@ pub(super) enum Attempt {
 }
 
 impl Attempt {
-    pub(super) fn of(request: &Request, losses: u32) -> Self {
+    pub(super) fn of(request: &Request, conflicts: u32) -> Self {
         let (Request::Put(write) | Request::Delete(write)) = request else {
-            return Self::Read { losses };
+            return Self::Read { conflicts };
         };
         write.if_version.map_or(Self::Blind, |_| Self::Conditional)
     }
 }
 
 /// The claims of other nodes.
-pub(super) struct Turns {
+pub(super) struct Contention {
     table: Mutex<ClaimTable>,
-    /// `CLAIM_LASTS`, except in tests.
-    lasts: Duration,
-    tell: Box<dyn Fn(Note) + Send + Sync>,
+    /// `CLAIM_TTL`, except in tests.
+    claim_ttl: Duration,
+    send: Box<dyn Fn(Broadcast) + Send + Sync>,
 }
 
 struct ClaimTable {
@@ -74,9 +75,9 @@ struct KeyClaims {
     changed: Arc<Notify>,
 }
 
-impl Turns {
-    /// Returns a table without claims. `tell` sends a note to all other nodes.
-    pub(super) fn new(tell: impl Fn(Note) + Send + Sync + 'static) -> Self {
+impl Contention {
+    /// Returns a table without claims. `send` sends a broadcast to all other nodes.
+    pub(super) fn new(send: impl Fn(Broadcast) + Send + Sync + 'static) -> Self {
         let table = ClaimTable {
             keys: HashMap::new(),
             highest: 0,
@@ -84,8 +85,8 @@ impl Turns {
         };
         Self {
             table: Mutex::new(table),
-            lasts: CLAIM_LASTS,
-            tell: Box::new(tell),
+            claim_ttl: CLAIM_TTL,
+            send: Box::new(send),
         }
     }
 
@@ -93,13 +94,13 @@ impl Turns {
         self.table.lock().expect("a panic ends the process")
     }
 
-    /// Returns the line for a key. `lot` is a random number.
-    pub(super) fn line(&self, bucket: &str, name: &Name, lot: u64) -> Line<'_> {
+    /// Returns the contender for a key. `tiebreak` is a random number.
+    pub(super) fn contender(&self, bucket: &str, name: &Name, tiebreak: u64) -> Contender<'_> {
         let parts = [bucket.as_bytes(), &name.key, &name.sort].into_iter();
-        Line {
-            turns: self,
+        Contender {
+            contention: self,
             key: parts.fold(0, |seed, part| xxh3_64_with_seed(part, seed)),
-            lot,
+            tiebreak,
             ticket: None,
         }
     }
@@ -109,14 +110,14 @@ impl Turns {
         let mut table = self.table();
         let now = Instant::now();
         table.highest = table.highest.max(ticket.number);
-        if now > table.swept + self.lasts {
+        if now > table.swept + self.claim_ttl {
             table.swept = now;
             let counts = |claims: &KeyClaims| claims.nodes.values().any(|(_, end)| *end > now);
             table.keys.retain(|_, claims| counts(claims));
         }
         if table.keys.len() < KEYS_MAX || table.keys.contains_key(&key) {
             let claims = table.keys.entry(key).or_default();
-            claims.nodes.insert(from, (ticket, now + self.lasts));
+            claims.nodes.insert(from, (ticket, now + self.claim_ttl));
             claims.changed.notify_waiters();
         }
     }
@@ -145,61 +146,63 @@ impl Turns {
     }
 }
 
-/// The place of one queue among the writers of its key.
-pub(super) struct Line<'a> {
-    turns: &'a Turns,
+/// One queue among the writers of its key.
+pub(super) struct Contender<'a> {
+    contention: &'a Contention,
     key: u64,
-    lot: u64,
+    tiebreak: u64,
     /// The ticket with which this queue has claimed a turn.
     ticket: Option<Ticket>,
 }
 
-impl Line<'_> {
+impl Contender<'_> {
     /// Waits for the queue's turn, if it needs one. Returns true if the attempt is a conditional write that
     /// had to give way: it would lose now, so the queue should read again.
     pub(super) async fn wait(&mut self, attempt: Attempt) -> bool {
         match attempt {
-            Attempt::Read { losses } if losses >= LOSSES_BEFORE_CLAIM => self.claim().await,
+            Attempt::Read { conflicts } if conflicts >= CONFLICTS_BEFORE_CLAIM => {
+                self.claim().await
+            }
             Attempt::Read { .. } => {}
-            _ if self.ticket.is_some() || self.turns.ahead(self.key, None).is_none() => {}
+            _ if self.ticket.is_some() || self.contention.ahead(self.key, None).is_none() => {}
             Attempt::Conditional => {
                 self.claim().await;
                 return true;
             }
             // A claim would make blind writers wait for each other, long after the last loser has left.
-            Attempt::Blind => self.give_way(self.draw()).await,
+            Attempt::Blind => self.await_earlier_claims(self.draw()).await,
         }
         false
     }
 
     /// Ends the queue's turn, if it has claimed one.
-    pub(super) fn leave(&mut self) {
+    pub(super) fn release(&mut self) {
         if self.ticket.take().is_some() {
-            (self.turns.tell)(Note::Release { key: self.key });
+            (self.contention.send)(Broadcast::Release { key: self.key });
         }
     }
 
     fn draw(&self) -> Ticket {
-        let mut table = self.turns.table();
+        let mut table = self.contention.table();
         table.highest = table.highest.saturating_add(1);
         let number = table.highest;
-        // A new lot for each ticket, so that no queue wins every tie.
-        let lot = xxh3_64_with_seed(&number.to_le_bytes(), self.lot);
-        Ticket { number, lot }
+        // A new tiebreak for each ticket, so that no queue wins every tie.
+        let tiebreak = xxh3_64_with_seed(&number.to_le_bytes(), self.tiebreak);
+        Ticket { number, tiebreak }
     }
 
-    /// Claims a turn, and waits for it. A queue that loses again keeps its ticket, and so its place.
+    /// Claims a turn, and waits for it. A queue that loses again keeps its ticket, and so its position.
     async fn claim(&mut self) {
         let key = self.key;
         let ticket = self.ticket.unwrap_or_else(|| self.draw());
         self.ticket = Some(ticket);
-        (self.turns.tell)(Note::Claim { key, ticket });
-        self.give_way(ticket).await;
+        (self.contention.send)(Broadcast::Claim { key, ticket });
+        self.await_earlier_claims(ticket).await;
     }
 
-    async fn give_way(&self, ticket: Ticket) {
-        let latest = Instant::now() + self.turns.lasts;
-        let ahead = || self.turns.ahead(self.key, Some(ticket));
+    async fn await_earlier_claims(&self, ticket: Ticket) {
+        let latest = Instant::now() + self.contention.claim_ttl;
+        let ahead = || self.contention.ahead(self.key, Some(ticket));
         while let Some((_, signal)) = ahead() {
             // Listen first and then look again, or a release in between would be missed.
             let changed = signal.notified();
@@ -225,30 +228,30 @@ mod tests {
     use super::*;
 
     const LOSING: Attempt = Attempt::Read {
-        losses: LOSSES_BEFORE_CLAIM,
+        conflicts: CONFLICTS_BEFORE_CLAIM,
     };
 
-    /// The turns of one node, and the notes that it has sent.
-    struct TestNode(NodeId, Turns, mpsc::Receiver<Note>);
+    /// The turns of one node, and the broadcasts that it has sent.
+    struct TestNode(NodeId, Contention, mpsc::Receiver<Broadcast>);
 
     impl TestNode {
         fn new(name: &str) -> Self {
             let (sender, sent) = mpsc::channel();
-            let mut turns = Turns::new(move |note| sender.send(note).unwrap());
-            turns.lasts = Duration::from_hours(1);
-            Self(NodeId::of_name(name), turns, sent)
+            let mut contention = Contention::new(move |broadcast| sender.send(broadcast).unwrap());
+            contention.claim_ttl = Duration::from_hours(1);
+            Self(NodeId::of_name(name), contention, sent)
         }
 
-        fn line(&self, lot: u64) -> Line<'_> {
-            self.1.line("redis", &"k".into(), lot)
+        fn contender(&self, tiebreak: u64) -> Contender<'_> {
+            self.1.contender("redis", &"k".into(), tiebreak)
         }
 
-        /// Delivers this node's notes, and returns their number.
+        /// Delivers this node's broadcasts, and returns their number.
         fn reach(&self, other: &Self) -> usize {
-            let deliver = |note| match note {
-                Note::Claim { key, ticket } => other.1.claimed(self.0, key, ticket),
-                Note::Release { key } => other.1.released(self.0, key),
-                Note::Published(_) => panic!("turns publish nothing"),
+            let deliver = |broadcast| match broadcast {
+                Broadcast::Claim { key, ticket } => other.1.claimed(self.0, key, ticket),
+                Broadcast::Release { key } => other.1.released(self.0, key),
+                Broadcast::Published(_) => panic!("turns publish nothing"),
             };
             self.2.try_iter().map(deliver).count()
         }
@@ -262,27 +265,27 @@ mod tests {
     async fn a_winner_gives_way_to_a_loser_and_is_next() {
         let a = TestNode::new("a");
         let b = TestNode::new("b");
-        let mut winner = a.line(1);
-        let mut loser = b.line(2);
+        let mut winner = a.contender(1);
+        let mut loser = b.contender(2);
         for attempt in [
-            Attempt::Read { losses: 1 },
+            Attempt::Read { conflicts: 1 },
             Attempt::Conditional,
             Attempt::Blind,
         ] {
             assert_eq!(poll(pin!(winner.wait(attempt))), Poll::Ready(false));
-            winner.leave();
+            winner.release();
         }
         assert_eq!(a.reach(&b), 0, "a single writer sends nothing");
 
         assert_eq!(poll(pin!(loser.wait(LOSING))), Poll::Ready(false));
         b.reach(&a);
-        assert!(poll(pin!(winner.wait(Attempt::Read { losses: 0 }))).is_ready());
+        assert!(poll(pin!(winner.wait(Attempt::Read { conflicts: 0 }))).is_ready());
         assert!(poll(pin!(winner.wait(Attempt::Blind))).is_pending());
         let mut waiting = pin!(winner.wait(Attempt::Conditional));
         assert!(poll(waiting.as_mut()).is_pending());
         assert_eq!(a.reach(&b), 1);
         assert!(poll(pin!(loser.wait(Attempt::Conditional))).is_ready());
-        loser.leave();
+        loser.release();
         assert!(poll(pin!(loser.wait(Attempt::Conditional))).is_pending());
         b.reach(&a);
         assert_eq!(poll(waiting), Poll::Ready(true));
@@ -292,14 +295,14 @@ mod tests {
     async fn one_of_two_equal_claims_goes_first() {
         let a = TestNode::new("a");
         let b = TestNode::new("b");
-        let mut lines = [a.line(1), b.line(2)];
-        for line in &mut lines {
-            line.wait(LOSING).await;
+        let mut contenders = [a.contender(1), b.contender(2)];
+        for contender in &mut contenders {
+            contender.wait(LOSING).await;
         }
         assert_eq!((a.reach(&b), b.reach(&a)), (1, 1));
-        let goes = lines
+        let goes = contenders
             .each_mut()
-            .map(|line| poll(pin!(line.wait(LOSING))).is_ready());
+            .map(|contender| poll(pin!(contender.wait(LOSING))).is_ready());
         assert_ne!(goes[0], goes[1]);
     }
 
@@ -307,11 +310,11 @@ mod tests {
     async fn a_lost_release_only_costs_time() {
         let a = TestNode::new("a");
         let mut b = TestNode::new("b");
-        b.1.lasts = Duration::from_millis(20);
-        a.line(1).wait(LOSING).await;
+        b.1.claim_ttl = Duration::from_millis(20);
+        a.contender(1).wait(LOSING).await;
         a.reach(&b);
-        let mut line = b.line(2);
-        line.wait(LOSING).await;
-        assert!(b.1.ahead(line.key, None).is_none());
+        let mut contender = b.contender(2);
+        contender.wait(LOSING).await;
+        assert!(b.1.ahead(contender.key, None).is_none());
     }
 }

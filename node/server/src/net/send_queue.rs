@@ -1,8 +1,8 @@
-//! A lane is a buffer of outgoing frames for one QUIC stream.
+//! A send queue is a buffer of outgoing frames for one QUIC stream.
 //!
-//! Senders encode frames directly into the buffer. One writer takes what has gathered, and passes it to
-//! the stream in chunks. A chunk counts towards the lane's pool until the other side has acknowledged
-//! it. The caller decides what a full pool means.
+//! Senders encode frames directly into the buffer. One writer takes what has gathered, and passes it to the
+//! stream in chunks. A chunk counts towards the send queue's pool until the other side has acknowledged it.
+//! The caller decides what a full pool means.
 
 use std::{
     collections::VecDeque,
@@ -24,16 +24,16 @@ const FIRST_BYTES: usize = 4 << 10;
 /// copies little.
 const CHUNK_BYTES: usize = 32 << 10;
 
-/// A send buffer: encoded frames that wait to be written to one QUIC stream.
+/// A send queue: encoded frames that wait to be written to one QUIC stream.
 #[derive(Debug)]
-pub(crate) struct Lane {
-    state: Mutex<LaneState>,
+pub(crate) struct SendQueue {
+    state: Mutex<SendQueueState>,
     filled: Notify,
     pub(crate) pool: Arc<BytePool>,
 }
 
 #[derive(Debug, Default)]
-struct LaneState {
+struct SendQueueState {
     complete: VecDeque<Bytes>,
     /// The chunk that takes new frames.
     buffer: BytesMut,
@@ -42,7 +42,7 @@ struct LaneState {
     open: bool,
 }
 
-/// A large frame, which its lane can still see while the stream has it.
+/// A large frame, which its send queue can still see while the stream has it.
 struct SharedFrame(Arc<Bytes>);
 
 impl AsRef<[u8]> for SharedFrame {
@@ -56,23 +56,23 @@ impl AsRef<[u8]> for SharedFrame {
 pub(crate) enum PushError {
     /// No QUIC stream is attached to the buffer.
     Closed,
-    /// The lane's pool is full.
+    /// The send queue's pool is full.
     Full,
     /// The message cannot be encoded as a frame.
     Encode(EncodeError),
 }
 
-/// Why a lane's writer has ended.
+/// Why a send queue's writer has ended.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LaneError {
+pub(crate) enum SendQueueError {
     #[error(transparent)]
     Write(#[from] WriteError),
     #[error("the other side has read nothing for {STALL_TIMEOUT:?}")]
     Stalled,
 }
 
-impl Lane {
-    /// Creates a send buffer that is not attached to a QUIC stream yet.
+impl SendQueue {
+    /// Creates a send queue that is not attached to a QUIC stream yet.
     pub(crate) fn new(pool: Arc<BytePool>) -> Self {
         Self {
             state: Mutex::default(),
@@ -81,11 +81,11 @@ impl Lane {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, LaneState> {
+    fn state(&self) -> MutexGuard<'_, SendQueueState> {
         self.state.lock().expect("a panic ends the process")
     }
 
-    /// Like [`push`](Self::push), but refuses the frames if the lane's pool is full.
+    /// Like [`push`](Self::push), but refuses the frames if the send queue's pool is full.
     pub(crate) fn offer(
         &self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
@@ -97,7 +97,7 @@ impl Lane {
     }
 
     /// Like [`offer`](Self::offer), for one large frame. Skips it if the same frame is still on its way.
-    /// Protocols repeat a message sooner than a large one arrives, and its copies would fill the lane.
+    /// Protocols repeat a message sooner than a large one arrives, and its copies would fill the send queue.
     pub(crate) fn offer_large(&self, frame: Bytes) -> Result<(), PushError> {
         let mut state = self.state();
         if !state.open {
@@ -126,7 +126,7 @@ impl Lane {
         Ok(())
     }
 
-    /// Appends the frames that `encode` writes to the send buffer, and wakes the writer task.
+    /// Appends the frames that `encode` writes to the send queue, and wakes the writer task.
     pub(crate) fn push(
         &self,
         encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
@@ -152,7 +152,7 @@ impl Lane {
     }
 
     /// Writes the buffered frames to `stream` until a write fails. Only one writer may run at a time.
-    pub(crate) async fn write_to(&self, stream: &mut SendStream) -> LaneError {
+    pub(crate) async fn write_to(&self, stream: &mut SendStream) -> SendQueueError {
         self.open();
         loop {
             let Some(chunk) = self.take() else {
@@ -168,7 +168,7 @@ impl Lane {
 
     /// Discards the buffered frames, and refuses further frames until there is a stream again.
     pub(crate) fn close(&self) {
-        *self.state() = LaneState::default();
+        *self.state() = SendQueueState::default();
     }
 
     /// Makes the buffer accept frames, even before the writer task has started.
@@ -183,18 +183,18 @@ impl Lane {
         oldest.or_else(|| (!state.buffer.is_empty()).then(|| self.finish(&mut state.buffer)))
     }
 
-    /// Turns the buffer into a chunk. An idle lane then holds no memory.
+    /// Turns the buffer into a chunk. An idle send queue then holds no memory.
     fn finish(&self, buffer: &mut BytesMut) -> Bytes {
         let lease = self.pool.charge(buffer.capacity());
         lease.attach(mem::take(buffer).freeze())
     }
 }
 
-async fn write(stream: &mut SendStream, chunk: Bytes) -> Result<(), LaneError> {
+async fn write(stream: &mut SendStream, chunk: Bytes) -> Result<(), SendQueueError> {
     let mut rest = [chunk];
     loop {
         let written = timeout(STALL_TIMEOUT, stream.write_chunks(&mut rest)).await;
-        if written.map_err(|_| LaneError::Stalled)??.chunks == 1 {
+        if written.map_err(|_| SendQueueError::Stalled)??.chunks == 1 {
             return Ok(());
         }
     }
@@ -204,51 +204,51 @@ async fn write(stream: &mut SendStream, chunk: Bytes) -> Result<(), LaneError> {
 mod tests {
     use super::*;
 
-    fn offer(lane: &Lane, bytes: &[u8]) -> Result<(), PushError> {
-        lane.offer(|buffer| {
+    fn offer(send_queue: &SendQueue, bytes: &[u8]) -> Result<(), PushError> {
+        send_queue.offer(|buffer| {
             buffer.extend_from_slice(bytes);
             Ok(())
         })
     }
 
     #[test]
-    fn frames_pack_and_fill_the_lane_until_they_are_acknowledged() {
-        let lane = Lane::new(BytePool::new(CHUNK_BYTES));
-        assert!(matches!(offer(&lane, b"ab"), Err(PushError::Closed)));
-        lane.open();
-        offer(&lane, b"ab").unwrap();
-        offer(&lane, b"cd").unwrap();
-        assert_eq!(lane.take().unwrap(), &b"abcd"[..]);
-        offer(&lane, &vec![0; CHUNK_BYTES]).unwrap();
-        assert!(matches!(offer(&lane, b"ef"), Err(PushError::Full)));
-        let unacknowledged = lane.take();
-        assert!(matches!(offer(&lane, b"ef"), Err(PushError::Full)));
+    fn frames_pack_and_fill_the_queue_until_they_are_acknowledged() {
+        let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
+        assert!(matches!(offer(&send_queue, b"ab"), Err(PushError::Closed)));
+        send_queue.open();
+        offer(&send_queue, b"ab").unwrap();
+        offer(&send_queue, b"cd").unwrap();
+        assert_eq!(send_queue.take().unwrap(), &b"abcd"[..]);
+        offer(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
+        assert!(matches!(offer(&send_queue, b"ef"), Err(PushError::Full)));
+        let unacknowledged = send_queue.take();
+        assert!(matches!(offer(&send_queue, b"ef"), Err(PushError::Full)));
         drop(unacknowledged);
-        offer(&lane, b"ef").unwrap();
+        offer(&send_queue, b"ef").unwrap();
     }
 
     #[test]
     fn a_large_frame_is_repeated_only_after_it_has_arrived() {
-        let lane = Lane::new(BytePool::new(CHUNK_BYTES));
-        lane.open();
-        let offer = |frame| lane.offer_large(Bytes::from_static(frame)).unwrap();
+        let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
+        send_queue.open();
+        let offer = |frame| send_queue.offer_large(Bytes::from_static(frame)).unwrap();
         offer(b"one");
-        let unacknowledged = lane.take();
+        let unacknowledged = send_queue.take();
         offer(b"one");
         offer(b"two");
-        assert_eq!(lane.take().unwrap(), &b"two"[..]);
+        assert_eq!(send_queue.take().unwrap(), &b"two"[..]);
         drop(unacknowledged);
         offer(b"one");
-        assert_eq!(lane.take().unwrap(), &b"one"[..]);
+        assert_eq!(send_queue.take().unwrap(), &b"one"[..]);
     }
 
     #[test]
-    fn a_closed_lane_forgets() {
-        let lane = Lane::new(BytePool::new(CHUNK_BYTES));
-        lane.open();
-        offer(&lane, &vec![0; CHUNK_BYTES]).unwrap();
-        lane.close();
-        assert_eq!((lane.take(), lane.pool.used()), (None, 0));
-        assert!(matches!(offer(&lane, b"cd"), Err(PushError::Closed)));
+    fn a_closed_queue_drops_its_frames() {
+        let send_queue = SendQueue::new(BytePool::new(CHUNK_BYTES));
+        send_queue.open();
+        offer(&send_queue, &vec![0; CHUNK_BYTES]).unwrap();
+        send_queue.close();
+        assert_eq!((send_queue.take(), send_queue.pool.used()), (None, 0));
+        assert!(matches!(offer(&send_queue, b"cd"), Err(PushError::Closed)));
     }
 }

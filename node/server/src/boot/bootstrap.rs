@@ -32,14 +32,14 @@ const META_NAME_KEY: &[u8] = b"cluster-name";
 const META_SITE_KEY: &[u8] = b"site";
 
 /// The cluster's name and first ring, which a node must know before it sends anything.
-pub(super) struct Beginning {
+pub(super) struct Bootstrap {
     pub(super) founding: Ring,
     pub(super) cluster_name: String,
     /// True if the name and the founding ring are already on disk.
     stored: bool,
 }
 
-impl Beginning {
+impl Bootstrap {
     /// Returns the writes that store the name and the founding ring; none if they are stored already.
     pub(super) fn writes(&self) -> Vec<Write> {
         if self.stored {
@@ -84,12 +84,12 @@ pub(super) fn find(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     cluster: u128,
-    asker: &Joiner,
+    joiner: &Joiner,
     record: &MembershipFile,
-) -> Result<Beginning, ServeError> {
+) -> Result<Bootstrap, ServeError> {
     let stored = stored_ring(config, engine)?;
     if stored.is_none() && record.exists() {
-        return recover(config, engine, asker, record);
+        return recover(config, engine, joiner, record);
     }
     if !config.members.is_empty() {
         return listed(config, engine, cluster);
@@ -102,7 +102,7 @@ pub(super) fn find(
         }
         let name = read(config, engine, META_NAME_KEY)?;
         let name = name.map(|name| String::from_utf8_lossy(&name).into_owned());
-        return Ok(Beginning {
+        return Ok(Bootstrap {
             founding: ring,
             cluster_name: name.unwrap_or_else(|| config.cluster.name.clone()),
             stored: true,
@@ -110,7 +110,7 @@ pub(super) fn find(
     }
     if config.bootstrap {
         tracing::info!(cluster = config.cluster.name, "founding a cluster");
-        return Ok(Beginning {
+        return Ok(Bootstrap {
             founding: founding_ring(config, cluster)?,
             cluster_name: config.cluster.name.clone(),
             stored: false,
@@ -120,7 +120,7 @@ pub(super) fn find(
         let dir = config.data_dir.clone();
         return Err(ServeError::NoCluster { dir });
     }
-    let welcome = asker.ask_all(false)?;
+    let welcome = joiner.ask_all(false)?;
     tracing::info!(cluster = welcome.cluster_name, "joined");
     joined(config, engine, welcome)
 }
@@ -129,21 +129,25 @@ pub(super) fn find(
 fn recover(
     config: &NodeConfig,
     engine: &mut FjallEngine,
-    asker: &Joiner,
+    joiner: &Joiner,
     record: &MembershipFile,
-) -> Result<Beginning, ServeError> {
+) -> Result<Bootstrap, ServeError> {
     let dir = &config.data_dir;
     tracing::warn!(dir = %dir.display(), "the data directory has no store, although this node is a \
         member of the cluster: is the volume mounted? The node is rebuilt from the other members");
-    let mut through = asker.through.clone();
-    through.extend(record.addresses().filter(|at| !asker.through.contains(at)));
-    let asker = Joiner {
-        credentials: asker.credentials.clone(),
-        me: asker.me.clone(),
-        through,
+    let mut seed_addresses = joiner.seed_addresses.clone();
+    seed_addresses.extend(
+        record
+            .addresses()
+            .filter(|at| !joiner.seed_addresses.contains(at)),
+    );
+    let joiner = Joiner {
+        credentials: joiner.credentials.clone(),
+        me: joiner.me.clone(),
+        seed_addresses,
         cut: Cut::of(config),
     };
-    match asker.ask_all(true) {
+    match joiner.ask_all(true) {
         Ok(welcome) => joined(config, engine, welcome),
         Err(ServeError::NotJoined { problems }) => Err(ServeError::NoData {
             dir: dir.clone(),
@@ -158,29 +162,29 @@ fn joined(
     config: &NodeConfig,
     engine: &mut FjallEngine,
     welcome: Welcome,
-) -> Result<Beginning, ServeError> {
+) -> Result<Bootstrap, ServeError> {
     let strange = |error: &dyn std::fmt::Display| ServeError::NotJoined {
         problems: vec![format!("the answer is invalid: {error}")],
     };
     let founding = Ring::from_bytes(&welcome.ring).map_err(|error| strange(&error))?;
     let cluster_config =
         ClusterConfig::from_bytes(&welcome.config).map_err(|error| strange(&error))?;
-    let beginning = Beginning {
+    let bootstrap = Bootstrap {
         founding,
         cluster_name: welcome.cluster_name,
         stored: false,
     };
-    let mut writes = beginning.writes();
+    let mut writes = bootstrap.writes();
     writes.push(put(META_MEMBERS_KEY, welcome.members));
-    if cluster_config.epoch != beginning.founding.epoch() {
+    if cluster_config.epoch != bootstrap.founding.epoch() {
         writes.push(put(META_CONFIG_KEY, welcome.config));
     }
     engine
         .commit(&writes, Persist::Now)
         .map_err(|error| ServeError::store(&config.data_dir, &error))?;
-    Ok(Beginning {
+    Ok(Bootstrap {
         stored: true,
-        ..beginning
+        ..bootstrap
     })
 }
 
@@ -233,9 +237,9 @@ fn listed(
     config: &NodeConfig,
     engine: &FjallEngine,
     cluster: u128,
-) -> Result<Beginning, ServeError> {
+) -> Result<Bootstrap, ServeError> {
     let founding = founding_ring(config, cluster)?;
-    let beginning = |founding, stored| Beginning {
+    let bootstrap = |founding, stored| Bootstrap {
         founding,
         cluster_name: config.cluster.name.clone(),
         stored,
@@ -244,11 +248,11 @@ fn listed(
     // `members` then lists only the founders, so it is not compared with the ring.
     let changed = read(config, engine, META_CONFIG_KEY)?.is_some();
     let Some(ring) = stored_ring(config, engine)?.filter(|_| !changed) else {
-        return Ok(beginning(founding, changed));
+        return Ok(bootstrap(founding, changed));
     };
     if ring.seed() != founding.seed() {
         // The data directory belongs to another cluster, and `identity::start` will refuse it.
-        return Ok(beginning(founding, true));
+        return Ok(bootstrap(founding, true));
     }
     let mut differences = Vec::new();
     if ring.partitions() != founding.partitions() {
@@ -272,7 +276,7 @@ fn listed(
         }
     }
     if differences.is_empty() {
-        Ok(beginning(ring, true))
+        Ok(bootstrap(ring, true))
     } else {
         Err(ServeError::OtherRing {
             dir: config.data_dir.clone(),
