@@ -3,7 +3,6 @@
 pub(crate) mod expiry;
 pub(crate) mod gc;
 pub(crate) mod hints;
-pub(crate) mod indexes;
 pub(crate) mod lifecycle;
 pub(crate) mod rebalance;
 pub(crate) mod recover;

@@ -26,7 +26,6 @@ use crate::{
     maintain::{
         gc::TombstoneGc,
         hints::Hints,
-        indexes::Indexes,
         lifecycle::{directory::Directory, gc_epochs::restore_away},
         rebalance::change::RingChange,
         recover::{DamageTotals, recover},
@@ -34,10 +33,11 @@ use crate::{
     },
     message::{ClientProtocol, Message, Principal, maintenance::ScrubProgress},
     node::parts::Parts,
-    runtime::{context::Shared, operation::Operations},
+    runtime::{context::Shared, derived::MaintenanceSchedule, operation::Operations},
     serve::{
         begin::{admit, pace, refusal},
         feed::{log::Logs, serve::Feeds},
+        indexes::Indexes,
         put::forward::ForwardDedup,
         range::{local_scan::LocalScans, serve::RowScans},
     },
@@ -74,7 +74,10 @@ impl Node {
             operations: Operations::default(),
             listings: LocalScans::default(),
             rows: RowScans::default(),
-            indexes: Indexes::new(stored.indexes.as_ref(), now.mono),
+            indexes: Indexes::new(stored.indexes.as_ref()),
+            derived_schedule: MaintenanceSchedule::default(),
+            #[cfg(test)]
+            test_table: None,
             feeds: Feeds::new(Logs::new(
                 &shared.cluster,
                 identity.starts,
@@ -94,6 +97,7 @@ impl Node {
             failed: false,
         };
         let mut node = Self { shared, parts };
+        node.parts.derived().configure(&node.shared.cx());
         if let Some(why) = unfinished {
             node.parts
                 .directory
@@ -185,10 +189,7 @@ impl Node {
             }
             Completion::Written { ticket, durable } => match self.shared.out.was_written(ticket) {
                 Some(then) => self.parts.written(&mut self.shared, ticket, then),
-                None => {
-                    self.parts.feeds.logs.ended(ticket);
-                    self.shared.replica.handle_written(ticket, durable);
-                }
+                None => self.shared.replica.handle_written(ticket, durable),
             },
             Completion::Full { ticket } => {
                 self.shared.out.event(Event::Refused {
@@ -207,14 +208,12 @@ impl Node {
                     Some(Continuation::Stamps) => {
                         self.shared.clock.written(ticket, false);
                     }
-                    Some(Continuation::Saved) => self.parts.sync.saved(false),
-                    Some(Continuation::Indexed) => self.parts.indexes.written(cx, ticket, false),
-                    Some(Continuation::Trimmed) => {
-                        self.parts.feeds.logs.written(now.mono, ticket, false)
-                    }
+                    Some(Continuation::Derived) => self.parts.derived().refused(cx, ticket),
                     Some(_) => {}
                     None => {
-                        self.parts.feeds.logs.ended(ticket);
+                        for _ in cx.replica.record_writes(ticket) {
+                            self.parts.derived().finished(cx, None);
+                        }
                         self.shared.replica.handle_full(ticket);
                     }
                 }
@@ -265,8 +264,8 @@ impl Node {
     /// The queues are not merged, because they have priorities. After each item the loop starts
     /// again with the first queue:
     ///
-    /// 1. Changes of records update the Merkle tree first, because
-    /// 2. each store command of the replica carries the new hash of its leaf.
+    /// 1. Changes of records update the derived tables first, because
+    /// 2. each store command of the replica carries their new rows, such as the sum of its Merkle leaf.
     /// 3. Urgent events, such as the start of a quarantine, must take effect before any result is
     ///    acknowledged.
     /// 4. Results of replica jobs become answers to peers, or
@@ -292,16 +291,17 @@ impl Node {
                         .feeds
                         .watchers
                         .changed(&mut self.shared.cx(), &change);
-                    self.parts.sync.changed(&self.shared.cx(), change);
+                    self.parts.sync.changed(&change);
+                    self.parts
+                        .derived()
+                        .finished(&self.shared.cx(), Some(&change));
                 }
             }
             while let Some(mut command) = self.shared.replica.poll_command() {
                 if let Command::Write { ticket, writes } = &mut command {
-                    self.parts.sync.writing(&self.shared.cx(), *ticket, writes);
                     self.parts
-                        .feeds
-                        .logs
-                        .writing(&self.shared.cx(), *ticket, writes);
+                        .derived()
+                        .stage(&mut self.shared.cx(), *ticket, writes);
                 }
                 self.shared.out.push(Output::Store(command));
             }

@@ -41,7 +41,7 @@ use bytes::Bytes;
 use rustc_hash::FxBuildHasher;
 use smallvec::SmallVec;
 
-use quorate_wire::{BucketInfo, Limit};
+use quorate_wire::Limit;
 
 use self::{
     cache::RecordCache,
@@ -59,7 +59,7 @@ use crate::{
         versions::{Dot, Minter, counter::Answer},
     },
     storage::{
-        BucketId, Command, RecordKey, Ticket, Unreadable, Write,
+        Command, RecordKey, Ticket, Unreadable, Write,
         format::Record,
         gc_epochs::{GcEpochs, slot_of},
         identity::{Identity, state::Lifecycle},
@@ -75,7 +75,7 @@ pub(crate) use self::{
     hints::HintSum,
     job::{
         Caller, Done, FoldVote, GcRequest, Intent, Job, Merge, Omissions, OpHandle, RecordChange,
-        Refusal,
+        RecordWrite, Refusal,
     },
     location::Location,
     vote::{Agreed, Proposal, Voted},
@@ -110,8 +110,6 @@ pub(crate) struct Replica {
     hints: HintIndex,
     /// Where each bucket may have records.
     pub(crate) occupancy: Occupancy,
-    /// The buckets that have indexes.
-    indexed: BTreeMap<BucketId, Arc<BucketInfo>>,
     /// The increments that this process has coordinated and not acknowledged. Their retries may come late,
     /// so they must become duplicates when they leave the list of their share.
     unanswered: BTreeMap<Dot, Answer>,
@@ -125,6 +123,8 @@ pub(crate) struct Replica {
     /// The store commands in progress, by command id: their purpose, record, and size in bytes.
     #[expect(clippy::disallowed_types, reason = "it is never iterated")]
     tickets: std::collections::HashMap<Ticket, (StoreWork, Location, usize), FxBuildHasher>,
+    /// The last write that the store has completed or refused.
+    last_ended: Ticket,
     store_bytes: usize,
     /// Total bytes of the values from other nodes that are queued behind disk reads, over all keys.
     /// Without a limit, a slow disk would fill the memory.
@@ -157,13 +157,13 @@ impl Replica {
             cache: RecordCache::new(limits.recent_bytes_max),
             hints: HintIndex::new(limits),
             occupancy: Occupancy::default(),
-            indexed: BTreeMap::new(),
             unanswered: BTreeMap::new(),
             counter_listed: limits.counter_listed,
             counter_shards_max: limits.counter_shards_max,
             fallback_shards: FallbackShards::new(limits.hints_max),
             writing: BTreeMap::new(),
             tickets: <_>::default(),
+            last_ended: Ticket(0),
             store_bytes: 0,
             queued_bytes: 0,
             commands: VecDeque::new(),
@@ -251,14 +251,6 @@ impl Replica {
             .map(|(location, entry)| (&location.key, &entry.durable))
     }
 
-    /// Returns the Merkle leaf of the record that the store command `ticket` writes. Returns `None` for
-    /// hints, and for the node's own metadata.
-    pub(crate) fn leaf_of_write(&self, ticket: Ticket) -> Option<u32> {
-        let (pending, location, _) = self.tickets.get(&ticket)?;
-        let is_record = *pending == StoreWork::Key && !location.is_hint();
-        is_record.then(|| leaf_of(location.key.token))
-    }
-
     /// True if the store may already show a state of this key that the node does not know to be durable.
     pub(crate) fn is_storing(&self, key: &RecordKey) -> bool {
         let entry = self.entries.get(&key.into());
@@ -270,34 +262,32 @@ impl Replica {
         self.writing.contains_key(&leaf)
     }
 
-    /// Returns the key, the durable state and the new state of the record that the store command `ticket`
-    /// writes. `None` if another record of its Merkle leaf is being written too.
-    pub(crate) fn lone_write(&self, ticket: Ticket) -> Option<(&RecordKey, &Held, &Held)> {
-        let (_, location, _) = self.tickets.get(&ticket)?;
-        let entry = self.entries.get(location)?;
-        let write = entry.writes.iter().find(|write| write.ticket == ticket)?;
-        let is_alone = self.writing.get(&leaf_of(location.key.token)) == Some(&entry.writes.len());
-        is_alone.then_some((&location.key, &entry.durable, &write.state))
+    /// Returns this node's own records that the store command `ticket` writes. Hints are not among them.
+    pub(crate) fn record_writes(&self, ticket: Ticket) -> impl Iterator<Item = RecordWrite<'_>> {
+        let locations = self.tickets.get(&ticket).into_iter();
+        locations.filter_map(move |(_, location, _)| {
+            let entry = self.entries.get(location).filter(|_| !location.is_hint())?;
+            let at = entry
+                .writes
+                .iter()
+                .rposition(|write| write.ticket == ticket)?;
+            let writes_in_leaf = self.writing.get(&leaf_of(location.key.token));
+            Some(RecordWrite {
+                key: &location.key,
+                new: &entry.writes[at].state,
+                durable: &entry.durable,
+                is_alone_in_leaf: writes_in_leaf == Some(&entry.writes.len()),
+                pending: &entry.writes[..at],
+            })
+        })
     }
 
-    /// Returns the key and the new state of the record that the store command `ticket` writes, and all states
-    /// that the disk may hold before it. `None` for hints, and for the node's own metadata.
-    pub(crate) fn states_of_write(
-        &self,
-        ticket: Ticket,
-    ) -> Option<(&RecordKey, &Held, impl Iterator<Item = &Held>)> {
-        let (_, location, _) = self.tickets.get(&ticket)?;
-        let entry = self.entries.get(location).filter(|_| !location.is_hint())?;
-        let at = entry
-            .writes
-            .iter()
-            .position(|write| write.ticket == ticket)?;
-        let earlier = entry.writes[..at].iter().map(|write| &write.state);
-        Some((
-            &location.key,
-            &entry.writes[at].state,
-            earlier.chain([&entry.durable]),
-        ))
+    /// Counts the derived rows in the store command `ticket` towards the limit of the store's queue.
+    pub(crate) fn count_derived_bytes(&mut self, ticket: Ticket, bytes: usize) {
+        if let Some((_, _, size)) = self.tickets.get_mut(&ticket) {
+            *size += bytes;
+            self.store_bytes += bytes;
+        }
     }
 
     /// Decodes bytes that were read from the store. Reuses the cached record if it has the same
@@ -468,79 +458,61 @@ impl Replica {
         true
     }
 
-    /// Handles a write that the store has completed. Returns false if the replica did not issue the
-    /// store command `ticket`.
-    pub(crate) fn handle_written(&mut self, ticket: Ticket, durable: bool) -> bool {
-        let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
-            return false;
-        };
-        self.store_bytes -= bytes;
-        self.ended(pending, &location, bytes);
-        match pending {
-            StoreWork::Lease { uuid, end } => self.lease_stored(uuid, end),
-            StoreWork::Key => {
-                let Some(mut entry) = self.entries.remove(&location) else {
-                    return true;
-                };
-                // Each write leaves the whole record on disk, so this write also completes all earlier
-                // writes of the key.
-                let at = entry.writes.iter().position(|w| w.ticket == ticket);
-                let count = at.map_or(entry.writes.len(), |at| at + 1);
-                for write in entry.writes.drain(..count) {
-                    let new = write.state;
-                    self.hints.written(&location, &new);
-                    let old = std::mem::replace(&mut entry.durable, new.clone());
-                    let changed = location.clone();
-                    self.changes.push_back(RecordChange {
-                        location: changed,
-                        old,
-                        new,
-                    });
-                    for (caller, voted) in write.callers {
-                        let done = voted.map_or(Done::Stored { durable }, Done::voted);
-                        self.done.push_back((caller, location.clone(), done));
-                    }
+    /// Handles a write of the replica that the store has completed.
+    pub(crate) fn handle_written(&mut self, ticket: Ticket, durable: bool) {
+        match self.ended(ticket) {
+            (StoreWork::Lease { uuid, end }, _) => self.lease_stored(uuid, end),
+            (StoreWork::Key, location) => {
+                let (mut entry, write) = self.take_write(&location, ticket);
+                let new = write.state;
+                self.hints.written(&location, &new);
+                let old = std::mem::replace(&mut entry.durable, new.clone());
+                self.changes.push_back(RecordChange {
+                    location: location.clone(),
+                    old,
+                    new,
+                });
+                for (caller, voted) in write.callers {
+                    let done = voted.map_or(Done::Stored { durable }, Done::voted);
+                    self.done.push_back((caller, location.clone(), done));
                 }
                 self.put_back(location, entry);
             }
         }
-        true
     }
 
-    /// Handles a write that the store refused because the disk is full; nothing of it was applied.
-    /// Returns false if the replica did not issue the store command `ticket`.
+    /// Handles a write of the replica that a full disk has refused; nothing of it was applied.
     ///
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
-    pub(crate) fn handle_full(&mut self, ticket: Ticket) -> bool {
-        let Some((pending, location, bytes)) = self.tickets.remove(&ticket) else {
-            return false;
-        };
-        self.store_bytes -= bytes;
-        self.ended(pending, &location, bytes);
+    pub(crate) fn handle_full(&mut self, ticket: Ticket) {
         self.renew_epochs();
-        if matches!(pending, StoreWork::Lease { .. }) {
-            self.extending = false;
-        }
-        let Some(mut entry) = self.entries.remove(&location) else {
-            return true;
-        };
-        if let Some(at) = entry.writes.iter().position(|w| w.ticket == ticket) {
-            let refused = entry.writes.remove(at);
-            if entry.writes.is_empty() {
-                entry.latest = entry.durable.clone();
-            }
-            for (caller, _) in refused.callers {
-                self.refuse(caller, location.clone(), Limit::DiskFull);
+        match self.ended(ticket) {
+            (StoreWork::Lease { .. }, _) => self.extending = false,
+            (StoreWork::Key, location) => {
+                let (mut entry, refused) = self.take_write(&location, ticket);
+                if entry.writes.is_empty() {
+                    entry.latest = entry.durable.clone();
+                }
+                for (caller, _) in refused.callers {
+                    self.refuse(caller, location.clone(), Limit::DiskFull);
+                }
+                self.put_back(location, entry);
             }
         }
-        self.put_back(location, entry);
-        true
     }
 
-    /// Stops counting a write that the store has completed or refused.
-    fn ended(&mut self, work: StoreWork, location: &Location, bytes: usize) {
-        self.hints.ended(location, bytes);
+    /// Stops counting a write that the store has completed or refused, and returns what it was for.
+    fn ended(&mut self, ticket: Ticket) -> (StoreWork, Location) {
+        // The head of a feed's log and the build of an index rely on the order across keys.
+        assert!(self.last_ended < ticket, "writes complete in order");
+        self.last_ended = ticket;
+        let (work, location, bytes) = self
+            .tickets
+            .remove(&ticket)
+            .expect("only issued writes complete");
+        self.store_bytes -= bytes;
+        self.hints.ended(&location, bytes);
         if work == StoreWork::Key
             && !location.is_hint()
             && let Entry::Occupied(mut count) = self.writing.entry(leaf_of(location.key.token))
@@ -550,6 +522,25 @@ impl Replica {
                 count.remove();
             }
         }
+        (work, location)
+    }
+
+    /// Takes a key out of the active ones, and its oldest write out of the key.
+    fn take_write(
+        &mut self,
+        location: &Location,
+        ticket: Ticket,
+    ) -> (Box<ActiveKey>, WriteInFlight) {
+        let mut entry = self
+            .entries
+            .remove(location)
+            .expect("a key is active until its writes end");
+        let write = entry.writes.remove(0);
+        assert_eq!(
+            write.ticket, ticket,
+            "the writes of a key complete in order"
+        );
+        (entry, write)
     }
 
     /// Puts `entry` back among the active keys if it still has jobs or writes in progress. Otherwise
@@ -697,9 +688,9 @@ impl Replica {
                 }
             },
             Job::Fold(base) => self.fold(entry, location, caller, *base),
-            Job::Unindex(stale) => {
+            Job::Unindex(stale, indexes) => {
                 if is_idle {
-                    self.unindex(tickets, entry, location, stale);
+                    self.unindex(tickets, entry, location, stale, &indexes);
                 }
                 Waits::No
             }
@@ -754,7 +745,6 @@ impl Replica {
             self.damages.recovered(location);
         }
         if !location.is_hint() {
-            self.write_entries(entry, location, &mut writes);
             self.occupancy.insert(&location.key);
             *self.writing.entry(leaf_of(location.key.token)).or_default() += 1;
         }

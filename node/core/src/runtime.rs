@@ -2,6 +2,7 @@
 //! background work.
 
 pub(crate) mod context;
+pub(crate) mod derived;
 pub(crate) mod gather;
 pub mod governor;
 pub(crate) mod operation;

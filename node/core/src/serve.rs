@@ -4,6 +4,7 @@ pub(crate) mod admin;
 pub(crate) mod begin;
 pub(crate) mod feed;
 pub(crate) mod get;
+pub(crate) mod indexes;
 pub(crate) mod peers;
 pub(crate) mod put;
 pub(crate) mod range;

@@ -12,6 +12,7 @@ pub mod gap;
 pub mod gc_epochs;
 pub mod identity;
 pub mod index;
+pub mod json;
 pub mod pieces;
 pub mod quarantine;
 pub(crate) mod ring;

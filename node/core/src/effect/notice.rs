@@ -10,7 +10,7 @@ use crate::{
     message::{RpcId, feed::FeedMessage, query::RowsAnswer},
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{Done, OpHandle, Stored},
-    storage::{RecordKey, Unreadable},
+    storage::{RecordKey, Unreadable, Write, gap::Loss},
 };
 
 /// The result of a read, for the operation that needs it.
@@ -82,6 +82,9 @@ pub(crate) enum InternalEvent {
     QuarantineBegan,
     /// The quarantine has moved all outdated records away.
     QuarantineEnded,
+    /// This batch deletes the store's marker of a loss. The node completes it for the derived tables, and
+    /// stores it.
+    LossEnding(Loss, Vec<Write>),
     /// Paxos must run again for this strongly consistent key: its value has expired, or a proposer has died.
     Unsettled(RecordKey),
 }

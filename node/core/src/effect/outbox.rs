@@ -36,12 +36,10 @@ pub(crate) enum Purpose {
     Listing,
     /// To answer a query.
     Query,
-    /// To build an index, or to delete the entries of a dropped one.
-    Indexes,
+    /// To maintain a derived table.
+    Derived,
     /// To answer a request for a log and a listing.
     Feed,
-    /// To measure or trim the logs.
-    Trim,
     /// To send a range of records to its new owner.
     Transfer,
     /// To find out which records of a transfer this node already holds, so that the source can skip
@@ -78,12 +76,8 @@ pub(crate) enum Continuation {
     Discarded(NodeId, RpcId, u64),
     /// Let the hybrid clock issue last-write-wins timestamps up to the bound that was just stored.
     Stamps,
-    /// Tell anti-entropy that its batch of Merkle leaf hashes is on disk.
-    Saved,
-    /// Go on building or sweeping the indexes.
-    Indexed,
-    /// Go on trimming the logs.
-    Trimmed,
+    /// Go on with the maintenance of a derived table.
+    Derived,
     Nothing,
 }
 

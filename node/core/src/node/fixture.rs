@@ -490,12 +490,15 @@ impl Fixture {
                 }
                 done
             }
-            Command::Write { ticket, .. } if self.is_disk_full => Completion::Full { ticket },
             Command::Write { ticket, writes } => {
-                self.write(writes);
-                let done = Completion::Written {
-                    ticket,
-                    durable: true,
+                let done = if self.is_disk_full {
+                    Completion::Full { ticket }
+                } else {
+                    self.write(writes);
+                    Completion::Written {
+                        ticket,
+                        durable: true,
+                    }
                 };
                 if let Some(held) = &mut self.held {
                     return held.push_back(done);

@@ -22,7 +22,6 @@ use crate::{
     maintain::{
         gc::{TombstoneGc, queue::Queue},
         hints::{Hints, receive::answer_holder},
-        indexes::{self, Indexes},
         lifecycle::{
             directory::Directory,
             gc_epochs::{gc_epoch_stored, store_gc_epoch},
@@ -45,17 +44,22 @@ use crate::{
     replica::{Caller, Done, Location},
     runtime::{
         context::{Cx, Origin, Shared},
+        derived::{Derived, DerivedTables, MaintenanceSchedule},
         operation::{Flow, Operations},
     },
     serve::{
         begin::{begin, begin_forwarded},
         feed::serve::Feeds,
+        indexes::Indexes,
         peers::{self, ask_again},
         put::{self, forward::ForwardDedup},
         range::{local_scan::LocalScans, serve::RowScans},
         strong,
     },
-    storage::{Ticket, Unreadable, gap::Gap},
+    storage::{
+        Ticket, Unreadable,
+        gap::{Gap, Loss},
+    },
 };
 
 /// The components (parts) of a node: state machines that never change each other's state.
@@ -65,6 +69,9 @@ pub(crate) struct Parts {
     pub(crate) listings: LocalScans,
     pub(crate) rows: RowScans,
     pub(crate) indexes: Indexes,
+    pub(crate) derived_schedule: MaintenanceSchedule,
+    #[cfg(test)]
+    pub(crate) test_table: Option<Box<dyn Derived>>,
     pub(crate) feeds: Feeds,
     pub(crate) forward_dedup: ForwardDedup,
     pub(crate) hints: Hints,
@@ -85,6 +92,22 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
+    /// The list of derived tables.
+    pub(crate) fn derived(&mut self) -> DerivedTables<'_> {
+        let tables: [&mut dyn Derived; _] = [
+            &mut self.sync.forest,
+            &mut self.indexes,
+            &mut self.feeds.logs,
+        ];
+        let tables = tables.into_iter();
+        #[cfg(test)]
+        let tables = tables.chain(self.test_table.as_deref_mut().map(|table| table as _));
+        DerivedTables {
+            tables: tables.collect(),
+            schedule: &mut self.derived_schedule,
+        }
+    }
+
     /// Routes a client's request to the component that serves it.
     pub(crate) fn begin(
         &mut self,
@@ -335,9 +358,7 @@ impl Parts {
                 // refetched.
                 shared.replica.forget_cached();
                 shared.replica.restore_pieces(shared.out.tickets());
-                self.sync.lost(gap);
-                self.indexes.lost(shared.cluster.now.mono);
-                self.feeds.logs.lost(&mut shared.cx());
+                self.derived().invalidate(&shared.cx(), Loss::Gap(gap));
                 self.damage_totals.found += 1;
             }
         }
@@ -383,9 +404,7 @@ impl Parts {
                 self.damage_totals.repaired += 1;
                 shared.out.event(Event::Refilled);
             }
-            Continuation::Saved => self.sync.saved(true),
-            Continuation::Indexed => self.indexes.written(cx, ticket, true),
-            Continuation::Trimmed => self.feeds.logs.written(cx.now.mono, ticket, true),
+            Continuation::Derived => self.derived().written(cx, ticket),
             Continuation::Nothing => {}
         }
     }
@@ -413,9 +432,8 @@ impl Parts {
             Some(Purpose::Inspection) => self.inspections.scanned(cx, ticket, &page, more),
             Some(Purpose::Listing) => self.listings.scanned(cx, ticket, page, more),
             Some(Purpose::Query) => self.rows.scanned(cx, &self.indexes, ticket, page, more),
-            Some(Purpose::Indexes) => self.indexes.scanned(cx, ticket, &page, more),
+            Some(Purpose::Derived) => self.derived().scanned(cx, ticket, &page, more),
             Some(Purpose::Feed) => self.feeds.scanned(cx, ticket, &page, more),
-            Some(Purpose::Trim) => self.feeds.logs.scanned(cx, ticket, &page, more),
             Some(Purpose::Transfer) => self.rebalance.scanned(cx, ticket, page, more),
             Some(Purpose::Comparison(key)) => self.operations.notice(cx, key, Notice::Page(page)),
             Some(Purpose::Cleanup) => {
@@ -436,16 +454,13 @@ impl Parts {
         }
         // Switch the ring and the buckets first, because every later step reads them. Then update the hybrid
         // clock: its peers may have changed, and a new last-write-wins bucket may need timestamps.
-        let indexes = indexes::ids(&shared.cluster);
         let before = shared.cluster.adopt(config);
         let catalogue = &shared.cluster.catalogue;
-        shared.replica.set_indexed(shared.cluster.indexed());
         shared
             .replica
             .occupancy
             .forget(|bucket| catalogue.is_dropped(bucket));
-        self.indexes.changed(&shared.cluster, &indexes);
-        self.feeds.logs.adopted(&shared.cluster);
+        self.derived().configure(&shared.cx());
         shared.cx().expect_clocks();
         shared.cx().lease_stamps();
         // Mark the peers' writes in progress as begun under the old ring, before any new write is
@@ -540,13 +555,20 @@ impl Parts {
                     operations.settle(pull, Flow::Over);
                 }
             }
+            InternalEvent::LossEnding(loss, mut batch) => {
+                self.derived().invalidate_on_disk(loss, &mut batch);
+                let then = match loss {
+                    Loss::Gap(gap) => Continuation::Refilled(gap),
+                    Loss::Quarantine => Continuation::Quarantine,
+                };
+                shared.out.persist(batch, then);
+            }
             InternalEvent::QuarantineEnded => {
                 // Discard the Merkle trees and all other state derived from the quarantined
                 // records, before the node serves again.
                 self.sync = AntiEntropy::new(&shared.cluster);
                 self.gc.candidates = Queue::default();
-                self.indexes.lost(now);
-                self.feeds.logs.begin_anew(&mut shared.cx());
+                self.derived().invalidate(&shared.cx(), Loss::Quarantine);
                 self.hints.forget_all(now);
                 self.refresh(shared, 0..=u8::MAX);
                 self.directory.update_lifecycle(&mut shared.cx());

@@ -53,12 +53,8 @@ const TIMERS: &[Timer] = &[
         },
     },
     Timer {
-        deadline: |parts, shared| unless_quarantining(shared, parts.indexes.next_timeout()?),
-        fire: |parts, shared| parts.indexes.timeout(&mut shared.cx()),
-    },
-    Timer {
-        deadline: |parts, shared| unless_quarantining(shared, parts.feeds.logs.next_timeout()?),
-        fire: |parts, shared| parts.feeds.logs.timeout(&mut shared.cx()),
+        deadline: |parts, _| parts.derived_schedule.next_timeout(),
+        fire: |parts, shared| parts.derived().timeout(&mut shared.cx()),
     },
     Timer {
         deadline: |parts, shared| unless_quarantining(shared, parts.gc.next_timeout()),

@@ -16,7 +16,6 @@ use crate::{
     maintain::{
         gc::TombstoneGc,
         hints::Hints,
-        indexes::Indexes,
         lifecycle::directory::Directory,
         rebalance::change::RingChange,
         recover::DamageTotals,
@@ -31,6 +30,7 @@ use crate::{
     serve::{
         admin::status,
         feed::serve::Feeds,
+        indexes::Indexes,
         range::{local_scan::LocalScans, serve::RowScans},
     },
     storage::{RecordKey, identity::state::Lifecycle},

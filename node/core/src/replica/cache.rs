@@ -40,14 +40,17 @@ struct CachedRecord {
     key: RecordKey,
     /// None if the record was removed from the cache. The entry stays until CLOCK eviction reaches it.
     stored: Option<Arc<Stored>>,
+    /// The memory of `stored` when it was cached. A record grows when its index entries are computed.
+    stored_bytes: usize,
     used: bool,
 }
 
 impl CachedRecord {
-    fn new(location: &Location, stored: Option<Arc<Stored>>) -> Self {
+    fn empty(location: &Location) -> Self {
         Self {
             key: location.key.detached(),
-            stored,
+            stored: None,
+            stored_bytes: 0,
             used: false,
         }
     }
@@ -113,24 +116,25 @@ impl RecordCache {
 
     /// Caches a record, and replaces the previous one at that location.
     pub(super) fn keep(&mut self, location: &Location, stored: &Arc<Stored>) {
-        let stored = Some(Arc::clone(stored));
-        let size = size(&location.key, stored.as_ref());
+        let stored_bytes = stored.memory_bytes();
+        let size = size(&location.key, stored_bytes);
         if size * SHARE > self.bytes_max {
             return self.forget(location);
         }
         let cache_key = cache_key(location);
-        if let Some(kept) = self.records.get_mut(&cache_key) {
-            self.bytes -= self::size(&kept.key, kept.stored.as_ref());
-            if kept.is_at(location) {
-                kept.stored = stored;
-            } else {
-                *kept = CachedRecord::new(location, stored);
-            }
-        } else {
-            self.records
-                .insert(cache_key, CachedRecord::new(location, stored));
-            self.hand.push_back(cache_key);
+        let kept = self
+            .records
+            .entry(cache_key)
+            .and_modify(|kept| self.bytes -= self::size(&kept.key, kept.stored_bytes))
+            .or_insert_with(|| {
+                self.hand.push_back(cache_key);
+                CachedRecord::empty(location)
+            });
+        if !kept.is_at(location) {
+            *kept = CachedRecord::empty(location);
         }
+        kept.stored = Some(Arc::clone(stored));
+        kept.stored_bytes = stored_bytes;
         self.bytes += size;
         while self.bytes > self.bytes_max {
             self.pass();
@@ -140,7 +144,8 @@ impl RecordCache {
     /// Removes a record from the cache.
     pub(super) fn forget(&mut self, location: &Location) {
         if let Some(kept) = self.kept(location) {
-            let gone = kept.stored.take().map_or(0, |stored| stored.bytes.len());
+            kept.stored = None;
+            let gone = std::mem::take(&mut kept.stored_bytes);
             self.bytes -= gone;
         }
     }
@@ -152,13 +157,13 @@ impl RecordCache {
         if std::mem::take(&mut kept.used) {
             self.hand.push_back(cache_key);
         } else if let Some(gone) = self.records.remove(&cache_key) {
-            self.bytes -= size(&gone.key, gone.stored.as_ref());
+            self.bytes -= size(&gone.key, gone.stored_bytes);
         }
     }
 }
 
-fn size(key: &RecordKey, stored: Option<&Arc<Stored>>) -> usize {
-    RECORD_BYTES + key.key.len() + stored.map_or(0, |stored| stored.bytes.len())
+const fn size(key: &RecordKey, stored_bytes: usize) -> usize {
+    RECORD_BYTES + key.key.len() + stored_bytes
 }
 
 #[cfg(test)]

@@ -1,67 +1,81 @@
-//! Keeps the entries of secondary indexes in step with the records, in the records' own batches.
+//! The index entries of a record in memory.
+//!
+//! A write needs the entries of its new state, and of each state that it may replace. So a record keeps its
+//! entries, and hands those of an unchanged value on to its successor: a value is parsed once for as long as
+//! its key is active or cached.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{borrow::Cow, collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
-use quorate_wire::BucketInfo;
+use quorate_wire::IndexInfo;
 
-use super::{Replica, held::Held, job::ActiveKey, location::Location};
-use crate::storage::{BucketId, Write, index};
+use super::{
+    Replica,
+    held::{Held, IndexEntries, Stored},
+    job::ActiveKey,
+    location::Location,
+};
+use crate::storage::{RecordKey, index};
+
+impl Held {
+    /// Returns the entries of all values, expired ones included. A value that `previous`, an earlier state of
+    /// the key, has too is not parsed again.
+    pub(crate) fn index_entries(
+        &self,
+        key: &RecordKey,
+        indexes: &Arc<[IndexInfo]>,
+        previous: Option<&Self>,
+    ) -> BTreeSet<Bytes> {
+        let Self::Present(stored) = self else {
+            return BTreeSet::new();
+        };
+        let compute = || {
+            let entries_of = |value: &Bytes| {
+                let known = previous.and_then(|previous| previous.known_entries(indexes, value));
+                known.unwrap_or_else(|| index::entries(indexes, key, value))
+            };
+            IndexEntries {
+                indexes: Arc::clone(indexes),
+                by_value: values(stored).map(entries_of).collect(),
+            }
+        };
+        let mut entries = Cow::Borrowed(stored.index_entries.get_or_init(compute));
+        if entries.indexes != *indexes {
+            entries = Cow::Owned(compute());
+        }
+        entries.by_value.iter().flatten().cloned().collect()
+    }
+
+    fn known_entries(&self, indexes: &Arc<[IndexInfo]>, value: &Bytes) -> Option<Vec<Bytes>> {
+        let Self::Present(stored) = self else {
+            return None;
+        };
+        let known = stored
+            .index_entries
+            .get()
+            .filter(|known| known.indexes == *indexes)?;
+        let position = values(stored).position(|own| own == value)?;
+        Some(known.by_value[position].clone())
+    }
+}
+
+fn values(stored: &Stored) -> impl Iterator<Item = &Bytes> {
+    let siblings = stored.record.version_set.siblings();
+    siblings.filter_map(|(_, sibling)| sibling.value.as_ref())
+}
 
 impl Replica {
-    /// Sets the indexes whose entries all later writes keep.
-    pub(crate) fn set_indexed(&mut self, indexed: BTreeMap<BucketId, Arc<BucketInfo>>) {
-        self.indexed = indexed;
-    }
-
-    fn entries_of(&self, location: &Location, held: &Held) -> BTreeSet<Bytes> {
-        let bucket = self.indexed.get(&location.key.bucket);
-        match bucket.zip(held.version_set()) {
-            Some((bucket, state)) if !location.is_hint() => {
-                index::entries(&bucket.indexes, &location.key, state)
-            }
-            Some(_) | None => BTreeSet::new(),
-        }
-    }
-
-    /// Adds the writes of entries to the batch that stores a key's latest state.
-    ///
-    /// The batch puts all entries of that state, because a full disk may refuse any earlier write. For the
-    /// same reason it deletes the other entries of every state that the disk may hold. A suspect record
-    /// keeps them: they may belong to versions that it has lost.
-    pub(super) fn write_entries(
-        &self,
-        entry: &ActiveKey,
-        location: &Location,
-        writes: &mut Vec<Write>,
-    ) {
-        let new = self.entries_of(location, &entry.latest);
-        let earlier = entry
-            .writes
-            .iter()
-            .map(|write| &write.state)
-            .chain([&entry.durable]);
-        let earlier = earlier.filter(|_| !entry.latest.is_suspect());
-        let old: BTreeSet<Bytes> = earlier
-            .flat_map(|held| self.entries_of(location, held))
-            .collect();
-        writes.extend(old.difference(&new).cloned().map(index::delete));
-        writes.extend(new.into_iter().map(index::put));
-    }
-
-    /// Deletes an entry that a query has found stale, unless this replica's own record has its term.
+    /// Deletes an entry that looks stale, unless this replica's own record has its term.
     pub(super) fn unindex(
         &mut self,
         tickets: &mut u64,
         entry: &mut ActiveKey,
         location: &Location,
         stale: Bytes,
+        indexes: &Arc<[IndexInfo]>,
     ) {
-        if !entry.latest.is_suspect() && !self.entries_of(location, &entry.latest).contains(&stale)
-        {
+        let needed = entry.latest.index_entries(&location.key, indexes, None);
+        if !entry.latest.is_suspect() && !needed.contains(&stale) {
             self.store(
                 tickets,
                 entry,

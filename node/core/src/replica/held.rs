@@ -5,6 +5,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use quorate_wire::IndexInfo;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -23,12 +24,43 @@ pub(crate) struct Stored {
     /// The hash that the record contributes to its Merkle leaf. Computed on first use and cached: it is
     /// needed when the record is written, and again when it is replaced.
     pub(crate) sum: OnceLock<u64>,
+    /// Cached like `sum`, in buckets with indexes.
+    pub(super) index_entries: OnceLock<IndexEntries>,
 }
+
+/// The entries that a record has in these indexes.
+#[derive(Clone, Debug)]
+pub(super) struct IndexEntries {
+    pub(super) indexes: Arc<[IndexInfo]>,
+    /// The entries of each value, in the order of the siblings.
+    pub(super) by_value: Vec<Vec<Bytes>>,
+}
+
+/// Approximate memory of a cached index entry, in addition to its bytes.
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 impl Stored {
     pub(crate) const fn new(record: Record, bytes: Bytes) -> Self {
-        let sum = OnceLock::new();
-        Self { record, bytes, sum }
+        Self {
+            record,
+            bytes,
+            sum: OnceLock::new(),
+            index_entries: OnceLock::new(),
+        }
+    }
+
+    /// Returns the memory of the encoded record, and of the index entries that it has cached so far.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let entries = self
+            .index_entries
+            .get()
+            .into_iter()
+            .flat_map(|all| &all.by_value)
+            .flatten();
+        self.bytes.len()
+            + entries
+                .map(|entry| ENTRY_OVERHEAD_BYTES + entry.len())
+                .sum::<usize>()
     }
 
     /// Returns the hash by which a reader names a record that it has.

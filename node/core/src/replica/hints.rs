@@ -222,7 +222,7 @@ impl HintIndex {
             | Job::Gc(_)
             | Job::VoteOnFold(_)
             | Job::Fold(_)
-            | Job::Unindex(_)
+            | Job::Unindex(..)
             | Job::Remove
             | Job::MergeSynced(_)
             | Job::Expire { .. }

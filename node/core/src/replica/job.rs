@@ -4,6 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid};
+use quorate_wire::IndexInfo;
 use smallvec::SmallVec;
 
 use super::{
@@ -22,7 +23,7 @@ use crate::{
             strong::Round,
         },
     },
-    storage::{Ticket, format::Record, pieces},
+    storage::{RecordKey, Ticket, format::Record, pieces},
 };
 
 /// Identifies an operation that this node coordinates. Its requests to peers carry it in their [`RpcId`].
@@ -38,6 +39,28 @@ impl OpHandle {
     /// Returns the id of the operation's first round of requests.
     pub(crate) const fn rpc(self) -> RpcId {
         RpcId(self.0)
+    }
+}
+
+/// A write of one of this node's own records, on its way to the store.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RecordWrite<'a> {
+    pub(crate) key: &'a RecordKey,
+    /// The state that is written; absent if the record is deleted.
+    pub(crate) new: &'a Held,
+    /// The state after the key's last completed write.
+    pub(crate) durable: &'a Held,
+    /// False if another record of the same Merkle leaf is being written too.
+    pub(crate) is_alone_in_leaf: bool,
+    /// The key's earlier writes that have not completed.
+    pub(super) pending: &'a [WriteInFlight],
+}
+
+impl<'a> RecordWrite<'a> {
+    /// Returns each state that this write may replace on disk, oldest first. There are several, because a full
+    /// disk may refuse any write that has not completed.
+    pub(crate) fn earlier(self) -> impl Iterator<Item = &'a Held> {
+        std::iter::once(self.durable).chain(self.pending.iter().map(|write| &write.state))
     }
 }
 
@@ -178,8 +201,8 @@ pub(crate) enum Job {
     VoteOnFold(Box<FoldVote>),
     /// Gives a counter the base that its owners have agreed on.
     Fold(Box<Base>),
-    /// Deletes this entry of an index, unless the record has its term. There is no result.
-    Unindex(Bytes),
+    /// Deletes this entry, unless the record has it in one of its bucket's indexes. There is no result.
+    Unindex(Bytes, Arc<[IndexInfo]>),
     /// Paxos phase 1 on a strong key: promises to ignore rounds below this one.
     Promise(Round),
     /// Paxos phase 2 on a strong key: accepts a proposed state. The clock is its base, as in [`Merge`]. The
@@ -351,7 +374,7 @@ impl ActiveKey {
             return false;
         }
         match (job, self.latest.version_set()) {
-            (Job::ReadDurable | Job::Unindex(_), _) => true,
+            (Job::ReadDurable | Job::Unindex(..), _) => true,
             (Job::Drop(record), _) => self.latest.bytes() != Some(record),
             (Job::Merge(merge) | Job::MergeSynced(merge), Some(held)) => {
                 held.includes(&merge.incoming)
@@ -442,7 +465,7 @@ impl Job {
             | Self::Recover(..)
             | Self::VoteOnFold(_)
             | Self::Fold(_)
-            | Self::Unindex(_)
+            | Self::Unindex(..)
             | Self::Gc(_) => None,
         }
     }

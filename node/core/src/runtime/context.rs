@@ -112,7 +112,6 @@ impl Shared {
         let identity = options.identity;
         let durable = options.durable_writes;
         let mut replica = Replica::new(identity, durable, &options.limits, gc_epochs);
-        replica.set_indexed(cluster.indexed());
         replica.mint_under_temporary_uuid(NodeUuid::new(rng.random()));
         let mut shared = Self {
             cluster,
@@ -295,6 +294,13 @@ impl Cx<'_> {
         let tickets = self.out.tickets();
         self.replica
             .submit(self.limits, tickets, location, caller, job);
+    }
+
+    /// Deletes an index entry of a record, unless this node's copy of the record has the entry's term.
+    pub(crate) fn unindex(&mut self, key: &RecordKey, entry: Bytes) {
+        let bucket = self.cluster.catalogue.info(key.bucket);
+        let indexes = bucket.map_or(&[][..], |bucket| &bucket.indexes);
+        self.submit_for(Caller::Nobody, key, Job::Unindex(entry, indexes.into()));
     }
 
     /// Whether copies on this node may count towards a quorum.

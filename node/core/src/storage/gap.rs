@@ -5,7 +5,7 @@
 //! every store reports an absent key in it as unreadable. Records that are present are read as usual,
 //! and scans return them.
 //!
-//! Not decided here: when the node deletes the note (`rebalance::refill`).
+//! Not decided here: when the node deletes that marker (`rebalance::refill`).
 
 use bytes::Bytes;
 
@@ -21,6 +21,15 @@ pub struct Gap {
     pub first: u64,
     /// The last token, included.
     pub last: u64,
+}
+
+/// A way in which records leave the store without a write of the replica.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Loss {
+    /// The store has dropped a damaged block. That may have held records of this range, and any derived rows.
+    Gap(Gap),
+    /// A quarantine has set aside all records that have another owner.
+    Quarantine,
 }
 
 impl Gap {

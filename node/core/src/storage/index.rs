@@ -13,7 +13,7 @@
 //! The one invariant: once a node has built an index, it has *at least* the entries of all values that it
 //! stores. It may have more, because a query reads each record that an entry names.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_wire::{IndexInfo, TermKind};
@@ -22,8 +22,9 @@ use serde_json::value::RawValue;
 use super::{
     command::{Table, Write},
     fact::Format,
+    json,
 };
-use crate::model::{key::RecordKey, versions::VersionSet};
+use crate::model::key::RecordKey;
 
 /// A value has at most this many terms in one index. Further elements of an array are skipped.
 pub const TERMS_MAX: usize = 64;
@@ -53,61 +54,42 @@ pub(crate) fn store_built(ids: &BTreeSet<u64>) -> Write {
     Write::meta(META_BUILT_KEY, value)
 }
 
-/// Returns the write after which no index counts as built.
-pub(crate) fn forget_built() -> Write {
-    let table = Table::Meta;
-    let key = Bytes::from_static(META_BUILT_KEY);
-    Write::Delete { table, key }
-}
-
 /// Reads the ids of the built indexes. If that is damaged, no index is built.
 pub fn parse_built(value: &[u8]) -> BTreeSet<u64> {
     let (ids, _) = BUILT.decode(value).unwrap_or_default().as_chunks();
     ids.iter().copied().map(u64::from_le_bytes).collect()
 }
 
-/// Checks a value. `None` if it is no JSON, or too large to be indexed. Only the way to an indexed field is
-/// parsed, so that a number out of range or half an emoji elsewhere does not hide the value.
-fn parse(value: &[u8]) -> Option<&RawValue> {
-    // The member of a set has nothing that an index could miss.
-    if value.is_empty() {
-        return Some(RawValue::NULL);
-    }
-    serde_json::from_slice(Some(value).filter(|value| value.len() <= VALUE_BYTES_MAX)?).ok()
+/// Returns the terms of a value in one index, as bytes that are ordered like the terms.
+pub fn terms(index: &IndexInfo, value: &[u8]) -> Vec<Vec<u8>> {
+    terms_by_index(std::slice::from_ref(index), value).swap_remove(0)
 }
 
-/// Returns the terms of a value, as bytes that are ordered like the terms.
-pub fn terms(index: &IndexInfo, value: &[u8]) -> Vec<Vec<u8>> {
-    terms_of(index, parse(value))
+/// Returns the terms of a value in each of these indexes. The value is parsed once for all of them.
+fn terms_by_index(indexes: &[IndexInfo], value: &[u8]) -> Vec<Vec<Vec<u8>>> {
+    // The member of a set has nothing that an index could miss.
+    if value.is_empty() {
+        return vec![Vec::new(); indexes.len()];
+    }
+    if value.len() > VALUE_BYTES_MAX {
+        return vec![vec![SKIPPED.into()]; indexes.len()];
+    }
+    let pointers: Vec<&str> = indexes.iter().map(|index| index.pointer.as_str()).collect();
+    let fields = json::fields(value, &pointers);
+    indexes
+        .iter()
+        .zip(&fields)
+        .map(|(index, field)| terms_of(index, field))
+        .collect()
 }
 
 fn elements(json: &RawValue) -> Option<Vec<&RawValue>> {
     serde_json::from_str(Some(json.get()).filter(|text| text.starts_with('['))?).ok()
 }
 
-/// Returns the field that a JSON pointer (RFC 6901) names, as it is written. `None` if there is none.
-///
-/// # Errors
-///
-/// If an object on the way has a name that is not Unicode.
-pub fn field<'a>(json: &'a RawValue, pointer: &str) -> serde_json::Result<Option<&'a RawValue>> {
-    let mut steps = pointer.split('/').skip(1);
-    steps.try_fold(Some(json), |json, step| {
-        json.map_or(Ok(None), |json| child(json, step))
-    })
-}
-
-fn child<'a>(json: &'a RawValue, step: &str) -> serde_json::Result<Option<&'a RawValue>> {
-    if !json.get().starts_with('{') {
-        return Ok(elements(json).and_then(|all| all.get(step.parse::<usize>().ok()?).copied()));
-    }
-    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
-    Ok(fields.remove(&step.replace("~1", "/").replace("~0", "~")))
-}
-
 /// A field that is missing or null has no term, and does not count as skipped.
-fn terms_of(index: &IndexInfo, json: Option<&RawValue>) -> Vec<Vec<u8>> {
-    let Some(Ok(field)) = json.map(|json| field(json, &index.pointer)) else {
+fn terms_of(index: &IndexInfo, field: &json::Field<'_>) -> Vec<Vec<u8>> {
+    let Ok(field) = *field else {
         return vec![SKIPPED.into()];
     };
     let mut fields = field
@@ -197,20 +179,11 @@ pub fn record_of(entry: &Bytes) -> Option<RecordKey> {
     RecordKey::parse(&entry.slice(8 + term + 2..))
 }
 
-/// Returns the entries of all values of a record, expired ones included.
-pub fn entries(indexes: &[IndexInfo], key: &RecordKey, state: &VersionSet) -> BTreeSet<Bytes> {
-    let mut entries = BTreeSet::new();
-    for json in state
-        .siblings()
-        .filter_map(|(_, sibling)| sibling.value.as_deref().map(parse))
-    {
-        for index in indexes {
-            entries.extend(
-                terms_of(index, json)
-                    .iter()
-                    .map(|term| entry(index.id, term, key)),
-            );
-        }
+/// Returns the entries of one value of a record.
+pub(crate) fn entries(indexes: &[IndexInfo], key: &RecordKey, value: &[u8]) -> Vec<Bytes> {
+    let mut entries = Vec::new();
+    for (index, terms) in indexes.iter().zip(terms_by_index(indexes, value)) {
+        entries.extend(terms.iter().map(|term| entry(index.id, term, key)));
     }
     entries
 }

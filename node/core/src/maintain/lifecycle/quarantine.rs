@@ -41,12 +41,11 @@ use crate::{
     runtime::context::Cx,
     storage::{
         Bounds, Command, RecordKey, ScanResult, Table, Ticket, Unreadable, Write,
-        gap::token_of,
+        gap::{Loss, token_of},
         gc_epochs::META_GC_EPOCHS_KEY,
         identity::state::Lifecycle,
         pieces,
         quarantine::{self, Quarantined},
-        trees,
         trie::leaf_of,
     },
 };
@@ -187,19 +186,23 @@ impl Directory {
             gc_epochs.clear_away();
             writes.push(Write::meta(META_GC_EPOCHS_KEY, gc_epochs.to_bytes()));
             writes.push(quarantine::end());
-            writes.push(trees::unseal());
         }
         self.write_quarantine(cx, writes, then);
     }
 
     fn write_quarantine(&mut self, cx: &mut Cx<'_>, writes: Vec<Write>, then: Option<Unread>) {
+        let is_last = then.is_none();
         if let Some((_, step)) = &mut self.quarantine.run {
             *step = QuarantineStep::Writing(then);
         }
-        if writes.is_empty() {
-            return self.quarantine_written(cx);
+        if is_last {
+            cx.out
+                .emit_first(InternalEvent::LossEnding(Loss::Quarantine, writes));
+        } else if writes.is_empty() {
+            self.quarantine_written(cx);
+        } else {
+            cx.out.persist(writes, Continuation::Quarantine);
         }
-        cx.out.persist(writes, Continuation::Quarantine);
     }
 
     /// Continues the quarantine after one of its writes has reached the disk.

@@ -139,7 +139,7 @@ impl RingChange {
         let found = may_store_unowned.len();
         for (record_key, owners, record) in may_store_unowned {
             if table == Table::Index {
-                cx.submit_for(Caller::Nobody, &record_key, Job::Unindex(record));
+                cx.unindex(&record_key, record);
                 continue;
             }
             if format::decode(&record_key, &record).is_err() {

@@ -13,7 +13,7 @@
 use quorate_ring::{NodeId, Phase, RingEpoch};
 
 use crate::{
-    effect::{event::Event, outbox::Continuation},
+    effect::{event::Event, notice::InternalEvent, outbox::Continuation},
     maintain::{
         lifecycle::rebuild,
         sync::pull::{PullOp, Range},
@@ -23,7 +23,10 @@ use crate::{
         context::Cx,
         operation::{Flow, Operations},
     },
-    storage::{Ticket, gap::Gap, index},
+    storage::{
+        Ticket,
+        gap::{Gap, Loss},
+    },
 };
 
 /// The transfers that refetch the token ranges lost with damaged disk blocks (gaps). One runs at a time.
@@ -119,18 +122,17 @@ fn tasks(cx: &Cx<'_>) -> Vec<Range> {
 }
 
 /// Deletes the stored markers of all lost token ranges (gaps), now that they are refetched. If the
-/// disk is full, the next call of `drive` tries again. The lost block may have held entries of indexes, so a
-/// later process must not take them for built.
+/// disk is full, the next call of `drive` tries again.
 fn close(cx: &mut Cx<'_>) {
     if !cx
         .out
         .is_writing(|then| matches!(then, Continuation::Refilled(_)))
     {
         for gap in &cx.cluster.gaps {
-            cx.out.persist(
-                vec![gap.close(), index::forget_built()],
-                Continuation::Refilled(*gap),
-            );
+            cx.out.emit_first(InternalEvent::LossEnding(
+                Loss::Gap(*gap),
+                vec![gap.close()],
+            ));
         }
     }
 }

@@ -32,18 +32,12 @@ use self::{
     trees::Trees,
 };
 use super::{
-    merkle::{
-        forest::{Forest, saved::BATCH_LEAVES},
-        leaves::Wanted,
-    },
+    merkle::{forest::Forest, leaves::Wanted},
     scrub::{LOOK_TASK, Scrub},
 };
 use crate::{
     cluster::Cluster,
-    effect::{
-        event::Event,
-        outbox::{Continuation, Purpose},
-    },
+    effect::{event::Event, outbox::Purpose},
     maintain::{
         expiry::Expiry,
         gc::{self, queue::Queue},
@@ -56,8 +50,7 @@ use crate::{
     replica::{Caller, Done, Job, RecordChange, Refusal},
     runtime::{context::Cx, governor::Work, resend::Resend},
     storage::{
-        RecordKey, ScanResult, Ticket, Write,
-        gap::Gap,
+        RecordKey, ScanResult, Ticket,
         trie::{LEAVES, first_token, leaf_of},
     },
 };
@@ -70,8 +63,6 @@ const ANSWERS_MAX: usize = 32;
 const TICK: Duration = Duration::from_millis(250);
 const RETRY_MIN: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(512);
-/// Interval for storing the Merkle leaf hashes that could not be written in the same batch as their record.
-const SAVE_PAUSE: Duration = Duration::from_secs(1);
 /// A walk reads a whole leaf on both nodes, and a busy leaf nearly always differs. So the leaf is then left
 /// alone for this many times as long as the reading took.
 const BACKOFF_FACTOR: u32 = 20;
@@ -96,7 +87,7 @@ struct Pair {
 /// Anti-entropy with Merkle trees.
 #[derive(Debug)]
 pub(crate) struct AntiEntropy {
-    forest: Forest,
+    pub(crate) forest: Forest,
     layout: Layout,
     pairs: BTreeMap<PairKey, Pair>,
     sessions: BTreeMap<u64, Session>,
@@ -107,8 +98,6 @@ pub(crate) struct AntiEntropy {
     scan_paused_until: Instant,
     /// When the background scan requested its current page from the store.
     scan_begun: Instant,
-    /// When this node next writes the Merkle leaf hashes that are outdated on disk.
-    next_save: Instant,
     /// Schedules the scrub: the periodic scan of all records for disk damage.
     scrub: Scrub,
     /// The records whose expired values wait for removal.
@@ -135,7 +124,6 @@ impl AntiEntropy {
             next_tick: now,
             scan_paused_until: now,
             scan_begun: now,
-            next_save: now,
             scrub: Scrub::new(now),
             expiry: Expiry::default(),
             removed: 0,
@@ -158,8 +146,6 @@ impl AntiEntropy {
         {
             return;
         }
-        // A bucket may have moved to another tree.
-        self.forest.learn(&cx.cluster.catalogue);
         let mut before = std::mem::take(&mut self.pairs);
         let keys: Vec<PairKey> = self.layout.pairs().collect();
         for key in keys {
@@ -190,8 +176,6 @@ impl AntiEntropy {
         let now = cx.now.mono;
         self.next_tick = now + TICK;
         self.refresh(cx);
-        self.forest.learn(&cx.cluster.catalogue);
-        self.save(cx);
         if self.expiry.take_expired(cx) {
             self.scrub.expedite();
         }
@@ -244,33 +228,9 @@ impl AntiEntropy {
         }
     }
 
-    /// Stores the Merkle leaf hashes that could not be written in the same batch as their record.
-    fn save(&mut self, cx: &mut Cx<'_>) {
-        let now = cx.now.mono;
-        if now < self.next_save {
-            return;
-        }
-        let writes = self.forest.save(cx.replica).unwrap_or_default();
-        if writes.len() < BATCH_LEAVES {
-            self.next_save = now + SAVE_PAUSE;
-        }
-        if !writes.is_empty() {
-            cx.out.persist(writes, Continuation::Saved);
-        }
-    }
-
     /// Requests from the store the next page of the scan that builds, corrects or audits the Merkle tree.
     fn scan(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        if self.forest.is_loading() {
-            if self.scan_paused_until <= now
-                && let Some(command) = self.forest.load(cx.out.ticket())
-            {
-                self.scan_begun = now;
-                cx.out.scan(Purpose::Trees, command);
-            }
-            return;
-        }
         let audit = self.scrub.is_due(now) && self.expiry.next_timeout(now).is_none();
         if now < self.scan_paused_until || (!self.forest.has_work() && !audit) {
             return;
@@ -546,35 +506,15 @@ impl AntiEntropy {
         }
     }
 
-    /// Updates the Merkle tree after the store has completed a write of a record.
-    pub(crate) fn changed(&mut self, cx: &Cx<'_>, change: RecordChange) {
+    /// Schedules the expiry of a record that the store has written.
+    pub(crate) fn changed(&mut self, change: &RecordChange) {
         self.expiry.stored(&change.new);
-        self.forest.changed(&change, &cx.cluster.catalogue);
-    }
-
-    /// Adds the new leaf hash to a batch of writes, so that record and hash are stored atomically.
-    pub(crate) fn writing(&mut self, cx: &Cx<'_>, ticket: Ticket, writes: &mut Vec<Write>) {
-        let catalogue = &cx.cluster.catalogue;
-        self.forest.writing(ticket, writes, cx.replica, catalogue);
-    }
-
-    /// Handles the end of a write of leaf hashes. `is_stored` is false if the disk was full.
-    pub(crate) fn saved(&mut self, is_stored: bool) {
-        self.forest.saved(is_stored);
     }
 
     /// Schedules a rescan of the Merkle leaf that holds this token, because a record in the leaf is
     /// unreadable or suspect.
     pub(crate) fn invalidate_leaf_of(&mut self, token: u64) {
         self.forest.doubt(leaf_of(token));
-    }
-
-    /// Schedules a rescan of the Merkle leaves in a gap, a token range that the store lost to damage.
-    /// Their hashes may still include the lost records.
-    pub(crate) fn lost(&mut self, gap: Gap) {
-        for leaf in leaf_of(gap.first)..=leaf_of(gap.last) {
-            self.forest.doubt(leaf);
-        }
     }
 
     /// Handles a peer's anti-entropy request or answer.
@@ -649,14 +589,6 @@ impl AntiEntropy {
         items: ScanResult<'_>,
         more: bool,
     ) {
-        if self.forest.loads(ticket) {
-            self.forest.loaded(items, more, &cx.cluster.catalogue);
-            // Pause as long as this page took, so that loading the stored leaf hashes gets half of the time
-            // however busy the node is. Peers cannot compare with this node until the hashes are loaded.
-            let now = cx.now.mono;
-            self.scan_paused_until = now + now.since(self.scan_begun);
-            return;
-        }
         if self.forest.is_waiting_for(ticket) {
             return self.scanned_own(cx, candidates, recovering, ticket, items, more);
         }

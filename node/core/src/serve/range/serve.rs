@@ -7,14 +7,14 @@ use quorate_ring::{NodeId, Token};
 
 use crate::{
     effect::{notice::Notice, outbox::Purpose},
-    maintain::indexes::Indexes,
     message::{
         Class, Message, RpcId,
         query::{QueryMessage, Row, RowSource, RowsAnswer, RowsEnd, RowsRequest},
     },
     model::versions::digest,
-    replica::{Caller, Job, OpHandle},
+    replica::OpHandle,
     runtime::context::Cx,
+    serve::indexes::Indexes,
     storage::{Bounds, Command, RecordKey, Table, Ticket, Unreadable, index},
 };
 
@@ -51,7 +51,7 @@ impl RowScans {
                     .take(cx.limits.replica_keys_max / 64 + 1)
                 {
                     if let Some(record) = index::record_of(&entry) {
-                        cx.submit_for(Caller::Nobody, &record, Job::Unindex(entry));
+                        cx.unindex(&record, entry);
                     }
                 }
             }

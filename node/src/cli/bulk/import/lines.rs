@@ -23,7 +23,7 @@ use std::{
 
 use bytes::Bytes;
 use flate2::bufread::MultiGzDecoder;
-use quorate_core::storage::index;
+use quorate_core::storage::{index, json};
 use quorate_wire::{Name, TermKind};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -343,7 +343,7 @@ fn field_of(field: &str, line: &[u8]) -> Result<Bytes, String> {
     } else {
         pointer_to(field)
     };
-    let value = serde_json::from_slice(line).and_then(|json| index::field(json, &pointer));
+    let value = json::field(line, &pointer);
     let value = value.map_err(|error| format!("this is no JSON object: {error}"))?;
     let value = value.ok_or_else(|| format!("there is no field {field:?}"))?;
     match value.get().as_bytes() {

@@ -14,7 +14,7 @@
 //! scanned again.
 
 mod persistence;
-pub(crate) mod saved;
+mod saved;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -198,7 +198,7 @@ pub(crate) struct Forest {
     placements: BTreeMap<BucketId, Placement>,
     /// The Merkle leaves with records of buckets that this node does not know yet, and the hash of the
     /// bucket catalogue when they were scanned. They are rescanned when the catalogue changes.
-    strange: Option<(u64, LeafSet)>,
+    unknown_buckets: Option<(u64, LeafSet)>,
     /// The initial scan has covered all Merkle leaves below this leaf number.
     frontier: u32,
     unread: LeafSet,
@@ -218,7 +218,7 @@ impl Forest {
             hasher: Hasher::new(secret, me),
             tries: BTreeMap::new(),
             placements: BTreeMap::new(),
-            strange: None,
+            unknown_buckets: None,
             frontier: 0,
             unread: LeafSet::default(),
             doubts: LeafSet::default(),
@@ -244,7 +244,7 @@ impl Forest {
 
     /// Returns true if no leaf waits for a rescan, so that the hashes cover all completed writes.
     pub(crate) fn is_sure(&self) -> bool {
-        self.is_built() && !self.has_work() && self.strange.is_none()
+        self.is_built() && !self.has_work() && self.unknown_buckets.is_none()
     }
 
     /// Returns true if the store command with this ticket belongs to the current scan.
@@ -253,9 +253,9 @@ impl Forest {
         scan.is_some_and(|scan| scan.ticket == ticket && !scan.is_paused)
     }
 
-    /// True while the store reads a page.
+    /// True while the store reads a page of records, and until the stored sums are loaded.
     pub(crate) fn is_scanning(&self) -> bool {
-        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.awaits_page()
+        self.scan.as_ref().is_some_and(|scan| !scan.is_paused) || self.is_loading()
     }
 
     /// True if leaves wait to be scanned.
@@ -295,10 +295,10 @@ impl Forest {
 
     /// Updates the Merkle tries after a change of the bucket catalogue. Rebuilds them if a bucket was
     /// dropped, and rescans the leaves that held records of an unknown bucket.
-    pub(crate) fn learn(&mut self, catalogue: &Catalogue) {
+    fn learn(&mut self, catalogue: &Catalogue) {
         self.forget_dropped(catalogue);
         let known = |(seen, _): &mut (u64, LeafSet)| *seen != catalogue.hash();
-        if let Some((_, leaves)) = self.strange.take_if(known) {
+        if let Some((_, leaves)) = self.unknown_buckets.take_if(known) {
             self.scan = None;
             let mut next = leaves.next(0);
             while let Some(leaf) = next {
@@ -341,7 +341,10 @@ impl Forest {
         }
         let Some(placement) = catalogue.placement(bucket) else {
             let unknown = || (catalogue.hash(), LeafSet::default());
-            self.strange.get_or_insert_with(unknown).1.insert(leaf);
+            self.unknown_buckets
+                .get_or_insert_with(unknown)
+                .1
+                .insert(leaf);
             self.saved.outdated.insert(leaf);
             return None;
         };
@@ -350,7 +353,7 @@ impl Forest {
     }
 
     /// Updates the hash of the leaf that holds a changed record.
-    pub(crate) fn changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
+    fn changed(&mut self, change: &RecordChange, catalogue: &Catalogue) {
         let RecordChange { location, old, new } = change;
         let record_key = &location.key;
         let leaf = leaf_of(record_key.token);
@@ -379,7 +382,7 @@ impl Forest {
     /// never scanned come first; with `audit`, the routine audit follows. Returns `None` if there is
     /// nothing to scan.
     pub(crate) fn begin(&mut self, ticket: Ticket, audit: bool) -> Option<Command> {
-        if self.is_scanning() || self.is_loading() {
+        if self.is_scanning() {
             return None;
         }
         if let Some(scan) = &mut self.scan {

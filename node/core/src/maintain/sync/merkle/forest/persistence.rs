@@ -1,5 +1,4 @@
-//! Keeps the hashes (sums) of the Merkle leaves on disk, so that a restart does not have to read
-//! the records.
+//! The hashes (sums) of the Merkle leaves as a derived table, so that a restart need not read the records.
 //!
 //! Every write of a record carries the new sum of its leaf in the same batch. If that sum is not
 //! certain, it carries *unknown*: another record of the leaf is being written, which may still be
@@ -14,6 +13,8 @@
 //! In memory, each leaf has the sums that are on disk, except the *outdated* leaves. That also holds
 //! before the first scan is complete, so the scan saves only what it has changed.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use quorate_ring::Placement;
 
@@ -26,45 +27,106 @@ use crate::{
     maintain::sync::merkle::leaf_set::LeafSet,
     message::BucketId,
     model::key::successor,
-    replica::{Held, Replica},
+    replica::{Held, RecordChange, RecordWrite, Replica},
+    runtime::{
+        context::Cx,
+        derived::{BACKOFF, Derived, Maintenance, Trigger},
+    },
     storage::{
-        Bounds, Command, ScanResult, Table, Ticket, Write,
+        Bounds, ScanResult, Table, Write,
+        gap::Loss,
         trees::{self, TreeItem},
-        trie::LEAVES,
+        trie::{LEAVES, leaf_of},
     },
 };
 
 const PAGE_BYTES: usize = 256 << 10;
+/// Interval for storing the sums that could not be written in the same batch as their record.
+const SAVE_PAUSE: Duration = Duration::from_secs(1);
+
+impl Derived for Forest {
+    fn configure(&mut self, cx: &Cx<'_>) {
+        self.learn(&cx.cluster.catalogue);
+    }
+
+    /// Stores the new sum of the record's leaf, or marks the leaf as unknown.
+    fn stage(&mut self, cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+        let leaf = leaf_of(write.key.token);
+        let change = self.certain_change(write, &cx.cluster.catalogue);
+        if change.is_none() {
+            self.saved.outdated.insert(leaf);
+            if self.is_loading() {
+                self.unread.insert(leaf);
+            }
+        }
+        let sums = change.map(|(changed, change)| {
+            self.tries.iter().map(move |(&placement, trie)| {
+                let change = if placement == changed { change } else { 0 };
+                (placement, trie.leaf(leaf).wrapping_add(change))
+            })
+        });
+        batch.push(trees::leaf(leaf, sums));
+    }
+
+    fn finished(&mut self, cx: &Cx<'_>, change: Option<&RecordChange>) {
+        if let Some(change) = change {
+            self.changed(change, &cx.cluster.catalogue);
+        }
+    }
+
+    fn invalidate(&mut self, cx: &Cx<'_>, loss: Loss) {
+        let cluster = cx.cluster;
+        match loss {
+            Loss::Gap(gap) => {
+                (leaf_of(gap.first)..=leaf_of(gap.last)).for_each(|leaf| self.doubt(leaf))
+            }
+            Loss::Quarantine => {
+                *self = Self::new(&cluster.context_key, cluster.me, cluster.gossip.life())
+            }
+        }
+    }
+
+    fn invalidate_on_disk(&self, loss: Loss) -> Option<Write> {
+        match loss {
+            // Each refetched record has marked its leaf as unknown, and the scrub corrects the others. If the
+            // lost block had sums, the store itself has deleted the seal.
+            Loss::Gap(_) => None,
+            Loss::Quarantine => Some(trees::unseal()),
+        }
+    }
+
+    /// Loads the stored sums, and from then on saves the outdated ones.
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
+        match trigger {
+            Trigger::Due => match self.saved.load.clone() {
+                Some(from) => Maintenance::Scan(
+                    Table::Trees,
+                    Bounds::new(from, Bytes::new(), BATCH_LEAVES, PAGE_BYTES),
+                ),
+                None => Maintenance::Write(self.save(cx.replica)),
+            },
+            Trigger::Scanned { page, more } => {
+                self.loaded(page, more, &cx.cluster.catalogue);
+                // A bucket may have been dropped since the page with the seal.
+                self.learn(&cx.cluster.catalogue);
+                // Loading gets half of the time however busy the node is: until it ends, no peer can compare.
+                Maintenance::Wait(busy)
+            }
+            Trigger::Written => Maintenance::Wait(self.saved()),
+            Trigger::Refused => {
+                for leaf in self.saved.saving.take().unwrap_or_default().leaves {
+                    self.saved.outdated.insert(leaf);
+                }
+                Maintenance::Wait(BACKOFF)
+            }
+        }
+    }
+}
 
 impl Forest {
     /// Returns true until the stored leaf hashes are loaded. Writes continue meanwhile.
-    pub(crate) const fn is_loading(&self) -> bool {
+    pub(super) const fn is_loading(&self) -> bool {
         self.saved.load.is_some()
-    }
-
-    /// Returns true while a page of stored leaf hashes is being read.
-    pub(super) const fn awaits_page(&self) -> bool {
-        matches!(self.saved.load, Some((_, Some(_))))
-    }
-
-    /// Returns true if the store command with this ticket reads stored leaf hashes.
-    pub(crate) fn loads(&self, ticket: Ticket) -> bool {
-        matches!(self.saved.load, Some((_, Some(asked))) if asked == ticket)
-    }
-
-    /// Returns the store command that reads the next page of stored leaf hashes. `None` if a read is in
-    /// progress.
-    pub(crate) fn load(&mut self, ticket: Ticket) -> Option<Command> {
-        let (start, asked) = self.saved.load.as_mut()?;
-        if asked.is_some() {
-            return None;
-        }
-        *asked = Some(ticket);
-        Some(Command::Scan {
-            ticket,
-            table: Table::Trees,
-            bounds: Bounds::new(start.clone(), Bytes::new(), BATCH_LEAVES, PAGE_BYTES),
-        })
     }
 
     /// Loads a page of stored leaf hashes into the tries.
@@ -96,7 +158,7 @@ impl Forest {
         if let Ok(Some((last, _))) = last
             && more
         {
-            self.saved.load = Some((successor(last), None));
+            self.saved.load = Some(successor(last));
             return;
         }
         if last.is_err() {
@@ -133,75 +195,45 @@ impl Forest {
             .any(|life| self.hasher.life(life) == check)
     }
 
-    /// Adds the new hash of a record's leaf to the batch that writes the record.
-    pub(crate) fn writing(
-        &mut self,
-        ticket: Ticket,
-        writes: &mut Vec<Write>,
-        replica: &Replica,
-        catalogue: &Catalogue,
-    ) {
-        let Some(leaf) = replica.leaf_of_write(ticket) else {
-            return;
-        };
-        let change = self.certain_change(ticket, leaf, replica, catalogue);
-        if change.is_none() {
-            self.saved.outdated.insert(leaf);
-            if self.is_loading() {
-                self.unread.insert(leaf);
-            }
-        }
-        let sums = change.map(|(changed, change)| {
-            let sums = self
-                .tries
-                .iter()
-                .map(move |(placement, trie)| (*placement, trie.leaf(leaf)));
-            sums.map(move |(placement, sum)| {
-                let change = if placement == changed { change } else { 0 };
-                (placement, sum.wrapping_add(change))
-            })
-        });
-        writes.push(trees::leaf(leaf, sums));
-    }
-
     /// Returns how a write changes the hash of its leaf, and in which trie. `None` if the resulting
     /// hash is uncertain.
     fn certain_change(
         &mut self,
-        ticket: Ticket,
-        leaf: u32,
-        replica: &Replica,
+        write: RecordWrite<'_>,
         catalogue: &Catalogue,
     ) -> Option<(Placement, u64)> {
+        let leaf = leaf_of(write.key.token);
         // The leaf's new hash is certain only if no other record of the leaf is being written. Earlier
         // writes to this record do not matter, because each write replaces the whole record.
-        let (record_key, old, new) = replica.lone_write(ticket)?;
-        let certain = self.is_certain(leaf) && self.saved.may_include(record_key.bucket);
-        if !certain || matches!(old, Held::Unreadable) {
+        let certain = write.is_alone_in_leaf
+            && self.is_certain(leaf)
+            && self.saved.may_include(write.key.bucket);
+        if !certain || matches!(write.durable, Held::Unreadable) {
             return None;
         }
-        let placement = self.placement(record_key.bucket, leaf, catalogue)?;
+        let placement = self.placement(write.key.bucket, leaf, catalogue)?;
         self.tries.entry(placement).or_default();
-        let new = self.hasher.held(record_key, new);
-        let old = self.hasher.held(record_key, old);
+        let new = self.hasher.held(write.key, write.new);
+        let old = self.hasher.held(write.key, write.durable);
         Some((placement, new.wrapping_sub(old)))
     }
 
     /// True if a leaf's hashes in memory include all completed writes.
     fn is_certain(&self, leaf: u32) -> bool {
-        let strange = self.strange.as_ref();
+        let unknown_buckets = self.unknown_buckets.as_ref();
         leaf < self.frontier
             && !self.unread.contains(leaf)
             && !self.doubts.contains(leaf)
-            && !strange.is_some_and(|(_, leaves)| leaves.contains(leaf))
+            && !unknown_buckets.is_some_and(|(_, leaves)| leaves.contains(leaf))
     }
 
     /// Returns the store writes for outdated leaf hashes and, if due, for the seal that marks them
-    /// valid. `None` if there is nothing to store, or if the previous batch is still being written.
-    pub(crate) fn save(&mut self, replica: &Replica) -> Option<Vec<Write>> {
-        if self.is_loading() || self.saved.saving.is_some() {
-            return None;
-        }
+    /// valid.
+    fn save(&mut self, replica: &Replica) -> Vec<Write> {
+        assert!(
+            self.saved.saving.is_none(),
+            "one batch of sums is written at a time"
+        );
         let sealed = self.saved.sealed.as_ref();
         // The seal, the marker that the stored hashes are valid, stays true unless a bucket is dropped. If
         // there is no such seal, a new one must wait until every leaf on disk is correct or marked unknown.
@@ -241,30 +273,25 @@ impl Forest {
                     .map(|(id, placement)| (id.0, *placement)),
             ));
         }
-        if writes.is_empty() {
-            return None;
-        }
         for leaf in &leaves {
             self.saved.outdated.remove(*leaf);
         }
         let seal = seals.then(|| self.placements.clone());
         self.saved.saving = Some(Saving { leaves, seal });
-        Some(writes)
+        writes
     }
 
-    /// Handles the end of the last batch from [`save`](Self::save). `is_stored` is false if the
-    /// disk was full.
-    pub(crate) fn saved(&mut self, is_stored: bool) {
-        let Some(saving) = self.saved.saving.take() else {
-            return;
-        };
-        if is_stored {
-            self.saved.is_renewed |= saving.seal.is_some();
-            self.saved.sealed = saving.seal.or_else(|| self.saved.sealed.take());
+    /// Handles the completion of the batch from [`save`](Self::save). Returns the pause before the next one.
+    fn saved(&mut self) -> Duration {
+        let Saving { leaves, seal } = self.saved.saving.take().unwrap_or_default();
+        if seal.is_some() {
+            self.saved.is_renewed = true;
+            self.saved.sealed = seal;
+        }
+        if leaves.len() < BATCH_LEAVES {
+            SAVE_PAUSE
         } else {
-            for leaf in saving.leaves {
-                self.saved.outdated.insert(leaf);
-            }
+            SAVE_PAUSE / 4
         }
     }
 }

@@ -5,17 +5,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_ring::Placement;
 
-use crate::{maintain::sync::merkle::leaf_set::LeafSet, message::BucketId, storage::Ticket};
+use crate::{maintain::sync::merkle::leaf_set::LeafSet, message::BucketId};
 
 /// Maximum number of leaf hashes in one write, and in one page that is read.
-pub(crate) const BATCH_LEAVES: usize = 4_096;
+pub(super) const BATCH_LEAVES: usize = 4_096;
 
 /// The state of the leaf hashes on disk.
 #[derive(Debug)]
 pub(super) struct Saved {
-    /// The store key of the next page of leaf hashes to load, and the store command's ticket while that
-    /// page is being read. `None` once all hashes are loaded.
-    pub(super) load: Option<(Bytes, Option<Ticket>)>,
+    /// The store key of the next page of leaf hashes to load. `None` once all hashes are loaded.
+    pub(super) load: Option<Bytes>,
     /// The buckets that the stored hashes cover, as listed in the seal: the marker on disk that
     /// declares the hashes valid. `None` without a seal.
     pub(super) sealed: Option<BTreeMap<BucketId, Placement>>,
@@ -28,7 +27,7 @@ pub(super) struct Saved {
 }
 
 /// A batch of leaf hashes that is being written.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Saving {
     pub(super) leaves: Vec<u32>,
     pub(super) seal: Option<BTreeMap<BucketId, Placement>>,
@@ -37,7 +36,7 @@ pub(super) struct Saving {
 impl Default for Saved {
     fn default() -> Self {
         Self {
-            load: Some((Bytes::from_static(&[0]), None)),
+            load: Some(Bytes::from_static(&[0])),
             sealed: None,
             is_renewed: false,
             outdated: LeafSet::default(),

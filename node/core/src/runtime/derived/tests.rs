@@ -1,0 +1,205 @@
+//! Adds a fourth derived table to a node, and takes it through the whole life cycle.
+
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+
+use bytes::Bytes;
+
+use super::*;
+use crate::{
+    model::key::{past_prefix, successor},
+    node::fixture::Fixture,
+    storage::{gap::Gap, identity::table::DirectoryVerdict},
+};
+
+const ROWS: &[u8] = b"names/";
+/// This key is on disk while the table is complete.
+const COMPLETE: &[u8] = b"names";
+
+/// A toy table with one empty row for each record. It lives in `Meta`, to need no [`Table`] of its own.
+#[derive(Debug)]
+struct Names {
+    rebuild: Rebuild,
+    /// Tells the test of each finished write whether it was stored.
+    outcomes: SyncSender<bool>,
+}
+
+#[derive(Debug)]
+enum Rebuild {
+    Clearing,
+    Filling { from: Bytes },
+    Done,
+}
+
+fn put_row(record: &[u8]) -> Write {
+    Write::Put {
+        table: Table::Meta,
+        key: [ROWS, record].concat().into(),
+        value: Bytes::new(),
+    }
+}
+
+fn delete(key: &[u8]) -> Write {
+    Write::Delete {
+        table: Table::Meta,
+        key: Bytes::copy_from_slice(key),
+    }
+}
+
+impl Derived for Names {
+    fn stage(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+        let row = put_row(&write.key.store_key());
+        batch.push(if write.new.bytes().is_some() {
+            row
+        } else {
+            delete(row.key())
+        });
+    }
+
+    fn finished(&mut self, _cx: &Cx<'_>, change: Option<&RecordChange>) {
+        self.outcomes.try_send(change.is_some()).unwrap();
+    }
+
+    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: Loss) {
+        self.rebuild = Rebuild::Clearing;
+    }
+
+    fn invalidate_on_disk(&self, _loss: Loss) -> Option<Write> {
+        Some(delete(COMPLETE))
+    }
+
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, _busy: Duration) -> Maintenance {
+        let scan_one =
+            |table, from, end| Maintenance::Scan(table, Bounds::new(from, end, 1, 1_000));
+        match trigger {
+            Trigger::Due | Trigger::Written => match &self.rebuild {
+                _ if !cx.cluster.gaps.is_empty() => Maintenance::Wait(BACKOFF),
+                Rebuild::Clearing => scan_one(Table::Meta, ROWS.into(), past_prefix(ROWS)),
+                Rebuild::Filling { from } => scan_one(Table::Objects, from.clone(), Bytes::new()),
+                Rebuild::Done => Maintenance::Idle,
+            },
+            Trigger::Scanned { page: Ok(page), .. } => {
+                let (rebuild, batch) = match (&self.rebuild, page.first()) {
+                    (Rebuild::Clearing, Some((row, _))) => (Rebuild::Clearing, vec![delete(row)]),
+                    (Rebuild::Clearing, None) => (Rebuild::Filling { from: Bytes::new() }, vec![]),
+                    (_, Some((key, _))) => (
+                        Rebuild::Filling {
+                            from: successor(key),
+                        },
+                        vec![put_row(key)],
+                    ),
+                    (_, None) => (Rebuild::Done, vec![Write::meta(COMPLETE, Bytes::new())]),
+                };
+                self.rebuild = rebuild;
+                Maintenance::Write(batch)
+            }
+            Trigger::Scanned { page: Err(_), .. } | Trigger::Refused => {
+                self.rebuild = Rebuild::Clearing;
+                Maintenance::Wait(BACKOFF)
+            }
+        }
+    }
+}
+
+/// Returns a node with two records, to which the table has just been added.
+fn node_with_table(members: usize) -> (Fixture, Receiver<bool>) {
+    let mut fixture = Fixture::new(members);
+    put(&mut fixture, "a");
+    put(&mut fixture, "b");
+    let (outcomes, received) = sync_channel(100);
+    let rebuild = Rebuild::Clearing;
+    fixture.node.parts.test_table = Some(Box::new(Names { rebuild, outcomes }));
+    fixture
+        .node
+        .parts
+        .derived()
+        .configure(&fixture.node.shared.cx());
+    (fixture, received)
+}
+
+fn put(fixture: &mut Fixture, key: &str) {
+    fixture.put(key, |write| write.w = Some(1));
+}
+
+/// Returns the number of rows if the disk says that the table is complete, and checks that it is.
+fn rows(fixture: &Fixture) -> Option<usize> {
+    let meta = fixture.table(Table::Meta);
+    meta.iter().find(|(key, _)| key == COMPLETE)?;
+    let rows = meta.iter().filter_map(|(key, _)| key.strip_prefix(ROWS));
+    let records = fixture.table(Table::Objects);
+    assert!(rows.eq(records.iter().map(|(key, _)| key)));
+    Some(records.len())
+}
+
+#[test]
+fn a_table_is_built_and_follows_the_records_although_the_disk_is_full_at_times() {
+    let (mut fixture, outcomes) = node_with_table(1);
+    fixture.is_disk_full = true;
+    fixture.pass(1_500);
+    assert_eq!(rows(&fixture), None);
+    fixture.is_disk_full = false;
+    fixture.pass(1_500);
+    assert_eq!(rows(&fixture), Some(2));
+    fixture.hold_disk();
+    for (key, is_full, expected) in [("c", true, 2), ("c", false, 3), ("d", true, 3)] {
+        fixture.is_disk_full = is_full;
+        put(&mut fixture, key);
+        assert_eq!(rows(&fixture), Some(expected));
+    }
+    assert_eq!(outcomes.try_iter().count(), 0);
+    fixture.release_disk();
+    assert_eq!(Vec::from_iter(outcomes.try_iter()), [false, true, false]);
+}
+
+#[test]
+fn a_table_is_invalid_on_disk_when_a_gap_closes_and_is_built_again() {
+    let (mut fixture, _outcomes) = node_with_table(1);
+    fixture.pass(1_500);
+    assert_eq!(rows(&fixture), Some(2));
+    let gap = Gap { first: 0, last: 0 };
+    let lost = put_row(&fixture.record_key("a").store_key());
+    fixture.write(vec![delete(lost.key()), gap.open()]);
+    fixture.node.handle_gaps(vec![gap]);
+    fixture.pass(1);
+    fixture.hold_disk();
+    // The batch that closes the gap reaches the disk, and the node might crash before it hears of that.
+    fixture.pass(3_000);
+    assert!(
+        fixture
+            .table(Table::Meta)
+            .iter()
+            .all(|(key, _)| Gap::parse(key).is_none())
+    );
+    assert_eq!(rows(&fixture), None);
+    fixture.release_disk();
+    fixture.pass(3_000);
+    assert_eq!(rows(&fixture), Some(2));
+}
+
+#[test]
+fn a_table_is_invalid_on_disk_when_a_quarantine_ends_and_is_built_again() {
+    let (mut fixture, _outcomes) = node_with_table(3);
+    fixture.pass(2_000);
+    assert_eq!(rows(&fixture), Some(2));
+    fixture.opinion = Some(DirectoryVerdict::Refused);
+    put(&mut fixture, "c");
+    fixture.hold_disk();
+    fixture.pass(2_500);
+    fixture.release_disk();
+    assert_eq!(fixture.quarantined(), 3);
+    assert_eq!(rows(&fixture), None);
+    fixture.pass(1);
+    assert_eq!(rows(&fixture), Some(0));
+}
+
+#[test]
+fn a_page_from_before_a_loss_is_not_delivered() {
+    let (mut fixture, _outcomes) = node_with_table(1);
+    fixture.hold_disk();
+    // The table reads that it has no rows to clear. Then it gets one, whose record is lost.
+    fixture.pass(1);
+    fixture.write(vec![put_row(b"lost")]);
+    fixture.node.handle_gaps(vec![Gap { first: 0, last: 0 }]);
+    fixture.release_disk();
+    fixture.pass(5_000);
+    assert_eq!(rows(&fixture), Some(2));
+}

@@ -1,0 +1,319 @@
+//! This node's part of each secondary index, as a derived table.
+//!
+//! Each write of a record brings its entries, from the moment the node knows an index. A build adds those of
+//! the records that were stored before:
+//!
+//! 1. It stores which indexes are built. Writes complete in order, so all earlier writes have then ended.
+//! 2. It scans the bucket, and stores the entries of each page. It only adds entries. If a record has
+//!    changed since the scan, some of them are stale, which is harmless.
+//! 3. It stores that the index is built. Only then do this node's answers count.
+//!
+//! After a restart, an unfinished build begins again. So does every build after the store has lost records.
+//! A sweep comes first then. It deletes the entries of all indexes that are not built, because no query
+//! removes an entry whose record belongs to other nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_wire::{IndexBuild, IndexInfo};
+
+use crate::{
+    cluster::Cluster,
+    effect::event::Event,
+    model::key::{past_prefix, successor},
+    replica::{Caller, Held, Job, RecordWrite},
+    runtime::{
+        context::Cx,
+        derived::{BACKOFF, Derived, Maintenance, Trigger},
+        governor::Work,
+    },
+    storage::{
+        Bounds, BucketId, RecordKey, Table, Write,
+        gap::{Loss, token_of},
+        index,
+    },
+};
+
+const PAGE_ITEMS: usize = 512;
+const PAGE_BYTES: usize = 256 << 10;
+
+/// The indexes of one bucket that one scan builds.
+#[derive(Clone, Debug)]
+struct Build {
+    bucket: BucketId,
+    indexes: Arc<[IndexInfo]>,
+}
+
+/// The next step of the work.
+#[derive(Clone, Debug)]
+enum Step {
+    /// Scan the bucket's records from this store key on.
+    Read(Build, Bytes),
+    /// The indexes are stored as built.
+    Finish(Build),
+    /// Look for entries of indexes that are dropped or not built, from this one on.
+    Sweep(Bytes),
+}
+
+/// Which indexes this node has built, and the work on the others.
+#[derive(Debug)]
+pub(crate) struct Indexes {
+    /// The indexes of each bucket that has any.
+    defined: BTreeMap<BucketId, Arc<[IndexInfo]>>,
+    built: BTreeSet<u64>,
+    /// True if the store may have entries of dropped indexes, or of lost records.
+    must_sweep: bool,
+    step: Option<Step>,
+}
+
+impl Derived for Indexes {
+    fn configure(&mut self, cx: &Cx<'_>) {
+        let before = self.ids();
+        let buckets = cx.cluster.indexed().into_iter();
+        self.defined = buckets
+            .map(|(id, bucket)| (id, bucket.indexes.as_slice().into()))
+            .collect();
+        let ids = self.ids();
+        self.must_sweep |= !before.is_subset(&ids);
+        self.built.retain(|id| ids.contains(id));
+        if let Some(Step::Read(build, _) | Step::Finish(build)) = &self.step
+            && build.indexes.iter().any(|index| !ids.contains(&index.id))
+        {
+            self.step = None;
+        }
+    }
+
+    /// Puts all entries of the new state, and deletes all others that the disk may hold.
+    fn stage(&mut self, _cx: &Cx<'_>, write: RecordWrite<'_>, batch: &mut Vec<Write>) {
+        let Some(indexes) = self.defined.get(&write.key.bucket) else {
+            return;
+        };
+        // The old entries come first, so that the new state can reuse those of unchanged values.
+        let old = write
+            .earlier()
+            .flat_map(|state| state.index_entries(write.key, indexes, None));
+        let old: BTreeSet<Bytes> = old.collect();
+        let new = write
+            .new
+            .index_entries(write.key, indexes, write.earlier().last());
+        // The old entries of a suspect record may belong to versions that it has lost.
+        if !write.new.is_suspect() {
+            batch.extend(old.difference(&new).cloned().map(index::delete));
+        }
+        batch.extend(new.into_iter().map(index::put));
+    }
+
+    fn invalidate(&mut self, _cx: &Cx<'_>, _loss: Loss) {
+        self.must_sweep = true;
+        self.built.clear();
+        self.step = None;
+    }
+
+    fn invalidate_on_disk(&self, _loss: Loss) -> Option<Write> {
+        Some(index::store_built(&BTreeSet::new()))
+    }
+
+    fn maintain(&mut self, cx: &mut Cx<'_>, trigger: Trigger<'_>, busy: Duration) -> Maintenance {
+        match trigger {
+            Trigger::Due => self.next_step(cx),
+            Trigger::Scanned {
+                page: Ok(page),
+                more,
+            } => self.scanned(cx, page, more),
+            // The store replaces a damaged file by itself.
+            Trigger::Scanned { page: Err(_), .. } => Maintenance::Wait(BACKOFF),
+            Trigger::Written => {
+                self.finish_build(cx);
+                Maintenance::Wait(cx.governor.pause_for(Work::Index, busy))
+            }
+            // The build or the sweep begins again.
+            Trigger::Refused => {
+                self.must_sweep |= matches!(self.step.take(), Some(Step::Sweep(_)) | None);
+                Maintenance::Wait(BACKOFF)
+            }
+        }
+    }
+}
+
+impl Indexes {
+    /// `stored` is the list of built indexes on disk, if this node has ever had an index.
+    pub(crate) fn new(stored: Option<&Bytes>) -> Self {
+        Self {
+            defined: BTreeMap::new(),
+            built: stored.map_or_else(BTreeSet::new, |value| index::parse_built(value)),
+            must_sweep: stored.is_some(),
+            step: None,
+        }
+    }
+
+    /// True if this node has the entries of all its records in this index.
+    pub(crate) fn is_built(&self, id: u64) -> bool {
+        self.built.contains(&id)
+    }
+
+    /// Returns the indexes that this node has not built, with its progress.
+    pub(crate) fn building(&self, cluster: &Cluster) -> Vec<IndexBuild> {
+        let percent = |index: &IndexInfo| match &self.step {
+            Some(Step::Read(build, from)) if build.indexes.contains(index) => {
+                u8::try_from(token_of(from) / (u64::MAX / 100 + 1)).unwrap_or(0)
+            }
+            Some(_) | None => 0,
+        };
+        let mut building = Vec::new();
+        for bucket in cluster.indexed().values() {
+            let unbuilt = bucket
+                .indexes
+                .iter()
+                .filter(|index| !self.is_built(index.id));
+            building.extend(unbuilt.map(|index| IndexBuild {
+                bucket: bucket.name.clone(),
+                index: index.name.clone(),
+                percent: percent(index),
+            }));
+        }
+        building
+    }
+
+    fn ids(&self) -> BTreeSet<u64> {
+        let indexes = self.defined.values().flat_map(|indexes| indexes.iter());
+        indexes.map(|index| index.id).collect()
+    }
+
+    fn next_step(&mut self, cx: &Cx<'_>) -> Maintenance {
+        // A build would miss the records in a gap, and must not take the last disk space.
+        let is_blocked = !cx.cluster.gaps.is_empty() || cx.cluster.host_status.disk_low;
+        match &self.step {
+            Some(Step::Read(..)) if is_blocked => Maintenance::Wait(BACKOFF),
+            Some(Step::Read(build, from)) => {
+                let only = Some(cx.replica.occupancy.only(build.bucket));
+                Maintenance::Scan(
+                    Table::Objects,
+                    Bounds {
+                        only,
+                        ..page(from.clone())
+                    },
+                )
+            }
+            Some(Step::Sweep(from)) => Maintenance::Scan(Table::Index, page(from.clone())),
+            Some(Step::Finish(_)) | None => self.begin(is_blocked),
+        }
+    }
+
+    /// Begins a sweep, or else the build of the next bucket's new indexes.
+    fn begin(&mut self, is_blocked: bool) -> Maintenance {
+        let mut builds = self.defined.iter().map(|(&bucket, indexes)| {
+            let unbuilt = indexes.iter().filter(|index| !self.is_built(index.id));
+            let indexes = unbuilt.cloned().collect();
+            Build { bucket, indexes }
+        });
+        let step = match builds.find(|build| !build.indexes.is_empty()) {
+            _ if self.must_sweep => Step::Sweep(Bytes::new()),
+            Some(_) if is_blocked => return Maintenance::Wait(BACKOFF),
+            Some(build) => Step::Read(build, Bytes::new()),
+            None => return Maintenance::Idle,
+        };
+        self.step = Some(step);
+        self.must_sweep = false;
+        Maintenance::Write(vec![index::store_built(&self.built)])
+    }
+
+    /// Lets the indexes of a build answer queries, if its last batch was the one that is now stored.
+    fn finish_build(&mut self, cx: &mut Cx<'_>) {
+        let Some(Step::Finish(build)) = self.step.take_if(|step| matches!(step, Step::Finish(_)))
+        else {
+            return;
+        };
+        assert!(
+            cx.cluster.gaps.is_empty(),
+            "a gap ends the build of an index"
+        );
+        let bucket = cx.cluster.catalogue.name(build.bucket).unwrap_or_default();
+        for index in build.indexes.iter() {
+            self.built.insert(index.id);
+            cx.out.event(Event::IndexBuilt {
+                bucket: bucket.to_owned(),
+                index: index.name.clone(),
+            });
+        }
+    }
+
+    /// Handles a page of records or of entries.
+    fn scanned(&mut self, cx: &mut Cx<'_>, page: &[(Bytes, Bytes)], more: bool) -> Maintenance {
+        let (writes, step) = match self.step.clone() {
+            Some(Step::Read(build, from)) => match self.read(cx, build, page, more) {
+                (_, Step::Read(_, next)) if next == from => return Maintenance::Wait(BACKOFF),
+                (writes, step) => (writes, Some(step)),
+            },
+            Some(Step::Sweep(_)) => sweep(&self.built, page),
+            // An index of the build was dropped meanwhile.
+            Some(Step::Finish(_)) | None => return self.next_step(cx),
+        };
+        self.step = step;
+        Maintenance::Write(writes)
+    }
+
+    /// Returns the entries of a page of records, and the next step.
+    fn read(
+        &self,
+        cx: &mut Cx<'_>,
+        build: Build,
+        page: &[(Bytes, Bytes)],
+        more: bool,
+    ) -> (Vec<Write>, Step) {
+        let mut writes = Vec::new();
+        let mut bytes = 0;
+        for (store_key, value) in page {
+            // Each entry repeats its record's key, so entries may be far larger than their records.
+            if bytes >= PAGE_BYTES {
+                return (writes, Step::Read(build, store_key.clone()));
+            }
+            let Some(key) = RecordKey::parse(store_key).filter(|key| key.bucket == build.bucket)
+            else {
+                continue;
+            };
+            let held = Held::decode(&key, value);
+            let is_shared = cx.cluster.belongs_here(&key) && cx.cluster.owners(&key).len() > 1;
+            if held.is_suspect() && is_shared {
+                // This node's answers would lack the terms of lost versions. Wait for their recovery.
+                cx.submit_for(Caller::Nobody, &key, Job::ReadDurable);
+                return (writes, Step::Read(build, store_key.clone()));
+            }
+            let entries = held.index_entries(&key, &build.indexes, None);
+            bytes += entries.iter().map(Bytes::len).sum::<usize>();
+            writes.extend(entries.into_iter().map(index::put));
+        }
+        if let Some((last, _)) = page.last().filter(|_| more) {
+            return (writes, Step::Read(build, successor(last)));
+        }
+        let new = build.indexes.iter().map(|index| index.id);
+        writes.push(index::store_built(
+            &self.built.iter().copied().chain(new).collect(),
+        ));
+        (writes, Step::Finish(build))
+    }
+}
+
+const fn page(from: Bytes) -> Bounds {
+    Bounds::new(from, Bytes::new(), PAGE_ITEMS, PAGE_BYTES)
+}
+
+/// Returns the deletes of a page's entries, and the next step. It skips the indexes in `live`.
+fn sweep(live: &BTreeSet<u64>, page: &[(Bytes, Bytes)]) -> (Vec<Write>, Option<Step>) {
+    let live_id = |entry: &Bytes| index::index_of(entry).filter(|id| live.contains(id));
+    let dropped = page.iter().filter(|(entry, _)| live_id(entry).is_none());
+    let writes = dropped
+        .map(|(entry, _)| index::delete(entry.clone()))
+        .collect();
+    let next = page.last().map(|(last, _)| match live_id(last) {
+        Some(id) => past_prefix(&id.to_be_bytes()),
+        None => successor(last),
+    });
+    (writes, next.map(Step::Sweep))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,119 @@
+//! Counts how often a node parses a document for its indexes.
+
+use bytes::Bytes;
+use quorate_wire::{BucketChange, IndexInfo, Response};
+
+use crate::{
+    node::fixture::Fixture,
+    storage::{Table, index, json::PARSED_BYTES},
+};
+
+const DOCUMENT_BYTES: usize = 10_000;
+
+/// Creates and builds an index on each of these fields.
+fn create_indexes(fixture: &mut Fixture, fields: &str) {
+    // A build waits for disk space. So one scan builds them all.
+    fixture.node.shared.cluster.host_status.disk_low = true;
+    for field in fields.chars() {
+        let index = IndexInfo {
+            name: field.into(),
+            pointer: format!("/{field}"),
+            ..IndexInfo::default()
+        };
+        let request = fixture.ask(BucketChange::CreateIndex(index).of("default").within(0));
+        fixture.pass(1_000);
+        let reply = fixture.reply(request);
+        assert!(matches!(reply, Some(Response::Bucket(_))), "{reply:?}");
+    }
+    fixture.node.shared.cluster.host_status.disk_low = false;
+    fixture.pass(3_000);
+}
+
+/// Writes a document in which the fields `a` to `h` have this term.
+fn put(fixture: &mut Fixture, term: &str, context: Option<Bytes>) -> u64 {
+    let fields: Vec<_> = ('a'..='h')
+        .map(|field| format!(r#""{field}":"{term}""#))
+        .collect();
+    let document = format!("{{{:DOCUMENT_BYTES$}}}", fields.join(","));
+    fixture.put("key", |write| {
+        write.value = Some(document.into());
+        write.context = context;
+    })
+}
+
+fn replace(fixture: &mut Fixture, term: &str) {
+    let get = fixture.get("key", 1);
+    let context = fixture.got(get).context.clone();
+    let request = put(fixture, term, context);
+    fixture.written(request);
+}
+
+/// Returns how many documents were parsed since the last call, and how many entries the disk has.
+fn parses_and_entries(fixture: &Fixture) -> (usize, usize) {
+    (
+        PARSED_BYTES.take() / DOCUMENT_BYTES,
+        fixture.table(Table::Index).len(),
+    )
+}
+
+fn node_with_document() -> Fixture {
+    let mut fixture = Fixture::new(1);
+    fixture.pass(5_000);
+    put(&mut fixture, "first", None);
+    PARSED_BYTES.set(0);
+    fixture
+}
+
+#[test]
+fn a_value_is_parsed_once_for_all_indexes_and_not_again_while_it_stays() {
+    let mut fixture = node_with_document();
+    create_indexes(&mut fixture, "abcdefgh");
+    assert_eq!(parses_and_entries(&fixture), (1, 8), "the build");
+    replace(&mut fixture, "second");
+    assert_eq!(
+        parses_and_entries(&fixture),
+        (2, 8),
+        "the old value's entries were not in memory"
+    );
+    replace(&mut fixture, "third");
+    assert_eq!(parses_and_entries(&fixture), (1, 8));
+    replace(&mut fixture, "third");
+    assert_eq!(parses_and_entries(&fixture), (0, 8), "the same value");
+    fixture.hold_disk();
+    for sibling in 0..10 {
+        put(&mut fixture, &sibling.to_string(), None);
+    }
+    fixture.release_disk();
+    assert_eq!(
+        parses_and_entries(&fixture),
+        (10, 88),
+        "siblings, with writes in progress"
+    );
+    replace(&mut fixture, "7");
+    assert_eq!(parses_and_entries(&fixture), (0, 8), "one of the siblings");
+}
+
+#[test]
+fn cached_entries_do_not_hide_a_new_index() {
+    let mut fixture = node_with_document();
+    create_indexes(&mut fixture, "a");
+    replace(&mut fixture, "second");
+    create_indexes(&mut fixture, "b");
+    replace(&mut fixture, "second");
+    assert_eq!(fixture.table(Table::Index).len(), 2);
+    create_indexes(&mut fixture, "c");
+    replace(&mut fixture, "third");
+    assert_eq!(fixture.table(Table::Index).len(), 3);
+}
+
+#[test]
+fn a_query_checks_a_value_in_one_pass() {
+    let index = IndexInfo {
+        pointer: "/a".into(),
+        ..IndexInfo::default()
+    };
+    let document = format!("{{{:DOCUMENT_BYTES$}}}", r#""a":"x""#);
+    PARSED_BYTES.set(0);
+    assert_eq!(index::terms(&index, document.as_bytes()), [b"x"]);
+    assert_eq!(PARSED_BYTES.take() / DOCUMENT_BYTES, 1);
+}

@@ -1,0 +1,193 @@
+//! Finds fields in a JSON document by their JSON pointers (RFC 6901).
+//!
+//! Indexes do this for each write, under the node's lock. So one pass over an object or array serves all
+//! pointers that lead through it, and builds no tree. Of all other fields only the syntax is checked: a number
+//! out of range, or half a surrogate pair, does not hide the rest of the document.
+
+use std::{borrow::Cow, fmt};
+
+use serde::{
+    Deserialize, Deserializer as _,
+    de::{IgnoredAny, MapAccess, SeqAccess, Visitor},
+};
+use serde_json::{Deserializer, value::RawValue};
+
+/// The document is not JSON, or an object on the pointer's path has a name that is not Unicode.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct BadJson(String);
+
+impl BadJson {
+    fn new(error: impl fmt::Display) -> Self {
+        Self(error.to_string())
+    }
+}
+
+/// A field as it is written; `None` if the document has no such field.
+pub type Field<'a> = Result<Option<&'a RawValue>, BadJson>;
+
+#[cfg(test)]
+thread_local! {
+    /// How many bytes this thread has parsed, for the tests of costs.
+    pub(crate) static PARSED_BYTES: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// Returns the field that a pointer names.
+pub fn field<'a>(document: &'a [u8], pointer: &str) -> Field<'a> {
+    fields(document, &[pointer]).swap_remove(0)
+}
+
+/// Returns one field for each pointer. If an object repeats a name, the last one counts.
+pub(crate) fn fields<'a>(document: &'a [u8], pointers: &[&str]) -> Vec<Field<'a>> {
+    match str::from_utf8(document) {
+        Ok(json) => resolve(json, pointers),
+        Err(error) => vec![Err(BadJson::new(error)); pointers.len()],
+    }
+}
+
+/// The pointers that lead through one child of an object or array.
+#[derive(Default)]
+struct Branch<'a, 'p> {
+    name: String,
+    /// The name as a position in an array, if it is a number.
+    position: Option<usize>,
+    child: Option<&'a RawValue>,
+    /// Where each pointer's result belongs.
+    slots: Vec<usize>,
+    /// What is left of each pointer below the child.
+    rests: Vec<&'p str>,
+}
+
+fn resolve<'a>(json: &'a str, pointers: &[&str]) -> Vec<Field<'a>> {
+    #[cfg(test)]
+    PARSED_BYTES.set(PARSED_BYTES.get() + json.len());
+    // An empty pointer names `json` itself. The branches overwrite the results of all others.
+    let itself = pointers.contains(&"").then(|| serde_json::from_str(json));
+    let mut fields = vec![itself.transpose().map_err(BadJson::new); pointers.len()];
+    let mut branches = branches(pointers);
+    if branches.is_empty() {
+        return fields;
+    }
+    let parsed = find_children(json, &mut branches).map_err(BadJson::new);
+    for branch in branches {
+        let found = match parsed.clone().map(|()| branch.child) {
+            Ok(Some(child)) => resolve(child.get(), &branch.rests),
+            nothing @ (Ok(None) | Err(_)) => vec![nothing; branch.slots.len()],
+        };
+        for (slot, field) in branch.slots.into_iter().zip(found) {
+            fields[slot] = field;
+        }
+    }
+    fields
+}
+
+/// Groups the pointers by their first name.
+fn branches<'a, 'p>(pointers: &[&'p str]) -> Vec<Branch<'a, 'p>> {
+    let mut branches: Vec<Branch<'a, 'p>> = Vec::new();
+    for (slot, pointer) in pointers.iter().enumerate() {
+        let Some(path) = pointer.strip_prefix('/') else {
+            continue;
+        };
+        let (name, rest) = path.split_at(path.find('/').unwrap_or(path.len()));
+        let name = name.replace("~1", "/").replace("~0", "~");
+        let known = branches.iter().position(|branch| branch.name == name);
+        let at = known.unwrap_or_else(|| {
+            branches.push(Branch {
+                position: name.parse().ok(),
+                name,
+                ..Branch::default()
+            });
+            branches.len() - 1
+        });
+        branches[at].slots.push(slot);
+        branches[at].rests.push(rest);
+    }
+    branches
+}
+
+/// Checks the syntax of `json`, and gives each branch its child.
+fn find_children<'a>(json: &'a str, branches: &mut [Branch<'a, '_>]) -> serde_json::Result<()> {
+    let mut parser = Deserializer::from_str(json);
+    if json.trim_start().starts_with(['{', '[']) {
+        parser.deserialize_any(ChildFinder(branches))?;
+    } else {
+        IgnoredAny::deserialize(&mut parser)?;
+    }
+    parser.end()
+}
+
+/// A name in an object. It is copied only if it has escapes.
+#[derive(Deserialize)]
+struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
+
+struct ChildFinder<'b, 'a, 'p>(&'b mut [Branch<'a, 'p>]);
+
+impl<'a> Visitor<'a> for ChildFinder<'_, 'a, '_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object or an array")
+    }
+
+    fn visit_map<A: MapAccess<'a>>(self, mut object: A) -> Result<(), A::Error> {
+        while let Some((FieldName(name), child)) = object.next_entry()? {
+            if let Some(branch) = self.0.iter_mut().find(|branch| branch.name == name) {
+                branch.child = Some(child);
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'a>>(self, mut array: A) -> Result<(), A::Error> {
+        let mut position = 0;
+        while let Some(child) = array.next_element()? {
+            for branch in self
+                .0
+                .iter_mut()
+                .filter(|branch| branch.position == Some(position))
+            {
+                branch.child = Some(child);
+            }
+            position += 1;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, sample::select};
+    use serde_json::Value;
+
+    use super::*;
+
+    /// Small documents, with repeated and escaped names.
+    fn document() -> impl Strategy<Value = String> {
+        let scalar = select(vec!["null", " 1 ", r#""x""#]).prop_map(str::to_owned);
+        scalar.prop_recursive(3, 20, 4, |inner| {
+            let member = (select(vec!["a", r"\u0061", "0", "/~", ""]), inner.clone());
+            let member = member.prop_map(|(name, value)| format!(r#""{name}":{value}"#));
+            prop_oneof![
+                vec(inner, 0..3).prop_map(|all| format!("[{}]", all.join(","))),
+                vec(member, 0..5).prop_map(|all| format!(" {{{}}}", all.join(","))),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn one_pass_finds_what_a_full_parse_finds(
+            document in document(),
+            pointers in vec("(/(a|0|1|~1~0|)){0,3}", 1..8),
+        ) {
+            let pointers: Vec<&str> = pointers.iter().map(String::as_str).collect();
+            let tree: Value = serde_json::from_str(&document).unwrap();
+            for (pointer, field) in pointers.iter().zip(fields(document.as_bytes(), &pointers)) {
+                let field = field.unwrap().map(|field| field.get().parse::<Value>().unwrap());
+                prop_assert_eq!(field.as_ref(), tree.pointer(pointer));
+            }
+            let broken = document + "]";
+            prop_assert!(fields(broken.as_bytes(), &pointers).iter().all(Result::is_err));
+        }
+    }
+}
