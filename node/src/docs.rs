@@ -28,6 +28,11 @@ pub mod reference {
     #![doc = include_str!("../docs/reference.md")]
 }
 
+/// Each term, and what Riak, Cassandra and DynamoDB call it.
+pub mod glossary {
+    #![doc = include_str!("../docs/glossary.md")]
+}
+
 /// Whom a cluster trusts, and what to do after a theft.
 pub mod security {
     #![doc = include_str!("../docs/security.md")]
