@@ -240,7 +240,7 @@ impl<W> KeyQueue<W> {
         Some(self.read(jobs))
     }
 
-    /// Counts a lost write. Returns the read that begins the next attempt, or fails the commands if they
+    /// Counts a write conflict. Returns the read that begins the next attempt, or fails the commands if they
     /// have lost too often or for too long.
     fn retry_after_conflict(
         &mut self,

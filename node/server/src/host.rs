@@ -83,7 +83,7 @@ const READS_MAX: usize = 64;
 /// The node's state machine, with the store, peer links and clock that carry out its outputs.
 pub(super) struct Host {
     inner: Mutex<HostState>,
-    /// The node's table of access, for those who do not hold the lock.
+    /// The node's access table, for those who do not hold the lock.
     access: ArcSwap<AccessTable>,
     /// Tells those who wait outside the node that `access` has changed.
     pub(super) access_changed: watch::Sender<()>,

@@ -2,7 +2,7 @@
 //!
 //! A connection begins *unauthenticated*, and counts for its address. Such connections may use all sockets
 //! that users leave free, and some spare ones. So a burst from one address passes, and a full port still
-//! learns who is asking. When no socket is left, the address with the most gives up its oldest.
+//! learns who is asking. When no socket is left, the address with the most loses its oldest.
 //!
 //! Then the connection *claims* a slot for its user. On a full port it evicts a connection of the user who
 //! has the most, until both have the same number. Unlike memory (`pool.rs`), files cannot be overdrawn, so
@@ -27,7 +27,7 @@ use super::limits::{ConnectionLimits, Port};
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// It is aborted if it has not closed after this further time.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// So many waits for a busy node do not count towards those times: for the handshake, and the first request.
+/// How often a busy node may pause a connection's login timer: for the handshake, and the first request.
 const TIMER_PAUSES_MAX: u8 = 2;
 /// An address with up to this many unauthenticated connections is not suspected of a flood.
 const ADDRESS_ALLOWANCE: usize = 8;
@@ -36,9 +36,10 @@ const ADDRESS_ALLOWANCE: usize = 8;
 const GRACE: Duration = Duration::from_secs(1);
 /// The same for a TCP connection beyond the allowance of its address. Others wait behind it in the backlog.
 const SHORT_GRACE: Duration = Duration::from_millis(100);
-/// A user's new HTTP connection does not replace one that was used within this time: that would come back.
+/// A user's new HTTP connection does not replace one that was used within this time, because its client
+/// would only reconnect.
 const IDLE_MIN: Duration = Duration::from_secs(1);
-/// So many idle connections, unauthenticated ones, and waiters are admitted even while memory is short.
+/// This many idle connections, unauthenticated ones, and waiters are admitted even while memory is short.
 const ALWAYS_ADMITTED: usize = 1_024;
 
 /// A port has no slot for another connection of this user.
@@ -61,7 +62,7 @@ pub(super) struct CloseSignals {
     pub(super) aborted: CancellationToken,
 }
 
-/// For whom a connection counts.
+/// The address or user against whose quota a connection counts.
 #[derive(Debug)]
 enum Account {
     Address,
@@ -354,7 +355,7 @@ impl Admission {
         });
     }
 
-    /// Stops the time of an unauthenticated connection, because the node makes it wait.
+    /// Pauses the login timer of an unauthenticated connection, because the node makes it wait.
     pub(super) fn pause(&mut self, id: ConnectionId, now: Instant) {
         self.update(id, |admitted| {
             if admitted.timer_pauses < TIMER_PAUSES_MAX {

@@ -223,7 +223,7 @@ impl Registration {
         Ok(entry.access_ended.clone())
     }
 
-    /// Awaits the connection's turn, without counting that towards its time to authenticate.
+    /// Awaits `turn`, a delay that the node imposes. It does not count towards the time to authenticate.
     pub(crate) async fn pause_login_timer<T>(&self, turn: impl Future<Output = T>) -> T {
         self.table().admission.pause(self.id, Instant::now());
         let outcome = turn.await;
@@ -231,7 +231,7 @@ impl Registration {
         outcome
     }
 
-    /// The user whose shares the connection takes. All that have none share the empty name.
+    /// The user whose quotas the connection uses. Empty for all unauthenticated connections.
     pub(crate) fn user_name(&self) -> Arc<str> {
         self.table()
             .admission

@@ -1,4 +1,4 @@
-//! Cuts the network between the nodes of `quorate dev`, without root.
+//! Simulates network partitions between the nodes of `quorate dev`, without root.
 //!
 //! `quorate dev cut` writes the [`Sides`] into a file. Each node drops the packets that it would send to a
 //! node on another side, so they vanish in both directions, and QUIC and the protocols above it see what

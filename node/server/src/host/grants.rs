@@ -1,4 +1,4 @@
-//! Publishes the node's table of access, and applies it to requests that are open already.
+//! Publishes the node's access table, and applies it to requests that are open already.
 
 use std::{collections::BTreeSet, sync::Arc};
 

@@ -1,6 +1,7 @@
 //! The host's part in joining: requests to join, their answers, and which nodes are peers.
 //!
-//! The node asks for a link only to nodes that are not barred. So a link is also the right to connect.
+//! A node is *barred* while it may only ask to join: before an operator has staged it, or after its removal.
+//! This node has a link (an outgoing connection) to every other one, and accepts peers only if it has one.
 
 use std::sync::Arc;
 

@@ -45,7 +45,7 @@ impl OpIds {
 }
 
 impl OpenWrite {
-    /// Gives the writer back, if the answer allows that.
+    /// Returns the writer id to the pool, if the answer shows that it is safe to reuse.
     pub(super) fn end(self, answer: &Response) {
         if let Some(OpIds(writers)) = self.pool {
             let mut writers = writers.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,8 +1,9 @@
 //! Closes an HTTP connection so that no request is left without an answer.
 //!
 //! A client may send a request at the moment at which the node closes its idle connection. From the close
-//! alone it could not tell whether a write was applied. So the node first sends a refusal, unasked: a request
-//! that crosses it has its answer, and an idle client discards it together with the connection.
+//! alone it could not tell whether a write was applied. So the node first sends a refusal, unasked: a
+//! request that is in flight then has its answer, and an idle client discards it together with the
+//! connection.
 
 use std::{io, time::Duration};
 

@@ -37,7 +37,7 @@ use crate::{
 const RETRY: &str = "retry: 1000\n\n";
 /// The id of a `resync` event. A client that reconnects with it gets a snapshot, whatever its URL says.
 const SNAPSHOT: &str = "snapshot";
-/// The pause of a stream after a page that failed for now.
+/// The backoff of a stream after a transient failure to read a page.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// The parameters of a page. An empty one counts as missing, except `part`.

@@ -1,4 +1,4 @@
-//! Reads that wait for a change: `?wait=60s`.
+//! Long polls, which are reads that wait for a change: `?wait=60s`.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{refusal::HttpError, web::HttpFrontend};
 
-/// The pause of a waiter whose read the node has refused for now.
+/// The backoff of a long poll after a transient refusal.
 const BACKOFF: Duration = Duration::from_millis(100);
-/// The memory that a waiter reserves after its answer has found none.
+/// The memory that a long poll reserves for its retry, after its answer was refused for lack of memory.
 const LARGE_ANSWER_BYTES: usize = 1 << 20;
 
 impl HttpFrontend {

@@ -24,7 +24,7 @@ use crate::{
 
 /// The maximum number of readers of `/events`.
 const STREAMS_MAX: usize = 32;
-/// HTTP gets one of this many parts of the node's requests in flight. Its other requests queue.
+/// HTTP may use the node's requests in flight divided by this number. Its other requests queue.
 const REQUEST_PARTS: usize = 4;
 /// Waiters that queue for the memory of answers get one of this many parts of it.
 const LARGE_ANSWER_PARTS: usize = 2;

@@ -162,7 +162,7 @@ impl MemoryBudget {
             // A hit in this cache needs no other thread, so it gets more than the block cache.
             recent_bytes_max: self.cache_bytes() / 4 * 3,
             waiters_max: self.fraction(32 * KIB, 131_072),
-            // A replica has listeners for the waiters of all nodes.
+            // A replica has watchers for the long polls of all nodes.
             watchers_max: self.fraction(4 * KIB, 1 << 20),
             hints_max: self.total / (4 * KIB),
             ..usual

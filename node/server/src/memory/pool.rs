@@ -1,4 +1,5 @@
-//! Counts the bytes that buffers hold, or permits, and makes tasks wait while there are too many.
+//! Counts the bytes that buffers hold, or permits, and makes tasks wait while there are too many:
+//! backpressure.
 //!
 //! A pool that is not full grants any size. So the largest value always passes, and a pool exceeds its
 //! size by at most one lease, unless a caller charges it without waiting.
@@ -22,8 +23,8 @@ use tokio::sync::{Notify, Semaphore};
 /// do not hold up those with small ones.
 pub(crate) const SMALL_BYTES: usize = 16 << 10;
 
-/// A part does not count as full below this many bytes, even if the node's pool is. So one slow peer does
-/// not make the send queues to the others drop their messages.
+/// A sub-pool does not count as full below this many bytes, even if the node's pool is. So one slow peer
+/// does not make the send queues to the others drop their messages.
 const FLOOR_BYTES: usize = 512 << 10;
 
 /// If there are many permits, this many tasks of a user may take theirs in one round of the scheduler.
@@ -46,7 +47,7 @@ pub(crate) struct BytePool {
     freed: Notify,
 }
 
-/// The pool that counts the same bytes as another.
+/// The enclosing pool, which also counts the bytes of this one.
 #[derive(Debug)]
 enum Parent {
     None,
@@ -54,7 +55,7 @@ enum Parent {
     PartOf(Arc<BytePool>),
 }
 
-/// A semaphore with fair shares.
+/// A semaphore of which each user gets a fair share.
 #[derive(Debug)]
 pub(crate) struct Permits(Arc<BytePool>);
 
@@ -74,7 +75,7 @@ impl Permits {
         Self(BytePool::within(count, Parent::None, turns))
     }
 
-    /// Returns as many permits as never exceed `limit`, even while a user holds more than its half.
+    /// Returns a semaphore that never grants more than `limit`, although fair shares may overdraw its size.
     pub(crate) fn never_above(limit: usize) -> Self {
         Self::new(limit / 3 * 2)
     }
@@ -111,12 +112,14 @@ impl BytePool {
         Self::within(max, Parent::None, 1)
     }
 
-    /// Returns a pool for one connection or purpose, which may use one of this many `parts` of this pool.
+    /// Returns a sub-pool for one connection or purpose, which may use one of this many `parts` of this
+    /// pool.
     pub(crate) fn part(self: &Arc<Self>, parts: usize) -> Arc<Self> {
         Self::within(self.max / parts, Parent::PartOf(self.clone()), self.turns)
     }
 
-    /// Returns a user's share of this pool. Of a part, each user has one of its own, within its share.
+    /// Returns a user's share of this pool. If this is a sub-pool, the result is a sub-pool of the user's
+    /// share of the parent.
     pub(crate) fn of(self: &Arc<Self>, user: &str) -> Arc<Self> {
         let mut shares = self.shares.lock().expect("a panic ends the process");
         if let Some(share) = shares.get(user).and_then(Weak::upgrade) {

@@ -48,8 +48,8 @@ const ARRIVING_PARTS: usize = 4;
 /// The maximum number of concurrent streams of a client.
 const CLIENT_STREAMS_MAX: u32 = 64;
 const PEER_STREAMS_MAX: u32 = 8;
-/// An admin who has revoked itself keeps its connection so long, to learn which nodes have confirmed. The
-/// node refuses its new requests meanwhile.
+/// An admin who has revoked itself keeps its connection for this time, to learn which nodes have confirmed.
+/// The node refuses its new requests meanwhile.
 const LAST_ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the QUIC settings for accepted connections. Each begins with the smallest window, because a

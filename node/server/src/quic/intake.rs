@@ -152,8 +152,8 @@ impl Intake {
             .requests(requests, &cancelled, &batch, &self.principal);
     }
 
-    /// Receives a large frame. Returns the connection's turn and the frame's memory, or `None` if one of them
-    /// takes longer than `MEMORY_WAIT`.
+    /// Receives a large frame. Returns its leases from the connection's pool and from the user's pool, or
+    /// `None` if one of them takes longer than `MEMORY_WAIT`.
     async fn receive_large(
         &self,
         stream: &mut Frames,

@@ -1,5 +1,4 @@
-//! For whom the Redis port works: the user whose quotas the work takes, and the connection that waits for
-//! it.
+//! The origin of a Redis command: the user whose quotas it uses, and the connection that waits for it.
 
 use std::sync::Arc;
 

@@ -31,7 +31,7 @@ use crate::{
     },
 };
 
-/// Pages of keys get one of this many parts of the memory for answers.
+/// Pages of keys may use the memory for answers divided by this number.
 const PAGE_PARTS: usize = 8;
 
 /// The most steps in progress of all commands on many keys, beyond the few that each may always have. More
@@ -152,9 +152,9 @@ impl RedisFrontend {
         Ok(())
     }
 
-    /// Completes once some time has passed, the memory for answers is full, and the caller `holds` some.
-    /// Commands that keep values while they wait for more block each other, and every other request. So they
-    /// give up before those others are refused.
+    /// Detects a deadlock on memory: completes once some time has passed, the memory for answers is full,
+    /// and the caller `holds` some. Commands that keep values while they wait for more block each other, and
+    /// every other request. So they give up before those others are refused.
     pub(super) async fn memory_deadlock(&self, caller: &RedisCaller, holds: impl Fn() -> bool) {
         loop {
             sleep(MEMORY_WAIT / 4).await;

@@ -19,10 +19,10 @@ use crate::memory::pool::{ByteLease, BytePool, SMALL_BYTES};
 
 /// The most bytes that are read ahead at once.
 const PIECE_BYTES: usize = 64 << 10;
-/// How long a client may neither read nor be read, before the rest of its pipeline is given up.
+/// How long a stalled connection waits for memory to read ahead. Then the rest of its pipeline is discarded.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// After this time of a command, the connection looks whether its client has left.
+/// Once a command has run this long, the connection checks whether its client has disconnected.
 const DISCONNECT_CHECK_AFTER: Duration = Duration::from_secs(1);
 
 /// Why no more commands will come.

@@ -262,7 +262,7 @@ impl KeyQueues {
                 queue.push(job);
             }
             let keys = self.clone();
-            // The user of the oldest submission pays for a heavy batch.
+            // An expensive batch runs on a thread from the quota of the oldest submission's user.
             let is_heavy = !queue.is_light(answer.as_ref());
             let payer = queue
                 .first()
@@ -287,7 +287,7 @@ impl KeyQueues {
                 // Ignore a send error: the Redis client has disconnected.
                 drop(sender.send((answers, Some(held))));
             }
-            // A permit lasts for one run.
+            // The permit for a slow run is valid for one run only.
             let had = slow.take();
             if let Some((waiter, shortage)) = queue.deferred() {
                 match self

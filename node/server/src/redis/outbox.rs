@@ -73,14 +73,14 @@ impl PendingReply {
     }
 }
 
-/// The session's end.
+/// The sending half of a connection's queue of replies, which its session holds.
 pub(super) struct Outbox {
     sender: mpsc::Sender<(u8, PendingReply)>,
     sent: u64,
     completed: watch::Receiver<u64>,
 }
 
-/// The writer's end.
+/// The receiving half of that queue, which the connection's writer task holds.
 pub(super) struct Outgoing {
     /// Pending replies, each with its RESP version.
     pub(super) replies: mpsc::Receiver<(u8, PendingReply)>,
@@ -148,7 +148,7 @@ impl Outbox {
 #[derive(Clone, Default)]
 pub(super) struct Stalls(Arc<watch::Sender<usize>>);
 
-/// One reason. It ends when it is dropped.
+/// Marks a connection as stalled until it is dropped.
 pub(super) struct Stall(Stalls);
 
 impl Stalls {

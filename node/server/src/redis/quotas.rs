@@ -33,8 +33,8 @@ const SLOW_THREADS_MAX: usize = 2;
 const SLOW_SLICE: Duration = Duration::from_secs(5);
 /// The CPU time that the scripts and transactions of a key get at first.
 pub(super) const FIRST_SLICE: Duration = Duration::from_millis(20);
-/// Large replies get one of this many parts of the memory for answers. A reply of the largest size on top of
-/// that still leaves room for the answers to other requests.
+/// Large replies may use the memory for answers divided by this number. A reply of the largest size on top
+/// of that still leaves room for the answers to other requests.
 const REPLY_PARTS: usize = 4;
 
 /// The threads and the memory for expensive commands.
@@ -42,7 +42,7 @@ pub(super) struct Quotas {
     host: Arc<Host>,
     threads: Permits,
     slow: Permits,
-    /// One permit for each user: half of one is none, so no user counts against another.
+    /// Limits each user to one slow run. With a size of 1, fair shares give every user a permit of its own.
     slow_of_user: Permits,
     /// The memory for the replies of scripts, transactions and `KEYS`.
     pub(super) replies: Arc<BytePool>,

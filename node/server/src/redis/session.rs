@@ -43,7 +43,7 @@ use crate::{
 
 /// The most steps of one command that are in progress at a time.
 const STEPS_MAX: usize = 256;
-/// So many of them need no permit from the node, so no command waits for another.
+/// This many steps of a command need no permit, so no command waits for another.
 const OWN_STEPS: usize = 4;
 /// The memory of a command or step in progress, in addition to its words.
 pub(super) const COMMAND_BYTES: usize = 1 << 10;

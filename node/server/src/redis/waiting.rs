@@ -33,7 +33,7 @@ const WAIT_MS: u32 = 30_000;
 /// The pause after a wait that failed for a transient reason, such as the death of a replica.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
-/// A bucket, a key, and whether the clients want a sorted set. Those do not stand behind clients of a list.
+/// A bucket, a key, and whether the clients want a sorted set. Those do not queue behind clients of a list.
 type WaitQueueKey = (String, Bytes, bool);
 /// The first client of a wait queue holds this lock. It is fair.
 type Head = Arc<tokio::sync::Mutex<()>>;
