@@ -2,8 +2,10 @@
 
 pub(crate) mod expiry;
 pub(crate) mod gc;
+pub(crate) mod handoff;
 pub(crate) mod hints;
 pub(crate) mod lifecycle;
 pub(crate) mod rebalance;
 pub(crate) mod recover;
 pub mod sync;
+pub(crate) mod transfer;

@@ -12,6 +12,7 @@ pub(crate) mod call;
 pub mod feed;
 pub mod fetch;
 pub mod gc;
+pub mod handoff;
 pub mod hint;
 pub mod maintenance;
 pub mod paxos;
@@ -37,6 +38,7 @@ use self::{
     feed::FeedMessage,
     fetch::{Fetch, Fetched},
     gc::GcMessage,
+    handoff::{Handoff, Receipt},
     hint::HintMessage,
     maintenance::MaintenanceMessage,
     query::QueryMessage,
@@ -216,6 +218,22 @@ pub enum Message {
         id: RpcId,
         /// The request or answer.
         body: HintMessage,
+    },
+    /// Hands off a record to one of its owners.
+    Handoff {
+        /// The id of the request.
+        id: RpcId,
+        /// The epoch of the sender's cluster configuration.
+        epoch: RingEpoch,
+        /// The record.
+        request: Handoff,
+    },
+    /// The reply to [`Message::Handoff`].
+    Receipt {
+        /// The id of the request.
+        id: RpcId,
+        /// What the owner has on disk.
+        reply: Receipt,
     },
     /// Controls a node's maintenance: scrub, inspection, quarantine, drain.
     Maintenance {

@@ -299,11 +299,6 @@ impl Replica {
         }
     }
 
-    /// True if completed writes survive a power cut.
-    pub(crate) const fn writes_are_durable(&self) -> bool {
-        self.durable_writes
-    }
-
     /// Returns the number of keys with work in progress, and the bytes of uncompleted store writes.
     pub(crate) fn load(&self) -> (usize, usize) {
         (self.entries.len(), self.store_bytes)

@@ -200,6 +200,9 @@ impl World {
                 id,
                 verdict: Verdict::Durable | Verdict::Stored,
             } => self.receipt(node, machine.view().config(), to, *id),
+            Message::Receipt { reply, .. } if reply.verdict == Verdict::Durable => {
+                self.speaks(node, machine.view().config(), "confirms a handoff")
+            }
             Message::Forwarded { response, .. } => {
                 self.counters.record_answer(response);
                 Ok(())

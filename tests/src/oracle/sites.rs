@@ -315,11 +315,8 @@ impl World {
                 }
                 vec![key]
             }
-            Message::Replicate { key, .. }
-            | Message::Hint {
-                body: HintMessage::Deliver { key, .. },
-                ..
-            } => vec![key],
+            Message::Replicate { key, .. } => vec![key],
+            Message::Handoff { request, .. } => vec![&request.key],
             Message::Ring {
                 message: RingMessage::Page { items, .. },
                 ..

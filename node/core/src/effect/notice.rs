@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
-use quorate_wire::{ErrorBody, Response};
+use quorate_wire::{ErrorBody, Limit, Response};
 
 use crate::{
     message::{RpcId, feed::FeedMessage, query::RowsAnswer},
@@ -69,10 +69,8 @@ pub(crate) enum InternalEvent {
     Received(u64),
     /// A transfer is complete.
     Pulled(OpHandle),
-    /// A push of a record to its owners has ended, whether or not this node could delete its copy.
-    Pushed(OpHandle),
-    /// The delivery of a hint has ended.
-    Hint(OpHandle, HintOutcome),
+    /// A handoff has ended.
+    HandoffEnded(OpHandle, HandoffOutcome),
     /// A peer that was out of reach answers again.
     Reached(NodeId),
     /// The members have refused this node's data directory as outdated. Its completed transfers no
@@ -89,17 +87,21 @@ pub(crate) enum InternalEvent {
     Unsettled(RecordKey),
 }
 
-/// The outcome of delivering one hint.
+/// How the handoff of one record has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum HintOutcome {
-    /// Every recipient has the record on disk, and this node has deleted the hint.
+pub(crate) enum HandoffOutcome {
+    /// Every recipient has the record on disk, and this node has deleted its copy.
     Delivered,
-    /// The hint or the ring changed during the delivery.
-    Changed,
-    /// There was no readable hint.
-    Gone,
-    /// The named recipient did not answer.
-    Silent(NodeId),
-    /// The named recipient refused the record for now, for the given reason.
-    Refused(NodeId, String),
+    /// No owner needs the copy, or may have it. It is deleted or quarantined.
+    Discarded,
+    /// There was no readable copy, and what there was is deleted.
+    Unreadable,
+    /// The copy, the ring or the GC epoch has changed, or the local disk hangs. The copy stays.
+    Interrupted,
+    /// This recipient did not answer. The copy stays.
+    TimedOut(NodeId),
+    /// Backpressure: this node, a recipient or the holder itself, has reached a limit. The copy stays.
+    Overloaded(NodeId, Limit),
+    /// This recipient could not store the record, for the given reason. The copy stays.
+    Failed(NodeId, String),
 }

@@ -4,12 +4,11 @@
 //! index, with or without client traffic, to all replicas that are up. Deliveries run in batches,
 //! whose size the governor of background work limits. Delivery to a replica backs off when the
 //! replica is silent or refuses. If the intended replica no longer owns the key, the current owners
-//! receive the hint. `deliver` sends a single hint, waits for the receipts and deletes the hint.
+//! receive the hint. `handoff` delivers a single hint.
 //!
 //! Not decided here: when a hint is stored (`request::write::fallback`), and in which format
 //! (`storage::format`).
 
-pub(crate) mod deliver;
 pub(crate) mod inquiry;
 pub(crate) mod receive;
 #[cfg(test)]
@@ -27,8 +26,10 @@ use quorate_ring::NodeId;
 use self::inquiry::Inquiries;
 use crate::{
     cluster::Cluster,
-    effect::{event::Event, notice::HintOutcome, outbox::Purpose},
+    effect::{event::Event, notice::HandoffOutcome, outbox::Purpose},
+    maintain::handoff::{HandoffOp, recipients, window::Window},
     message::hint::HintTotals,
+    model::key::successor,
     replica::{HintSum, OpHandle, Replica},
     runtime::{context::Cx, resend::Resend},
     storage::{Bounds, Command, RecordKey, ScanResult, Table},
@@ -38,51 +39,52 @@ use crate::{
 const BATCH_MAX: u32 = 64;
 const BATCH_MIN: u32 = 8;
 /// Maximum and minimum number of hints that are examined to fill one batch.
-const LOOKED_AT_MAX: usize = 1_024;
-const LOOKED_AT_MIN: usize = 64;
+const EXAMINED_MAX: usize = 1_024;
+const EXAMINED_MIN: usize = 64;
 const TICK: Duration = Duration::from_millis(250);
 /// Pause between checks for due hints while this node keeps none.
-const NOTHING: Duration = Duration::from_hours(1);
+const IDLE_INTERVAL: Duration = Duration::from_hours(1);
 const BACK_OFF_MIN: Duration = Duration::from_millis(200);
 const BACK_OFF_MAX: Duration = Duration::from_secs(20);
 /// The reported delivery rate is an average over at least this time.
-const METER: Duration = Duration::from_secs(5);
+const RATE_INTERVAL: Duration = Duration::from_secs(5);
 const PAGE_ITEMS: usize = 512;
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Hints to deliver: the intended replica, and the key.
-pub(crate) type DueHints = Vec<(NodeId, RecordKey)>;
-
 /// Progress of hint delivery to one replica.
 #[derive(Debug)]
-struct Lane {
+struct Destination {
     /// The last key examined for the previous batch; the next batch continues after it.
     after: Option<RecordKey>,
-    resend: Resend,
+    window: Window,
+    backoff: Resend,
+    /// Why hints are not delivered; empty if they are.
     trouble: String,
-    metered: u64,
+    /// Hints delivered since `since`.
+    delivered: u64,
     since: Instant,
     per_minute: u64,
 }
 
-impl Lane {
+impl Destination {
     const fn new(now: Instant) -> Self {
         Self {
             after: None,
-            resend: Resend::new(BACK_OFF_MIN).at_most(BACK_OFF_MAX),
+            window: Window::new(),
+            backoff: Resend::new(BACK_OFF_MIN).at_most(BACK_OFF_MAX),
             trouble: String::new(),
-            metered: 0,
+            delivered: 0,
             since: now,
             per_minute: 0,
         }
     }
 
-    fn meter(&mut self, now: Instant) {
+    fn update_rate(&mut self, now: Instant) {
         let took = now.since(self.since);
-        if took >= METER {
+        if took >= RATE_INTERVAL {
             let seconds = took.as_secs().max(1);
-            self.per_minute = self.metered * 60 / seconds;
-            self.metered = 0;
+            self.per_minute = self.delivered * 60 / seconds;
+            self.delivered = 0;
             self.since = now;
         }
     }
@@ -95,7 +97,7 @@ pub(crate) struct Hints {
     is_scanning: bool,
     /// The store key at which the next page of stored hints begins.
     next: Bytes,
-    lanes: BTreeMap<NodeId, Lane>,
+    destinations: BTreeMap<NodeId, Destination>,
     batch: BTreeMap<OpHandle, NodeId>,
     begun: Instant,
     /// True if at least one hint of this batch was delivered.
@@ -108,15 +110,15 @@ pub(crate) struct Hints {
 #[derive(Clone, Copy, Debug)]
 struct Quota {
     keys: usize,
-    looked_at: usize,
+    examined: usize,
 }
 
 impl Quota {
-    fn among(lanes: usize, batch: usize) -> Self {
-        let lanes = lanes.max(1);
+    fn among(destinations: usize, batch: usize) -> Self {
+        let destinations = destinations.max(1);
         Self {
-            keys: (batch / lanes).max(1),
-            looked_at: (LOOKED_AT_MAX / lanes).max(LOOKED_AT_MIN),
+            keys: (batch / destinations).max(1),
+            examined: (EXAMINED_MAX / destinations).max(EXAMINED_MIN),
         }
     }
 }
@@ -126,7 +128,7 @@ impl Hints {
         Self {
             is_scanning: false,
             next: Bytes::from_static(&[0]),
-            lanes: BTreeMap::new(),
+            destinations: BTreeMap::new(),
             batch: BTreeMap::new(),
             begun: now,
             delivered: false,
@@ -149,42 +151,45 @@ impl Hints {
         self.inquiries.load()
     }
 
-    /// The time at which the node must next call [`due`](Self::due).
+    /// The time at which the node must next call [`deliver`](Self::deliver).
     pub(crate) const fn poll_timeout(&self) -> Instant {
         self.next_tick
     }
 
-    /// Continues to index the stored hints after a start, and returns the hints to deliver now.
-    pub(crate) fn due(&mut self, cx: &mut Cx<'_>) -> DueHints {
+    /// Continues to index the stored hints after a start, and starts the next batch of handoffs.
+    pub(crate) fn deliver(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
         if now < self.next_tick {
-            return Vec::new();
+            return;
         }
         self.next_tick = now + TICK;
         if !cx.replica.hints().is_complete() {
-            self.look_through(cx);
+            self.scan_next_page(cx);
         }
         let kept: BTreeSet<NodeId> = cx.replica.hints().owners().collect();
-        self.lanes.retain(|owner, _| kept.contains(owner));
+        self.destinations.retain(|owner, _| kept.contains(owner));
         if kept.is_empty() && cx.replica.hints().is_complete() {
-            self.next_tick = now + NOTHING;
+            self.next_tick = now + IDLE_INTERVAL;
         }
         if !self.batch.is_empty() {
-            return Vec::new();
+            return;
         }
-        let mut wanted = Vec::new();
         let batch = cx.governor.step_size(BATCH_MAX, BATCH_MIN);
         let quota = Quota::among(kept.len(), batch);
         for owner in kept {
-            let lane = self.lanes.entry(owner).or_insert_with(|| Lane::new(now));
-            lane.meter(now);
-            if lane.resend.is_due(now) {
-                lane.choose(cx, owner, quota, &mut wanted);
+            let destination = self
+                .destinations
+                .entry(owner)
+                .or_insert_with(|| Destination::new(now));
+            destination.update_rate(now);
+            if destination.backoff.is_due(now) {
+                for key in destination.choose(cx, owner, quota) {
+                    self.batch.insert(HandoffOp::hint(cx, key, owner), owner);
+                }
             }
         }
         self.begun = now;
         self.delivered = false;
-        wanted
     }
 
     /// Schedules a check for deliveries, because a hint was stored or deleted.
@@ -192,42 +197,45 @@ impl Hints {
         self.next_tick = self.next_tick.min(now + TICK);
     }
 
-    /// Adds a started hint delivery to the current batch.
-    pub(crate) fn began(&mut self, op: OpHandle, owner: NodeId) {
-        self.batch.insert(op, owner);
-    }
-
-    /// Handles the end of one hint's delivery. Once the whole batch has ended, schedules the next.
-    pub(crate) fn delivered(&mut self, cx: &mut Cx<'_>, op: OpHandle, outcome: HintOutcome) {
-        let Some(owner) = self.batch.remove(&op) else {
+    /// Handles the end of a handoff, if it was a hint's. Once the whole batch has ended, schedules the next.
+    pub(crate) fn handoff_ended(
+        &mut self,
+        cx: &mut Cx<'_>,
+        handle: OpHandle,
+        outcome: &HandoffOutcome,
+    ) {
+        let Some(owner) = self.batch.remove(&handle) else {
             return;
         };
         let now = cx.now.mono;
-        let lane = self.lanes.entry(owner).or_insert_with(|| Lane::new(now));
+        let destination = self
+            .destinations
+            .entry(owner)
+            .or_insert_with(|| Destination::new(now));
+        destination.window.observe(outcome);
         match outcome {
-            HintOutcome::Delivered => {
+            HandoffOutcome::Delivered => {
                 cx.out.event(Event::HintDelivered { owner });
-                lane.metered += 1;
+                destination.delivered += 1;
                 self.delivered = true;
-                lane.resend.reset();
-                lane.trouble.clear();
+                destination.backoff.reset();
+                destination.trouble.clear();
             }
-            HintOutcome::Changed => {}
-            HintOutcome::Gone => cx.out.event(Event::HintLost { owner }),
-            HintOutcome::Silent(node) => {
-                lane.trouble = format!("{} does not answer", cx.cluster.name(node));
-                lane.back_off(cx);
+            HandoffOutcome::Interrupted | HandoffOutcome::Discarded => {}
+            HandoffOutcome::Unreadable => cx.out.event(Event::HintLost { owner }),
+            HandoffOutcome::TimedOut(node) => destination.back_off(cx, *node, "does not answer"),
+            HandoffOutcome::Overloaded(node, limit) => {
+                destination.back_off(cx, *node, &format!("says: limit {limit} is reached"))
             }
-            HintOutcome::Refused(node, why) => {
-                lane.trouble = format!("{} says: {why}", cx.cluster.name(node));
-                lane.back_off(cx);
+            HandoffOutcome::Failed(node, why) => {
+                destination.back_off(cx, *node, &format!("says: {why}"))
             }
         }
         if self.batch.is_empty() {
-            let travel = cx.cluster.gossip.round_trip(owner);
+            let round_trip = cx.cluster.gossip.round_trip(owner);
             let pause = cx
                 .governor
-                .pause(now.since(self.begun).saturating_sub(travel));
+                .pause(now.since(self.begun).saturating_sub(round_trip));
             let least = if self.delivered { Duration::ZERO } else { TICK };
             self.next_tick = now + pause.max(least);
         }
@@ -235,14 +243,16 @@ impl Hints {
 
     /// Resets the backoff for a replica that is up again, so that its hints are delivered soon.
     pub(crate) fn peer_up(&mut self, cx: &mut Cx<'_>, peer: NodeId) {
-        if let Some(lane) = self.lanes.get_mut(&peer) {
-            lane.resend.reset();
-            lane.resend.set_due(cx.now.mono + cx.jitter(BACK_OFF_MIN));
-            self.next_tick = self.next_tick.min(lane.resend.due());
+        if let Some(destination) = self.destinations.get_mut(&peer) {
+            destination.backoff.reset();
+            destination
+                .backoff
+                .set_due(cx.now.mono + cx.jitter(BACK_OFF_MIN));
+            self.next_tick = self.next_tick.min(destination.backoff.due());
         }
     }
 
-    fn look_through(&mut self, cx: &mut Cx<'_>) {
+    fn scan_next_page(&mut self, cx: &mut Cx<'_>) {
         if self.is_scanning {
             return;
         }
@@ -265,10 +275,8 @@ impl Hints {
         };
         match items.last() {
             Some((last, _)) if more => {
-                let mut next = last.to_vec();
-                next.push(0);
-                self.next = next.into();
-                self.look_through(cx);
+                self.next = successor(last);
+                self.scan_next_page(cx);
             }
             Some(_) | None => self.next_tick = cx.now.mono,
         }
@@ -282,43 +290,45 @@ impl Hints {
     }
 
     fn row(&self, cluster: &Cluster, sum: HintSum) -> HintTotals {
-        let lane = self.lanes.get(&sum.owner);
+        let destination = self.destinations.get(&sum.owner);
         let known = sum.oldest_ms.filter(|since| *since != 0);
         let down = cluster.config.member(sum.owner).is_some() && !cluster.reaches(sum.owner);
-        let trouble = match lane {
+        let trouble = match destination {
             _ if down => format!("{} is down", cluster.name(sum.owner)),
-            Some(lane) => lane.trouble.clone(),
+            Some(destination) => destination.trouble.clone(),
             None => String::new(),
         };
         HintTotals {
             count: sum.count as u64,
             bytes: sum.bytes as u64,
             oldest_ms: known.map_or(0, |since| cluster.now.wall_ms.saturating_sub(since)),
-            per_minute: lane.map_or(0, |lane| lane.per_minute),
+            per_minute: destination.map_or(0, |destination| destination.per_minute),
             trouble,
         }
     }
 }
 
-impl Lane {
-    /// Adds to `wanted` the next hints for `owner` whose receivers are all up.
-    fn choose(&mut self, cx: &Cx<'_>, owner: NodeId, mut quota: Quota, wanted: &mut DueHints) {
+impl Destination {
+    /// Returns the keys of the next hints for `owner` whose recipients are all up.
+    fn choose(&mut self, cx: &Cx<'_>, owner: NodeId, mut quota: Quota) -> Vec<RecordKey> {
+        quota.keys = quota.keys.min(self.window.next_batch());
+        let mut chosen = Vec::new();
         let index = cx.replica.hints();
         let mut last = self.after.take();
         let mut blocked = None;
         for record_key in index.after(owner, last.clone().as_ref()) {
-            if quota.looked_at == 0 || quota.keys == 0 {
+            if quota.examined == 0 || quota.keys == 0 {
                 self.after = last;
-                return;
+                return chosen;
             }
-            quota.looked_at -= 1;
-            match targets(cx, owner, record_key) {
+            quota.examined -= 1;
+            match recipients(cx.cluster, record_key, Some(owner)) {
                 None => "its bucket is not known here yet".clone_into(&mut self.trouble),
                 Some(to) => match to.iter().find(|node| !cx.cluster.reaches(**node)) {
                     Some(down) => blocked = Some(*down),
                     None => {
                         quota.keys -= 1;
-                        wanted.push((owner, record_key.clone()));
+                        chosen.push(record_key.clone());
                     }
                 },
             }
@@ -327,38 +337,17 @@ impl Lane {
         if let Some(down) = blocked {
             self.trouble = format!("{} is down", cx.cluster.name(down));
         }
+        chosen
     }
 
-    fn back_off(&mut self, cx: &mut Cx<'_>) {
+    /// Delays the next batch, and keeps what has gone wrong with `node` for the operator.
+    fn back_off(&mut self, cx: &mut Cx<'_>, node: NodeId, what: &str) {
+        self.trouble = format!("{} {what}", cx.cluster.name(node));
         let now = cx.now.mono;
-        if self.resend.is_due(now) {
-            let pause = self.resend.pause();
-            self.resend.set_due(now + pause + cx.jitter(pause));
-            self.resend.double();
+        if self.backoff.is_due(now) {
+            let pause = self.backoff.pause();
+            self.backoff.set_due(now + pause + cx.jitter(pause));
+            self.backoff.double();
         }
     }
-}
-
-/// The nodes that must have a hint on disk before this node may delete it: the intended replica, if it owns
-/// the key both now and after the current ring change; otherwise every current and future owner that was not
-/// declared dead. Empty if the bucket was dropped; `None` if the bucket is unknown.
-pub(crate) fn targets(cx: &Cx<'_>, owner: NodeId, record_key: &RecordKey) -> Option<Vec<NodeId>> {
-    if cx.cluster.catalogue.is_dropped(record_key.bucket) {
-        return Some(Vec::new());
-    }
-    // The hint waits until this node knows its bucket.
-    cx.cluster.catalogue.placement(record_key.bucket)?;
-    let mut owners = cx.cluster.owners(record_key);
-    let others = cx.cluster.others(record_key);
-    let stays = owners.contains(&owner) && (others.is_empty() || others.contains(&owner));
-    if stays {
-        return Some(vec![owner]);
-    }
-    for node in others {
-        if !owners.contains(&node) {
-            owners.push(node);
-        }
-    }
-    owners.retain(|node| !cx.cluster.config.dead.contains(node));
-    Some(owners)
 }

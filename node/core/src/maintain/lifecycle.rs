@@ -6,7 +6,6 @@ pub(crate) mod directory;
 pub(crate) mod gc_epochs;
 pub(crate) mod quarantine;
 pub(crate) mod readiness;
-pub(crate) mod rebuild;
 pub(crate) mod registration;
 pub(crate) mod salvage;
 #[cfg(test)]

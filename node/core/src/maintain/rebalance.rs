@@ -8,6 +8,7 @@ mod cleanup;
 pub(crate) mod configuration;
 pub(crate) mod define;
 mod floors;
+mod moving;
 mod paxos;
 mod progress;
 mod pulling;
@@ -17,6 +18,5 @@ pub(crate) mod stage;
 mod staging;
 #[cfg(test)]
 mod tests;
-pub(crate) mod transfers;
 mod voting;
 mod warnings;

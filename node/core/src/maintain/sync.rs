@@ -1,8 +1,7 @@
 //! Anti-entropy: finds and repairs differences between replicas, without any client traffic.
 //!
 //! `anti_entropy` finds the keys for which two replicas differ, by their Merkle trees. It only *merges*
-//! records, through the normal path of the replica: versions decide which data survives. `pull` and
-//! `push` move whole ranges, for ring changes and rebuilds.
+//! records, through the normal path of the replica: versions decide which data survives.
 //!
 //! Not decided here: hints, read repair, and the repair of unreadable records.
 
@@ -10,8 +9,6 @@ pub(crate) mod anti_entropy;
 pub(crate) mod inspect;
 pub(crate) mod lags;
 pub mod merkle;
-pub(crate) mod pull;
-pub(crate) mod push;
 pub(crate) mod scrub;
 
 #[cfg(test)]

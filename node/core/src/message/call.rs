@@ -11,6 +11,7 @@ use quorate_wire::{CompactionStatus, CredentialUse, NodeStatus};
 use crate::message::{
     Class, Message, RpcId,
     fetch::{Fetch, Fetched},
+    handoff::{Handoff, Receipt},
     hint::{FetchHints, HeldHints, HintCounts, HintMessage},
     maintenance::{
         AskCompaction, AskScrub, Discard, Drain, ListQuarantine, MaintenanceMessage,
@@ -88,6 +89,10 @@ calls! {
     FetchHints => HeldHints, Data,
         |id, _, request| Message::Hint { id, body: HintMessage::Ask(request) },
         Message::Hint { body: HintMessage::Held(reply), .. } => reply;
+
+    Handoff => Receipt, Bulk,
+        |id, epoch, request| Message::Handoff { id, epoch, request },
+        Message::Receipt { reply, .. } => reply;
 
     StrongRequest => StrongVote, Data,
         |id, epoch, request| Message::Strong { id, epoch, request },

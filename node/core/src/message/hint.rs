@@ -1,18 +1,13 @@
-//! Messages that store and deliver hints.
+//! Messages that store and find hints.
 //!
-//! A fallback stores a hint on request, and answers as for any other write to a replica. When it
-//! delivers the hint, the owner returns a receipt: the clock of its durable record. The fallback
-//! deletes the hint only if that clock covers it.
+//! A fallback stores a hint on request, and answers as for any other write to a replica. Hints reach
+//! their owners by a [`Handoff`](super::handoff::Handoff).
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, RingEpoch};
 use serde::{Deserialize, Serialize};
 
-use super::basics::Verdict;
-use crate::{
-    model::{gc_epoch::GcEpoch, versions::Clock},
-    storage::RecordKey,
-};
+use crate::{model::gc_epoch::GcEpoch, storage::RecordKey};
 
 /// Totals of the hints that a node keeps for one other node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,24 +68,6 @@ pub enum HintMessage {
         /// The sender's GC epoch when it read or created the record.
         gc_epoch: GcEpoch,
     },
-    /// Delivers a hint to its owner, which merges the record and returns a receipt.
-    Deliver {
-        /// The epoch (version number) of the sender's cluster configuration.
-        epoch: RingEpoch,
-        /// The record's key.
-        key: RecordKey,
-        /// The hinted record, in the format of `storage::format`.
-        record: Bytes,
-        /// The sender's GC epoch when it read the hint.
-        gc_epoch: GcEpoch,
-    },
-    /// The receipt for a delivered hint.
-    Delivered {
-        /// Whether the record is merged and synced.
-        verdict: Verdict,
-        /// The clock of the owner's durable record.
-        clock: Clock,
-    },
     /// Asks a node for all hints that it keeps for a key.
     Ask(FetchHints),
     /// The answer to `Ask`.
@@ -106,10 +83,7 @@ impl HintMessage {
     #[must_use]
     pub fn weight(&self) -> usize {
         20 + match self {
-            Self::Store { key, record, .. } | Self::Deliver { key, record, .. } => {
-                40 + key.key.len() + record.len()
-            }
-            Self::Delivered { clock, .. } => 8 + 26 * clock.len(),
+            Self::Store { key, record, .. } => 40 + key.key.len() + record.len(),
             Self::Ask(FetchHints { key, .. }) => 40 + key.key.len(),
             Self::Held(HeldHints { hints, .. }) => {
                 let records = hints.iter().map(|(_, record)| 12 + record.len());

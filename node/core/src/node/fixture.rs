@@ -34,12 +34,13 @@ use crate::{
     },
     message::{
         AnnounceAnswer, Message, Principal, Role, RpcId, Verdict,
+        handoff::Receipt,
         ring::{Item, PullRequest, RingMessage},
     },
     model::{
         limits::Limits,
         versions::{
-            ContextKey, VersionSet,
+            Clock, ContextKey, VersionSet,
             tests::sample::{minter, put},
         },
     },
@@ -717,6 +718,21 @@ impl Fixture {
             Message::Replicate { id, .. } => Some(*id),
             _ => None,
         })
+    }
+
+    /// Takes the handoffs that the node has sent, and returns the recipient and id of each.
+    pub(crate) fn handoffs(&mut self) -> Vec<(NodeId, RpcId)> {
+        self.take(|message| match message {
+            Message::Handoff { id, .. } => Some(*id),
+            _ => None,
+        })
+    }
+
+    /// Delivers the receipt for a handoff, from a recipient that has `clock` on disk.
+    pub(crate) fn receipt(&mut self, from: NodeId, id: RpcId, verdict: Verdict, clock: &Clock) {
+        let clock = clock.clone();
+        let reply = Receipt { verdict, clock };
+        self.answer(from, Message::Receipt { id, reply });
     }
 
     /// Delivers a replica's acknowledgement that a record is durable.

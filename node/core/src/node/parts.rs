@@ -21,7 +21,8 @@ use crate::{
     },
     maintain::{
         gc::{TombstoneGc, queue::Queue},
-        hints::{Hints, receive::answer_holder},
+        handoff,
+        hints::Hints,
         lifecycle::{
             directory::Directory,
             gc_epochs::{gc_epoch_stored, store_gc_epoch},
@@ -29,7 +30,7 @@ use crate::{
         },
         rebalance::change::RingChange,
         recover::DamageTotals,
-        sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags, pull::PullOp},
+        sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags},
     },
     message::{
         Class, Message, Principal, RpcId,
@@ -45,7 +46,7 @@ use crate::{
     runtime::{
         context::{Cx, Origin, Shared},
         derived::{Derived, DerivedTables, MaintenanceSchedule},
-        operation::{Flow, Operations},
+        operation::Operations,
     },
     serve::{
         begin::{begin, begin_forwarded},
@@ -205,6 +206,7 @@ impl Parts {
             }
             Message::Forwarded { id, .. }
             | Message::StrongVoted { id, .. }
+            | Message::Receipt { id, .. }
             | Message::StatusReport { id, .. } => operations.reply(cx, from, id, message),
             Message::Replicate {
                 id,
@@ -240,6 +242,7 @@ impl Parts {
             | Message::Redis { .. }
             | Message::Load(_) => {}
             Message::Tree { id, body } => self.compare(cx, from, id, body),
+            Message::Handoff { id, request, .. } => handoff::receive::merge(cx, from, id, request),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
             Message::Maintenance { id, body } => self.maintain(shared, from, id, body),
             Message::Gc {
@@ -438,7 +441,7 @@ impl Parts {
             Some(Purpose::Comparison(key)) => self.operations.notice(cx, key, Notice::Page(page)),
             Some(Purpose::Cleanup) => {
                 self.rebalance
-                    .cleaned(cx, &mut self.operations, ticket, page, more);
+                    .cleanup_scanned(cx, &mut self.operations, ticket, page, more);
             }
             Some(Purpose::Quarantine) => self.directory.quarantine_scanned(cx, ticket, page, more),
             Some(Purpose::Salvage) => self.directory.salvage_scanned(cx, ticket, page, more),
@@ -464,7 +467,7 @@ impl Parts {
         shared.cx().expect_clocks();
         shared.cx().lease_stamps();
         // Mark the peers' writes in progress as begun under the old ring, before any new write is
-        // submitted. Also plan the transfers of the new epoch.
+        // submitted.
         self.rebalance.adopted(&mut shared.cx(), &before);
         // If the configuration declares a member's data lost, the GC epochs rise. Raise them first, so that
         // operations resend records under the new ones.
@@ -476,12 +479,8 @@ impl Parts {
         let directory = &mut self.directory;
         // The configuration may list another data directory for this node. Decide whether the node
         // must be rebuilt before any operation counts its copies towards a quorum.
-        directory.rebuild_anew(&mut shared.cx(), &before);
-        // Discard the transfer progress that `adopted` has assumed above: a data directory that
-        // must be rebuilt may lack fetched records, and may hold records of other owners.
-        if shared.cx().must_rebuild() {
-            self.rebalance.begin_anew();
-        }
+        directory.adopted(&mut shared.cx());
+        self.rebalance.plan_moves(&shared.cx(), operations, &before);
         // Register the members that have left the ring as known nodes, before any message is sent to them.
         shared.cluster.keep_those_who_left(&mut shared.out, &before);
         shared
@@ -526,14 +525,16 @@ impl Parts {
         let operations = &mut self.operations;
         let directory = &mut self.directory;
         match event {
-            InternalEvent::Received(bytes) => self.rebalance.received(bytes),
+            InternalEvent::Received(bytes) => self.rebalance.transfers.page_received(bytes),
             InternalEvent::Pulled(key) => {
                 self.rebalance
                     .pulled(&mut shared.cx(), operations, directory, key);
             }
-            InternalEvent::Pushed(key) => self.rebalance.pushed(&mut shared.cx(), operations, key),
-            InternalEvent::Hint(key, outcome) => {
-                self.hints.delivered(&mut shared.cx(), key, outcome)
+            InternalEvent::HandoffEnded(handle, outcome) => {
+                let cx = &mut shared.cx();
+                self.hints.handoff_ended(cx, handle, &outcome);
+                self.rebalance
+                    .handoff_ended(cx, operations, handle, &outcome);
             }
             InternalEvent::Unsettled(key) => {
                 strong::begin::settle(&mut shared.cx(), operations, &key)
@@ -542,18 +543,18 @@ impl Parts {
                 self.sync.peer_up(&mut shared.cx(), node);
                 self.hints.peer_up(&mut shared.cx(), node);
             }
-            InternalEvent::DirectoryRefused => self.rebalance.begin_anew(),
+            InternalEvent::DirectoryRefused => {
+                self.rebalance.restart_moves(&shared.cx(), operations);
+            }
             InternalEvent::QuarantineBegan => {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
                 self.listings = LocalScans::default();
                 self.rows = RowScans::default();
-                self.rebalance.stop_transfers();
+                self.rebalance.serving.clear();
+                self.rebalance.restart_moves(&shared.cx(), operations);
                 shared.out.refuse_unacknowledged(Limit::Quarantining);
                 put::forget_local_copies(operations, shared.cluster.me);
-                for pull in operations.of_kind::<PullOp>() {
-                    operations.settle(pull, Flow::Over);
-                }
             }
             InternalEvent::LossEnding(loss, mut batch) => {
                 self.derived().invalidate_on_disk(loss, &mut batch);
@@ -621,7 +622,7 @@ impl Parts {
             Caller::Nobody => {}
             Caller::Tree(task) => self.sync.done(cx, task, record_key, done),
             Caller::Holder(node, id) | Caller::Receipt(node, id) => {
-                answer_holder(cx, node, id, record_key, done);
+                handoff::receive::answer_holder(cx, node, id, record_key, done);
             }
             Caller::Inquiry(number) => self.hints.inquired(cx, number, location, done),
             Caller::Gc(task) => self.gc.voter.done(cx, task, record_key, done),

@@ -46,11 +46,7 @@ const TIMERS: &[Timer] = &[
     },
     Timer {
         deadline: |parts, shared| unless_quarantining(shared, parts.hints.poll_timeout()),
-        fire: |parts, shared| {
-            parts
-                .hints
-                .deliver_hints(&mut shared.cx(), &mut parts.operations)
-        },
+        fire: |parts, shared| parts.hints.deliver(&mut shared.cx()),
     },
     Timer {
         deadline: |parts, _| parts.derived_schedule.next_timeout(),

@@ -24,6 +24,7 @@ use crate::{
             inspect::{INSPECTIONS_MAX, Inspections},
             lags::SiteLags,
         },
+        transfer::plan::Reason,
     },
     message::{BucketId, hint::HintTotals, ring::Progress, sync::PairReport},
     runtime::{context::Shared, operation::Operations},
@@ -129,8 +130,8 @@ impl<'a> View<'a> {
     /// Returns the number of transfers that remain until this node is rebuilt.
     #[must_use]
     pub fn rebuild_left(self) -> usize {
-        let (done, all) = self.directory.rebuild.progress();
-        all - done
+        let progress = self.rebalance.transfers.progress(Reason::Rebuild);
+        progress.total - progress.done
     }
 
     /// True if the members have accepted this node's data directory as up to date, and the cluster
@@ -198,7 +199,7 @@ impl<'a> View<'a> {
     /// The bytes that transfers have received since this node started.
     #[must_use]
     pub const fn received_bytes(self) -> u64 {
-        self.rebalance.received_bytes
+        self.rebalance.transfers.total_bytes
     }
 
     /// Returns the placements that buckets use.

@@ -83,10 +83,10 @@ pub(crate) enum Caller {
     Lagging(NodeId, RpcId),
     /// An anti-entropy task: a comparison of Merkle trees, started by this node or by a peer.
     Tree(u64),
-    /// A peer that hands off a hint to this node, which merges the hint.
+    /// A peer that hands off a record to this node, which merges it.
     Holder(NodeId, RpcId),
-    /// A peer that has sent a hint, which this node has now merged. The job reads the merged record
-    /// back, so that this node can acknowledge the hint.
+    /// A peer that has handed off a record, which this node has now merged. The job reads the merged record
+    /// back, so that this node can send a receipt.
     Receipt(NodeId, RpcId),
     /// A request for all hints that this node keeps of one key.
     Inquiry(u64),

@@ -13,6 +13,7 @@ use crate::{
     effect::api::HostStatus,
     message::{
         Message, RpcId, Verdict,
+        handoff::Handoff,
         hint::{FetchHints, HeldHints, HintMessage},
         ring::RingMessage,
     },
@@ -52,32 +53,14 @@ fn hint_holder(key: &str) -> (Fixture, NodeId) {
 fn deliver(fixture: &mut Fixture, clock: &Clock) -> Vec<NodeId> {
     let mut attempts = (0..1_000).map(|_| {
         fixture.pass(10);
-        deliveries(fixture)
+        fixture.handoffs()
     });
     let delivered = attempts.find(|sent| !sent.is_empty());
     let delivered = delivered.expect("a hint is due within seconds");
-    for delivery in &delivered {
-        receipt(fixture, *delivery, clock.clone());
+    for &(to, id) in &delivered {
+        fixture.receipt(to, id, Verdict::Durable, clock);
     }
     delivered.into_iter().map(|(to, _)| to).collect()
-}
-
-/// Takes the hint deliveries that the node has sent.
-fn deliveries(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
-    fixture.take(|message| match message {
-        Message::Hint {
-            id,
-            body: HintMessage::Deliver { .. },
-        } => Some(*id),
-        _ => None,
-    })
-}
-
-/// Sends the node a receipt for a delivered hint, saying that the receiver has `clock` on disk.
-fn receipt(fixture: &mut Fixture, (from, id): (NodeId, RpcId), clock: Clock) {
-    let verdict = Verdict::Durable;
-    let body = HintMessage::Delivered { verdict, clock };
-    fixture.answer(from, Message::Hint { id, body });
 }
 
 /// The clock of the hint that [`hint_holder`] has.
@@ -134,7 +117,7 @@ fn a_hint_that_has_changed_since_it_was_sent_stays() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.pass(500);
-    let sent = deliveries(&mut fixture)[0];
+    let (to, id) = fixture.handoffs()[0];
     let record_key = fixture.record_key(&key);
     let newer = put(None, &mut minter(8), 8, &[], Some("newer"));
     let body = HintMessage::Store {
@@ -145,7 +128,7 @@ fn a_hint_that_has_changed_since_it_was_sent_stays() {
         gc_epoch: GcEpoch::ZERO,
     };
     fixture.hear(2, Message::Hint { id: RpcId(2), body });
-    receipt(&mut fixture, sent, clock());
+    fixture.receipt(to, id, Verdict::Durable, &clock());
     assert_eq!(held(&fixture), 1, "its owner lacks the newer version");
 }
 
@@ -155,7 +138,7 @@ fn a_silent_owner_is_tried_less_and_less() {
     let (mut fixture, _) = hint_holder(&key);
     let attempts = |fixture: &mut Fixture| {
         fixture.pass(60_000);
-        let sent = deliveries(fixture).into_iter();
+        let sent = fixture.handoffs().into_iter();
         sent.map(|(_, id)| id).collect::<BTreeSet<_>>().len()
     };
     let first = attempts(&mut fixture);
@@ -168,12 +151,12 @@ fn a_hint_waits_until_its_owner_is_up() {
     let key = Fixture::new(5).key(false);
     let (mut fixture, owner) = hint_holder(&key);
     fixture.stop(owner);
-    deliveries(&mut fixture);
+    fixture.handoffs();
     fixture.pass(30_000);
-    assert_eq!(deliveries(&mut fixture), []);
+    assert_eq!(fixture.handoffs(), []);
     fixture.start_all();
     fixture.pass(1_000);
-    assert_eq!(deliveries(&mut fixture)[0].0, owner, "it is not late");
+    assert_eq!(fixture.handoffs()[0].0, owner, "it is not late");
 }
 
 #[test]
@@ -202,16 +185,16 @@ fn a_hint_for_a_node_that_has_left_goes_to_all_owners() {
     (fixture, _) = hint_holder(&key);
     fixture.adopt(&after);
     fixture.pass(1_000);
-    let mut sent: BTreeMap<NodeId, RpcId> = deliveries(&mut fixture).into_iter().collect();
+    let mut sent: BTreeMap<NodeId, RpcId> = fixture.handoffs().into_iter().collect();
     sent.remove(&node(5));
     let to: BTreeSet<NodeId> = sent.keys().copied().collect();
     assert_eq!(to, expected.into_iter().collect());
-    let last = sent.pop_last().expect("there are three");
-    for delivery in sent {
-        receipt(&mut fixture, delivery, clock());
+    let (last, id) = sent.pop_last().expect("there are three");
+    for (to, id) in sent {
+        fixture.receipt(to, id, Verdict::Durable, &clock());
     }
     assert_eq!(held(&fixture), 1, "one owner may lack it");
-    receipt(&mut fixture, last, clock());
+    fixture.receipt(last, id, Verdict::Durable, &clock());
     assert_eq!(held(&fixture), 0);
 }
 
@@ -220,23 +203,27 @@ fn the_owner_confirms_what_it_has_on_disk() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record_key = fixture.record_key(&key);
-    let body = HintMessage::Deliver {
-        epoch: fixture.config().epoch,
+    let epoch = fixture.config().epoch;
+    let request = Handoff {
         key: record_key,
         record: fixture.record(&key, "kept"),
         gc_epoch: GcEpoch::ZERO,
     };
     let receipts = |fixture: &mut Fixture| {
         fixture.take(|message| match message {
-            Message::Hint {
-                body: HintMessage::Delivered { verdict, clock },
-                ..
-            } => Some((verdict.clone(), clock.clone())),
+            Message::Receipt { reply, .. } => Some((reply.verdict.clone(), reply.clock.clone())),
             _ => None,
         })
     };
     fixture.hold_disk();
-    fixture.hear(2, Message::Hint { id: RpcId(1), body });
+    fixture.hear(
+        2,
+        Message::Handoff {
+            id: RpcId(1),
+            epoch,
+            request,
+        },
+    );
     assert_eq!(receipts(&mut fixture), []);
     fixture.release_disk();
     assert_eq!(

@@ -1,8 +1,8 @@
-//! The state of this node's data directory: its registration with the members, the quarantine of
-//! its records, and its rebuild.
+//! The state of this node's data directory: its registration with the members, and the quarantine of
+//! its records.
 //!
 //! The sibling modules `registration`, `readiness`, `gc_epochs`, `quarantine` and `salvage` act on
-//! this state. The rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
+//! this state. A rebuild needs decisions of the members, so `rebalance::rebuilding` carries it out.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -12,7 +12,6 @@ use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 use quorate_wire::QuarantineReason;
 
 use crate::{
-    maintain::lifecycle::rebuild::Rebuild,
     message::RpcId,
     replica::Replica,
     storage::{
@@ -31,7 +30,6 @@ pub(crate) struct Directory {
     /// The epoch of a cluster configuration that is being written to disk, if adopting it will raise all of
     /// this node's GC epochs.
     pub(super) raising: Option<RingEpoch>,
-    pub(crate) rebuild: Rebuild,
 }
 
 impl Directory {
@@ -41,7 +39,6 @@ impl Directory {
             quarantine: Quarantine::new(now),
             salvage: Salvage::new(),
             raising: None,
-            rebuild: Rebuild::default(),
         }
     }
 

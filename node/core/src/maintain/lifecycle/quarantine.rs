@@ -27,10 +27,7 @@ use crate::{
         outbox::{Continuation, Purpose},
     },
     maintain::{
-        lifecycle::{
-            directory::{Directory, NEVER, QuarantineStep, Unread},
-            rebuild::Rebuild,
-        },
+        lifecycle::directory::{Directory, NEVER, QuarantineStep, Unread},
         sync::merkle::forest::edge,
     },
     message::{
@@ -74,7 +71,6 @@ impl Directory {
             self.quarantine.records = 0;
         }
         cx.replica.set_lifecycle(Lifecycle::Quarantining);
-        self.rebuild = Rebuild::default();
         cx.out.emit_first(InternalEvent::QuarantineBegan);
         self.quarantine.beginning()
     }

@@ -18,16 +18,13 @@
 
 use std::time::Duration;
 
-use quorate_ring::{ClusterConfig, NodeId, NodeUuid};
+use quorate_ring::{NodeId, NodeUuid};
 use quorate_wire::QuarantineReason;
 use rand::RngExt as _;
 
 use crate::{
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::lifecycle::{
-        directory::{Directory, INCARNATION, Registration},
-        rebuild::Rebuild,
-    },
+    maintain::lifecycle::directory::{Directory, INCARNATION, Registration},
     message::{AnnounceAnswer, Class, Message, RpcId, ring::RingMessage},
     runtime::context::Cx,
     storage::{
@@ -454,15 +451,8 @@ impl Directory {
         self.update_lifecycle(cx);
     }
 
-    /// Restarts the rebuild's transfers after the cluster configuration has changed. Merged records stay.
-    pub(crate) fn rebuild_anew(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
-        self.rebuild.running.clear();
-        self.rebuild.founders_since = None;
-        if !before.suspends(cx.cluster.me) {
-            // Records merged before the members declared this node's data lost are set aside, so
-            // fetch all again.
-            self.rebuild = Rebuild::default();
-        }
+    /// Checks the registration again, because a new cluster configuration may have other members.
+    pub(crate) fn adopted(&mut self, cx: &mut Cx<'_>) {
         self.count_registrations(cx);
         self.register_soon(cx);
     }

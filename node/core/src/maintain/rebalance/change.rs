@@ -8,19 +8,22 @@
 //! - `voting` runs Paxos to choose the next cluster configuration.
 //! - `configuration` stores and adopts the chosen configuration.
 //! - `progress` proposes the next step of a ring change.
-//! - `pulling` transfers records to their new owners, and `cleanup` removes the old copies.
+//! - `moving` starts the transfers to this node, and the `cleanup` of its old copies.
 //! - `rebuilding` restores a node that lost its data directory; `refill` one that lost a disk block.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Staged};
+use quorate_ring::{ClusterConfig, NodeId, Placement, Staged};
 
 use crate::{
-    maintain::rebalance::{
-        paxos::{Acceptor, Proposer},
-        refill::Refill,
-        transfers::Rebalance,
+    maintain::{
+        rebalance::{
+            cleanup::Cleanup,
+            paxos::{Acceptor, Proposer},
+            refill::Refill,
+        },
+        transfer::queue::TransferQueue,
     },
     message::{Message, RpcId, ring::Progress},
     runtime::context::Origin,
@@ -50,9 +53,18 @@ pub(crate) struct RingChange {
     pub(super) fenced: BTreeMap<(NodeId, RpcId), u32>,
     /// This node's messages that peers refused because they have a newer cluster configuration.
     pub(super) refused: Vec<(NodeId, RpcId)>,
-    pub(super) rebalance: Rebalance,
-    /// Bytes that range transfers have received since this process started, over all ring changes.
-    pub(crate) received_bytes: u64,
+    pub(crate) serving: BTreeMap<crate::storage::Ticket, Serving>,
+    pub(crate) transfers: TransferQueue,
+    /// `None` if this node is known to hold no records of other owners.
+    pub(super) cleanup: Option<Cleanup>,
+    /// Whether this node was clean in its last progress report.
+    pub(super) reported_clean: bool,
+    /// Until when progress reports go to all members, because `reported_clean` has changed.
+    pub(super) broadcast_until: Instant,
+    /// The hash of the ring, and the placements, for which a rebuild was planned.
+    pub(super) rebuild_planned_for: Option<(u128, Vec<Placement>)>,
+    /// Since when this node has waited to propose the data directories of a new cluster's members.
+    pub(super) founders_since: Option<Instant>,
     pub(super) refill: Refill,
     pub(super) next_beat: Instant,
     /// The index of the peer that gets the next progress report while the ring is stable.
@@ -80,6 +92,11 @@ impl RingChange {
             .clone()
             .filter(|staged| config.epoch <= staged.base())
             .unwrap_or_else(|| Staged::new(config.epoch));
+        let was_cleaned = stored
+            .clean
+            .is_some_and(|epoch| epoch[..] == config.epoch.get().to_le_bytes());
+        // A data directory that has to be rebuilt may hold records of other owners.
+        let is_clean = !identity.rebuilding && (was_cleaned || config.old.is_none());
         Self {
             acceptor,
             accepted_since: Some(now),
@@ -92,8 +109,13 @@ impl RingChange {
             stash: VecDeque::new(),
             fenced: BTreeMap::new(),
             refused: Vec::new(),
-            rebalance: Rebalance::new(config, me, Some((&stored, identity))),
-            received_bytes: 0,
+            serving: BTreeMap::new(),
+            transfers: TransferQueue::resume(config, me, identity.uuid, stored.pulled.as_deref()),
+            cleanup: (!is_clean).then(Cleanup::new),
+            reported_clean: is_clean,
+            broadcast_until: now,
+            rebuild_planned_for: None,
+            founders_since: None,
             refill: Refill::default(),
             next_beat: now,
             next_peer: 0,
@@ -121,17 +143,7 @@ impl RingChange {
 
     /// True if this node holds no records of other owners.
     pub(crate) const fn is_clean(&self) -> bool {
-        self.rebalance.is_clean()
-    }
-
-    /// Marks all range transfers as incomplete again, because the pulled records may have been lost.
-    pub(crate) fn begin_anew(&mut self) {
-        self.rebalance.begin_anew();
-    }
-
-    /// Stops all range transfers, and the cleanup of records that this node no longer owns.
-    pub(crate) fn stop_transfers(&mut self) {
-        self.rebalance.stop_transfers();
+        self.cleanup.is_none()
     }
 
     /// Returns when this node next reports its progress.
@@ -148,6 +160,19 @@ impl RingChange {
     pub(crate) fn stashed(&self) -> (usize, usize) {
         (self.stash.len(), STASH_MAX)
     }
+}
+
+#[derive(Debug)]
+pub(crate) struct Serving {
+    pub(crate) to: NodeId,
+    pub(crate) id: RpcId,
+    pub(crate) after: bytes::Bytes,
+    /// The slots that the requested token range overlaps.
+    pub(crate) slots: std::ops::RangeInclusive<u8>,
+    /// Hashes of records that the new owner already holds.
+    pub(crate) held: BTreeSet<u64>,
+    /// This node's GC epochs when the page was requested.
+    pub(crate) gc_epochs: crate::storage::gc_epochs::GcEpochs,
 }
 
 /// A configuration that this node proposes.

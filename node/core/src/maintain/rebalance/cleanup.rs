@@ -1,187 +1,202 @@
 //! Removes the records that this node does not own, once the ring is stable again.
 //!
-//! The node sends each such record to its owners, and deletes it once every owner has it on disk. An
-//! unreadable record is deleted at once: the owners have its versions from the other replicas. When no such
-//! record is left, the node deletes the stale index entries of those keys, which no query would find here.
+//! A pass scans all records, and hands off those of other owners in batches. If it finds none, it scans the
+//! indexes too, and deletes the stale entries of such keys, which no query would find here. The node is
+//! *clean* after a pass that has found nothing.
 //!
-//! Not decided here: how one record is delivered (`sync::push`).
+//! Not decided here: how one record reaches its owners (`handoff`).
 
-use std::collections::BTreeSet;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, Phase, Token};
+use quorate_gossip::Instant;
+use quorate_ring::Phase;
 
-use super::progress::IDLE_INTERVAL;
 use crate::{
-    effect::outbox::{Continuation, Purpose},
-    maintain::{
-        rebalance::{change::RingChange, transfers::Cleanup},
-        sync::{pull::scan_page, push::PushOp},
+    effect::{
+        notice::HandoffOutcome,
+        outbox::{Continuation, Purpose},
     },
+    maintain::{
+        handoff::{HandoffOp, window::Window},
+        transfer::pull::scan_page,
+    },
+    message::handoff::Handoff,
     model::key::successor,
-    replica::{Caller, Job, Location, OpHandle},
+    replica::{Location, OpHandle},
     runtime::{context::Cx, operation::Operations},
     serve::put,
     storage::{
-        RecordKey, Table, Ticket, Unreadable, Write, format,
+        RecordKey, Table, Ticket, Unreadable, Write,
         gc_epochs::{GcEpochs, slot_of},
         index,
         ring::META_CLEAN_KEY,
     },
 };
 
-/// Maximum number of records that the cleanup sends to their owners at once.
-const PUSHES_MAX: usize = 64;
+/// Maximum number of index entries that are deleted at once.
+const ENTRIES_MAX: usize = 64;
+/// The pause between two passes.
+const PASS_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after an owner has refused even a single record.
+const OVERLOAD_BACKOFF: Duration = Duration::from_millis(100);
 
-impl RingChange {
-    /// Handles the end of one record's delivery to its owners, and continues the cleanup.
-    pub(crate) fn pushed(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, key: OpHandle) {
-        if let Some(cleanup) = &mut self.rebalance.cleanup {
-            cleanup.pushes.remove(&key);
-        }
-        self.cleanup(cx, operations);
-    }
+/// One pass of the cleanup.
+#[derive(Debug)]
+pub(crate) struct Cleanup {
+    /// The table that is being scanned: the records, and then the indexes.
+    table: Table,
+    /// The store key at which the next page begins; `None` after the last page.
+    cursor: Option<Bytes>,
+    /// The scan in progress, with this node's GC epochs when it began.
+    scan: Option<(Ticket, GcEpochs)>,
+    /// The records of the last page that wait for a batch.
+    backlog: VecDeque<Handoff>,
+    batch: BTreeMap<OpHandle, Handoff>,
+    window: Window,
+    /// True if this pass cannot prove the node clean.
+    must_repeat: bool,
+    paused_until: Option<Instant>,
+}
 
-    /// Continues the cleanup of records that this node does not own.
-    pub(super) fn cleanup(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
-        if cx.cluster.config.phase != Phase::Stable || self.rebalance.clean {
-            return;
-        }
-        let now = cx.now.mono;
-        let stray = |copy: &Location| !copy.is_hint() && !cx.cluster.belongs_here(&copy.key);
-        let may_store_unowned = put::may_store_unowned(operations, cx.cluster.me)
-            || cx.replica.active_locations().any(stray);
-        let cleanup = self.rebalance.cleanup.get_or_insert(Cleanup {
-            ticket: None,
-            gc_epochs: GcEpochs::default(),
+impl Cleanup {
+    pub(super) const fn new() -> Self {
+        Self {
             table: Table::Objects,
-            next: Some(Bytes::from_static(&[0])),
-            found: 0,
-            overtook: false,
-            pushes: BTreeSet::new(),
-            again: now,
-        });
-        if cleanup.ticket.is_some() || !cleanup.pushes.is_empty() || now < cleanup.again {
-            return;
-        }
-        cleanup.overtook |= may_store_unowned;
-        let has_no_records = cleanup.next.is_none() && cleanup.found == 0;
-        if has_no_records && cleanup.table == Table::Objects && !cx.cluster.indexed().is_empty() {
-            (cleanup.table, cleanup.next) = (Table::Index, Some(Bytes::new()));
-        }
-        if let Some(next) = cleanup.next.take() {
-            let ticket = scan_page(cx, Purpose::Cleanup, cleanup.table, next, Bytes::new());
-            if let Some(cleanup) = &mut self.rebalance.cleanup {
-                cleanup.gc_epochs = cx.replica.gc_epochs.clone();
-                cleanup.ticket = Some(ticket);
-            }
-            return;
-        }
-        let found = cleanup.found;
-        (cleanup.table, cleanup.next) = (Table::Objects, Some(Bytes::from_static(&[0])));
-        cleanup.found = 0;
-        cleanup.again = now + IDLE_INTERVAL;
-        // The scan is repeated if it found records of other owners, or if an operation from before
-        // the ring change could still store one here.
-        let overtook = std::mem::take(&mut cleanup.overtook);
-        if found == 0 && !overtook {
-            self.rebalance.clean = true;
-            self.rebalance.cleanup = None;
-            let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
-            let write = Write::meta(META_CLEAN_KEY, epoch);
-            cx.out.persist(vec![write], Continuation::Nothing);
-            self.next_beat = now;
+            cursor: Some(Bytes::from_static(&[0])),
+            scan: None,
+            backlog: VecDeque::new(),
+            batch: BTreeMap::new(),
+            window: Window::new(),
+            must_repeat: false,
+            paused_until: None,
         }
     }
 
-    /// Handles a page of the cleanup scan: sends each record that this node does not own to its owners.
-    pub(crate) fn cleaned(
+    pub(super) const fn next_timeout(&self) -> Option<Instant> {
+        self.paused_until
+    }
+
+    /// Starts the next batch, page or pass, if the last one has ended. Returns true if the node is clean.
+    pub(super) fn advance(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) -> bool {
+        self.paused_until.take_if(|until| *until <= cx.now.mono);
+        let is_waiting =
+            self.paused_until.is_some() || self.scan.is_some() || !self.batch.is_empty();
+        if is_waiting || cx.cluster.config.phase != Phase::Stable {
+            return false;
+        }
+        if !self.backlog.is_empty() {
+            let count = self.window.next_batch().min(self.backlog.len());
+            for handoff in self.backlog.drain(..count) {
+                self.batch.insert(HandoffOp::unowned(cx, &handoff), handoff);
+            }
+            return false;
+        }
+        self.must_repeat = self.must_repeat || may_store_unowned(cx, operations);
+        let has_no_records = self.cursor.is_none() && !self.must_repeat;
+        if has_no_records && self.table == Table::Objects && !cx.cluster.indexed().is_empty() {
+            self.table = Table::Index;
+            self.cursor = Some(Bytes::new());
+        }
+        if let Some(start) = self.cursor.take() {
+            let ticket = scan_page(cx, Purpose::Cleanup, self.table, start, Bytes::new());
+            self.scan = Some((ticket, cx.replica.gc_epochs.clone()));
+            return false;
+        }
+        if self.must_repeat {
+            *self = Self::new();
+            self.paused_until = Some(cx.now.mono + PASS_INTERVAL);
+            return false;
+        }
+        let epoch = Bytes::copy_from_slice(&cx.cluster.config.epoch.get().to_le_bytes());
+        cx.out.persist(
+            vec![Write::meta(META_CLEAN_KEY, epoch)],
+            Continuation::Nothing,
+        );
+        true
+    }
+
+    /// Handles a page of the scan.
+    pub(super) fn scanned(
         &mut self,
         cx: &mut Cx<'_>,
-        operations: &mut Operations,
         ticket: Ticket,
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let now = cx.now.mono;
-        let cleanup = self.rebalance.cleanup.as_mut();
-        let Some(cleanup) = cleanup.filter(|cleanup| cleanup.ticket == Some(ticket)) else {
+        let Some((_, gc_epochs)) = self.scan.take_if(|(ours, _)| *ours == ticket) else {
             return;
         };
-        cleanup.ticket = None;
-        let gc_epochs = cleanup.gc_epochs.clone();
-        let table = cleanup.table;
         let Ok(page) = page else {
-            // The store cannot read this range, so the node cannot claim to be free of other owners' records.
-            cleanup.found += 1;
-            cleanup.again = now + IDLE_INTERVAL;
+            self.must_repeat = true;
             return;
         };
-        let mut may_store_unowned = Vec::new();
-        let mut next = None;
-        for (store_key, record) in &page {
-            if may_store_unowned.len() >= PUSHES_MAX {
-                next = Some(store_key.clone());
-                break;
+        self.cursor = page.last().filter(|_| more).map(|(key, _)| successor(key));
+        if self.table == Table::Index {
+            return self.delete_entries(cx, page);
+        }
+        for (store_key, record) in page {
+            if let Some(key) = RecordKey::parse(&store_key).filter(|key| is_unowned(cx, key)) {
+                let gc_epoch = gc_epochs.of(slot_of(key.token));
+                self.backlog.push_back(Handoff {
+                    key,
+                    record,
+                    gc_epoch,
+                });
+                self.must_repeat = true;
             }
-            let (record_key, bytes) = if table == Table::Index {
-                (index::record_of(store_key), store_key)
+        }
+    }
+
+    /// Deletes the index entries of a page whose keys this node does not own.
+    fn delete_entries(&mut self, cx: &mut Cx<'_>, page: Vec<(Bytes, Bytes)>) {
+        let mut deleted = 0;
+        for (entry, _) in page {
+            if deleted == ENTRIES_MAX {
+                self.cursor = Some(entry);
+                return;
+            }
+            if let Some(key) = index::record_of(&entry).filter(|key| is_unowned(cx, key)) {
+                cx.unindex(&key, entry);
+                deleted += 1;
+                self.must_repeat = true;
+            }
+        }
+    }
+
+    /// Handles the end of a handoff. A record that has met backpressure is tried again in a smaller batch.
+    /// If there is no smaller one, or the handoff has failed otherwise, the next pass finds the record.
+    pub(super) fn handoff_ended(
+        &mut self,
+        now: Instant,
+        handle: OpHandle,
+        outcome: &HandoffOutcome,
+    ) {
+        let Some(handoff) = self.batch.remove(&handle) else {
+            return;
+        };
+        self.window.observe(outcome);
+        if let HandoffOutcome::Overloaded(..) = outcome {
+            if self.window.can_shrink() {
+                self.backlog.push_back(handoff);
             } else {
-                (RecordKey::parse(store_key), record)
-            };
-            may_store_unowned
-                .extend(record_key.and_then(|record_key| stray(cx, record_key, bytes)));
-        }
-        if next.is_none() && more {
-            next = page.last().map(|(key, _)| successor(key));
-        }
-        let mut pushes = BTreeSet::new();
-        let found = may_store_unowned.len();
-        for (record_key, owners, record) in may_store_unowned {
-            if table == Table::Index {
-                cx.unindex(&record_key, record);
-                continue;
+                self.paused_until = Some(now + OVERLOAD_BACKOFF);
             }
-            if format::decode(&record_key, &record).is_err() {
-                cx.submit_for(Caller::Nobody, &record_key, Job::Drop(record));
-                continue;
-            }
-            // Tombstones in this key range may have been collected while this node was out of the
-            // ring, so the record could bring a deleted value back.
-            if cx.replica.gc_epochs.is_refused(slot_of(record_key.token)) {
-                let job = cx.quarantine(record);
-                cx.submit_for(Caller::Nobody, &record_key, job);
-                continue;
-            }
-            let key = cx.out.op_key();
-            let gc_epoch = gc_epochs.of(slot_of(record_key.token));
-            let op = PushOp::start(cx, key, record_key, owners, record, gc_epoch);
-            operations.run(key, op);
-            pushes.insert(key);
         }
-        if let Some(cleanup) = &mut self.rebalance.cleanup {
-            cleanup.found += found;
-            cleanup.next = next;
-            cleanup.pushes = pushes;
-        }
-        self.cleanup(cx, operations);
     }
 }
 
-/// Returns a key with its owners and its stored record or entry, if this node is not one of the owners.
-fn stray(
-    cx: &Cx<'_>,
-    record_key: RecordKey,
-    record: &Bytes,
-) -> Option<(RecordKey, Vec<NodeId>, Bytes)> {
-    let placement = cx.cluster.catalogue.placement(record_key.bucket)?;
-    let owners = cx
-        .cluster
-        .ring
-        .owners(Token::new(record_key.token), placement);
-    if owners.contains(&cx.cluster.me) {
-        return None;
-    }
+/// True if the key has other owners. The scrub removes the records of dropped buckets.
+fn is_unowned(cx: &Cx<'_>, key: &RecordKey) -> bool {
+    cx.cluster.catalogue.placement(key.bucket).is_some() && !cx.cluster.belongs_here(key)
+}
 
-    Some((record_key, owners.to_vec(), record.clone()))
+/// True if a write from before the ring change may still store another owner's record behind the scan.
+fn may_store_unowned(cx: &Cx<'_>, operations: &mut Operations) -> bool {
+    let is_foreign = |copy: &Location| !copy.is_hint() && !cx.cluster.belongs_here(&copy.key);
+    put::may_store_unowned(operations, cx.cluster.me)
+        || cx.replica.active_locations().any(is_foreign)
 }

@@ -25,13 +25,13 @@ use crate::{
         rebalance::{
             change::{RingChange, STASH_MAX},
             paxos::Acceptor,
-            transfers::Rebalance,
         },
     },
     message::{
         Message, RpcId, ScanRequest,
         feed::{FeedMessage, LogRequest},
         fetch::Fetch,
+        handoff::Handoff,
         hint::HintMessage,
         query::{QueryMessage, RowSource, RowsRequest},
         ring::{Confirm, PullRequest, RingMessage},
@@ -97,8 +97,12 @@ impl RingChange {
             }
             | Message::Hint {
                 id,
-                body:
-                    HintMessage::Store { epoch, key, .. } | HintMessage::Deliver { epoch, key, .. },
+                body: HintMessage::Store { epoch, key, .. },
+            }
+            | Message::Handoff {
+                id,
+                epoch,
+                request: Handoff { key, .. },
             } => (*id, *epoch, Some(key.token)),
             Message::Query {
                 id,
@@ -139,6 +143,7 @@ impl RingChange {
             Message::Forward(_)
             | Message::Forwarded { .. }
             | Message::Replicated { .. }
+            | Message::Receipt { .. }
             | Message::BaseMissing { .. }
             | Message::Fetched { .. }
             | Message::Scanned { .. }
@@ -264,11 +269,10 @@ impl RingChange {
         cx.out.persist(writes, Continuation::Adopt(config));
     }
 
-    /// Resets the votes, reports and transfers of the previous epoch, after a new configuration has
+    /// Resets the votes and reports of the previous epoch, after a new configuration has
     /// come into force.
     pub(crate) fn adopted(&mut self, cx: &mut Cx<'_>, before: &ClusterConfig) {
         let config = Arc::clone(&cx.cluster.config);
-        let me = cx.cluster.me;
         cx.out.event(Event::RingChanged {
             epoch: config.epoch,
             phase: config.phase,
@@ -289,13 +293,8 @@ impl RingChange {
         self.ready_since = None;
         self.accepted_since = None;
         self.acceptor = Some(Acceptor::new(config.epoch.get() + 1));
-        let stays_out = before.member(me).is_none() && config.member(me).is_none();
-        let was_clean = self.rebalance.is_clean();
-        self.rebalance = Rebalance::new(&config, me, None);
-        // A node that held no data and stays outside the ring has no records to hand over or delete.
-        if stays_out && was_clean {
-            self.rebalance.skip_cleanup();
-        }
+        self.founders_since = None;
+        self.serving.clear();
         if self.staged.base() < config.epoch {
             let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
             // Keep the operator's staged ring changes if the ring itself is unchanged, or if they

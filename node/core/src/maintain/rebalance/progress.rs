@@ -3,7 +3,7 @@
 //! All members report their progress to each other. A member that sees the condition of the next
 //! step fulfilled proposes it; the first voter that is up goes first.
 //!
-//! Not decided here: how a step is agreed on (`voting`), and how data moves (`pulling`, `cleanup`).
+//! Not decided here: how a step is agreed on (`voting`), and how data moves (`moving`).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,7 +17,8 @@ use crate::{
     effect::outbox::{Continuation, Outbox},
     maintain::{
         lifecycle::{directory::Directory, gc_epochs},
-        rebalance::change::RingChange,
+        rebalance::{change::RingChange, cleanup::Cleanup},
+        transfer::plan::Reason,
     },
     message::{
         RpcId,
@@ -30,15 +31,14 @@ use crate::{
 /// How often members report their progress to each other during a change.
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// How often one peer, in turn, gets this node's progress report while no ring change runs.
-pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long all members hear that this node has become clean. A single report may be lost.
+const BROADCAST_TIME: Duration = Duration::from_secs(1);
 
 impl RingChange {
     /// Returns the next timeout of the cleanup, the current proposal or the progress report.
     pub(crate) fn next_timeout(&self) -> Instant {
-        let cleanup = self.rebalance.cleanup.as_ref();
-        let cleanup =
-            cleanup.filter(|cleanup| cleanup.ticket.is_none() && cleanup.pushes.is_empty());
-        let next_timeout = cleanup.map(|cleanup| cleanup.again);
+        let next_timeout = self.cleanup.as_ref().and_then(Cleanup::next_timeout);
         let next_timeout = next_timeout.into_iter().chain(self.next_voting_timeout());
         next_timeout.fold(self.next_beat, Instant::min)
     }
@@ -74,12 +74,10 @@ impl RingChange {
         if cx.replica.is_quarantining() {
             return;
         }
-        self.start_pulls(cx, operations);
-        self.cleanup(cx, operations);
+        self.drive_cleanup(cx, operations);
         self.clear_away(cx);
         self.advance(cx, directory);
-        self.drive_rebuild(cx, operations, directory);
-        self.refill.drive(cx, operations);
+        self.drive_transfers(cx, operations, directory);
     }
 
     /// Returns this node's progress in the current ring change, as reported to the members.
@@ -90,18 +88,18 @@ impl RingChange {
         let coming = |then: &Continuation| matches!(then, Continuation::CameBack(_));
         let is_away = replica.gc_epochs.is_away() || out.is_writing(coming);
         let waits = outside && (is_away || replica.holds_hint_in(&(0..=u64::MAX)));
-        let rebalance = &self.rebalance;
+        let pulled = self.transfers.progress(Reason::RingChange);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         Progress {
             epoch: cluster.config.epoch.get(),
             uuid: replica.identity().uuid.get(),
             staged: xxh3_64(&self.staged.to_bytes()),
-            done: count(rebalance.done.len()),
-            total: count(rebalance.tasks.len()),
-            bytes: rebalance.bytes,
+            done: count(pulled.done),
+            total: count(pulled.total),
+            bytes: self.transfers.epoch_bytes,
             disk_bytes: cluster.host_status.disk_bytes,
             disk_free: cluster.host_status.disk_free,
-            clean: rebalance.clean && !waits,
+            clean: self.is_clean() && !waits,
             draining: cluster.is_draining(),
         }
     }
@@ -115,8 +113,13 @@ impl RingChange {
 
     fn beat(&mut self, cx: &mut Cx<'_>) {
         let progress = self.progress(cx.cluster, cx.replica, cx.out);
-        let news = self.rebalance.is_news(progress.clean, cx.now.mono);
-        let busy = cx.cluster.config.phase != Phase::Stable || news;
+        if self.reported_clean != progress.clean {
+            self.reported_clean = progress.clean;
+            self.broadcast_until = cx.now.mono + BROADCAST_TIME;
+        }
+        let busy = cx.cluster.config.phase != Phase::Stable
+            || !self.is_clean()
+            || cx.now.mono < self.broadcast_until;
         self.next_beat = cx.now.mono + if busy { REPORT_INTERVAL } else { IDLE_INTERVAL };
         let mut peers = cx.cluster.config.concerned();
         peers.extend(cx.cluster.pending_members.keys().copied());
@@ -259,7 +262,7 @@ impl RingChange {
     /// hints. It accepts no records outside the ring, so it can later rejoin like a new node.
     pub(crate) fn clear_away(&mut self, cx: &mut Cx<'_>) {
         let outside = !takes_part(&cx.cluster.config, cx.cluster.me);
-        let holds = !self.rebalance.is_clean() || keeps_hints_outside(cx);
+        let holds = !self.is_clean() || keeps_hints_outside(cx);
         if outside && cx.replica.gc_epochs.is_away() && !holds {
             gc_epochs::clear_away(cx);
         }

@@ -1,105 +1,29 @@
-//! Pulls the ranges that this node gains from their old owners, and serves the new owners of the
-//! ranges that it loses.
-//!
-//! A new owner pulls each range from every old owner that was not declared dead, one after the
-//! other, and stores which transfers are complete.
-//!
-//! Not decided here: how one transfer runs (`sync::pull`).
-
-use std::collections::BTreeSet;
+//! Serves the pages that other nodes pull.
 
 use bytes::Bytes;
-use quorate_ring::{NodeId, Phase};
+use quorate_ring::NodeId;
 
 use crate::{
-    effect::outbox::{Continuation, Purpose},
+    effect::outbox::Purpose,
     maintain::{
-        lifecycle::directory::Directory,
-        rebalance::{change::RingChange, transfers::Serving},
-        sync::{
-            merkle::hash::Hasher,
-            pull::{PullOp, pulls_max, scan},
-        },
+        rebalance::change::{RingChange, Serving},
+        sync::merkle::hash::Hasher,
+        transfer::pull::scan,
     },
     message::{
         RpcId,
         ring::{Item, PullRequest, RingMessage},
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Job, OpHandle},
-    runtime::{context::Cx, operation::Operations},
+    replica::{Caller, Job},
+    runtime::context::Cx,
     storage::{
-        RecordKey, Ticket, Unreadable, Write, format,
+        RecordKey, Ticket, Unreadable, format,
         gc_epochs::{GcEpochs, slot_of},
-        ring::META_PULLED_KEY,
     },
 };
 
-/// The node saves its list of completed range transfers to disk after this many more have completed.
-const SAVE_EVERY: usize = 16;
-
 impl RingChange {
-    pub(super) fn start_pulls(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
-        if cx.cluster.config.phase != Phase::Moving {
-            return;
-        }
-        while self.rebalance.running.len() < pulls_max(cx) {
-            let rebalance = &self.rebalance;
-            // Pull a range from one source at a time. The next source then sends only the records
-            // that are still missing.
-            let tokens = |at: usize| (rebalance.tasks[at].first, rebalance.tasks[at].last);
-            let busy = rebalance.running.values().map(|at| tokens(*at));
-            let busy: BTreeSet<(u64, u64)> = busy.collect();
-            let open = |at: &usize| !rebalance.done.contains(at) && !busy.contains(&tokens(*at));
-            let up = |at: &usize| cx.cluster.reaches(rebalance.tasks[*at].source);
-            let Some(at) = (0..rebalance.tasks.len()).find(|at| open(at) && up(at)) else {
-                return;
-            };
-            let range = rebalance.tasks[at];
-            let key = cx.out.op_key();
-            let op = PullOp::start(cx, key, range);
-            self.rebalance.running.insert(key, at);
-            operations.run(key, op);
-        }
-    }
-
-    /// Counts the bytes of a page that a transfer has merged.
-    pub(crate) const fn received(&mut self, bytes: u64) {
-        self.rebalance.bytes += bytes;
-        self.received_bytes += bytes;
-    }
-
-    /// Handles the end of a transfer, and starts the next ones.
-    pub(crate) fn pulled(
-        &mut self,
-        cx: &mut Cx<'_>,
-        operations: &mut Operations,
-        directory: &mut Directory,
-        key: OpHandle,
-    ) {
-        if self.refill.pulled(key) {
-            return self.refill.drive(cx, operations);
-        }
-        if directory.rebuild.pulled(key) {
-            return self.drive_rebuild(cx, operations, directory);
-        }
-        let rebalance = &mut self.rebalance;
-        if let Some(at) = rebalance.running.remove(&key) {
-            rebalance.done.insert(at);
-            let complete = rebalance.is_complete();
-            if complete || rebalance.done.len() >= rebalance.saved + SAVE_EVERY {
-                rebalance.saved = rebalance.done.len();
-                let bytes = rebalance.pulled_bytes(cx.replica.identity().uuid);
-                let write = Write::meta(META_PULLED_KEY, bytes);
-                cx.out.persist(vec![write], Continuation::Nothing);
-            }
-            if complete {
-                self.next_beat = cx.now.mono;
-            }
-        }
-        self.start_pulls(cx, operations);
-    }
-
     /// Handles a new owner's pull request: starts reading the next page of the range from the store.
     pub(crate) fn serve_pull(
         &mut self,
@@ -117,10 +41,10 @@ impl RingChange {
         } = request;
         // A repeated request must not start another scan: the disk is still busy with the first one.
         let is_same = |open: &Serving| (open.to, open.id, &open.after) == (from, id, &after);
-        if self.rebalance.serving.values().any(is_same) {
+        if self.serving.values().any(is_same) {
             return;
         }
-        if self.rebalance.serving.len() >= cx.limits.scans_max {
+        if self.serving.len() >= cx.limits.scans_max {
             let error = Some("limit scans is reached".to_owned());
             let items = Vec::new();
             let next = Bytes::new();
@@ -143,7 +67,7 @@ impl RingChange {
             held: held.into_iter().collect(),
             gc_epochs: cx.replica.gc_epochs.clone(),
         };
-        self.rebalance.serving.insert(ticket, serving);
+        self.serving.insert(ticket, serving);
     }
 
     /// Sends a page of records that the store has read to the new owner that is pulling it.
@@ -154,7 +78,7 @@ impl RingChange {
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        if let Some(serving) = self.rebalance.serving.remove(&ticket) {
+        if let Some(serving) = self.serving.remove(&ticket) {
             send_page(cx, serving, page, more);
         }
     }

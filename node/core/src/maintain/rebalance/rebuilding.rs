@@ -12,19 +12,16 @@
 //! Not decided here: when members refuse a data directory (`lifecycle::registration`), and how a
 //! configuration is agreed on (`voting`).
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use quorate_ring::{ClusterConfig, NodeId, NodeUuid, Phase, Voter};
 
 use crate::{
     effect::event::Event,
     maintain::{
-        lifecycle::{
-            directory::Directory,
-            rebuild::{Rebuild, tasks},
-        },
+        lifecycle::directory::Directory,
         rebalance::{change::RingChange, floors::after_loss},
-        sync::pull::{PullOp, pulls_max},
+        transfer::plan::{self, Reason},
     },
     runtime::{context::Cx, operation::Operations},
 };
@@ -57,9 +54,9 @@ impl RingChange {
                 cx.out.event(Event::Rebuilt);
                 directory.set_rebuilding(cx, false);
             }
-            directory.rebuild = Rebuild::default();
+            self.forget_rebuild(operations);
         } else if named == NodeUuid::NONE {
-            self.refill(cx, operations, directory, &config);
+            self.rebuild(cx, operations, &config);
         } else if config.voters.len() == 1 {
             self.claim_directory(cx, &config);
         } else if cx.must_rebuild() {
@@ -79,8 +76,8 @@ impl RingChange {
         let node = cx.cluster.me;
         let uuid = cx.replica.identity().uuid;
         if self.proposing.is_none() {
-            let words = "the only member is named".to_owned();
-            let mut next = config.naming(&[Voter { node, uuid }], words);
+            let note = "the only member is named".to_owned();
+            let mut next = config.naming(&[Voter { node, uuid }], note);
             if config.directory(node) != Some(NodeUuid::ANY) {
                 next = after_loss(cx, next);
             }
@@ -114,7 +111,7 @@ impl RingChange {
         });
         let known: Vec<Voter> = known.collect();
         let now = cx.now.mono;
-        let since = *directory.rebuild.founders_since.get_or_insert(now);
+        let since = *self.founders_since.get_or_insert(now);
         let mut up = config.voters.iter().filter(|v| cx.cluster.is_up(v.node));
         let rank = up.position(|voter| voter.node == me).unwrap_or(0);
         let rank = u32::try_from(rank).unwrap_or(u32::MAX);
@@ -130,49 +127,30 @@ impl RingChange {
 
     /// Fetches this node's token ranges from the other owners, then proposes a configuration that
     /// lists its data directory as valid.
-    fn refill(
-        &mut self,
-        cx: &mut Cx<'_>,
-        operations: &mut Operations,
-        directory: &mut Directory,
-        config: &ClusterConfig,
-    ) {
+    fn rebuild(&mut self, cx: &mut Cx<'_>, operations: &mut Operations, config: &ClusterConfig) {
+        let node = cx.cluster.me;
         let placements = cx.cluster.catalogue.placements();
-        let of = Some((config.ring.hash(), placements.clone()));
-        if directory.rebuild.of != of {
-            let tasks = tasks(config, cx.cluster.me, &placements);
+        let current = Some((config.ring.hash(), placements.clone()));
+        if self.rebuild_planned_for != current {
+            self.rebuild_planned_for = current;
+            let transfers = plan::rebuild(&config.ring, node, &placements);
             cx.out.event(Event::Rebuilding {
-                transfers: tasks.len(),
+                transfers: transfers.len(),
             });
-            directory.rebuild = Rebuild {
-                of,
-                tasks,
-                ..Rebuild::default()
-            };
+            self.transfers
+                .replace(operations, Reason::Rebuild, transfers);
         }
-        let rebuild = &directory.rebuild;
-        if rebuild.done.len() == rebuild.tasks.len() {
-            if self.proposing.is_none() && self.rebalance.is_clean() {
-                let node = cx.cluster.me;
-                let uuid = cx.replica.identity().uuid;
-                let words = format!("{} has been rebuilt", cx.cluster.name(node));
-                self.propose_alone(cx, &config.naming(&[Voter { node, uuid }], words));
-            }
-            return;
+        if !self.transfers.is_complete(Reason::Rebuild) {
+            self.transfers.start(cx, operations, Reason::Rebuild);
+        } else if self.proposing.is_none() && self.is_clean() {
+            let uuid = cx.replica.identity().uuid;
+            let note = format!("{} has been rebuilt", cx.cluster.name(node));
+            self.propose_alone(cx, &config.naming(&[Voter { node, uuid }], note));
         }
-        while directory.rebuild.running.len() < pulls_max(cx) {
-            let rebuild = &directory.rebuild;
-            let busy: BTreeSet<usize> = rebuild.running.values().copied().collect();
-            let open = |at: &usize| !rebuild.done.contains(at) && !busy.contains(at);
-            let up = |at: &usize| cx.cluster.reaches(rebuild.tasks[*at].source);
-            let Some(at) = (0..rebuild.tasks.len()).find(|at| open(at) && up(at)) else {
-                return;
-            };
-            let range = rebuild.tasks[at];
-            let key = cx.out.op_key();
-            let op = PullOp::start(cx, key, range);
-            directory.rebuild.running.insert(key, at);
-            operations.run(key, op);
-        }
+    }
+
+    pub(super) fn forget_rebuild(&mut self, operations: &mut Operations) {
+        self.rebuild_planned_for = None;
+        self.transfers.remove(operations, Reason::Rebuild);
     }
 }

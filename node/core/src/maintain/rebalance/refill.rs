@@ -14,29 +14,22 @@ use quorate_ring::{NodeId, Phase, RingEpoch};
 
 use crate::{
     effect::{event::Event, notice::InternalEvent, outbox::Continuation},
-    maintain::{
-        lifecycle::rebuild,
-        sync::pull::{PullOp, Range},
+    maintain::transfer::{
+        plan::{self, Reason},
+        queue::TransferQueue,
     },
-    replica::OpHandle,
-    runtime::{
-        context::Cx,
-        operation::{Flow, Operations},
-    },
+    runtime::{context::Cx, operation::Operations},
     storage::{
         Ticket,
         gap::{Gap, Loss},
     },
 };
 
-/// The transfers that refetch the token ranges lost with damaged disk blocks (gaps). One runs at a time.
+/// The refill of this node's gaps.
 #[derive(Debug, Default)]
 pub(crate) struct Refill {
-    /// The ring epoch and the lost token ranges for which the transfers were planned.
-    of: Option<(RingEpoch, Vec<Gap>)>,
-    /// The transfers that are not complete.
-    tasks: Vec<Range>,
-    running: Option<(OpHandle, Range)>,
+    /// The ring epoch and the gaps for which the transfers were planned.
+    planned_for: Option<(RingEpoch, Vec<Gap>)>,
     /// The unreachable owner that the last `RefillWaits` event named.
     waits_for: Option<NodeId>,
     /// The id of the first store command issued after the last transfer. Scans with lower ids may
@@ -45,35 +38,36 @@ pub(crate) struct Refill {
 }
 
 impl Refill {
-    /// Starts the next transfer of a lost token range (gap), or closes the gaps after the last transfer.
-    pub(crate) fn drive(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
+    /// Starts the next transfers, or closes the gaps after the last one.
+    pub(super) fn drive(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        queue: &mut TransferQueue,
+    ) {
         if cx.cluster.gaps.is_empty() {
             *self = Self::default();
-            return;
+            return queue.remove(operations, Reason::Refill);
         }
         let is_stable = cx.cluster.config.phase == Phase::Stable;
         // A node that is not ready may not know all buckets yet, and would plan too few transfers.
         if !is_stable || !cx.cluster.ready || cx.replica.is_quarantining() {
             return;
         }
-        let of = Some((cx.cluster.config.epoch, cx.cluster.gaps.clone()));
-        if self.of != of {
+        let cluster = cx.cluster;
+        let planned_for = Some((cluster.config.epoch, cluster.gaps.clone()));
+        if self.planned_for != planned_for {
             *self = Self {
-                of,
-                tasks: tasks(cx),
+                planned_for,
                 ..Self::default()
             };
+            let placements = cluster.catalogue.placements();
+            let transfers =
+                plan::refill(&cluster.config.ring, cluster.me, &placements, &cluster.gaps);
+            queue.replace(operations, Reason::Refill, transfers);
         }
-        if let Some((key, range)) = self.running.filter(|(key, _)| operations.contains(*key)) {
-            if cx.cluster.reaches(range.source) {
-                return;
-            }
-            // This source is unreachable: cancel its transfer, pull from other owners, and retry it later.
-            operations.settle(key, Flow::Over);
-        }
-        let Some(first) = self.tasks.first() else {
-            // Keep the lost ranges (gaps) marked until all earlier store scans have ended. Such a
-            // scan may miss the refetched records, and only the mark tells its reader so.
+        if queue.is_complete(Reason::Refill) {
+            // An earlier scan may miss the refetched records, and only the gap tells its reader so.
             let complete_from = *self
                 .complete_from
                 .get_or_insert_with(|| cx.out.next_ticket());
@@ -81,44 +75,16 @@ impl Refill {
                 close(cx);
             }
             return;
-        };
-        if let Some(range) = self
-            .tasks
-            .iter()
-            .find(|task| cx.cluster.reaches(task.source))
+        }
+        queue.start(cx, operations, Reason::Refill);
+        let sources = queue.sources(Reason::Refill);
+        if let Some(&node) = sources.first()
+            && !sources.iter().any(|source| cluster.reaches(*source))
+            && self.waits_for.replace(node) != Some(node)
         {
-            let key = cx.out.op_key();
-            self.running = Some((key, *range));
-            operations.run(key, PullOp::start(cx, key, *range));
-        } else if self.waits_for.replace(first.source) != Some(first.source) {
-            cx.out.event(Event::RefillWaits { node: first.source });
+            cx.out.event(Event::RefillWaits { node });
         }
     }
-
-    /// Marks a range transfer as complete. Returns false if the transfer is not part of this refill.
-    pub(crate) fn pulled(&mut self, key: OpHandle) -> bool {
-        let Some((_, range)) = self.running.take_if(|(running, _)| *running == key) else {
-            return false;
-        };
-        self.tasks.retain(|task| *task != range);
-        true
-    }
-}
-
-/// Returns the transfers that refetch the token ranges lost with damaged disk blocks (gaps).
-fn tasks(cx: &Cx<'_>) -> Vec<Range> {
-    let cluster = &cx.cluster;
-    let mut tasks = Vec::new();
-    for task in rebuild::tasks(&cluster.config, cluster.me, &cluster.catalogue.placements()) {
-        let gaps = cluster.gaps.iter();
-        let gaps = gaps.filter(|gap| gap.overlaps(task.first, task.last));
-        tasks.extend(gaps.map(|gap| Range {
-            first: task.first.max(gap.first),
-            last: task.last.min(gap.last),
-            ..task
-        }));
-    }
-    tasks
 }
 
 /// Deletes the stored markers of all lost token ranges (gaps), now that they are refetched. If the

@@ -14,6 +14,7 @@ use crate::{
         feed::*,
         fetch::{Fetch, Fetched},
         gc::*,
+        handoff::*,
         hint::*,
         maintenance::{
             AskCompaction, AskScrub, Discard, Drain, ListQuarantine, QuarantinedRecords, *,
@@ -70,6 +71,7 @@ pub(super) fn samples() -> Vec<Message> {
         greetings(),
         heartbeats,
         hint(),
+        handoff(),
         sync(),
         maintenance(),
         ring(),
@@ -532,14 +534,30 @@ fn gc() -> Vec<Message> {
     bodies.map(|body| Message::Gc { id, body }).to_vec()
 }
 
+fn handoff() -> Vec<Message> {
+    let request = Handoff {
+        key: RecordKey::new(u64::MAX, BucketId(1), "key".into()),
+        record: RECORD,
+        gc_epoch: GcEpoch::new(9),
+    };
+    let uuid = NodeUuid::new(0xabcd);
+    let actor = Actor { uuid, epoch: 3 };
+    let mut clock = Clock::new();
+    clock.insert(Dot { actor, n: 5 });
+    let verdict = Verdict::Durable;
+    let reply = Receipt { verdict, clock };
+    let epoch = RingEpoch::new(1);
+    let id = ID;
+    vec![
+        Message::Handoff { id, epoch, request },
+        Message::Receipt { id, reply },
+    ]
+}
+
 fn hint() -> Vec<Message> {
     let key = RecordKey::new(u64::MAX, BucketId(1), "key".into());
     let epoch = RingEpoch::new(1);
-    let uuid = NodeUuid::new(0xabcd);
     let owner = NodeId::new(2);
-    let mut clock = Clock::new();
-    let actor = Actor { uuid, epoch: 3 };
-    clock.insert(Dot { actor, n: 5 });
     let kept = HintTotals {
         count: 3,
         bytes: 4,
@@ -554,20 +572,6 @@ fn hint() -> Vec<Message> {
             owner,
             record: RECORD,
             gc_epoch: GcEpoch::new(9),
-        },
-        HintMessage::Deliver {
-            epoch,
-            key: key.clone(),
-            record: RECORD,
-            gc_epoch: GcEpoch::new(9),
-        },
-        HintMessage::Delivered {
-            verdict: Verdict::Durable,
-            clock,
-        },
-        HintMessage::Delivered {
-            verdict: Verdict::Overloaded(Limit::DiskFull),
-            clock: Clock::new(),
         },
         HintMessage::Ask(FetchHints { key }),
         HintMessage::Held(HeldHints {

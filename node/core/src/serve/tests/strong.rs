@@ -19,7 +19,7 @@ use crate::{
     model::{
         gc_epoch::GcEpoch,
         key::successor,
-        versions::{Stamp, VersionSet, digest, strong::Round},
+        versions::{Clock, Stamp, VersionSet, digest, strong::Round},
     },
     node::fixture::moving,
     serve::feed::cursor::directory_hash,
@@ -517,4 +517,27 @@ fn during_a_ring_change_a_write_needs_a_majority_of_the_new_owners_too() {
     fixture.pass(500);
     agree(&mut fixture, &key);
     fixture.written(put);
+}
+
+#[test]
+fn a_former_owner_hands_off_a_state_that_the_new_owners_have_replaced() {
+    let (mut fixture, key) = first_owner();
+    write(&mut fixture, &key, None);
+    fixture.adopt(&settled(&fixture.config(), &[2, 3, 4]));
+    assert_eq!(fixture.table(Table::Objects).len(), 1);
+    for (owner, id) in fixture.handoffs() {
+        fixture.receipt(owner, id, Verdict::Durable, &Clock::new());
+    }
+    assert_eq!(fixture.table(Table::Objects), []);
+}
+
+#[test]
+fn a_former_owner_deletes_a_bare_promise_without_a_handoff() {
+    let (mut fixture, key) = first_owner();
+    strong_put(&mut fixture, &key);
+    fixture.pass(10_000);
+    assert_eq!(fixture.table(Table::Objects).len(), 1);
+    fixture.adopt(&settled(&fixture.config(), &[2, 3, 4]));
+    assert_eq!(fixture.handoffs(), []);
+    assert_eq!(fixture.table(Table::Objects), []);
 }

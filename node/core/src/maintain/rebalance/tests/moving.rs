@@ -11,7 +11,7 @@ use crate::{
         Verdict,
         ring::{Item, PullRequest},
     },
-    model::gc_epoch::GcEpoch,
+    model::{gc_epoch::GcEpoch, versions::Clock},
     node::fixture::moving,
     storage::gc_epochs::slot_of,
 };
@@ -73,6 +73,21 @@ fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
             assert_eq!(sources, owners);
         }
     }
+}
+
+#[test]
+fn a_source_that_goes_down_holds_up_no_transfer_from_the_others() {
+    let mut fixture = Fixture::new(5);
+    fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
+    let (down, (_, stalled, _)) = pulls(&mut fixture).remove(0);
+    fixture.stop(down);
+    fixture.pass(300);
+    let started = pulls(&mut fixture);
+    assert!(
+        started
+            .iter()
+            .any(|(source, (_, first, _))| *source != down && *first == stalled)
+    );
 }
 
 /// A pull request's id, its first token, and the hashes of the records that the node already holds.
@@ -239,6 +254,11 @@ fn a_message_from_a_later_configuration_waits_until_that_is_known() {
     assert_eq!(acknowledged(&mut fixture), Some(true));
 }
 
+fn clock(fixture: &Fixture, key: &str) -> Clock {
+    let record = fixture.stored(key).expect("it is stored");
+    record.version_set.clock().clone()
+}
+
 /// A node that has just ceased to own the key that it holds.
 fn former_owner() -> (Fixture, String) {
     let mut fixture = Fixture::new(3);
@@ -259,12 +279,12 @@ fn former_owner() -> (Fixture, String) {
 #[test]
 fn a_cleanup_does_not_wait_for_a_record_of_an_old_gc_epoch() {
     let (mut fixture, _) = former_owner();
-    let (owner, id) = fixture.copies()[0];
+    let (owner, id) = fixture.handoffs()[0];
     let verdict = Verdict::Overloaded(Limit::GcEpoch);
-    fixture.answer(owner, Message::Replicated { id, verdict });
+    fixture.receipt(owner, id, verdict, &Clock::new());
     fixture.pass(3_000);
     assert!(
-        fixture.copies().iter().any(|(_, new)| *new != id),
+        fixture.handoffs().iter().any(|(_, new)| *new != id),
         "it is read again"
     );
 }
@@ -272,14 +292,15 @@ fn a_cleanup_does_not_wait_for_a_record_of_an_old_gc_epoch() {
 #[test]
 fn a_former_owner_deletes_a_record_when_all_owners_have_it() {
     let (mut fixture, key) = former_owner();
-    let mut pushed = fixture.copies();
-    assert_eq!(pushed.len(), 3);
-    let last = pushed.pop().expect("there are three");
-    for (to, id) in pushed {
-        fixture.durable(to, id);
+    let clock = clock(&fixture, &key);
+    let mut sent = fixture.handoffs();
+    assert_eq!(sent.len(), 3);
+    let last = sent.pop().expect("there are three");
+    for (to, id) in sent {
+        fixture.receipt(to, id, Verdict::Durable, &clock);
     }
     assert!(fixture.stored(&key).is_some(), "one owner may lack it");
-    fixture.durable(last.0, last.1);
+    fixture.receipt(last.0, last.1, Verdict::Durable, &clock);
     assert!(fixture.stored(&key).is_none());
 }
 
@@ -289,8 +310,9 @@ fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() 
     fixture.node.shared.replica.forget_cached();
     fixture.holds_reads = true;
     fixture.hold_disk();
-    for (to, id) in fixture.copies() {
-        fixture.durable(to, id);
+    let clock = clock(&fixture, &key);
+    for (to, id) in fixture.handoffs() {
+        fixture.receipt(to, id, Verdict::Durable, &clock);
     }
     // Only the read before the deletion hangs.
     assert_eq!(fixture.lose_held(), 1);

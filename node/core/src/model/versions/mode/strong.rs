@@ -83,6 +83,11 @@ impl RecordRules for Strong {
         self.ops.len() + self.writers.len()
     }
 
+    /// Takes the replica's word. If it has a greater ballot, its clock rightly names only that one.
+    fn is_confirmed_by(&self, _: &VersionSet, _: &Clock) -> bool {
+        true
+    }
+
     /// The context holds only the version number.
     fn context(&self, _: &VersionSet) -> Context {
         Context::default().with_stamp(Some(Stamp::new(self.version)))

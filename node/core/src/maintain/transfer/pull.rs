@@ -16,8 +16,9 @@ use std::{collections::VecDeque, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::{ClusterConfig, NodeId, Placement, Ring, Token};
+use quorate_ring::{NodeId, Token};
 
+use super::plan::{Reason, Transfer};
 use crate::{
     effect::{
         event::{Event, Mark},
@@ -69,16 +70,6 @@ fn overlap(cx: &Cx<'_>) -> u8 {
     u8::try_from(pages).map_or(OVERLAP_MAX, |pages| pages.clamp(1, OVERLAP_MAX))
 }
 
-/// A range of tokens to pull from one node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Range {
-    pub(crate) first: u64,
-    pub(crate) last: u64,
-    pub(crate) source: NodeId,
-    /// True if this node owned the range before, and has lost its data.
-    pub(crate) again: bool,
-}
-
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum PullStep {
     /// This node reads its own records in the next page's range, to tell the source which ones to leave out.
@@ -97,8 +88,9 @@ enum PullStep {
 
 #[derive(Debug)]
 pub(crate) struct PullOp {
-    key: OpHandle,
-    range: Range,
+    handle: OpHandle,
+    reason: Reason,
+    range: Transfer,
     after: Bytes,
     step: PullStep,
     /// Hashes of the records that this node already holds in the page's range.
@@ -121,10 +113,16 @@ pub(crate) struct PullOp {
 }
 
 impl PullOp {
-    pub(crate) fn start(cx: &mut Cx<'_>, key: OpHandle, range: Range) -> Self {
+    pub(crate) fn start(
+        cx: &mut Cx<'_>,
+        handle: OpHandle,
+        reason: Reason,
+        range: Transfer,
+    ) -> Self {
         let now = cx.now.mono;
         let mut op = Self {
-            key,
+            handle,
+            reason,
             range,
             after: Bytes::new(),
             step: PullStep::Comparing,
@@ -151,8 +149,14 @@ impl PullOp {
             self.held.clear();
             return self.ask(cx);
         }
-        let Range { first, last, .. } = self.range;
-        scan(cx, Purpose::Comparison(self.key), first, last, &self.after);
+        let Transfer { first, last, .. } = self.range;
+        scan(
+            cx,
+            Purpose::Comparison(self.handle),
+            first,
+            last,
+            &self.after,
+        );
         self.step = PullStep::Comparing;
         self.again = cx.now.mono + cx.limits.timeout_max;
     }
@@ -165,7 +169,7 @@ impl PullOp {
             after: self.after.clone(),
             held: self.held.clone(),
         });
-        let id = RpcId(self.key.0);
+        let id = RpcId(self.handle.0);
         cx.out.send(
             self.range.source,
             Class::Bulk,
@@ -187,12 +191,14 @@ impl PullOp {
     }
 
     fn merge(&mut self, cx: &mut Cx<'_>, item: Item) {
-        let known = cx.cluster.catalogue.placement(item.key.bucket);
-        let dropped = cx.cluster.catalogue.is_dropped(item.key.bucket);
-        if dropped
-            || known
-                .is_some_and(|placement| !gains(cx, item.key.token, placement, self.range.again))
-        {
+        let cluster = cx.cluster;
+        let token = Token::new(item.key.token);
+        let placement = cluster.catalogue.placement(item.key.bucket);
+        let is_needed = placement.is_none_or(|placement| {
+            self.reason
+                .needs(&cluster.config, cluster.me, token, placement)
+        });
+        if !is_needed || cluster.catalogue.is_dropped(item.key.bucket) {
             return;
         }
         let Ok(decoded) = format::decode(&item.key, &item.record) else {
@@ -207,7 +213,7 @@ impl PullOp {
 
         let job = Job::Merge(Merge::of(decoded, item.record, item.gc_epoch));
         self.outstanding += 1;
-        cx.submit_for(Caller::Op(self.key), &item.key, job);
+        cx.submit_for(Caller::Op(self.handle), &item.key, job);
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -262,7 +268,7 @@ impl PullOp {
             self.step = PullStep::Adopting;
             return self.wait();
         }
-        cx.out.emit(InternalEvent::Pulled(self.key));
+        cx.out.emit(InternalEvent::Pulled(self.handle));
         Flow::Over
     }
 
@@ -274,12 +280,6 @@ impl PullOp {
     fn pause(&mut self, cx: &Cx<'_>, pause: Duration) {
         self.step = PullStep::Paused;
         self.again = cx.now.mono + pause;
-    }
-
-    /// Ends the transfer, which is valid for one ring epoch only. The node starts a new transfer if it
-    /// still needs the range.
-    fn replan(&mut self, _: &mut Cx<'_>) -> Flow {
-        Flow::Over
     }
 
     fn refresh(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -388,9 +388,9 @@ impl Operation for PullOp {
             }) => self.on_ring(cx, from, message),
             Input::Notice(notice) => self.notice(cx, notice),
             Input::Timeout => self.timeout(cx),
-            Input::Replan => self.replan(cx),
             Input::Refresh => self.refresh(cx),
-            Input::Reply(_) | Input::Cancel => self.wait(),
+            // The queue cancels a transfer when the cluster configuration changes.
+            Input::Reply(_) | Input::Cancel | Input::Replan => self.wait(),
         }
     }
 
@@ -442,41 +442,4 @@ pub(crate) fn scan_page(
     };
     cx.out.scan(purpose, command);
     ticket
-}
-
-/// True if a ring change makes `me` pull the token's records of the buckets with this placement. A new owner
-/// must. So must one that stays while the owners get fewer, or the placement gets other counts: those that
-/// stay may be exactly those that have missed a write.
-pub(crate) fn must_pull(
-    config: &ClusterConfig,
-    me: NodeId,
-    token: Token,
-    placement: Placement,
-) -> bool {
-    let ring = &config.ring;
-    let keeps_its_place = config.old.as_ref().is_some_and(|old| {
-        let sizes = |ring: &'_ Ring| -> Vec<usize> {
-            let sites = ring.site_owners(ring.partitions().of(token), placement);
-            sites.map(|site| site.nodes.len()).collect()
-        };
-        old.owners(token, placement).contains(&me)
-            && old.counts(placement).eq(ring.counts(placement))
-            && sizes(old)
-                .into_iter()
-                .zip(sizes(ring))
-                .all(|(before, after)| before <= after)
-    });
-    ring.owners(token, placement).contains(&me) && !keeps_its_place
-}
-
-/// True if this node takes a pulled record. With `again`, it has lost its data and takes all that it owns.
-fn gains(cx: &Cx<'_>, token: u64, placement: Placement, again: bool) -> bool {
-    let config = &cx.cluster.config;
-    let token = Token::new(token);
-    let me = cx.cluster.me;
-    if again {
-        config.ring.owners(token, placement).contains(&me)
-    } else {
-        must_pull(config, me, token, placement)
-    }
 }

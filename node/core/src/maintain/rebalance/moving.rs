@@ -1,0 +1,126 @@
+//! This node's part in moving data: it pulls the ranges that it gains or has lost, and cleans up those that
+//! it gives away. Decides what remains of that work after a new configuration, or a loss of data.
+//!
+//! Not decided here: how the work is done (`transfer`, `cleanup`).
+
+use bytes::Bytes;
+use quorate_ring::ClusterConfig;
+
+use super::{change::RingChange, cleanup::Cleanup, refill::Refill};
+use crate::{
+    effect::notice::HandoffOutcome,
+    maintain::{
+        lifecycle::directory::Directory,
+        transfer::plan::{self, Reason},
+    },
+    replica::OpHandle,
+    runtime::{context::Cx, operation::Operations},
+    storage::{Ticket, Unreadable},
+};
+
+impl RingChange {
+    /// Plans the transfers and the cleanup under the configuration that has just replaced `before`.
+    pub(crate) fn plan_moves(
+        &mut self,
+        cx: &Cx<'_>,
+        operations: &mut Operations,
+        before: &ClusterConfig,
+    ) {
+        let config = &cx.cluster.config;
+        let me = cx.cluster.me;
+        self.transfers.begin_epoch(operations);
+        self.transfers.replace(
+            operations,
+            Reason::RingChange,
+            plan::ring_change(config, me),
+        );
+        if !before.suspends(me) {
+            // Only transfers after the suspension count: until then, writes could rely on the lost copies.
+            self.forget_rebuild(operations);
+        }
+        let stays_outside = before.member(me).is_none() && config.member(me).is_none();
+        let is_clean = config.old.is_none() || (stays_outside && self.is_clean());
+        // A data directory that has to be rebuilt may hold records of other owners.
+        self.cleanup = (!is_clean || cx.must_rebuild()).then(Cleanup::new);
+        self.reported_clean = self.is_clean();
+    }
+
+    /// Begins all transfers and the cleanup again, because this node's records are no longer trusted.
+    pub(crate) fn restart_moves(&mut self, cx: &Cx<'_>, operations: &mut Operations) {
+        let transfers = plan::ring_change(&cx.cluster.config, cx.cluster.me);
+        self.transfers
+            .replace(operations, Reason::RingChange, transfers);
+        self.forget_rebuild(operations);
+        self.transfers.remove(operations, Reason::Refill);
+        self.refill = Refill::default();
+        self.cleanup = Some(Cleanup::new());
+    }
+
+    /// Starts the transfers that are due, and acts on a rebuild or a refill that is complete.
+    pub(super) fn drive_transfers(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+    ) {
+        self.transfers.start(cx, operations, Reason::RingChange);
+        self.drive_rebuild(cx, operations, directory);
+        self.refill.drive(cx, operations, &mut self.transfers);
+    }
+
+    /// Handles the end of a transfer, and starts the next ones.
+    pub(crate) fn pulled(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        directory: &mut Directory,
+        handle: OpHandle,
+    ) {
+        if self.transfers.complete(cx, handle) == Some(Reason::RingChange) {
+            self.report_soon(cx.now.mono);
+        }
+        if !cx.replica.is_quarantining() {
+            self.drive_transfers(cx, operations, directory);
+        }
+    }
+
+    /// Continues the cleanup, and tells the members when it has ended.
+    pub(super) fn drive_cleanup(&mut self, cx: &mut Cx<'_>, operations: &mut Operations) {
+        if let Some(cleanup) = &mut self.cleanup
+            && !cx.replica.is_quarantining()
+            && cleanup.advance(cx, operations)
+        {
+            self.cleanup = None;
+            self.report_soon(cx.now.mono);
+        }
+    }
+
+    /// Handles a page of the cleanup's scan.
+    pub(crate) fn cleanup_scanned(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        ticket: Ticket,
+        page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
+        more: bool,
+    ) {
+        if let Some(cleanup) = &mut self.cleanup {
+            cleanup.scanned(cx, ticket, page, more);
+        }
+        self.drive_cleanup(cx, operations);
+    }
+
+    /// Handles the end of a handoff, if the cleanup has started it.
+    pub(crate) fn handoff_ended(
+        &mut self,
+        cx: &mut Cx<'_>,
+        operations: &mut Operations,
+        handle: OpHandle,
+        outcome: &HandoffOutcome,
+    ) {
+        if let Some(cleanup) = &mut self.cleanup {
+            cleanup.handoff_ended(cx.now.mono, handle, outcome);
+        }
+        self.drive_cleanup(cx, operations);
+    }
+}

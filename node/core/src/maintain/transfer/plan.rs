@@ -1,0 +1,201 @@
+//! Decides which token ranges a node pulls, and from whom.
+//!
+//! A range is pulled from every other replica, because each may hold the only copy of a write. Sources in
+//! the node's own site come first, so that remote sites send only what it lacks.
+
+use quorate_ring::{ClusterConfig, NodeId, Partition, Phase, Placement, Ring, Token};
+
+use crate::storage::gap::Gap;
+
+/// A rebuild divides the token space into at least this many parts. A transfer covers at most one.
+const PARTS_MIN: u32 = 16;
+
+/// Why a node pulls.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Reason {
+    /// The owners of the range change.
+    RingChange,
+    /// The node has lost its data directory.
+    Rebuild,
+    /// The node has lost the range with a damaged disk block.
+    Refill,
+}
+
+impl Reason {
+    /// True if `me` needs the records with this token and placement. A range holds those of all buckets.
+    pub(super) fn needs(
+        self,
+        config: &ClusterConfig,
+        me: NodeId,
+        token: Token,
+        placement: Placement,
+    ) -> bool {
+        match self {
+            Self::RingChange => must_pull(config, me, token, placement),
+            Self::Rebuild | Self::Refill => config.ring.owners(token, placement).contains(&me),
+        }
+    }
+}
+
+/// The tokens `first..=last`, to be pulled from one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Transfer {
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    pub(crate) source: NodeId,
+}
+
+impl Transfer {
+    pub(super) const fn overlaps(self, other: Self) -> bool {
+        self.first <= other.last && other.first <= self.last
+    }
+}
+
+/// Plans a ring change: each partition that `me` [`must_pull`], from each old owner that was not declared
+/// dead. Empty unless data is moving.
+pub(crate) fn ring_change(config: &ClusterConfig, me: NodeId) -> Vec<Transfer> {
+    let mut transfers = Vec::new();
+    let (Some(old), Phase::Moving, Some(member)) =
+        (&config.old, config.phase, config.ring.member(me))
+    else {
+        return transfers;
+    };
+    let finer = if old.partitions().count() < config.ring.partitions().count() {
+        &config.ring
+    } else {
+        old
+    };
+    // The buckets are not known here, so every placement counts.
+    let plain = (1..=old.replicas_max().max(config.ring.replicas_max())).map(Placement::new);
+    let placements: Vec<_> = plain.chain(old.rules().keys().copied()).collect();
+    for partition in (0..finer.partitions().count()).map(Partition) {
+        let (first, last) = finer.partitions().tokens(partition).into_inner();
+        let token = Token::new(first);
+        let mut sources = Vec::new();
+        for &placement in &placements {
+            if !must_pull(config, me, token, placement) {
+                continue;
+            }
+            // A node further down the preference list may still hold what it has not handed off.
+            let whole = placement
+                .plain()
+                .map_or(placement, |_| Placement::new(Placement::REPLICAS_MAX));
+            for source in old.owners(token, whole) {
+                if source != me && !config.dead.contains(&source) && !sources.contains(&source) {
+                    sources.push(source);
+                }
+            }
+        }
+        sources.sort_by_key(|source| {
+            old.member(*source)
+                .is_none_or(|source| source.site != member.site)
+        });
+        transfers.extend(sources.into_iter().map(|source| Transfer {
+            first,
+            last,
+            source,
+        }));
+    }
+    transfers
+}
+
+/// True if a ring change makes `me` pull the token's records of the buckets with this placement. A new owner
+/// must. So must one that stays while the owners get fewer, or the placement gets other counts: those that
+/// stay may be exactly those that have missed a write.
+fn must_pull(config: &ClusterConfig, me: NodeId, token: Token, placement: Placement) -> bool {
+    let ring = &config.ring;
+    let is_unaffected = config.old.as_ref().is_some_and(|old| {
+        let sizes = |ring: &'_ Ring| -> Vec<usize> {
+            let sites = ring.site_owners(ring.partitions().of(token), placement);
+            sites.map(|site| site.nodes.len()).collect()
+        };
+        old.owners(token, placement).contains(&me)
+            && old.counts(placement).eq(ring.counts(placement))
+            && sizes(old)
+                .into_iter()
+                .zip(sizes(ring))
+                .all(|(before, after)| before <= after)
+    });
+    ring.owners(token, placement).contains(&me) && !is_unaffected
+}
+
+/// Plans a rebuild: from each other member, all partitions that both own. Adjacent ones share a transfer.
+pub(crate) fn rebuild(ring: &Ring, me: NodeId, placements: &[Placement]) -> Vec<Transfer> {
+    let count = ring.partitions().count();
+    let joined_max = count.div_ceil(PARTS_MIN);
+    let mut transfers: Vec<Transfer> = Vec::new();
+    let mut sources: Vec<_> = ring.members().iter().collect();
+    sources.sort_by_key(|source| ring.member(me).is_some_and(|me| me.site != source.site));
+    let sources = sources.into_iter().map(|member| member.id);
+    for source in sources.filter(|source| *source != me) {
+        let mut joined = 0;
+        for partition in (0..count).map(Partition) {
+            let (first, last) = ring.partitions().tokens(partition).into_inner();
+            let mut owners = placements
+                .iter()
+                .map(|placement| ring.partition_owners(partition, *placement));
+            if !owners.any(|owners| owners.contains(&me) && owners.contains(&source)) {
+                continue;
+            }
+            if let Some(previous) = transfers.last_mut()
+                && previous.source == source
+                && previous.last.checked_add(1) == Some(first)
+                && joined < joined_max
+            {
+                previous.last = last;
+                joined += 1;
+            } else {
+                transfers.push(Transfer {
+                    first,
+                    last,
+                    source,
+                });
+                joined = 1;
+            }
+        }
+    }
+    transfers
+}
+
+/// Plans a refill: the parts of a rebuild that lie within the gaps.
+pub(crate) fn refill(
+    ring: &Ring,
+    me: NodeId,
+    placements: &[Placement],
+    gaps: &[Gap],
+) -> Vec<Transfer> {
+    let mut transfers = Vec::new();
+    for whole in rebuild(ring, me, placements) {
+        let within = gaps
+            .iter()
+            .filter(|gap| gap.overlaps(whole.first, whole.last));
+        transfers.extend(within.map(|gap| Transfer {
+            first: whole.first.max(gap.first),
+            last: whole.last.min(gap.last),
+            source: whole.source,
+        }));
+    }
+    transfers
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ring::{Change, Member, NodeUuid, Partitions, Plan, Staged};
+
+    use super::*;
+
+    #[test]
+    fn the_member_that_stays_alone_pulls_everything_from_those_that_leave() {
+        let member = |name| Member::new(name, "127.0.0.1:1", "z", 1).unwrap();
+        let members = ["n1", "n2", "n3"].map(member).to_vec();
+        let ring = Ring::founding(members, Partitions::new(16).unwrap(), 1, 3).unwrap();
+        let config = ClusterConfig::founding(ring);
+        let mut staged = Staged::new(config.epoch);
+        for name in ["n2", "n3"] {
+            staged.stage(NodeId::of_name(name), Change::Leave(name.to_owned()));
+        }
+        let ring = Plan::new(&config, &staged, Placement::new(3)).unwrap().ring;
+        let moving = config.moving(ring, Vec::new(), String::new(), |_| NodeUuid::ANY);
+        assert_eq!(ring_change(&moving, NodeId::of_name("n1")).len(), 2 * 16);
+    }
+}
