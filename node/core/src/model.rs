@@ -1,6 +1,7 @@
 //! The data model: keys, versions, quorums and limits. Plain values and their laws, without a node.
 
 pub mod gc_epoch;
+pub(crate) mod indexed_queue;
 pub mod key;
 pub mod limits;
 pub mod quorum;

@@ -189,7 +189,7 @@ impl Node {
             }
             Completion::Written { ticket, durable } => match self.shared.out.was_written(ticket) {
                 Some(then) => self.parts.written(&mut self.shared, ticket, then),
-                None => self.shared.replica.handle_written(ticket, durable),
+                None => self.shared.replica.handle_written(self.shared.out.tickets(), ticket, durable),
             },
             Completion::Full { ticket } => {
                 self.shared.out.event(Event::Refused {
@@ -214,7 +214,7 @@ impl Node {
                         for _ in cx.replica.record_writes(ticket) {
                             self.parts.derived().finished(cx, None);
                         }
-                        self.shared.replica.handle_full(ticket);
+                        self.shared.replica.handle_full(self.shared.out.tickets(), ticket);
                     }
                 }
             }

@@ -29,7 +29,7 @@ pub(crate) mod naming;
 mod ownership;
 mod strong;
 mod vote;
-mod withdraw;
+mod queue;
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -81,10 +81,6 @@ pub(crate) use self::{
     vote::{Agreed, Proposal, Voted},
 };
 
-/// Values from other nodes queue in memory while their key's record is read from disk. Their total size
-/// is limited to `store_bytes_max` divided by this number.
-const QUEUED_SHARE: usize = 4;
-
 /// The keys that have jobs in progress, the cache of records, and the index of hints.
 #[derive(Debug)]
 pub(crate) struct Replica {
@@ -126,7 +122,7 @@ pub(crate) struct Replica {
     /// The last write that the store has completed or refused.
     last_ended: Ticket,
     store_bytes: usize,
-    /// Total bytes of the values from other nodes that are queued behind disk reads, over all keys.
+    /// Total bytes of the values from other nodes that wait in queues, over all keys.
     /// Without a limit, a slow disk would fill the memory.
     queued_bytes: usize,
     commands: VecDeque<Command>,
@@ -318,26 +314,9 @@ impl Replica {
         if writes && self.store_bytes >= limits.store_bytes_max {
             return self.refuse(caller, location, Limit::StoreQueueBytes);
         }
-        let bytes = job.foreign_bytes();
-        let queued_max = limits.store_bytes_max / QUEUED_SHARE;
-        let may_wait = bytes == 0 || self.queued_bytes <= queued_max;
-        if let Some(entry) = self.entries.get_mut(&location) {
-            if entry.loading {
-                if entry.queue.len() >= limits.key_queue_max {
-                    return self.refuse(caller, location, Limit::KeyQueue);
-                }
-                // One key whose read hangs must leave room for the others.
-                if !may_wait || (bytes > 0 && entry.queued_bytes > queued_max / 2) {
-                    return self.refuse(caller, location, Limit::StoreQueueBytes);
-                }
-                entry.queue.push_back((caller, job));
-                entry.queued_bytes += bytes;
-                self.queued_bytes += bytes;
-            } else if let Some(entry) = self.entries.remove(&location) {
-                self.work(tickets, location, entry, Some((caller, job)));
-            }
-            return;
-        }
+if let Some(entry) = self.entries.remove(&location) {
+return self.submit_to_active(limits, tickets, location, entry, caller, job);
+}
         let remembered = self.cache.find(&location).map(Held::Present);
         match remembered {
             // Answer a read of a cached record at once, without creating an `ActiveKey`.
@@ -354,12 +333,12 @@ impl Replica {
                 Box::new(ActiveKey::cached(held)),
                 Some((caller, job)),
             ),
-            None if !may_wait => self.refuse(caller, location, Limit::StoreQueueBytes),
-            None => {
+None => {
+let mut entry = Box::new(ActiveKey::loading());
+if let Some(limit) = self.queue_limit(limits, &entry, &job) { return self.refuse(caller, location, limit); }
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
-                self.queued_bytes += bytes;
-                self.entries
-                    .insert(location, Box::new(ActiveKey::loading(caller, job)));
+self.enqueue(&mut entry, caller, job);
+self.entries.insert(location, entry);
             }
         }
     }
@@ -439,7 +418,6 @@ impl Replica {
                     self.damaged.push_back(damage);
                 }
             }
-            self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
             entry.loading = false;
             entry.remembered = false;
             entry.damaged = value
@@ -454,7 +432,7 @@ impl Replica {
     }
 
     /// Handles a write of the replica that the store has completed.
-    pub(crate) fn handle_written(&mut self, ticket: Ticket, durable: bool) {
+    pub(crate) fn handle_written(&mut self, tickets: &mut u64, ticket: Ticket, durable: bool) {
         match self.ended(ticket) {
             (StoreWork::Lease { uuid, end }, _) => self.lease_stored(uuid, end),
             (StoreWork::Key, location) => {
@@ -471,7 +449,7 @@ impl Replica {
                     let done = voted.map_or(Done::Stored { durable }, Done::voted);
                     self.done.push_back((caller, location.clone(), done));
                 }
-                self.put_back(location, entry);
+self.resume(tickets, location, entry);
             }
         }
     }
@@ -480,7 +458,7 @@ impl Replica {
     ///
     /// The state in memory is discarded, but a dot minted there may already have been sent to other
     /// replicas. So every key must continue under a new actor id, or that dot could be minted twice.
-    pub(crate) fn handle_full(&mut self, ticket: Ticket) {
+    pub(crate) fn handle_full(&mut self, tickets: &mut u64, ticket: Ticket) {
         self.renew_epochs();
         match self.ended(ticket) {
             (StoreWork::Lease { .. }, _) => self.extending = false,
@@ -492,7 +470,7 @@ impl Replica {
                 for (caller, _) in refused.callers {
                     self.refuse(caller, location.clone(), Limit::DiskFull);
                 }
-                self.put_back(location, entry);
+self.resume(tickets, location, entry);
             }
         }
     }
@@ -561,6 +539,7 @@ impl Replica {
         mut entry: Box<ActiveKey>,
         mut new: Option<(Caller, Job)>,
     ) {
+        self.queued_bytes -= std::mem::take(&mut entry.queued_bytes);
         let mut callers = SmallVec::new();
         let mut next = NextWrite::default();
         while let Some((caller, job)) = entry.queue.pop_front().or_else(|| new.take()) {
@@ -575,8 +554,8 @@ impl Replica {
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
                 entry.queued_bytes = job.foreign_bytes();
                 self.queued_bytes += entry.queued_bytes;
-                entry.queue.push_front((caller, job));
-                entry.queue.extend(new);
+                entry.queue.push_front(caller.operation(), (caller, job));
+                if let Some((caller, job)) = new { self.enqueue(&mut entry, caller, job); }
                 entry.loading = true;
                 break;
             }

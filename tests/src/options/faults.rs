@@ -132,6 +132,7 @@ fn limits(rng: &mut Rng) -> Limits {
     limits.replica_keys_max = small(16, 64);
     limits.store_bytes_max = small(4_096, 65_536);
     limits.key_queue_max = small(4, 32);
+    limits.key_writes_max = 1 + limits.key_queue_max / 4;
     limits.repairs_max = small(32, 64);
     limits.recent_bytes_max = small(0, 65_536);
     limits.listing_records_max = small(1, 32);

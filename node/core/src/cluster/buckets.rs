@@ -169,6 +169,9 @@ pub struct Catalogue {
     history: VersionHistory,
     /// The buckets by id. Derived from `entries`.
     by_id: BTreeMap<BucketId, Arc<BucketInfo>>,
+    /// Summaries of `entries`, so that timers need not visit all buckets.
+    placements: BTreeSet<Placement>,
+    needs_stamps: bool,
     /// While a ring change has switched its reads but not ended: the buckets as they are in the old ring.
     in_old_ring: BTreeMap<BucketId, Arc<BucketInfo>>,
 }
@@ -314,6 +317,8 @@ impl Catalogue {
             incarnation: None,
             history: VersionHistory::default(),
             by_id: BTreeMap::new(),
+placements: BTreeSet::new(),
+needs_stamps: false,
             in_old_ring: BTreeMap::new(),
         };
         catalogue.index();
@@ -325,6 +330,8 @@ impl Catalogue {
         for entry in self.entries.values() {
             self.by_id.insert(BucketId(entry.id), entry.info.clone());
         }
+self.placements = self.by_id.values().map(|info| info.placement()).collect();
+self.needs_stamps = self.by_id.values().any(|info| mode::of(info).stamps_writes);
     }
 
     /// Returns the bucket of that name.
@@ -391,17 +398,14 @@ impl Catalogue {
 
     /// True if the writes of some bucket get timestamps from the hybrid clock.
     #[must_use]
-    pub fn needs_stamps(&self) -> bool {
-        self.entries
-            .values()
-            .any(|entry| mode::of(&entry.info).stamps_writes)
+    pub const fn needs_stamps(&self) -> bool {
+self.needs_stamps
     }
 
     /// Returns the distinct placements (replication factors) of all buckets, in ascending order.
     #[must_use]
     pub fn placements(&self) -> Vec<Placement> {
-        let placements: BTreeSet<_> = self.by_id.values().map(|info| info.placement()).collect();
-        placements.into_iter().collect()
+self.placements.iter().copied().collect()
     }
 
     /// Returns the buckets that have more replicas in a site than it has nodes, if there are any.

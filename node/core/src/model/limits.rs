@@ -26,6 +26,9 @@ pub struct Limits {
     pub recent_bytes_max: usize,
     /// Jobs that may wait for one key (`key_queue`), so that a hot key cannot occupy all memory.
     pub key_queue_max: usize,
+    /// Store writes of one key in flight, beyond which its puts wait and share a write. A full disk may
+    /// refuse any write, so each new one must allow for all those before it. This bounds that work.
+    pub key_writes_max: usize,
     /// Read repairs in progress (`repairs`). Beyond that, the repair is left to the key's next read.
     pub repairs_max: usize,
     /// Bytes of hints kept for other replicas (`hint_bytes`), counting 256 extra for each. Beyond
@@ -125,6 +128,7 @@ impl Default for Limits {
             store_bytes_max: 256 << 20,
             recent_bytes_max: 32 << 20,
             key_queue_max: 4_096,
+key_writes_max: 64,
             repairs_max: 1_024,
             hint_bytes_max: 1 << 30,
             hints_max: 1 << 22,

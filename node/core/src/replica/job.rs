@@ -1,6 +1,6 @@
 //! The jobs that callers submit for a key, and their results.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid};
@@ -18,6 +18,7 @@ use crate::{
     message::RpcId,
     model::{
         gc_epoch::GcEpoch,
+indexed_queue::IndexedQueue,
         versions::{
             Admission, Clock, Dot, Rule, VersionSet, VersionWrite, counter::Base, mode::Effect,
             strong::Round,
@@ -108,6 +109,11 @@ pub(crate) struct Omissions {
 }
 
 impl Caller {
+/// Returns the caller's handle, if it is an operation of this node.
+pub(super) const fn operation(self) -> Option<OpHandle> {
+if let Self::Op(handle) = self { Some(handle) } else { None }
+}
+
     /// Returns true if no client waits for this caller's job.
     pub(super) const fn is_background(self, job: &Job) -> bool {
         match self {
@@ -299,8 +305,9 @@ pub(crate) struct ActiveKey {
     pub(crate) loading: bool,
     /// True if the state comes from the cache. The record on disk may have been damaged since.
     pub(crate) remembered: bool,
-    pub(crate) queue: VecDeque<(Caller, Job)>,
-    /// Total bytes of the values from other nodes that are queued until the store has read this key's record.
+    /// The jobs that have not started, by the operation that may withdraw them.
+    pub(crate) queue: IndexedQueue<Option<OpHandle>, (Caller, Job)>,
+    /// Total bytes of the values from other nodes in the queue.
     pub(crate) queued_bytes: usize,
     pub(crate) latest: Held,
     pub(crate) durable: Held,
@@ -317,7 +324,7 @@ impl ActiveKey {
         Self {
             loading: false,
             remembered: true,
-            queue: VecDeque::new(),
+            queue: IndexedQueue::new(),
             queued_bytes: 0,
             latest: held.clone(),
             durable: held,
@@ -326,13 +333,13 @@ impl ActiveKey {
         }
     }
 
-    /// Makes the `ActiveKey` for a key whose record must be read from the store, and queues its first job.
-    pub(crate) fn loading(caller: Caller, job: Job) -> Self {
+    /// Makes the `ActiveKey` for a key whose record must be read from the store.
+    pub(crate) fn loading() -> Self {
         Self {
             loading: true,
             remembered: false,
-            queued_bytes: job.foreign_bytes(),
-            queue: VecDeque::from([(caller, job)]),
+            queued_bytes: 0,
+            queue: IndexedQueue::new(),
             latest: Held::Absent,
             durable: Held::Absent,
             writes: SmallVec::new(),

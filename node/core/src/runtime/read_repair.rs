@@ -3,7 +3,7 @@
 //! Reads that need the same repair of one replica share one message, so a thousand readers of one
 //! stale key cause one message.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, time::Duration};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -44,7 +44,7 @@ struct PendingRepair {
     /// The GC epoch when `version_set` was read.
     gc_epoch: GcEpoch,
     rpc: RpcId,
-    waiting: Vec<OpHandle>,
+    waiting: BTreeSet<OpHandle>,
     /// After this instant the repair message may be lost, so the next read that needs this repair
     /// resends it.
     again: Instant,
@@ -106,7 +106,7 @@ impl Repairs {
             return;
         }
         let rpc = RpcId(out.op_key().0);
-        let mut waiting = Vec::from_iter(waiter);
+        let mut waiting = BTreeSet::new();
         let mut version_set = merged.clone();
         let mut bytes = bytes.clone();
         if let Some(old) = self.running.remove(&slot) {
@@ -115,7 +115,7 @@ impl Repairs {
             // data into it, so that it serves those reads too.
             if version_set.sync(&old.version_set).is_ok() {
                 gc_epoch = gc_epoch.min(old.gc_epoch);
-                waiting.extend(old.waiting);
+                waiting = old.waiting;
                 let record = Record::of(version_set.clone());
                 bytes = format::encode(record_key, &record);
             } else {
@@ -127,6 +127,7 @@ impl Repairs {
                 );
             }
         }
+        waiting.extend(waiter);
         let repair = PendingRepair {
             version_set,
             gc_epoch,
@@ -214,23 +215,23 @@ impl Repairs {
         }
     }
 
-    /// Removes an operation from the waiters of all repairs.
-    pub(crate) fn stop_waiting(&mut self, op: OpHandle) {
-        for repair in self.running.values_mut() {
-            repair.waiting.retain(|waiter| *waiter != op);
+    /// Removes an operation from the waiters of all repairs of its key.
+    pub(crate) fn stop_waiting(&mut self, key: &RecordKey, op: OpHandle) {
+        let repairs = self.running.range_mut((key.clone(), NodeId::new(0))..);
+        for (_, repair) in repairs.take_while(|((other, _), _)| other == key) {
+            repair.waiting.remove(&op);
         }
     }
 
     /// Drops the read repairs of keys in `slot`, a token range in which tombstones were just collected.
     /// These repairs may carry deleted values.
     pub(crate) fn forget(&mut self, slot: u8) {
-        let old = |(record_key, _): &(RecordKey, NodeId), _: &mut PendingRepair| {
-            slot_of(record_key.token) == slot
-        };
-        let old = self.running.extract_if(.., old);
-        let rpcs: Vec<_> = old.map(|((_, node), repair)| (node, repair.rpc)).collect();
-        for rpc in rpcs {
-            self.rpcs.remove(&rpc);
+        let first = RecordKey::first(u64::from_be_bytes([slot, 0, 0, 0, 0, 0, 0, 0]));
+        let repairs = self.running.range((first, NodeId::new(0))..);
+        let old = repairs.take_while(|((key, _), _)| slot_of(key.token) == slot);
+        let rpcs: Vec<_> = old.map(|((_, node), repair)| (*node, repair.rpc)).collect();
+        for (node, rpc) in rpcs {
+if let Some(key) = self.rpcs.remove(&(node, rpc)) { self.running.remove(&(key, node)); }
         }
     }
 }

@@ -122,9 +122,9 @@ fn a_repair_that_replaces_another_one_carries_what_that_one_owed() {
 fn a_reader_that_begins_again_does_not_hear_of_its_previous_repair() {
     let mut shared = shared(3);
     repair(&mut shared, &version(8), 1);
-    repair(&mut shared, &version(8), 2);
+    let key = repair(&mut shared, &version(8), 2);
     let sent = repairs(&mut shared);
-    shared.repairs.stop_waiting(OpHandle(1));
+    shared.repairs.stop_waiting(&key, OpHandle(1));
     assert!(answer(&mut shared, sent[0].0, &Verdict::Durable));
     assert_eq!(told(&mut shared), [(2, true)]);
 }

@@ -512,7 +512,7 @@ impl ReadOp {
     fn restart(&mut self, cx: &mut Cx<'_>) -> Flow {
         self.gc_epoch = cx.replica.gc_epoch(self.record_key.token);
         // Repairs that are under way carry the old result, so they must not count for the restarted read.
-        cx.repairs.stop_waiting(self.key);
+        cx.repairs.stop_waiting(&self.record_key, self.key);
         self.outdated_repairs = self.own_repairs;
         self.calls.restart();
         self.phase = ReadPhase::Gathering;

@@ -26,6 +26,7 @@ use crate::{
     message::strong::{StrongRequest, StrongVote},
     model::{
         gc_epoch::GcEpoch,
+indexed_queue::IndexedQueue,
         quorum::{Nodes, Quorum},
         versions::{
             VersionSet,
@@ -98,7 +99,7 @@ enum ProposalPhase {
     },
     /// Phase 2 of Paxos: the proposer waits until a quorum has accepted the new state.
     Accepting {
-        writes: Vec<(PendingWrite, OpAnswer)>,
+        writes: IndexedQueue<Instant, (PendingWrite, OpAnswer)>,
         ballot: Ballot,
         stored: Arc<Stored>,
     },
@@ -130,7 +131,8 @@ pub(crate) struct ProposeOp {
     /// The quorum that must accept a proposed state. During a ring change it spans both rings, but
     /// phase 1 needs promises only in the ring that serves reads.
     quorum: Quorum,
-    waiting: Vec<PendingWrite>,
+    /// The writes for the next proposal, by their deadlines.
+    waiting: IndexedQueue<Instant, PendingWrite>,
     phase: ProposalPhase,
     /// The votes of the current phase.
     votes: Gather<StrongRequest, Vote>,
@@ -157,7 +159,7 @@ impl ProposeOp {
             key,
             quorum: majorities(cx, &record_key),
             record_key,
-            waiting: vec![write],
+            waiting: IndexedQueue::from_iter([(write.deadline, write)]),
             phase: ProposalPhase::IDLE,
             votes: Gather::new(key),
             known: None,
@@ -175,7 +177,7 @@ impl ProposeOp {
         if let Some(known) = &self.known {
             write.arrived_after(known);
         }
-        self.waiting.push(write);
+        self.waiting.push_back(write.deadline, write);
     }
 
     /// Asks the local replica to apply all waiting writes. After phase 1, they apply to the newest state
@@ -183,7 +185,7 @@ impl ProposeOp {
     fn apply(&mut self, cx: &mut Cx<'_>, prepared: Option<(Round, VersionSet, GcEpoch)>) {
         let is_in_remote_site = |node| cx.cluster.is_in_remote_site(node);
         self.has_far_promises = prepared.is_some() && self.quorum.voters().any(is_in_remote_site);
-        let writes = std::mem::take(&mut self.waiting);
+        let writes: Vec<_> = self.waiting.drain().collect();
         let proposal = Proposal {
             commands: writes.iter().map(|write| write.command.clone()).collect(),
             prepared,
@@ -309,11 +311,11 @@ impl ProposeOp {
     /// Answers the writes of a state that a quorum has accepted, and proposes the waiting ones.
     fn agreed(&mut self, cx: &mut Cx<'_>) -> Flow {
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
-        if let ProposalPhase::Accepting { writes, stored, .. } = phase {
+        if let ProposalPhase::Accepting { mut writes, stored, .. } = phase {
             let accepted = self.voters(Vote::Granted);
             let state = &stored.record.version_set;
             self.known = Some(marks(state));
-            for (write, answer) in writes {
+            for (write, answer) in writes.drain() {
                 let response = self.response(cx, &write.command, answer, state, &accepted);
                 cx.reply(write.origin, response);
             }
@@ -354,11 +356,11 @@ impl ProposeOp {
     fn take_back(&mut self) {
         self.votes.restart();
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
-        let mut writes = match phase {
+        let writes = match phase {
             ProposalPhase::Applying { writes, .. } => writes,
-            ProposalPhase::Accepting { writes, .. } => {
+            ProposalPhase::Accepting { mut writes, .. } => {
                 let mut writes: Vec<PendingWrite> =
-                    writes.into_iter().map(|(write, _)| write).collect();
+                    writes.drain().map(|(write, _)| write).collect();
                 for write in &mut writes {
                     write.sent = true;
                     write.command.is_elsewhere = true;
@@ -367,21 +369,21 @@ impl ProposeOp {
             }
             ProposalPhase::Preparing { .. } | ProposalPhase::Backoff { .. } => return,
         };
-        writes.append(&mut self.waiting);
-        self.waiting = writes;
+for write in writes.into_iter().rev() {
+self.waiting.push_front(write.deadline, write);
+}
     }
 
     /// Fails the writes whose deadline has passed.
     fn expire(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-        let mut late = Vec::new();
-        late.extend(self.waiting.extract_if(.., |write| write.deadline <= now));
+let mut late = self.waiting.remove(Instant::START..=now);
         match &mut self.phase {
             ProposalPhase::Applying { .. }
             | ProposalPhase::Preparing { .. }
             | ProposalPhase::Backoff { .. } => {}
             ProposalPhase::Accepting { writes, .. } => {
-                let over = writes.extract_if(.., |(write, _)| write.deadline <= now);
+                let over = writes.remove(Instant::START..=now).into_iter();
                 late.extend(over.map(|(write, _)| PendingWrite {
                     sent: true,
                     ..write
@@ -517,11 +519,12 @@ impl ProposeOp {
                     return self.wait();
                 };
                 let mut writes = std::mem::take(writes);
-                for write in writes.iter_mut().chain(&mut self.waiting) {
+                for write in writes.iter_mut().chain(self.waiting.iter_mut()) {
                     write.arrived_after(&known);
                 }
                 self.known = Some(known);
-                let writes = writes.into_iter().zip(answers).collect();
+                let answered = writes.into_iter().zip(answers);
+let writes = answered.map(|(write, answer)| (write.deadline, (write, answer))).collect();
                 let Some(ballot) = stored.record.version_set.ballot() else {
                     return self.wait();
                 };
@@ -537,7 +540,7 @@ impl ProposeOp {
             }
             Done::Strong(Agreed::Unprepared { above, known }) => {
                 self.take_back();
-                for write in &mut self.waiting {
+                for write in self.waiting.iter_mut() {
                     write.arrived_after(&known);
                 }
                 self.known = Some(known);
@@ -631,7 +634,7 @@ impl ProposeOp {
 
     /// Fails the waiting writes, with an error that makes the nodes which forwarded them ask another owner.
     fn give_back(&mut self, cx: &mut Cx<'_>, why: &str) -> Flow {
-        for write in std::mem::take(&mut self.waiting) {
+        for write in self.waiting.drain() {
             let name = cx.cluster.name(cx.cluster.me);
             let error = if write.sent {
                 let key = &self.record_key;
@@ -693,14 +696,14 @@ impl Operation for ProposeOp {
     }
 
     fn wait(&self) -> Flow {
-        let waiting = self.waiting.iter().map(|write| write.deadline);
+        let waiting = self.waiting.min_key().into_iter();
         let deadline = match &self.phase {
             ProposalPhase::Applying { until, .. } | ProposalPhase::Backoff { until } => {
                 waiting.chain([*until]).min()
             }
             ProposalPhase::Preparing { .. } => waiting.min(),
             ProposalPhase::Accepting { writes, .. } => waiting
-                .chain(writes.iter().map(|(write, _)| write.deadline))
+                .chain(writes.min_key())
                 .min(),
         };
         // A proposer without writes has nothing to wait for.

@@ -174,3 +174,42 @@ fn a_write_that_has_waited_long_for_its_read_keeps_its_timestamp() {
     }
     assert_eq!(fixture.written(slow).siblings[0].value, Some(later));
 }
+
+/// Starts 50 puts of one key on a single node, whose disk completes nothing. Returns the node and the puts.
+fn hot_key(key_queue_max: usize) -> (Fixture, Vec<u64>) {
+    let mut fixture = Fixture::new(1);
+    let limits = &mut fixture.node.shared.cluster.limits;
+    limits.key_writes_max = 4;
+    limits.key_queue_max = key_queue_max;
+    fixture.hold_disk();
+    let puts = (0..50).map(|_| fixture.put("cart", |_| ())).collect();
+    (fixture, puts)
+}
+
+#[test]
+fn the_puts_of_a_hot_key_share_one_write_and_a_read_passes_them() {
+    let (mut fixture, puts) = hot_key(100);
+    let get = fixture.get("cart", 1);
+    assert_eq!(fixture.got(get).siblings.len(), 0);
+    fixture.cancel(puts[49]);
+    assert_eq!(fixture.code(puts[49]), "unavailable");
+    for _ in 0..4 {
+        fixture.release_one();
+    }
+    assert!(fixture.reply(puts[4]).is_none());
+    fixture.release_one();
+    for put in &puts[..49] {
+        fixture.written(*put);
+    }
+    let get = fixture.get("cart", 1);
+    assert_eq!(fixture.got(get).siblings.len(), 49);
+}
+
+#[test]
+fn a_hot_key_with_a_full_queue_refuses_no_put() {
+    let (mut fixture, puts) = hot_key(10);
+    fixture.release_disk();
+    for put in puts {
+        fixture.written(put);
+    }
+}

@@ -1,0 +1,83 @@
+//! The queue of a busy key: which jobs wait there, and how they are cancelled.
+//!
+//! Every job waits while its key is read from the store. Puts and merges also wait while a hot key has
+//! [`key_writes_max`](Limits::key_writes_max) writes in flight, and then share one write (group commit).
+//!
+//! A job that is cancelled in the queue has certainly had no effect. A job that has started is never
+//! interrupted.
+
+use quorate_wire::Limit;
+
+use super::{
+    Replica,
+    job::{ActiveKey, Caller, Done, Job, OpHandle},
+    location::Location,
+};
+use crate::model::limits::Limits;
+
+/// Queued values from other nodes take at most `store_bytes_max` divided by this number.
+const QUEUED_SHARE: usize = 4;
+
+impl Replica {
+    /// Starts, queues or refuses a job for a key that has work in progress.
+    pub(super) fn submit_to_active(
+        &mut self,
+        limits: &Limits,
+        tickets: &mut u64,
+        location: Location,
+        mut entry: Box<ActiveKey>,
+        caller: Caller,
+        job: Job,
+    ) {
+        let is_hot = entry.writes.len() >= limits.key_writes_max;
+        let should_wait = entry.loading || is_hot && matches!(job, Job::Merge(_) | Job::Coordinate(_));
+        match self.queue_limit(limits, &entry, &job) {
+            None if should_wait => self.enqueue(&mut entry, caller, job),
+            Some(limit) if entry.loading => self.refuse(caller, location.clone(), limit),
+            // The queued jobs cannot change what is durable now, so a read need not start them.
+            _ if is_hot && matches!(job, Job::Read) => {
+                let done = Done::Read(entry.durable.clone());
+                self.done.push_back((caller, location.clone(), done));
+            }
+            // A hot key refuses nothing. Its queue starts early if it is full, or for any other job.
+            _ => return self.work(tickets, location, entry, Some((caller, job))),
+        }
+        self.entries.insert(location, entry);
+    }
+
+    /// Returns the limit that keeps a job out of a key's queue, if there is one.
+    pub(super) fn queue_limit(&self, limits: &Limits, entry: &ActiveKey, job: &Job) -> Option<Limit> {
+        if entry.queue.len() >= limits.key_queue_max {
+            return Some(Limit::KeyQueue);
+        }
+        let bytes_max = limits.store_bytes_max / QUEUED_SHARE;
+        // One key whose read hangs must leave room for the others.
+        let is_full = self.queued_bytes > bytes_max || entry.queued_bytes > bytes_max / 2;
+        (is_full && job.foreign_bytes() > 0).then_some(Limit::StoreQueueBytes)
+    }
+
+    pub(super) fn enqueue(&mut self, entry: &mut ActiveKey, caller: Caller, job: Job) {
+        let bytes = job.foreign_bytes();
+        entry.queued_bytes += bytes;
+        self.queued_bytes += bytes;
+        entry.queue.push_back(caller.operation(), (caller, job));
+    }
+
+    /// Starts the jobs that have waited for a write of their key to end.
+    pub(super) fn resume(&mut self, tickets: &mut u64, location: Location, entry: Box<ActiveKey>) {
+        if entry.queue.is_empty() && entry.queued_bytes == 0 {
+            self.put_back(location, entry);
+        } else {
+            self.work(tickets, location, entry, None);
+        }
+    }
+
+    /// Removes an operation's waiting jobs from the key's queue. Returns false if there are none: they
+    /// were already done, or never submitted.
+    pub(crate) fn withdraw(&mut self, location: impl Into<Location>, op: OpHandle) -> bool {
+        let Some(entry) = self.entries.get_mut(&location.into()) else {
+            return false;
+        };
+        !entry.queue.remove(Some(op)..=Some(op)).is_empty()
+    }
+}
