@@ -1,7 +1,7 @@
 //! Every mutant must still match the source lines that it patches: whoever changes these lines
-//! must update the bug.
+//! must update the mutant.
 //!
-//! `quorate-sim strength` checks that each bug is found, which takes too long for a test.
+//! `quorate-sim strength` checks that each mutant is found, which takes too long for a test.
 
 use std::path::Path;
 
@@ -14,7 +14,7 @@ fn every_mutant_still_matches_its_lines() {
     assert!(mutants.len() >= 20, "there are {}", mutants.len());
     let lost: Vec<String> = mutants
         .iter()
-        .filter_map(|mutant| mutant::plant(std::slice::from_ref(mutant), &root).err())
+        .filter_map(|mutant| mutant::mutate(std::slice::from_ref(mutant), &root).err())
         .map(|error| error.to_string())
         .collect();
     assert!(lost.is_empty(), "{}", lost.join("\n"));

@@ -15,9 +15,10 @@ use std::{
 use clap::{Parser, Subcommand};
 use quorate_sim::{
     mutation::{
+        StrengthError,
         judge::Judge,
         mechanical::{Mechanical, mechanical},
-        strength::{Strength, strength},
+        strength::{Strength, strength, write_copy},
     },
     options::Extras,
     run::{
@@ -103,10 +104,10 @@ enum Verb {
         #[arg(long, default_value_t = 9)]
         depth: usize,
     },
-    /// Plant bugs in a copy of the sources, one after the other, and check that each is found.
+    /// Build all mutants into one copy of the sources, and check that each is found.
     /// Writes the results to `tests/mutants/README.md`.
     Strength {
-        /// Plant only the bugs with these names.
+        /// Try only the mutants with these names.
         names: Vec<String>,
         /// Seeds to try for a bug before the unit tests and scenarios.
         #[arg(long, default_value_t = 500)]
@@ -123,6 +124,12 @@ enum Verb {
         /// Skip the bugs that the last run with this directory has found.
         #[arg(long)]
         resume: bool,
+        /// Give a mutant up after this many seeds and tests.
+        #[arg(long)]
+        tries: Option<usize>,
+        /// Only write the copy with all mutants, to compile it or to try one by hand.
+        #[arg(long)]
+        write_only: bool,
     },
     /// Flip comparisons and drop conditions in a copy of the core, and check that each change is found.
     Mechanical {
@@ -215,16 +222,24 @@ fn main() -> ExitCode {
             scratch,
             source,
             resume,
+            tries,
+            write_only,
         } => {
             let options = Strength {
                 source,
                 scratch: scratch.unwrap_or_else(|| env::temp_dir().join("quorate-strength")),
                 only: names,
                 resume,
+                tries: tries.unwrap_or(usize::MAX),
                 seeds,
                 jobs: jobs.max(1),
             };
-            plant_bugs(&options)
+            let outcome = if write_only {
+                write_copy(&options, None).map(|_| true)
+            } else {
+                strength(&options, say)
+            };
+            exit_code(outcome)
         }
         Verb::Mechanical {
             seed,
@@ -300,8 +315,8 @@ fn run_twice(plan: Plan) -> ExitCode {
     ExitCode::from(1)
 }
 
-fn plant_bugs(options: &Strength) -> ExitCode {
-    match strength(options, say) {
+fn exit_code(outcome: Result<bool, StrengthError>) -> ExitCode {
+    match outcome {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(1),
         Err(error) => {

@@ -189,7 +189,11 @@ impl Node {
             }
             Completion::Written { ticket, durable } => match self.shared.out.was_written(ticket) {
                 Some(then) => self.parts.written(&mut self.shared, ticket, then),
-                None => self.shared.replica.handle_written(self.shared.out.tickets(), ticket, durable),
+                None => {
+                    self.shared
+                        .replica
+                        .handle_written(self.shared.out.tickets(), ticket, durable)
+                }
             },
             Completion::Full { ticket } => {
                 self.shared.out.event(Event::Refused {
@@ -214,7 +218,9 @@ impl Node {
                         for _ in cx.replica.record_writes(ticket) {
                             self.parts.derived().finished(cx, None);
                         }
-                        self.shared.replica.handle_full(self.shared.out.tickets(), ticket);
+                        self.shared
+                            .replica
+                            .handle_full(self.shared.out.tickets(), ticket);
                     }
                 }
             }

@@ -27,9 +27,9 @@ mod job;
 mod location;
 pub(crate) mod naming;
 mod ownership;
+mod queue;
 mod strong;
 mod vote;
-mod queue;
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -314,9 +314,9 @@ impl Replica {
         if writes && self.store_bytes >= limits.store_bytes_max {
             return self.refuse(caller, location, Limit::StoreQueueBytes);
         }
-if let Some(entry) = self.entries.remove(&location) {
-return self.submit_to_active(limits, tickets, location, entry, caller, job);
-}
+        if let Some(entry) = self.entries.remove(&location) {
+            return self.submit_to_active(limits, tickets, location, entry, caller, job);
+        }
         let remembered = self.cache.find(&location).map(Held::Present);
         match remembered {
             // Answer a read of a cached record at once, without creating an `ActiveKey`.
@@ -333,12 +333,14 @@ return self.submit_to_active(limits, tickets, location, entry, caller, job);
                 Box::new(ActiveKey::cached(held)),
                 Some((caller, job)),
             ),
-None => {
-let mut entry = Box::new(ActiveKey::loading());
-if let Some(limit) = self.queue_limit(limits, &entry, &job) { return self.refuse(caller, location, limit); }
+            None => {
+                let mut entry = Box::new(ActiveKey::loading());
+                if let Some(limit) = self.queue_limit(limits, &entry, &job) {
+                    return self.refuse(caller, location, limit);
+                }
                 self.load_key(tickets, location.clone(), caller.is_background(&job));
-self.enqueue(&mut entry, caller, job);
-self.entries.insert(location, entry);
+                self.enqueue(&mut entry, caller, job);
+                self.entries.insert(location, entry);
             }
         }
     }
@@ -449,7 +451,7 @@ self.entries.insert(location, entry);
                     let done = voted.map_or(Done::Stored { durable }, Done::voted);
                     self.done.push_back((caller, location.clone(), done));
                 }
-self.resume(tickets, location, entry);
+                self.resume(tickets, location, entry);
             }
         }
     }
@@ -470,7 +472,7 @@ self.resume(tickets, location, entry);
                 for (caller, _) in refused.callers {
                     self.refuse(caller, location.clone(), Limit::DiskFull);
                 }
-self.resume(tickets, location, entry);
+                self.resume(tickets, location, entry);
             }
         }
     }
@@ -555,7 +557,9 @@ self.resume(tickets, location, entry);
                 entry.queued_bytes = job.foreign_bytes();
                 self.queued_bytes += entry.queued_bytes;
                 entry.queue.push_front(caller.operation(), (caller, job));
-                if let Some((caller, job)) = new { self.enqueue(&mut entry, caller, job); }
+                if let Some((caller, job)) = new {
+                    self.enqueue(&mut entry, caller, job);
+                }
                 entry.loading = true;
                 break;
             }

@@ -1,5 +1,5 @@
 //! Mechanical mutations of the core crate: finds all possible changes, lets a seed choose some, and
-//! plants the chosen ones.
+//! inserts the chosen ones.
 //!
 //! A change flips one comparison, or drops one condition. Tests, macros and constant expressions are
 //! left alone. The name of a change is a hash of the seed and of its code, and the lowest names are
@@ -68,19 +68,19 @@ pub fn choose(root: &Path, seed: u64, count: usize) -> io::Result<(Vec<Change>, 
     Ok((changes, all))
 }
 
-/// Plants all changes at once, each behind a run-time switch. Returns the new text of each file under
+/// Inserts all changes at once, each behind a run-time switch. Returns the new text of each file under
 /// `root` that they change.
 ///
 /// # Errors
 ///
 /// If the sources cannot be read.
-pub fn plant(changes: &[Change], root: &Path) -> io::Result<BTreeMap<String, String>> {
+pub fn mutate(changes: &[Change], root: &Path) -> io::Result<BTreeMap<String, String>> {
     let mut files = BTreeMap::new();
     for Change { file, .. } in changes {
         if !files.contains_key(file) {
             let text = fs::read_to_string(root.join(file))?;
             let own = changes.iter().filter(|change| change.file == *file);
-            files.insert(file.clone(), planted(own, text));
+            files.insert(file.clone(), mutated(own, text));
         }
     }
     let lib = format!("{CORE}/lib.rs");
@@ -110,7 +110,7 @@ fn changed(name: &'static str, forced: Option<bool>, value: bool) -> bool {{
 }
 
 /// Wraps each changed expression in a call of the function that `switch` generates. Lines keep their numbers.
-fn planted<'a>(changes: impl Iterator<Item = &'a Change>, mut text: String) -> String {
+fn mutated<'a>(changes: impl Iterator<Item = &'a Change>, mut text: String) -> String {
     let mut insertions = Vec::new();
     for change in changes {
         let call = format!("crate::changed({:?}, {:?}, ", change.name, change.forced);
@@ -268,12 +268,12 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_planted_inside_each_other() {
+    fn changes_are_inserted_inside_each_other() {
         let text = "fn f() -> bool { /* é */ (a < 1) == b }";
         let mut changes = found(text);
         (changes[0].name, changes[1].name) = ("outer".into(), "inner".into());
         assert_eq!(
-            planted(changes.iter(), text.to_owned()),
+            mutated(changes.iter(), text.to_owned()),
             "fn f() -> bool { /* é */ crate::changed(\"outer\", None, \
              (crate::changed(\"inner\", None, a < 1)) == b) }"
         );

@@ -1,4 +1,4 @@
-//! A judge is one test that may find a planted bug: a unit test of the core, a scenario, or a seed.
+//! A judge is one test that may find a mutant: a unit test of the core, a scenario, or a seed.
 
 use std::{
     fmt, io,
@@ -9,10 +9,10 @@ use std::{
 
 use super::{StrengthError, mutant::SWITCH, scratch::Scratch};
 
-/// The memory limit of one test process, in KiB. It is needed because a planted bug may allocate without end.
+/// The memory limit of one test process, in KiB. It is needed because a mutant may allocate without end.
 const MEMORY_KIB_MAX: u64 = 4 << 20;
 
-/// One test that may detect a planted bug. The cheaper kinds of test sort first.
+/// One test that may detect a mutant. The cheaper kinds of test sort first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Judge {
     /// A unit test of the core, by its path.
@@ -63,7 +63,7 @@ impl fmt::Display for Judge {
 }
 
 /// The executables of the unit tests, the scenarios and the simulator, built from the sources with the
-/// planted bugs.
+/// mutants.
 #[derive(Debug)]
 pub(super) struct Programs {
     pub(super) unit_tests: PathBuf,
@@ -89,7 +89,7 @@ impl Programs {
         Ok(unit_tests.chain(scenarios).collect())
     }
 
-    /// Runs one test (`judge`) with the named bug switched on; an empty name switches none on. `limit` is
+    /// Runs one test (`judge`) with the named mutant switched on; an empty name switches none on. `limit` is
     /// processor time, so a busy machine does not make the test fail.
     pub(super) fn run(&self, judge: &Judge, bug: &str, limit: Duration) -> io::Result<Output> {
         let (program, arguments) = match judge {

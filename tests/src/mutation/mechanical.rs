@@ -70,8 +70,8 @@ struct Baseline {
 pub fn mechanical(options: &Mechanical, say: impl Fn(&str)) -> Result<Vec<Fate>, StrengthError> {
     let (changes, all) = change::choose(&options.source, options.seed, options.changes)?;
     say(&format!("building {} of {all} changes", changes.len()));
-    let planted = change::plant(&changes, &options.source)?;
-    let scratch = Scratch::new(&options.source, &options.scratch, planted)?;
+    let mutated = change::mutate(&changes, &options.source)?;
+    let scratch = Scratch::new(&options.source, &options.scratch, mutated)?;
     let programs = Programs::build(&scratch)?;
     let mut judges = programs.tests()?;
     judges.extend((1..=options.seeds).map(Judge::seed));

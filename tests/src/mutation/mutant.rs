@@ -1,4 +1,4 @@
-//! The file format of planted bugs: what a bug breaks, and which source lines it replaces with what.
+//! The file format of mutants: what a mutant breaks, and which source lines it replaces with what.
 //!
 //! ```text
 //! # Breaks: a node goes on under an epoch of an earlier process
@@ -12,31 +12,31 @@
 //! ```
 //!
 //! The lines to find must occur in the function exactly once, in any formatting. Unlike a diff, this
-//! survives most refactorings, and a test names the bugs that do not. Of the lines that begin with `#`,
+//! survives most refactorings, and a test names the mutants that do not. Of the lines that begin with `#`,
 //! these are read:
 //!
 //! - `# Breaks: TEXT` goes into the table of results.
-//! - `# Needs: sites` marks a bug that shows only with several sites.
-//! - `# Test: COMMAND` names the shell command that must fail with a bug that the simulator cannot see.
-//!   Such a bug may be in Python or JavaScript. There, a bare `FIND` searches the whole file.
+//! - `# Needs: sites` marks a mutant that shows only with several sites.
+//! - `# Test: COMMAND` names the shell command that must fail with a mutant that the simulator cannot see.
+//!   Such a mutant may be in Python or JavaScript. There, a bare `FIND` searches the whole file.
 
 use std::{collections::BTreeMap, fmt::Write as _, fs, io, ops::Range, path::Path};
 
-/// The variable of the environment that switches a planted bug on, by its name.
-pub const SWITCH: &str = "QUORATE_PLANTED";
+/// The variable of the environment that switches a mutant on, by its name.
+pub const SWITCH: &str = "QUORATE_MUTANT";
 
-/// A hand-written bug that is inserted (planted) into a copy of the sources, to check that the tests find it.
+/// A hand-written bug that is inserted into a copy of the sources, to check that the tests find it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mutant {
-    /// The name of the bug's file.
+    /// The name of the mutant's file.
     pub name: String,
-    /// What the bug breaks, in a few words.
+    /// What the mutant breaks, in a few words.
     pub breaks: String,
-    /// True if only runs with sites can show the bug.
+    /// True if only runs with sites can show the mutant.
     pub needs_sites: bool,
-    /// The shell command that must fail with the bug; none if the simulator runs the faulty code.
+    /// The shell command that must fail with the mutant; none if the simulator runs the faulty code.
     pub test: Option<String>,
-    /// The source lines that the bug replaces.
+    /// The source lines that the mutant replaces.
     pub edits: Vec<Edit>,
 }
 
@@ -53,19 +53,19 @@ pub struct Edit {
     pub replace: Vec<String>,
 }
 
-/// Why a bug cannot be planted.
+/// Why a mutant cannot be inserted.
 #[derive(Debug, thiserror::Error)]
 pub enum MutantError {
     /// A file cannot be read.
     #[error("{0}: {1}")]
     Io(String, io::Error),
-    /// The bug's file does not have the format that the module's documentation shows.
+    /// The mutant's file does not have the format that the module's documentation shows.
     #[error("{0}: {1}")]
     Form(String, &'static str),
     /// The lines to replace do not occur exactly once.
     #[error("{name}: the lines to replace are in {file} {times} times:\n{lines}")]
     NotUnique {
-        /// The name of the planted bug.
+        /// The name of the mutant.
         name: String,
         /// The file to change.
         file: String,
@@ -76,11 +76,11 @@ pub enum MutantError {
     },
 }
 
-/// Returns all planted bugs of a workspace, sorted by name.
+/// Returns all mutants of a workspace, sorted by name.
 ///
 /// # Errors
 ///
-/// If a bug's file cannot be read.
+/// If a mutant's file cannot be read.
 pub fn all(source: &Path) -> Result<Vec<Mutant>, MutantError> {
     let dir = source.join("tests/mutants");
     let fail = |error| MutantError::Io(dir.display().to_string(), error);
@@ -101,7 +101,7 @@ pub fn all(source: &Path) -> Result<Vec<Mutant>, MutantError> {
 }
 
 impl Mutant {
-    /// Parses a planted bug.
+    /// Parses a mutant.
     ///
     /// # Errors
     ///
@@ -157,7 +157,7 @@ impl Mutant {
         Ok(mutant)
     }
 
-    /// Returns true if [`SWITCH`] turns the bug on. Any other bug is on as soon as it is planted.
+    /// Returns true if [`SWITCH`] turns the mutant on. Any other mutant is on as soon as it is inserted.
     #[must_use]
     pub fn has_switch(&self) -> bool {
         self.edits.iter().all(|edit| edit.within.is_some())
@@ -172,7 +172,8 @@ impl Mutant {
         }
     }
 
-    /// Returns the bodies of the functions that this bug changes in a file, by the line at which they begin.
+    /// Returns the bodies of the functions that this mutant changes in a file, by the line at which they
+    /// begin.
     fn bodies(&self, file: &str, lines: &[&str]) -> Result<BTreeMap<usize, String>, MutantError> {
         let mut bodies = BTreeMap::new();
         for edit in self.edits.iter().filter(|edit| edit.file == file) {
@@ -181,6 +182,10 @@ impl Mutant {
                 continue;
             };
             let range = body(lines, function).ok_or_else(|| lost(0))?;
+            if lines[range.start - 1].contains("-> impl ") {
+                let why = "two bodies cannot return one `impl Trait`; change another function";
+                return Err(MutantError::Form(self.name.clone(), why));
+            }
             let text = bodies
                 .entry(range.start)
                 .or_insert_with(|| lines[range].join("\n"));
@@ -190,27 +195,27 @@ impl Mutant {
     }
 }
 
-/// Plants all bugs at once, so that one build is enough (mutant schemata: Untch, Offutt and Harrold,
+/// Inserts all mutants at once, so that one build is enough (mutant schemata: Untch, Offutt and Harrold,
 /// 1993). Returns the new text of each file under `root` that they change.
 ///
 /// # Errors
 ///
 /// If the lines to replace do not occur exactly once.
-pub fn plant(mutants: &[Mutant], root: &Path) -> Result<BTreeMap<String, String>, MutantError> {
+pub fn mutate(mutants: &[Mutant], root: &Path) -> Result<BTreeMap<String, String>, MutantError> {
     let mut files = BTreeMap::new();
     for Edit { file, .. } in mutants.iter().flat_map(|mutant| &mutant.edits) {
         if !files.contains_key(file) {
             let text = fs::read_to_string(root.join(file))
                 .map_err(|error| MutantError::Io(file.clone(), error))?;
-            files.insert(file.clone(), planted(mutants, file, &text)?);
+            files.insert(file.clone(), mutated(mutants, file, &text)?);
         }
     }
     Ok(files)
 }
 
-/// Returns the file's text with the bugs planted: each affected function begins with its faulty bodies,
+/// Returns the file's text with the mutants inserted: each affected function begins with its faulty bodies,
 /// each behind a run-time switch. The lines of a bare `FIND` are simply replaced.
-fn planted(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantError> {
+fn mutated(mutants: &[Mutant], file: &str, text: &str) -> Result<String, MutantError> {
     let mut text = text.to_owned();
     for mutant in mutants {
         for edit in &mutant.edits {
@@ -316,10 +321,18 @@ mod tests {
         let mutant = Mutant::parse("all", TEXT).expect("it has the form");
         assert_eq!(mutant.edits[0].apply(CODE), Err(2));
         let mutants = [mutant];
-        let text = planted(&mutants, "a.rs", CODE).expect("the lines are there");
+        let text = mutated(&mutants, "a.rs", CODE).expect("the lines are there");
         assert!(text.starts_with("fn one() {\n    return 1;\n}\nfn two() {\n{ static ON"));
         assert!(text.ends_with("if *ON { return {\n    return 2;\n}; } }\n    return 1;\n}"));
-        assert!(planted(&mutants, "a.rs", "fn two() {}").is_err());
+        assert!(mutated(&mutants, "a.rs", "fn two() {}").is_err());
+        assert!(
+            mutated(
+                &mutants,
+                "a.rs",
+                &CODE.replace("two()", "two() -> impl Copy")
+            )
+            .is_err()
+        );
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The copy of the sources in which bugs are planted and built.
+//! The copy of the sources in which mutants are inserted and built.
 
 use std::{
     collections::BTreeMap,
@@ -26,27 +26,27 @@ const PARTS: [&str; 13] = [
     "benches",
 ];
 
-/// A copy of the workspace's sources, with planted bugs.
+/// A copy of the workspace's sources, with mutants.
 #[derive(Debug)]
 pub struct Scratch {
     root: PathBuf,
 }
 
 impl Scratch {
-    /// Copies the sources to `root`, or updates an old copy. Files named in `planted` get the text
+    /// Copies the sources to `root`, or updates an old copy. Files named in `mutated` get the text
     /// given there.
     ///
     /// # Errors
     ///
     /// If files cannot be read or written.
-    pub fn new(source: &Path, root: &Path, planted: BTreeMap<String, String>) -> io::Result<Self> {
-        let planted = planted
+    pub fn new(source: &Path, root: &Path, mutated: BTreeMap<String, String>) -> io::Result<Self> {
+        let mutated = mutated
             .into_iter()
             .map(|(file, text)| (source.join(file), text))
             .collect();
         for part in PARTS {
             if source.join(part).exists() {
-                copy(&source.join(part), &root.join(part), &planted)?;
+                copy(&source.join(part), &root.join(part), &mutated)?;
             }
         }
         let root = root.to_owned();
@@ -69,12 +69,12 @@ impl Scratch {
         command
     }
 
-    /// Runs a shell command with the named bug switched on; an empty name switches none on. Returns true if
-    /// the command succeeds.
+    /// Runs a shell command with the named mutant switched on; an empty name switches none on. Returns true
+    /// if the command succeeds.
     ///
     /// # Errors
     ///
-    /// If the compiler of Rust or TypeScript fails: then no test has seen the bug.
+    /// If the compiler of Rust or TypeScript fails: then no test has seen the mutant.
     pub fn passes(&self, command: &str, bug: &str) -> Result<bool, StrengthError> {
         let output = Command::new("sh")
             .args(["-c", &format!("exec 2>&1; {command}")])
@@ -119,11 +119,11 @@ impl Scratch {
     }
 }
 
-/// Copies a file or a directory. Files named in `planted` get the text given there. Unchanged files are
+/// Copies a file or a directory. Files named in `mutated` get the text given there. Unchanged files are
 /// not written, so that they are not compiled again. Files that no longer exist are deleted.
-fn copy(from: &Path, to: &Path, planted: &BTreeMap<PathBuf, String>) -> io::Result<()> {
+fn copy(from: &Path, to: &Path, mutated: &BTreeMap<PathBuf, String>) -> io::Result<()> {
     if from.is_file() {
-        let text = match planted.get(from) {
+        let text = match mutated.get(from) {
             Some(text) => text.clone().into_bytes(),
             None => fs::read(from)?,
         };
@@ -152,7 +152,7 @@ fn copy(from: &Path, to: &Path, planted: &BTreeMap<PathBuf, String>) -> io::Resu
         .iter()
         .filter(|name| *name != "target" && *name != "node_modules")
     {
-        copy(&from.join(name), &to.join(name), planted)?;
+        copy(&from.join(name), &to.join(name), mutated)?;
     }
     Ok(())
 }

@@ -1,13 +1,13 @@
-//! For each planted bug in `tests/mutants`, searches for a *judge* (a unit test, scenario or simulator seed)
+//! For each mutant in `tests/mutants`, searches for a *judge* (a unit test, scenario or simulator seed)
 //! that fails with it.
 //!
-//! The search begins with the judge that found the bug last time, which the table of results names. If that
-//! is a seed, its variants come next: a change of the product changes the course of a run, but the seed's
-//! options still suit the bug. Seeds from 0 on follow, then the unit tests and the scenarios. A bug that
-//! needs sites gets the seeds with sites instead, and the scenarios of sites before all other tests. Each
-//! result is written to the table at once.
+//! The search begins with the judge that found the mutant last time, which the table of results names. If
+//! that is a seed, its variants come next: a change of the product changes the course of a run, but the
+//! seed's options still suit the mutant. Seeds from 0 on follow, then the unit tests and the scenarios. A
+//! mutant that needs sites gets the seeds with sites instead, and the scenarios of sites before all other
+//! tests. Each result is written to the table at once.
 //!
-//! A bug that names its own test command needs no search: that command must fail with it.
+//! A mutant that names its own test command needs no search: that command must fail with it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,54 +28,56 @@ use super::{
 };
 use crate::options::sites::FIRST_SEED_WITH_SITES;
 
-/// How many variants of the seed that last found a bug are tried. A variant keeps the seed's options, but
+/// How many variants of the seed that last found a mutant are tried. A variant keeps the seed's options, but
 /// makes other random choices during the run.
 const VARIANTS: u64 = 10;
-/// The processor time after which a test counts as failed, because a planted bug may cause an endless loop.
+/// The processor time after which a test counts as failed, because a mutant may cause an endless loop.
 const TIME_MAX: Duration = Duration::from_mins(1);
-/// The file in the scratch directory that names the bugs found so far, one on each line.
+/// The file in the scratch directory that names the mutants found so far, one on each line.
 const FOUND_FILE: &str = "found";
 const POISONED: &str = "no search panics";
 
-/// Which bugs to plant, and how long to search for them.
+/// Which mutants to insert, and how long to search for them.
 #[derive(Clone, Debug)]
 pub struct Strength {
     /// The workspace whose sources are copied.
     pub source: PathBuf,
     /// Directory for the copy and its build. It is kept, so that the next build is faster.
     pub scratch: PathBuf,
-    /// Names of the bugs to search for; all bugs if empty.
+    /// Names of the mutants to search for; all mutants if empty.
     pub only: Vec<String>,
-    /// Whether to skip the bugs that the last run has found.
+    /// Whether to skip the mutants that the last run has found.
     pub resume: bool,
-    /// How many simulator seeds, counting from 0, are tried on a planted bug before the unit tests and
+    /// How many simulator seeds, counting from 0, are tried on a mutant before the unit tests and
     /// scenarios.
     pub seeds: u64,
-    /// How many bugs are searched for at the same time.
+    /// After this many seeds and tests, a mutant counts as missed.
+    pub tries: usize,
+    /// How many mutants are searched for at the same time.
     pub jobs: usize,
 }
 
 /// The state that the threads of one run share.
-struct BugSearch<'a, Say> {
+struct MutantSearch<'a, Say> {
     options: &'a Strength,
     say: Say,
     programs: Programs,
     tests: Vec<Judge>,
     table: Mutex<Table>,
-    /// For each test that has failed with a planted bug: whether that test passes with no bug switched on.
+    /// For each test that has failed with a mutant: whether that test passes with no mutant switched on.
     sound: Mutex<BTreeMap<Judge, bool>>,
-    /// The tests that have detected a planted bug so far.
+    /// The tests that have detected a mutant so far.
     finders: Mutex<Vec<Judge>>,
 }
 
-/// Plants the bugs and searches for each. Calls `say` with each result. Returns true if all bugs were found,
-/// and no test failed without a bug.
+/// Inserts the mutants and searches for each. Calls `say` with each result. Returns true if all mutants were
+/// found, and no test failed without a mutant.
 ///
 /// # Errors
 ///
-/// If a bug cannot be planted or built, or a file cannot be read or written.
+/// If a mutant cannot be inserted or built, or a file cannot be read or written.
 pub fn strength(options: &Strength, say: impl Fn(&str) + Sync) -> Result<bool, StrengthError> {
-    let mut mutants = mutant::all(&options.source)?;
+    let mutants = mutant::all(&options.source)?;
     for name in &options.only {
         if !mutants.iter().any(|mutant| mutant.name == *name) {
             return Err(StrengthError::Unknown(name.clone()));
@@ -89,18 +91,29 @@ pub fn strength(options: &Strength, say: impl Fn(&str) + Sync) -> Result<bool, S
     if simulated.is_empty() {
         return Ok(all_failed);
     }
-    // The bugs that are not selected are planted too, so that another selection needs no new build.
-    mutants.retain(|mutant| mutant.test.is_none());
-    let programs = Programs::build(&copy_with(&mutants, options)?)?;
+    let programs = Programs::build(&write_copy(options, None)?)?;
     Ok(search_with(programs, table, &simulated, options, say)? && all_failed)
 }
 
-fn copy_with(mutants: &[Mutant], options: &Strength) -> Result<Scratch, StrengthError> {
-    let planted = mutant::plant(mutants, &options.source)?;
-    Ok(Scratch::new(&options.source, &options.scratch, planted)?)
+/// Writes the copy of the sources. It has all mutants with a switch, so that another selection needs no new
+/// build. `unswitched` adds one mutant that is always on.
+///
+/// # Errors
+///
+/// If a mutant does not match its lines, or a file cannot be read or written.
+pub fn write_copy(
+    options: &Strength,
+    unswitched: Option<&Mutant>,
+) -> Result<Scratch, StrengthError> {
+    let mut mutants = mutant::all(&options.source)?;
+    mutants.retain(Mutant::has_switch);
+    mutants.extend(unswitched.cloned());
+    let mutated = mutant::mutate(&mutants, &options.source)?;
+    Ok(Scratch::new(&options.source, &options.scratch, mutated)?)
 }
 
-/// Runs the test command of each bug, first without the bug. Returns true if each command fails with its bug.
+/// Runs the test command of each mutant, first without the mutant. Returns true if each command fails with
+/// its mutant.
 fn run_named_tests(
     mutants: &[Mutant],
     table: &mut Table,
@@ -111,16 +124,12 @@ fn run_named_tests(
     for mutant in mutants {
         let Some(test) = &mutant.test else { continue };
         let bug = &mutant.name;
-        let mut planted = mutants.to_vec();
-        planted.retain(Mutant::has_switch);
-        if !copy_with(&planted, options)?.passes(test, "")? {
+        if !write_copy(options, None)?.passes(test, "")? {
             return Err(StrengthError::Unsound(test.clone()));
         }
-        if !mutant.has_switch() {
-            planted.push(mutant.clone());
-        }
+        let unswitched = (!mutant.has_switch()).then_some(mutant);
         let finder = format!("`{test}`");
-        if copy_with(&planted, options)?.passes(test, bug)? {
+        if write_copy(options, unswitched)?.passes(test, bug)? {
             say(&format!("{bug}: MISSED"));
             table.record(bug, &finder, "**missed**")?;
             all_failed = false;
@@ -138,7 +147,7 @@ fn note_found(bug: &str, options: &Strength) -> io::Result<()> {
     fs::write(&file, fs::read_to_string(&file)? + bug + "\n")
 }
 
-/// Returns the bugs that this run must find.
+/// Returns the mutants that this run must find.
 fn select(mut mutants: Vec<Mutant>, options: &Strength) -> io::Result<Vec<Mutant>> {
     fs::create_dir_all(&options.scratch)?;
     let found_file = options.scratch.join(FOUND_FILE);
@@ -159,7 +168,7 @@ fn search_with(
     options: &Strength,
     say: impl Fn(&str) + Sync,
 ) -> Result<bool, StrengthError> {
-    let search = BugSearch {
+    let search = MutantSearch {
         options,
         say: &say,
         tests: programs.tests()?,
@@ -173,7 +182,7 @@ fn search_with(
     let [tests, scenarios, seeds] = Judge::count(finders.iter());
     let missed = mutants.len() - finders.len();
     say(&format!(
-        "of {} planted bugs, seeds found {seeds}, unit tests {tests}, scenarios {scenarios}; \
+        "of {} mutants, seeds found {seeds}, unit tests {tests}, scenarios {scenarios}; \
          {missed} were missed",
         mutants.len()
     ));
@@ -181,7 +190,7 @@ fn search_with(
     Ok(missed == 0 && sound.values().all(|passes| *passes))
 }
 
-impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
+impl<Say: Fn(&str) + Sync> MutantSearch<'_, Say> {
     fn search_all(&self, mutants: &[Mutant]) -> io::Result<()> {
         let queue = Mutex::new(mutants.iter());
         let next = || queue.lock().expect(POISONED).next();
@@ -198,7 +207,7 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
         let bug = &mutant.name;
         let last = self.table.lock().expect(POISONED).finder(bug);
         let judges = judges(&last, self.options.seeds, mutant.needs_sites, &self.tests);
-        for (tries, judge) in (1..).zip(judges) {
+        for (tries, judge) in (1..).zip(judges).take(self.options.tries) {
             let output = self.programs.run(&judge, bug, TIME_MAX)?;
             if output.status.success() || !self.is_sound(&judge)? {
                 continue;
@@ -210,21 +219,21 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
             return self.record(bug, judge, &failure);
         }
         (self.say)(&format!("{bug}: MISSED"));
-        // Mark the bug as missed, but keep the test that last found it: the next search tries that test
+        // Mark the mutant as missed, but keep the test that last found it: the next search tries that test
         // first.
         let mut table = self.table.lock().expect(POISONED);
         table.record(bug, &last, "**missed**")
     }
 
     fn record(&self, bug: &str, judge: Judge, failure: &str) -> io::Result<()> {
-        // The table's lock also guards the file of found bugs.
+        // The table's lock also guards the file of found mutants.
         let mut table = self.table.lock().expect(POISONED);
         table.record(bug, &judge.to_string(), failure)?;
         self.finders.lock().expect(POISONED).push(judge);
         note_found(bug, self.options)
     }
 
-    /// Returns true if the test `judge` passes with no planted bug. Otherwise its failure with a bug proves
+    /// Returns true if the test `judge` passes with no mutant. Otherwise its failure with a mutant proves
     /// nothing.
     fn is_sound(&self, judge: &Judge) -> io::Result<bool> {
         if let Some(passes) = self.sound.lock().expect(POISONED).get(judge) {
@@ -240,8 +249,8 @@ impl<Say: Fn(&str) + Sync> BugSearch<'_, Say> {
     }
 }
 
-/// Returns the tests to run against one planted bug, in the order in which they are tried. `last` is the name
-/// of the test that found the bug last time.
+/// Returns the tests to run against one mutant, in the order in which they are tried. `last` is the name
+/// of the test that found the mutant last time.
 fn judges(last: &str, seeds: u64, needs_sites: bool, tests: &[Judge]) -> Vec<Judge> {
     let seed = last.strip_prefix("seed ").and_then(|rest| {
         let number = rest.split(',').next()?;
@@ -287,9 +296,9 @@ mod tests {
     use super::*;
 
     /// A script that stands in for the unit tests, the scenarios and the simulator. Seed 0 fails even
-    /// without a bug.
+    /// without a mutant.
     const PROGRAM: &str = r#"#!/bin/sh
-case "$QUORATE_PLANTED $*" in
+case "$QUORATE_MUTANT $*" in
   *--list) echo "module::check: test" ;;
   *"--seed 0 "* | "a "*"--seed 1 "*) echo "durability broken at 1.5: gone"; exit 1 ;;
   "b --exact module::check") exit 101 ;;
@@ -320,6 +329,7 @@ esac
                 only: Vec::new(),
                 resume,
                 seeds: 3,
+                tries: 4,
                 jobs: 2,
             };
             let programs = Programs {
@@ -334,12 +344,12 @@ esac
             assert!(!search_with(programs, table, &bugs, &options, say).unwrap());
             said.into_inner().unwrap()
         };
-        assert!(run(false).contains(&"seed 0 fails without a planted bug".to_owned()));
+        assert!(run(false).contains(&"seed 0 fails without a mutant".to_owned()));
         let rows = "| `a` | all | seed 1 | durability |\n\
             | `b` | all | unit test `check` | an assertion |\n\
             | `c` | all | – | **missed** |\n";
         assert!(fs::read_to_string(&readme).unwrap().ends_with(rows));
-        assert!(run(true).last().unwrap().starts_with("of 1 planted bugs"));
+        assert!(run(true).last().unwrap().starts_with("of 1 mutants"));
     }
 
     #[test]
@@ -355,6 +365,7 @@ esac
             only: Vec::new(),
             resume: false,
             seeds: 0,
+            tries: 0,
             jobs: 1,
         };
         let run = |test: &str| {

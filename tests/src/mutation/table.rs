@@ -1,4 +1,4 @@
-//! The table in `tests/mutants/README.md`, which says for each planted bug what found it last.
+//! The table in `tests/mutants/README.md`, which says for each mutant what found it last.
 
 use std::{
     collections::BTreeMap,
@@ -9,20 +9,20 @@ use std::{
 
 use super::mutant::Mutant;
 
-const HEAD: &str = "| planted bug | what it breaks | found by | failure |\n|---|---|---|---|\n";
+const HEAD: &str = "| mutant | what it breaks | found by | failure |\n|---|---|---|---|\n";
 
-/// The table, with a row for every planted bug.
+/// The table, with a row for every mutant.
 #[derive(Debug)]
 pub(super) struct Table {
     file: PathBuf,
     /// The text above the table.
     introduction: String,
-    /// The cells of each row after the first, by the name of the bug.
+    /// The cells of each row after the first, by the name of the mutant.
     rows: BTreeMap<String, [String; 3]>,
 }
 
 impl Table {
-    /// Reads the table of the workspace at `source`. Adds rows for new bugs, and drops those of bugs
+    /// Reads the table of the workspace at `source`. Adds rows for new mutants, and drops those of mutants
     /// that are gone.
     pub(super) fn load(source: &Path, mutants: &[Mutant]) -> io::Result<Self> {
         let file = source.join("tests/mutants/README.md");
@@ -45,13 +45,13 @@ impl Table {
         })
     }
 
-    /// Returns the name of the test or seed that last detected this planted bug.
+    /// Returns the name of the test or seed that last detected this mutant.
     pub(super) fn finder(&self, bug: &str) -> String {
         let [_, finder, _] = &self.rows[bug];
         finder.clone()
     }
 
-    /// Replaces the result of one bug, and writes the file.
+    /// Replaces the result of one mutant, and writes the file.
     pub(super) fn record(&mut self, bug: &str, finder: &str, failure: &str) -> io::Result<()> {
         if let Some([_, old_finder, old_failure]) = self.rows.get_mut(bug) {
             finder.clone_into(old_finder);

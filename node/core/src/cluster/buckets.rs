@@ -317,8 +317,8 @@ impl Catalogue {
             incarnation: None,
             history: VersionHistory::default(),
             by_id: BTreeMap::new(),
-placements: BTreeSet::new(),
-needs_stamps: false,
+            placements: BTreeSet::new(),
+            needs_stamps: false,
             in_old_ring: BTreeMap::new(),
         };
         catalogue.index();
@@ -330,8 +330,8 @@ needs_stamps: false,
         for entry in self.entries.values() {
             self.by_id.insert(BucketId(entry.id), entry.info.clone());
         }
-self.placements = self.by_id.values().map(|info| info.placement()).collect();
-self.needs_stamps = self.by_id.values().any(|info| mode::of(info).stamps_writes);
+        self.placements = self.by_id.values().map(|info| info.placement()).collect();
+        self.needs_stamps = self.by_id.values().any(|info| mode::of(info).stamps_writes);
     }
 
     /// Returns the bucket of that name.
@@ -399,13 +399,13 @@ self.needs_stamps = self.by_id.values().any(|info| mode::of(info).stamps_writes)
     /// True if the writes of some bucket get timestamps from the hybrid clock.
     #[must_use]
     pub const fn needs_stamps(&self) -> bool {
-self.needs_stamps
+        self.needs_stamps
     }
 
     /// Returns the distinct placements (replication factors) of all buckets, in ascending order.
     #[must_use]
     pub fn placements(&self) -> Vec<Placement> {
-self.placements.iter().copied().collect()
+        self.placements.iter().copied().collect()
     }
 
     /// Returns the buckets that have more replicas in a site than it has nodes, if there are any.

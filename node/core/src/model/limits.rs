@@ -128,7 +128,7 @@ impl Default for Limits {
             store_bytes_max: 256 << 20,
             recent_bytes_max: 32 << 20,
             key_queue_max: 4_096,
-key_writes_max: 64,
+            key_writes_max: 64,
             repairs_max: 1_024,
             hint_bytes_max: 1 << 30,
             hints_max: 1 << 22,

@@ -18,7 +18,7 @@ use crate::{
     message::RpcId,
     model::{
         gc_epoch::GcEpoch,
-indexed_queue::IndexedQueue,
+        indexed_queue::IndexedQueue,
         versions::{
             Admission, Clock, Dot, Rule, VersionSet, VersionWrite, counter::Base, mode::Effect,
             strong::Round,
@@ -109,10 +109,14 @@ pub(crate) struct Omissions {
 }
 
 impl Caller {
-/// Returns the caller's handle, if it is an operation of this node.
-pub(super) const fn operation(self) -> Option<OpHandle> {
-if let Self::Op(handle) = self { Some(handle) } else { None }
-}
+    /// Returns the caller's handle, if it is an operation of this node.
+    pub(super) const fn operation(self) -> Option<OpHandle> {
+        if let Self::Op(handle) = self {
+            Some(handle)
+        } else {
+            None
+        }
+    }
 
     /// Returns true if no client waits for this caller's job.
     pub(super) const fn is_background(self, job: &Job) -> bool {

@@ -30,7 +30,8 @@ impl Replica {
         job: Job,
     ) {
         let is_hot = entry.writes.len() >= limits.key_writes_max;
-        let should_wait = entry.loading || is_hot && matches!(job, Job::Merge(_) | Job::Coordinate(_));
+        let should_wait =
+            entry.loading || is_hot && matches!(job, Job::Merge(_) | Job::Coordinate(_));
         match self.queue_limit(limits, &entry, &job) {
             None if should_wait => self.enqueue(&mut entry, caller, job),
             Some(limit) if entry.loading => self.refuse(caller, location.clone(), limit),
@@ -46,7 +47,12 @@ impl Replica {
     }
 
     /// Returns the limit that keeps a job out of a key's queue, if there is one.
-    pub(super) fn queue_limit(&self, limits: &Limits, entry: &ActiveKey, job: &Job) -> Option<Limit> {
+    pub(super) fn queue_limit(
+        &self,
+        limits: &Limits,
+        entry: &ActiveKey,
+        job: &Job,
+    ) -> Option<Limit> {
         if entry.queue.len() >= limits.key_queue_max {
             return Some(Limit::KeyQueue);
         }
@@ -65,6 +71,7 @@ impl Replica {
 
     /// Starts the jobs that have waited for a write of their key to end.
     pub(super) fn resume(&mut self, tickets: &mut u64, location: Location, entry: Box<ActiveKey>) {
+        // The bytes of withdrawn jobs count until the queue starts.
         if entry.queue.is_empty() && entry.queued_bytes == 0 {
             self.put_back(location, entry);
         } else {

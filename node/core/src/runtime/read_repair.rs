@@ -3,7 +3,10 @@
 //! Reads that need the same repair of one replica share one message, so a thousand readers of one
 //! stale key cause one message.
 
-use std::{collections::{BTreeMap, BTreeSet}, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
@@ -231,7 +234,9 @@ impl Repairs {
         let old = repairs.take_while(|((key, _), _)| slot_of(key.token) == slot);
         let rpcs: Vec<_> = old.map(|((_, node), repair)| (*node, repair.rpc)).collect();
         for (node, rpc) in rpcs {
-if let Some(key) = self.rpcs.remove(&(node, rpc)) { self.running.remove(&(key, node)); }
+            if let Some(key) = self.rpcs.remove(&(node, rpc)) {
+                self.running.remove(&(key, node));
+            }
         }
     }
 }

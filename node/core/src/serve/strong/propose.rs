@@ -26,7 +26,7 @@ use crate::{
     message::strong::{StrongRequest, StrongVote},
     model::{
         gc_epoch::GcEpoch,
-indexed_queue::IndexedQueue,
+        indexed_queue::IndexedQueue,
         quorum::{Nodes, Quorum},
         versions::{
             VersionSet,
@@ -311,7 +311,10 @@ impl ProposeOp {
     /// Answers the writes of a state that a quorum has accepted, and proposes the waiting ones.
     fn agreed(&mut self, cx: &mut Cx<'_>) -> Flow {
         let phase = std::mem::replace(&mut self.phase, ProposalPhase::IDLE);
-        if let ProposalPhase::Accepting { mut writes, stored, .. } = phase {
+        if let ProposalPhase::Accepting {
+            mut writes, stored, ..
+        } = phase
+        {
             let accepted = self.voters(Vote::Granted);
             let state = &stored.record.version_set;
             self.known = Some(marks(state));
@@ -369,15 +372,15 @@ impl ProposeOp {
             }
             ProposalPhase::Preparing { .. } | ProposalPhase::Backoff { .. } => return,
         };
-for write in writes.into_iter().rev() {
-self.waiting.push_front(write.deadline, write);
-}
+        for write in writes.into_iter().rev() {
+            self.waiting.push_front(write.deadline, write);
+        }
     }
 
     /// Fails the writes whose deadline has passed.
     fn expire(&mut self, cx: &mut Cx<'_>) {
         let now = cx.now.mono;
-let mut late = self.waiting.remove(Instant::START..=now);
+        let mut late = self.waiting.remove(Instant::START..=now);
         match &mut self.phase {
             ProposalPhase::Applying { .. }
             | ProposalPhase::Preparing { .. }
@@ -524,7 +527,9 @@ let mut late = self.waiting.remove(Instant::START..=now);
                 }
                 self.known = Some(known);
                 let answered = writes.into_iter().zip(answers);
-let writes = answered.map(|(write, answer)| (write.deadline, (write, answer))).collect();
+                let writes = answered
+                    .map(|(write, answer)| (write.deadline, (write, answer)))
+                    .collect();
                 let Some(ballot) = stored.record.version_set.ballot() else {
                     return self.wait();
                 };
@@ -702,9 +707,7 @@ impl Operation for ProposeOp {
                 waiting.chain([*until]).min()
             }
             ProposalPhase::Preparing { .. } => waiting.min(),
-            ProposalPhase::Accepting { writes, .. } => waiting
-                .chain(writes.min_key())
-                .min(),
+            ProposalPhase::Accepting { writes, .. } => waiting.chain(writes.min_key()).min(),
         };
         // A proposer without writes has nothing to wait for.
         deadline.map_or(Flow::Over, |deadline| self.votes.wait(deadline))
