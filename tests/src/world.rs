@@ -684,7 +684,7 @@ impl World {
         self.check_asked(from, to, &message);
         self.answers.record(&message);
         self.writes.record(&message);
-        self.check_work(&message, self.is_near(from, to));
+        self.check_work(from, to, &message);
         let receiver = &self.processes[to];
         if self.processes[from].links.get(&receiver.id) != Some(&receiver.address) {
             // No process listens at that address.

@@ -16,7 +16,7 @@ pub mod handoff;
 pub mod hint;
 pub mod maintenance;
 pub mod paxos;
-pub mod query;
+pub mod range;
 pub mod ring;
 pub mod strong;
 pub mod sync;
@@ -33,15 +33,15 @@ use serde::{Deserialize, Serialize};
 
 pub use quorate_wire::CredentialId;
 
-pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, ScannedKey, Verdict};
+pub use self::basics::{Class, Principal, ReplicaState, Role, RpcId, Verdict};
 use self::{
-    feed::FeedMessage,
+    feed::WatchRequest,
     fetch::{Fetch, Fetched},
     gc::GcMessage,
     handoff::{Handoff, Receipt},
     hint::HintMessage,
     maintenance::MaintenanceMessage,
-    query::QueryMessage,
+    range::{PageRefusal, RangePage, ReadRange},
     ring::RingMessage,
     strong::{StrongRequest, StrongVote},
     sync::TreeMessage,
@@ -166,32 +166,43 @@ pub enum Message {
         /// What the replica holds.
         reply: Fetched,
     },
-    /// Asks for one page of a bucket's keys whose tokens lie in `first..=last`.
-    Scan(ScanRequest),
-    /// The answer to a `Scan`: one page of keys.
-    Scanned {
-        /// The id of the [`Message::Scan`] request that this answers.
+    /// Asks for one page of a range of the receiver's store.
+    ReadRange {
+        /// The request's id, which [`Message::RangePage`] repeats.
         id: RpcId,
-        /// The page's keys in order, each with a digest of its record.
-        items: Vec<ScannedKey>,
-        /// Where this page ends. None at the end of the range.
-        end: Option<RecordKey>,
-        /// The reason, if the scan failed.
-        error: Option<String>,
+        /// The sender's ring epoch.
+        epoch: RingEpoch,
+        /// What is read.
+        request: Box<ReadRange>,
     },
-    /// Follows a node's log, or waits for a change of its records.
-    Feed {
-        /// The request's id, which the answers repeat.
+    /// The answer to a `ReadRange`.
+    RangePage {
+        /// From the request.
         id: RpcId,
-        /// The request or answer.
-        body: FeedMessage,
+        /// The page, or why there is none.
+        page: Box<Result<RangePage, PageRefusal>>,
     },
-    /// Reads a range of items, or of the entries of an index.
-    Query {
-        /// The request's id, which the answer repeats; zero if the message needs no answer.
+    /// Names index entries whose records did not have the term when a query read them. There is no answer.
+    StaleEntries {
+        /// The store keys of the entries.
+        entries: Vec<Bytes>,
+    },
+    /// Asks for a `Notify` at the next change of some records.
+    Watch {
+        /// The request's id, which [`Message::Watching`] and [`Message::Notify`] repeat.
         id: RpcId,
-        /// The request or answer.
-        body: QueryMessage,
+        /// The records.
+        request: WatchRequest,
+    },
+    /// Confirms a `Watch`.
+    Watching {
+        /// From the request.
+        id: RpcId,
+    },
+    /// Says that a watched record may have changed. This ends the watch.
+    Notify {
+        /// From the `Watch` or `ReadRange` that began the watch.
+        id: RpcId,
     },
     /// Asks a node for its status.
     Status {
@@ -235,7 +246,7 @@ pub enum Message {
         /// What the owner has on disk.
         reply: Receipt,
     },
-    /// Controls a node's maintenance: scrub, inspection, quarantine, drain.
+    /// Controls a node's maintenance: scrub, compaction, quarantine, drain.
     Maintenance {
         /// The request's id, which the answer repeats.
         id: RpcId,
@@ -362,27 +373,6 @@ pub struct ForwardRequest {
     /// The sender's GC epoch. If the receiver's is higher, this write may already have been applied, and its
     /// key deleted and garbage-collected since.
     pub gc_epoch: GcEpoch,
-}
-
-/// A request for one page of a bucket's keys.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScanRequest {
-    /// The request's id, which [`Message::Scanned`] repeats.
-    pub id: RpcId,
-    /// The epoch (version number) of the sender's cluster configuration.
-    pub epoch: RingEpoch,
-    /// The bucket.
-    pub bucket: BucketId,
-    /// First token of the range.
-    pub first: u64,
-    /// Last token of the range, included.
-    pub last: u64,
-    /// Continue after this key. None starts at the beginning of the range.
-    pub after: Option<RecordKey>,
-    /// Return only keys with this prefix.
-    pub prefix: Bytes,
-    /// Maximum number of keys to return.
-    pub limit: u32,
 }
 
 /// A member's answer to an `Announce`: whether the announced process may use its data directory.

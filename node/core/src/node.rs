@@ -29,17 +29,17 @@ use crate::{
         lifecycle::{directory::Directory, gc_epochs::restore_away},
         rebalance::change::RingChange,
         recover::{DamageTotals, recover},
-        sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags},
+        sync::{anti_entropy::AntiEntropy, lags::SiteLags},
     },
     message::{ClientProtocol, Message, Principal, maintenance::ScrubProgress},
     node::parts::Parts,
     runtime::{context::Shared, derived::MaintenanceSchedule, operation::Operations},
     serve::{
         begin::{admit, pace, refusal},
-        feed::{log::Logs, serve::Feeds},
+        feed::{log::Logs, watchers::Watchers},
         indexes::Indexes,
         put::forward::ForwardDedup,
-        range::{local_scan::LocalScans, serve::RowScans},
+        range::server::PageServer,
     },
     storage::{Command, Completion, gap::Gap},
 };
@@ -72,22 +72,17 @@ impl Node {
         let config = &shared.cluster.config;
         let parts = Parts {
             operations: Operations::default(),
-            listings: LocalScans::default(),
-            rows: RowScans::default(),
+            pages: PageServer::default(),
             indexes: Indexes::new(stored.indexes.as_ref()),
             derived_schedule: MaintenanceSchedule::default(),
             #[cfg(test)]
             test_table: None,
-            feeds: Feeds::new(Logs::new(
-                &shared.cluster,
-                identity.starts,
-                stored.floors.as_ref(),
-            )),
+            logs: Logs::new(&shared.cluster, identity.starts, stored.floors.as_ref()),
+            watchers: Watchers::default(),
             forward_dedup: ForwardDedup::default(),
             hints: Hints::new(now.mono),
             sync: AntiEntropy::new(&shared.cluster),
             lags: SiteLags::new(stored.agreed.as_ref(), now.mono),
-            inspections: Inspections::default(),
             gc: TombstoneGc::new(now.mono),
             directory: Directory::new(identity, now.mono),
             rebalance: RingChange::new(stored, config, &identity, options.me, now.mono),
@@ -293,10 +288,7 @@ impl Node {
                     if change.repairs_damage() {
                         self.parts.damage_totals.repaired += 1;
                     }
-                    self.parts
-                        .feeds
-                        .watchers
-                        .changed(&mut self.shared.cx(), &change);
+                    self.parts.watchers.changed(&mut self.shared.cx(), &change);
                     self.parts.sync.changed(&change);
                     self.parts
                         .derived()
@@ -340,7 +332,7 @@ impl Node {
                 self.shared.cluster.now.mono,
                 self.shared.cluster.limits.awake_max,
             ) {
-                self.shared.out.notify(key, Notice::Due);
+                self.shared.out.notify(key, Notice::Permit);
             } else {
                 break;
             }

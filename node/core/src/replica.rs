@@ -20,6 +20,7 @@ mod damage;
 mod entries;
 mod expiry;
 mod fallback_shards;
+pub(crate) mod hash;
 mod held;
 mod hint_queries;
 mod hints;

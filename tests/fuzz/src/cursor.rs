@@ -5,11 +5,13 @@ use std::cell::RefCell;
 use bytes::Bytes;
 use quorate_core::{
     cluster::buckets::Catalogue,
-    serve::listing_cursor,
-    storage::{RecordKey, index},
+    serve::{CursorScope, cursor_position},
+    storage::{
+        index,
+        scan::{ScanOrder, StoreRange},
+    },
 };
 use quorate_wire::{ErrorCode, FeedRequest, KeysRequest, QueryRequest, Range, Request, Response};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
     cluster::{FOUNDING, MemoryCluster},
@@ -19,7 +21,6 @@ use crate::{
 const FEED: u8 = 0;
 const LISTING: u8 = 1;
 const QUERY: u8 = 2;
-const CHECKSUM_BYTES: usize = 8;
 
 thread_local! {
     /// All inputs share a cluster, because they only read.
@@ -50,7 +51,7 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
             let response = cluster.ask(request(kind, cursor));
             cursor = next_cursor(response.clone())
                 .unwrap_or_else(|| panic!("no cursor in {response:?}"));
-            seeds.push([&[kind], &cursor[..cursor.len() - CHECKSUM_BYTES]].concat());
+            seeds.push([&[kind], &cursor_position(&cursor)[..]].concat());
         }
     }
     seeds
@@ -61,32 +62,21 @@ fn with_checksum(kind: u8, body: &[u8]) -> Option<Bytes> {
         .unwrap()
         .find("a")
         .unwrap();
-    let seed = match kind {
-        FEED => xxh3_64(b"a"),
-        LISTING => {
-            let (token, key) = body.split_first_chunk()?;
-            let position =
-                RecordKey::new(u64::from_be_bytes(*token), bucket.id, key.to_vec().into());
-            return Some(listing_cursor(FOUNDING.ring.seed(), &position));
-        }
-        QUERY => {
-            let id = bucket.info.indexes[0].id;
-            let parts = [
-                id.to_be_bytes().to_vec(),
-                index::term_prefix(id, b"a"),
-                index::term_prefix(id, b"z"),
-            ];
-            parts
-                .iter()
-                .fold(0, |seed, part| xxh3_64_with_seed(part, seed))
-        }
+    let id = bucket.info.indexes[0].id;
+    let terms = StoreRange {
+        start: index::term_prefix(id, b"a").into(),
+        end: index::term_prefix(id, b"z").into(),
+    };
+    let scope = match kind {
+        FEED => CursorScope::Feed("a"),
+        LISTING => CursorScope::Listing {
+            seed: FOUNDING.ring.seed(),
+            bucket: bucket.id,
+        },
+        QUERY => CursorScope::Query(&terms, ScanOrder::Ascending),
         _ => return None,
     };
-    Some(
-        [body, &xxh3_64_with_seed(body, seed).to_le_bytes()]
-            .concat()
-            .into(),
-    )
+    Some(scope.seal(body))
 }
 
 fn request(kind: u8, cursor: Bytes) -> Request {

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use bytes::Bytes;
-use quorate_core::serve::listing_position;
+use quorate_core::serve::cursor_position;
 use quorate_wire::{KeysReply, KeysRequest, Request};
 
 use crate::{
@@ -54,7 +54,7 @@ impl World {
             let is_within = page
                 .cursor
                 .as_ref()
-                .is_none_or(|end| cursor <= listing_position(end));
+                .is_none_or(|end| cursor <= cursor_position(end));
             if is_within && !page.items.iter().any(|item| item.name() == name) {
                 listing::left_out(&self.history, &self.session, read, self.now)?;
             }

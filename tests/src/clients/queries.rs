@@ -1,8 +1,9 @@
 //! Clients that read ranges of collections and of an index, page by page, and the operator of that index.
 
-use std::rc::Rc;
+use std::{collections::BTreeSet, rc::Rc};
 
 use bytes::Bytes;
+use quorate_core::message::RpcId;
 use quorate_wire::{
     BucketChange, IndexInfo, QueryReply, QueryRequest, Range, Request, Response, Source, TermKind,
     WaitRequest, Watched,
@@ -35,6 +36,8 @@ pub struct Queries {
     pub pages: u64,
     /// Items in these pages.
     pub items: u64,
+    /// The range reads that were for queries, by coordinator and id.
+    pub(crate) calls: BTreeSet<(usize, RpcId)>,
     /// Rows that owners have sent for queries.
     pub rows: usize,
     /// Keys that replicas have listed to each other in comparisons.
@@ -50,6 +53,7 @@ impl Queries {
             last: None,
             pages: 0,
             items: 0,
+            calls: BTreeSet::new(),
             rows: 0,
             leaf_keys: 0,
             walks: 0,

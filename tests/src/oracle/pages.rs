@@ -8,7 +8,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use quorate_core::message::{
     Message,
-    query::QueryMessage,
+    range::RangeKind,
     sync::{BatchLimits, TreeMessage},
 };
 use quorate_wire::{FoundItem, GetReply, Name, QueryReply, QueryRequest, Range, Source};
@@ -177,22 +177,26 @@ impl World {
     }
 
     /// Checks and counts the rows and keys in a message.
-    pub(crate) fn check_work(&mut self, message: &Message, is_near: bool) {
-        let limits = &self.options.limits;
-        let (count, max) = if let Message::Query {
-            body: QueryMessage::Rows(answer),
-            ..
-        } = message
+    pub(crate) fn check_work(&mut self, from: usize, to: usize, message: &Message) {
+        if let Message::ReadRange { id, request, .. } = message
+            && matches!(request.kind, RangeKind::Items { .. } | RangeKind::Index(_))
         {
-            self.queries.rows += answer.rows.len();
-            (answer.rows.len(), limits.query_step_max)
+            self.queries.calls.insert((from, *id));
+        }
+        let limits = &self.options.limits;
+        let (count, max) = if let Message::RangePage { id, page } = message
+            && let Ok(page) = &**page
+            && self.queries.calls.contains(&(to, *id))
+        {
+            self.queries.rows += page.rows.len();
+            (page.rows.len(), limits.query_step_max)
         } else if let Message::Tree {
             body: TreeMessage::Leaves { entries, .. },
             ..
         } = message
         {
             self.queries.leaf_keys += entries.len();
-            let portions = if is_near {
+            let portions = if self.is_near(from, to) {
                 BatchLimits::NEAR
             } else {
                 BatchLimits::FAR

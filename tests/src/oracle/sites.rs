@@ -18,6 +18,7 @@ use quorate_core::{
         BucketId, Message, RpcId,
         gc::{GcMessage, GcReadiness},
         hint::HintMessage,
+        range::RangePage,
         ring::RingMessage,
         sync::TreeMessage,
     },
@@ -279,6 +280,7 @@ impl World {
         };
         let is_record = matches!(message, Message::Relay(_) | Message::Replicate { .. });
         self.site_oracle.crossings += u64::from(is_record && !is_near);
+        let transferred;
         let keys: Vec<&RecordKey> = match message {
             Message::Relay(relay) => {
                 let name = (relay.coordinator, relay.id, self.options.sites.site(to));
@@ -317,10 +319,10 @@ impl World {
             }
             Message::Replicate { key, .. } => vec![key],
             Message::Handoff { request, .. } => vec![&request.key],
-            Message::Ring {
-                message: RingMessage::Page { items, .. },
-                ..
-            } => items.iter().map(|item| &item.key).collect(),
+            Message::RangePage { page, .. } => {
+                transferred = Vec::from_iter(page.iter().flat_map(RangePage::transferred));
+                transferred.iter().map(|item| &item.key).collect()
+            }
             Message::Tree {
                 body: TreeMessage::Push { records },
                 ..

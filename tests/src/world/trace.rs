@@ -9,12 +9,11 @@ use std::{fmt, io::Write as _};
 
 use bytes::Bytes;
 use quorate_core::message::ForwardRequest;
-use quorate_core::message::ScanRequest;
 use quorate_core::message::{
     AnnounceAnswer,
     fetch::{Fetch, Fetched},
 };
-use quorate_core::message::{Message, ReplicaState, RpcId, query::QueryMessage, ring::RingMessage};
+use quorate_core::message::{Message, ReplicaState, RpcId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// The running hash of all events of a run, and whether they are printed.
@@ -99,8 +98,8 @@ pub fn fingerprint(message: &Message) -> u64 {
             ReplicaState::Known => name(35, *id, &[]),
             ReplicaState::Unreadable => name(8, *id, &[]),
         },
-        Message::Scan(ScanRequest { id, .. }) => name(9, *id, &[]),
-        Message::Scanned { id, .. } => name(10, *id, &[]),
+        Message::ReadRange { id, request, .. } => name(9, *id, &request.keys.start),
+        Message::RangePage { id, page } => name(10, *id, &Head::of(page).bytes),
         Message::Status { id, .. } => name(13, *id, &[]),
         Message::StatusReport { id, .. } => name(14, *id, &[]),
         Message::Tree { id, body } => {
@@ -115,8 +114,10 @@ pub fn fingerprint(message: &Message) -> u64 {
             let weight = body.weight() as u64;
             name(28, *id, &weight.to_le_bytes())
         }
-        Message::Query { id, body } => name(36, *id, &Head::of(body).bytes),
-        Message::Feed { id, body } => name(37, *id, &Head::of(body).bytes),
+        Message::StaleEntries { entries } => name(36, RpcId(0), &Head::of(entries).bytes),
+        Message::Watch { id, request } => name(37, *id, &Head::of(request).bytes),
+        Message::Watching { id } => name(11, *id, &[]),
+        Message::Notify { id } => name(12, *id, &[]),
         Message::Gc { id, body } => name(29, *id, &Head::of(body).bytes),
         Message::Strong { id, request, .. } => name(31, *id, &Head::of(request).bytes),
         Message::StrongVoted { id, vote } => name(45, *id, &Head::of(vote).bytes),
@@ -197,23 +198,15 @@ pub fn weight(message: &Message) -> usize {
                 let parts = [&write.value, &write.context];
                 parts.into_iter().flatten().map(Bytes::len).sum()
             }
-            Message::Query {
-                body: QueryMessage::Rows(answer),
-                ..
-            } => answer
-                .rows
+            Message::RangePage { page, .. } => page
                 .iter()
-                .map(|row| 12 + row.place.len() + row.record.len())
+                .map(|page| page.bytes() + 12 * page.rows.len())
                 .sum(),
             Message::Tree { body, .. } => body.weight(),
             Message::Hint { body, .. } => body.weight(),
             Message::Handoff { request, .. } => request.key.key.len() + request.record.len(),
             Message::Receipt { reply, .. } => 26 * reply.clock.len(),
             Message::Maintenance { body, .. } => body.weight(),
-            Message::Ring {
-                message: RingMessage::Page { items, .. },
-                ..
-            } => items.iter().map(|item| item.record.len()).sum(),
             _ => HEAD_BYTES,
         }
 }

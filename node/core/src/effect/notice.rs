@@ -7,7 +7,7 @@ use quorate_ring::NodeId;
 use quorate_wire::{ErrorBody, Limit, Response};
 
 use crate::{
-    message::{RpcId, feed::FeedMessage, query::RowsAnswer},
+    message::RpcId,
     model::{gc_epoch::GcEpoch, versions::VersionSet},
     replica::{Done, OpHandle, Stored},
     storage::{RecordKey, Unreadable, Write, gap::Loss},
@@ -34,14 +34,10 @@ pub(crate) enum Notice {
     Repaired(Repaired),
     /// A page of this node's records that the operation has asked for.
     Page(Result<Vec<(Bytes, Bytes)>, Unreadable>),
-    /// An owner's answer to a query. It is a notice, because it may start reads.
-    Rows(NodeId, RowsAnswer),
     /// The answer to a read that the operation has started, with the number that it gave that read.
     Answered(usize, Box<Response>),
-    /// A node's answer to a page of a feed or to a waiter, with the round of its request.
-    Feed(NodeId, RpcId, FeedMessage),
-    /// The operation's own timeout, or its permit to be awake, after which it wants to start reads.
-    Due,
+    /// A queued waiter or page of a feed has got its permit to read.
+    Permit,
 }
 
 /// A replica lacks the state on which a delta builds, and needs the whole record.

@@ -31,24 +31,17 @@ pub(crate) enum Purpose {
     Hints,
     /// To build or check the Merkle trees.
     Trees,
-    Inspection,
-    /// To list keys for a client.
-    Listing,
-    /// To answer a query.
-    Query,
+    /// To answer a range read.
+    Page,
     /// To maintain a derived table.
     Derived,
-    /// To answer a request for a log and a listing.
-    Feed,
-    /// To send a range of records to its new owner.
-    Transfer,
     /// To find out which records of a transfer this node already holds, so that the source can skip
     /// them.
     Comparison(OpHandle),
     /// To find records of other owners.
     Cleanup,
     Quarantine,
-    /// To list, count or compare quarantined records.
+    /// To count or compare quarantined records.
     Salvage,
 }
 

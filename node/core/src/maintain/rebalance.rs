@@ -11,7 +11,6 @@ mod floors;
 mod moving;
 mod paxos;
 mod progress;
-mod pulling;
 mod rebuilding;
 mod refill;
 pub(crate) mod stage;

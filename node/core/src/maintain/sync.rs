@@ -6,7 +6,6 @@
 //! Not decided here: hints, read repair, and the repair of unreadable records.
 
 pub(crate) mod anti_entropy;
-pub(crate) mod inspect;
 pub(crate) mod lags;
 pub mod merkle;
 pub(crate) mod scrub;

@@ -4,8 +4,6 @@ use bytes::Bytes;
 use quorate_wire::{CredentialId, Limit};
 use serde::{Deserialize, Serialize};
 
-use crate::storage::RecordKey;
-
 /// Identifies a request between nodes; the answer repeats this id. Unique within the sender's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RpcId(pub u64);
@@ -114,14 +112,4 @@ pub enum Verdict {
     Overloaded(Limit),
     /// The replica failed to store the write, for this reason.
     Failed(String),
-}
-
-/// A key in the answer to a scan, with its record as a digest.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScannedKey {
-    /// The record's key.
-    pub key: RecordKey,
-    /// The record with its values left out: each live value is replaced by an empty one. The field
-    /// is empty if the record is unreadable.
-    pub record: Bytes,
 }

@@ -10,13 +10,12 @@ use quorate_wire::{CompactionStatus, CredentialUse, NodeStatus};
 
 use crate::message::{
     Class, Message, RpcId,
+    feed::WatchRequest,
     fetch::{Fetch, Fetched},
     handoff::{Handoff, Receipt},
     hint::{FetchHints, HeldHints, HintCounts, HintMessage},
-    maintenance::{
-        AskCompaction, AskScrub, Discard, Drain, ListQuarantine, MaintenanceMessage,
-        QuarantinedRecords, ScrubProgress,
-    },
+    maintenance::{AskCompaction, AskScrub, Discard, Drain, MaintenanceMessage, ScrubProgress},
+    range::{PageRefusal, RangePage, ReadRange},
     ring::{Confirm, RingMessage},
     strong::{StrongRequest, StrongVote},
     sync::{AskRoots, Roots, TreeMessage},
@@ -53,6 +52,26 @@ pub(crate) struct ListCredentials;
 /// Asks a node to merge these staged ring changes into its own, and to store the result.
 #[derive(Clone, Debug)]
 pub(crate) struct StoreStaged(pub(crate) Bytes);
+
+impl Call for ReadRange {
+    type Reply = Result<RangePage, PageRefusal>;
+
+    fn class(&self) -> Class {
+        self.kind.class()
+    }
+
+    fn message(&self, id: RpcId, epoch: RingEpoch) -> Message {
+        let request = Box::new(self.clone());
+        Message::ReadRange { id, epoch, request }
+    }
+
+    fn reply(message: Message) -> Option<Self::Reply> {
+        let Message::RangePage { page, .. } = message else {
+            return None;
+        };
+        Some(*page)
+    }
+}
 
 /// Implements [`Call`]. A row has three lines: the types and the traffic class, the message of the request,
 /// and the pattern of the reply.
@@ -98,6 +117,10 @@ calls! {
         |id, epoch, request| Message::Strong { id, epoch, request },
         Message::StrongVoted { vote, .. } => vote;
 
+    WatchRequest => (), Data,
+        |id, _, request| Message::Watch { id, request },
+        Message::Watching { .. } => ();
+
     StoreStaged => (), Control,
         |id, _, request| Message::Ring { id, message: RingMessage::Staged(request.0) },
         Message::Ring { message: RingMessage::StagedIs(_), .. } => ();
@@ -129,10 +152,6 @@ calls! {
     Drain => (), Control,
         |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Drain(request) },
         Message::Maintenance { body: MaintenanceMessage::Drained { .. }, .. } => ();
-
-    ListQuarantine => QuarantinedRecords, Control,
-        |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::ListQuarantine(request) },
-        Message::Maintenance { body: MaintenanceMessage::QuarantinePage(reply), .. } => reply;
 
     Discard => u64, Control,
         |id, _, request| Message::Maintenance { id, body: MaintenanceMessage::Discard(request) },

@@ -1,4 +1,4 @@
-//! Messages that control a node's maintenance: scrub, compaction, inspection, drain and quarantine.
+//! Messages that control a node's maintenance: scrub, compaction, drain and quarantine.
 //!
 //! Requests may be repeated. A repeated request for a scrub counts as a second one, but a single
 //! pass fulfils both if it has not begun yet. All others are idempotent.
@@ -6,13 +6,6 @@
 use bytes::Bytes;
 use quorate_wire::CompactionStatus;
 use serde::{Deserialize, Serialize};
-
-use crate::storage::RecordKey;
-
-/// Maximum number of records in one answer to `Inspect`, which lists the records on a node's disk.
-pub const INSPECT_ITEMS_MAX: usize = 128;
-/// Approximate number of bytes that a node reads for one answer to `Inspect`, which lists its records.
-pub const INSPECT_BYTES_MAX: usize = 512 << 10;
 
 /// Maximum number of quarantined records in one page, and in one request to discard them.
 pub const QUARANTINE_ITEMS_MAX: usize = 128;
@@ -42,18 +35,6 @@ pub struct ScrubProgress {
     pub ended_ms_ago: Option<u64>,
 }
 
-/// A summary of one record on a node's disk, as an inspection reports it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
-    /// The key.
-    pub record_key: RecordKey,
-    /// Hash of the record's versions and clock; zero if it has none. None if the record is unreadable.
-    pub hash: Option<u64>,
-    /// True if the node may have lost an earlier state of this key. The record then does not count
-    /// towards quorums until all other replicas have been asked.
-    pub suspect: bool,
-}
-
 /// A request for the progress of a node's scrub.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AskScrub {
@@ -75,22 +56,6 @@ pub struct Drain {
     pub on: bool,
 }
 
-/// A request for one page of quarantined records.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListQuarantine {
-    /// The first store key of the page; empty for the beginning.
-    pub first: Bytes,
-}
-
-/// One page of quarantined records.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct QuarantinedRecords {
-    /// Store keys and values, in order.
-    pub records: Vec<(Bytes, Bytes)>,
-    /// Where the next page starts; empty if this is the last one.
-    pub next: Bytes,
-}
-
 /// A request to delete quarantined records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Discard {
@@ -105,29 +70,6 @@ pub enum MaintenanceMessage {
     Scrub(AskScrub),
     /// The answer to `Scrub`.
     Scrubbing(ScrubProgress),
-    /// Asks a node to read its records from disk and to list them.
-    Inspect {
-        /// The first store key of the range.
-        first: Bytes,
-        /// The end of the range, excluded; empty for the end of the table.
-        end: Bytes,
-        /// Identifies the inspection that this page request belongs to. The answer repeats it.
-        look: u32,
-    },
-    /// The answer to `Inspect`: one page of record summaries.
-    Inspected {
-        /// The `look` id of the [`MaintenanceMessage::Inspect`] request that this answers.
-        look: u32,
-        /// The summaries of the page's records, in the order of store keys.
-        records: Vec<Seen>,
-        /// The number of bytes that the node read from disk for this page.
-        bytes: u64,
-        /// Where the next page starts; empty if this is the last one.
-        next: Bytes,
-        /// Records before this store key were unreadable and could not be listed; empty if there
-        /// are none.
-        blind_until: Bytes,
-    },
     /// Asks a node to stop or resume serving client requests.
     Drain(Drain),
     /// Confirms a `Drain`.
@@ -135,10 +77,6 @@ pub enum MaintenanceMessage {
         /// True if the request was to stop serving clients, false if it was to resume.
         on: bool,
     },
-    /// Asks for one page of quarantined records.
-    ListQuarantine(ListQuarantine),
-    /// The answer to `ListQuarantine`.
-    QuarantinePage(QuarantinedRecords),
     /// Asks a node to delete these quarantined records.
     Discard(Discard),
     /// Confirms that the records are durably deleted.
@@ -161,19 +99,7 @@ impl MaintenanceMessage {
     #[must_use]
     pub fn weight(&self) -> usize {
         20 + match self {
-            Self::Inspect { first, end, .. } => first.len() + end.len(),
-            Self::Inspected { records, .. } => {
-                let records = records.iter().map(|seen| 36 + seen.record_key.key.len());
-                records.sum()
-            }
             Self::Scrubbing(_) | Self::Compacting(_) => 60,
-            Self::ListQuarantine(ListQuarantine { first }) => first.len(),
-            Self::QuarantinePage(QuarantinedRecords { records, .. }) => {
-                let records = records.iter();
-                records
-                    .map(|(key, value)| 8 + key.len() + value.len())
-                    .sum()
-            }
             Self::Discard(Discard { keys }) => keys.iter().map(|key| 4 + key.len()).sum(),
             Self::Scrub(_)
             | Self::Compact(_)

@@ -1,17 +1,12 @@
 //! Messages that agree on ring changes and carry them out.
 //!
-//! Cluster configurations and staged changes are encoded in their own formats, and records in that
-//! of `storage::format`.
+//! Cluster configurations and staged changes are encoded in their own formats.
 
 use bytes::Bytes;
 use quorate_ring::RingEpoch;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    message::paxos::{Ballot, Vote},
-    model::gc_epoch::GcEpoch,
-    storage::RecordKey,
-};
+use crate::message::paxos::{Ballot, Vote};
 
 /// A node's progress with the current ring change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,17 +31,6 @@ pub struct Progress {
     pub clean: bool,
     /// True while the node is draining.
     pub draining: bool,
-}
-
-/// A record that is being transferred to a new owner.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Item {
-    /// The record's key.
-    pub key: RecordKey,
-    /// The record, in the format of `storage::format`.
-    pub record: Bytes,
-    /// The sender's GC epoch when it began to read the record.
-    pub gc_epoch: GcEpoch,
 }
 
 /// A request that a node answers once it has adopted a cluster configuration.
@@ -103,38 +87,4 @@ pub enum RingMessage {
     Staged(Bytes),
     /// Confirms that staged changes are merged and durable, with the hash of the result.
     StagedIs(u64),
-    /// Asks for one page of the receiver's records in a range of tokens.
-    Pull(PullRequest),
-    /// The answer to `Pull`.
-    Page {
-        /// The `after` key of the [`RingMessage::Pull`] request that this page answers.
-        after: Bytes,
-        /// Where this page ends; empty if it is the last one.
-        next: Bytes,
-        /// The page's records, in the order of store keys.
-        items: Vec<Item>,
-        /// Why the sender returns no page; `None` on success.
-        error: Option<String>,
-        /// The share of time that the sender grants to background work, in thousandths. The
-        /// receiver paces its transfers accordingly.
-        share: u32,
-        /// The sender's GC epochs for the token range, as pairs of key-space slot and GC epoch. Zero GC
-        /// epochs are left out.
-        gc_epochs: Vec<(u8, GcEpoch)>,
-    },
-}
-
-/// A request for one page of a transfer.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PullRequest {
-    /// The epoch (version number) of the cluster configuration under which the transfer runs.
-    pub epoch: RingEpoch,
-    /// Where the previous page ended; empty for the first page.
-    pub after: Bytes,
-    /// First token of the range.
-    pub first: u64,
-    /// Last token of the range, included.
-    pub last: u64,
-    /// Hashes of records that the sender already holds. The receiver leaves them out.
-    pub held: Vec<u64>,
 }

@@ -15,9 +15,9 @@ use quorate_wire::{
 use self::samples::{record_key, samples};
 use crate::{
     message::{
-        BucketId, ForwardRequest, Message, Principal, ReplicaState, Role, RpcId, ScannedKey,
-        Verdict,
+        BucketId, ForwardRequest, Message, Principal, ReplicaState, Role, RpcId, Verdict,
         fetch::Fetched,
+        range::{RangePage, Row},
         sync::{Branch, TreeMessage},
         wire::{decode, decode_frame, encode},
     },
@@ -123,8 +123,8 @@ fn hostile_lengths_are_refused() {
     ];
     let positions: [&[u8]; 4] = [
         b"",
-        b"\x81\xa7Scanned\x81\xa5items",
-        b"\x81\xa7Scanned\x81\xa5later",
+        b"\x81\xa9RangePage\x81\xa4page\x81\xa2Ok\x81\xa4rows",
+        b"\x81\xa9RangePage\x81\xa5later",
         b"\x81\xa6Gossip\x81\xa7updates",
     ];
     for position in positions {
@@ -177,20 +177,24 @@ fn messages() -> impl Strategy<Value = Message> {
             },
         },
     );
-    let end = prop::option::of((any::<u64>(), bytes()));
-    let scanned = ((any::<u64>(), end), any::<Option<String>>());
-    let items = prop::collection::vec((any::<u64>(), bytes(), bytes()), 0..5);
-    let scanned = (scanned, items).prop_map(|(((id, end), error), items)| Message::Scanned {
+    let row = (bytes(), bytes(), any::<Option<u64>>()).prop_map(|(key, record, digest)| Row {
+        key,
+        record,
+        digest,
+        ..Row::default()
+    });
+    let page = (
+        any::<u64>(),
+        prop::collection::vec(row, 0..5),
+        prop::option::of(bytes()),
+    );
+    let page = page.prop_map(|(id, rows, stop)| Message::RangePage {
         id: RpcId(id),
-        items: items
-            .into_iter()
-            .map(|(token, key, record)| ScannedKey {
-                key: RecordKey::new(token, BucketId(1), key),
-                record,
-            })
-            .collect(),
-        end: end.map(|(token, key)| RecordKey::new(token, BucketId(1), key)),
-        error,
+        page: Box::new(Ok(RangePage {
+            rows,
+            stop,
+            annex: None,
+        })),
     });
     let forward = (any::<(u64, u32, u32)>(), any::<String>(), bytes());
     let forward = forward.prop_map(|((id, budget, timeout_ms), name, value)| {
@@ -209,7 +213,7 @@ fn messages() -> impl Strategy<Value = Message> {
             gc_epoch: GcEpoch::new(budget.into()),
         })
     });
-    prop_oneof![replicate, fetched, scanned, forward]
+    prop_oneof![replicate, fetched, page, forward]
 }
 
 proptest! {

@@ -8,6 +8,8 @@
     reason = "a test looks for one kind of message"
 )]
 
+pub(crate) mod ranges;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     ops::RangeInclusive,
@@ -33,9 +35,8 @@ use crate::{
         outbox::Outbox,
     },
     message::{
-        AnnounceAnswer, Message, Principal, Role, RpcId, Verdict,
-        handoff::Receipt,
-        ring::{Item, PullRequest, RingMessage},
+        AnnounceAnswer, Message, Principal, Role, RpcId, Verdict, handoff::Receipt, range::Row,
+        ring::RingMessage,
     },
     model::{
         limits::Limits,
@@ -45,7 +46,7 @@ use crate::{
         },
     },
     node::{Node, Options, StoredRing},
-    runtime::{context::Shared, governor::SHARE_ALL},
+    runtime::context::Shared,
     storage::{
         Command, Completion, RecordKey, Table, Write,
         format::{self, Record},
@@ -308,36 +309,19 @@ impl Fixture {
 
     /// Makes the peers answer each of the node's range transfer requests with these records, until
     /// it sends no more. Returns which token ranges were requested, and from whom.
-    pub(crate) fn transfer(&mut self, records: &[Item]) -> Vec<(NodeId, RangeInclusive<u64>)> {
+    pub(crate) fn transfer(&mut self, records: &[Row]) -> Vec<(NodeId, RangeInclusive<u64>)> {
         let mut requested = Vec::new();
         loop {
-            let pulls = self.take(|message| match message {
-                Message::Ring {
-                    id,
-                    message:
-                        RingMessage::Pull(PullRequest {
-                            first, last, after, ..
-                        }),
-                } => Some((*id, *first..=*last, after.clone())),
-                _ => None,
-            });
+            let pulls = self.range_reads();
             if pulls.is_empty() {
                 return requested;
             }
-            for (from, (id, tokens, after)) in pulls {
+            for pull in pulls {
                 let within = records
                     .iter()
-                    .filter(|item| tokens.contains(&item.key.token));
-                let message = RingMessage::Page {
-                    after,
-                    items: within.cloned().collect(),
-                    next: Bytes::new(),
-                    error: None,
-                    share: SHARE_ALL,
-                    gc_epochs: Vec::new(),
-                };
-                requested.push((from, tokens));
-                self.answer(from, Message::Ring { id, message });
+                    .filter(|row| pull.request.keys.contains(&row.key));
+                self.send_page(&pull, Ok(ranges::transfer_page(within.cloned().collect())));
+                requested.push((pull.to, pull.request.keys.tokens()));
             }
             self.pass(300);
         }

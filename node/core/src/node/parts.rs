@@ -30,14 +30,12 @@ use crate::{
         },
         rebalance::change::RingChange,
         recover::DamageTotals,
-        sync::{anti_entropy::AntiEntropy, inspect::Inspections, lags::SiteLags},
+        sync::{anti_entropy::AntiEntropy, lags::SiteLags},
     },
     message::{
         Class, Message, Principal, RpcId,
         gc::GcMessage,
-        maintenance::{
-            AskCompaction, AskScrub, Discard, Drain, ListQuarantine, MaintenanceMessage,
-        },
+        maintenance::{AskCompaction, AskScrub, Discard, Drain, MaintenanceMessage},
         ring::RingMessage,
         sync::TreeMessage,
     },
@@ -50,11 +48,15 @@ use crate::{
     },
     serve::{
         begin::{begin, begin_forwarded},
-        feed::serve::Feeds,
+        feed::{log::Logs, watchers::Watchers},
         indexes::Indexes,
         peers::{self, ask_again},
         put::{self, forward::ForwardDedup},
-        range::{local_scan::LocalScans, serve::RowScans},
+        range::{
+            kinds::PageSources,
+            query::delete_stale_entries,
+            server::{PageCaller, PageServer},
+        },
         strong,
     },
     storage::{
@@ -67,18 +69,17 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub(crate) operations: Operations,
-    pub(crate) listings: LocalScans,
-    pub(crate) rows: RowScans,
+    pub(crate) pages: PageServer,
     pub(crate) indexes: Indexes,
     pub(crate) derived_schedule: MaintenanceSchedule,
     #[cfg(test)]
     pub(crate) test_table: Option<Box<dyn Derived>>,
-    pub(crate) feeds: Feeds,
+    pub(crate) logs: Logs,
+    pub(crate) watchers: Watchers,
     pub(crate) forward_dedup: ForwardDedup,
     pub(crate) hints: Hints,
     pub(crate) sync: AntiEntropy,
     pub(crate) lags: SiteLags,
-    pub(crate) inspections: Inspections,
     pub(crate) gc: TombstoneGc,
     pub(crate) directory: Directory,
     pub(crate) rebalance: RingChange,
@@ -95,11 +96,8 @@ pub(crate) struct Parts {
 impl Parts {
     /// The list of derived tables.
     pub(crate) fn derived(&mut self) -> DerivedTables<'_> {
-        let tables: [&mut dyn Derived; _] = [
-            &mut self.sync.forest,
-            &mut self.indexes,
-            &mut self.feeds.logs,
-        ];
+        let tables: [&mut dyn Derived; _] =
+            [&mut self.sync.forest, &mut self.indexes, &mut self.logs];
         let tables = tables.into_iter();
         #[cfg(test)]
         let tables = tables.chain(self.test_table.as_deref_mut().map(|table| table as _));
@@ -205,6 +203,9 @@ impl Parts {
                 begin_forwarded(cx, operations, &mut self.forward_dedup, from, request);
             }
             Message::Forwarded { id, .. }
+            | Message::RangePage { id, .. }
+            | Message::Watching { id }
+            | Message::Notify { id }
             | Message::StrongVoted { id, .. }
             | Message::Receipt { id, .. }
             | Message::StatusReport { id, .. } => operations.reply(cx, from, id, message),
@@ -228,19 +229,20 @@ impl Parts {
                 cx.peers.tried(from, id, cx.now.mono);
                 operations.reply(cx, from, id, message);
             }
-            Message::Scan(request) => self.listings.start(cx, from, request),
-            Message::Query { id, body } => self.rows.message(cx, &self.indexes, from, id, body),
-            Message::Feed { id, body } => self.feeds.message(cx, from, id, body),
+            Message::ReadRange { id, epoch, request } => {
+                let sources = PageSources {
+                    indexes: &self.indexes,
+                    logs: &self.logs,
+                };
+                let caller = PageCaller { from, id, epoch };
+                self.pages
+                    .serve(cx, sources, &mut self.watchers, caller, *request);
+            }
+            Message::StaleEntries { entries } => delete_stale_entries(cx, entries),
+            Message::Watch { id, request } => self.watchers.serve(cx, from, id, request),
             Message::Status { id } => self.report_status(shared, from, id),
-            Message::Scanned {
-                id, error: None, ..
-            } => operations.reply(cx, from, id, message),
-            // A replica that cannot scan counts as silent: the listing asks again after its timeout.
             // The server takes out Redis notes and load reports before. `receive` has opened a relay.
-            Message::Scanned { .. }
-            | Message::Relay(_)
-            | Message::Redis { .. }
-            | Message::Load(_) => {}
+            Message::Relay(_) | Message::Redis { .. } | Message::Load(_) => {}
             Message::Tree { id, body } => self.compare(cx, from, id, body),
             Message::Handoff { id, request, .. } => handoff::receive::merge(cx, from, id, request),
             Message::Hint { id, body } => self.hints.message(cx, operations, from, id, body),
@@ -296,15 +298,9 @@ impl Parts {
             MaintenanceMessage::Compact(AskCompaction { begin }) => {
                 MaintenanceMessage::Compacting(Box::new(self.compact(cx, begin)))
             }
-            MaintenanceMessage::Inspect { first, end, look } => {
-                return self.inspections.start(cx, from, id, first, end, look);
-            }
             MaintenanceMessage::Drain(Drain { on }) => {
                 self.set_drained(shared, on);
                 MaintenanceMessage::Drained { on }
-            }
-            MaintenanceMessage::ListQuarantine(ListQuarantine { first }) => {
-                return self.directory.list_quarantine(cx, from, id, first);
             }
             MaintenanceMessage::Discard(Discard { keys }) => {
                 return self.directory.drop_quarantined(cx, from, id, keys);
@@ -315,9 +311,7 @@ impl Parts {
             MaintenanceMessage::Scrubbing(_)
             | MaintenanceMessage::Credentials(_)
             | MaintenanceMessage::Compacting(_)
-            | MaintenanceMessage::QuarantinePage(_)
             | MaintenanceMessage::Discarded { .. }
-            | MaintenanceMessage::Inspected { .. }
             | MaintenanceMessage::Drained { .. } => {
                 return self
                     .operations
@@ -432,12 +426,14 @@ impl Parts {
                 self.sync
                     .scanned(cx, &mut self.gc.candidates, recovering, ticket, &page, more);
             }
-            Some(Purpose::Inspection) => self.inspections.scanned(cx, ticket, &page, more),
-            Some(Purpose::Listing) => self.listings.scanned(cx, ticket, page, more),
-            Some(Purpose::Query) => self.rows.scanned(cx, &self.indexes, ticket, page, more),
+            Some(Purpose::Page) => {
+                let sources = PageSources {
+                    indexes: &self.indexes,
+                    logs: &self.logs,
+                };
+                self.pages.scanned(cx, sources, ticket, &page, more);
+            }
             Some(Purpose::Derived) => self.derived().scanned(cx, ticket, &page, more),
-            Some(Purpose::Feed) => self.feeds.scanned(cx, ticket, &page, more),
-            Some(Purpose::Transfer) => self.rebalance.scanned(cx, ticket, page, more),
             Some(Purpose::Comparison(key)) => self.operations.notice(cx, key, Notice::Page(page)),
             Some(Purpose::Cleanup) => {
                 self.rebalance
@@ -549,9 +545,7 @@ impl Parts {
             InternalEvent::QuarantineBegan => {
                 // The node's records are being set aside as outdated, so stop all work that reads or counts
                 // them. Stop transfers too, because the records that they have merged are also set aside.
-                self.listings = LocalScans::default();
-                self.rows = RowScans::default();
-                self.rebalance.serving.clear();
+                self.pages = PageServer::default();
                 self.rebalance.restart_moves(&shared.cx(), operations);
                 shared.out.refuse_unacknowledged(Limit::Quarantining);
                 put::forget_local_copies(operations, shared.cluster.me);
@@ -656,14 +650,13 @@ impl Parts {
         View {
             shared,
             operations: &self.operations,
-            listings: &self.listings,
-            rows: &self.rows,
+            pages: &self.pages,
             indexes: &self.indexes,
-            feeds: &self.feeds,
+            logs: &self.logs,
+            watchers: &self.watchers,
             hints: &self.hints,
             sync: &self.sync,
             lags: &self.lags,
-            inspections: &self.inspections,
             gc: &self.gc,
             directory: &self.directory,
             rebalance: &self.rebalance,

@@ -130,7 +130,7 @@ fn upkeep(parts: &mut Parts, shared: &mut Shared) {
     let now = shared.cluster.now.mono;
     shared.repairs.expire(&mut shared.out, now);
     shared.wakeups.expire(now);
-    parts.feeds.watchers.expire(now);
+    parts.watchers.expire(now);
     shared.cx().lease_stamps();
     parts.next_upkeep = now + UPKEEP_INTERVAL;
 }

@@ -19,20 +19,16 @@ use crate::{
         lifecycle::directory::Directory,
         rebalance::change::RingChange,
         recover::DamageTotals,
-        sync::{
-            anti_entropy::AntiEntropy,
-            inspect::{INSPECTIONS_MAX, Inspections},
-            lags::SiteLags,
-        },
+        sync::{anti_entropy::AntiEntropy, lags::SiteLags},
         transfer::plan::Reason,
     },
     message::{BucketId, hint::HintTotals, ring::Progress, sync::PairReport},
     runtime::{context::Shared, operation::Operations},
     serve::{
         admin::status,
-        feed::serve::Feeds,
+        feed::{log::Logs, watchers::Watchers},
         indexes::Indexes,
-        range::{local_scan::LocalScans, serve::RowScans},
+        range::{kinds::ReadPool, server::PageServer},
     },
     storage::{RecordKey, identity::state::Lifecycle},
 };
@@ -42,14 +38,13 @@ use crate::{
 pub struct View<'a> {
     pub(crate) shared: &'a Shared,
     pub(crate) operations: &'a Operations,
-    pub(crate) listings: &'a LocalScans,
-    pub(crate) rows: &'a RowScans,
+    pub(crate) pages: &'a PageServer,
     pub(crate) indexes: &'a Indexes,
-    pub(crate) feeds: &'a Feeds,
+    pub(crate) logs: &'a Logs,
+    pub(crate) watchers: &'a Watchers,
     pub(crate) hints: &'a Hints,
     pub(crate) sync: &'a AntiEntropy,
     pub(crate) lags: &'a SiteLags,
-    pub(crate) inspections: &'a Inspections,
     pub(crate) gc: &'a TombstoneGc,
     pub(crate) directory: &'a Directory,
     pub(crate) rebalance: &'a RingChange,
@@ -316,7 +311,7 @@ impl<'a> View<'a> {
     /// Returns the bytes of the logs of all feeds, and the time of their oldest entry in unix milliseconds.
     #[must_use]
     pub fn logs(self) -> (usize, Option<u64>) {
-        self.feeds.logs.extent()
+        self.logs.extent()
     }
 
     /// Returns how many requests wait for a change, or for a page of a feed.
@@ -478,25 +473,9 @@ impl<'a> View<'a> {
             ),
             (
                 "listeners",
-                self.feeds.watchers.len(),
+                self.watchers.len(),
                 self.shared.cluster.limits.watchers_max,
             ),
-            (
-                "log_reads",
-                self.feeds.reading(),
-                self.shared.cluster.limits.queries_max,
-            ),
-            (
-                "queries",
-                self.rows.len(),
-                self.shared.cluster.limits.queries_max,
-            ),
-            (
-                "scans",
-                self.listings.len(),
-                self.shared.cluster.limits.scans_max,
-            ),
-            ("inspections", self.inspections.len(), INSPECTIONS_MAX),
             ("ring_stash", stash.0, stash.1),
             // The maximum has slack, because a hint admitted just below the limit may exceed the limit.
             (
@@ -520,6 +499,13 @@ impl<'a> View<'a> {
         gauges.push(("gc_tasks", tasks, tasks_max));
         let waiting = self.gc.candidates.waiting();
         gauges.push(("gc_waiting", waiting, crate::maintain::gc::WAITING_MAX));
+        for (pool, name) in ReadPool::ALL {
+            gauges.push((
+                name,
+                self.pages.reading(pool),
+                pool.max(&self.shared.cluster.limits),
+            ));
+        }
         gauges.extend(self.sync.load());
         gauges
     }

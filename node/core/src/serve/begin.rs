@@ -6,19 +6,15 @@
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::NodeId;
-use quorate_wire::{
-    ErrorBody, ErrorCode, KeysRequest, Limit, Request, Response, RingReply, WriteRequest,
-};
+use quorate_wire::{ErrorBody, ErrorCode, Limit, Request, Response, RingReply, WriteRequest};
 
 use crate::{
-    cluster::buckets::check_quorum,
     message::{BucketId, ForwardRequest, Principal, RpcId},
     runtime::{
         context::{Cx, Origin, RequestPace},
         operation::Operations,
     },
     serve::{
-        KEYS_PAGE_MAX,
         admin::{explain::ExplainOp, maintenance, status},
         feed::{page::FeedOp, wait::WaitOp},
         get,
@@ -26,10 +22,7 @@ use crate::{
             CoordinatorRole, WriteOp,
             forward::{ClientWrite, Coordinators, ForwardDedup, ForwardOp},
         },
-        range::{
-            listing::{ScanArguments, ScanOp, parse_cursor},
-            query::QueryOp,
-        },
+        range::{listing::ListingOp, query::QueryOp},
         strong,
         validate::{Arrival, EventualWrite, ValidWrite, invalid, locate, validate},
     },
@@ -142,7 +135,11 @@ pub(crate) fn begin(
         ),
         Request::Put(write) => client_write(write, Arrival::Put),
         Request::Delete(write) => client_write(write, Arrival::Delete),
-        Request::Keys(keys) => begin_keys(cx, operations, origin, keys),
+        Request::Keys(request) => {
+            let key = cx.out.op_key();
+            operations.run(key, ListingOp::start(cx, key, origin, request)?);
+            Ok(())
+        }
         Request::Query(request) => {
             let key = cx.out.op_key();
             let deadline = cx.cluster.deadline(request.timeout_ms);
@@ -343,43 +340,6 @@ fn coordinator_role(
         }
         Arrival::Forwarded { .. } => None,
     }
-}
-
-fn begin_keys(
-    cx: &mut Cx<'_>,
-    operations: &mut Operations,
-    origin: Origin,
-    keys: KeysRequest,
-) -> Result<(), ErrorBody> {
-    let bucket = cx.cluster.catalogue.find(&keys.bucket)?;
-    check_quorum("r", keys.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
-    if keys.limit == 0 || keys.limit > KEYS_PAGE_MAX {
-        return Err(invalid(format!(
-            "limit is 1 to {KEYS_PAGE_MAX}, not {}",
-            keys.limit
-        )));
-    }
-    let after = if keys.cursor.is_empty() {
-        None
-    } else {
-        Some(parse_cursor(
-            cx.cluster.ring.seed(),
-            bucket.id,
-            &keys.cursor,
-        )?)
-    };
-    let key = cx.out.op_key();
-    let deadline = cx.cluster.deadline(keys.timeout_ms);
-    let listing = ScanArguments {
-        bucket,
-        r: keys.r,
-        prefix: keys.prefix,
-        limit: keys.limit as usize,
-        after,
-    };
-    let op = ScanOp::start(cx, key, origin, listing, deadline);
-    operations.run(key, op);
-    Ok(())
 }
 
 #[cfg(test)]

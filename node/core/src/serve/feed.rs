@@ -1,6 +1,6 @@
 //! The change feed of a bucket, and waiting for a change.
 //!
-//! A log is only a doorbell. Each node logs the *names* of the records that change on its disk. The node that
+//! A log holds no values. Each node logs the *names* of the records that change on its disk. The node that
 //! serves a consumer reads the logs of all members, reads each name from a majority, and hands out that
 //! answer. So keys never go back, strong keys show only decided states, and a node that is down causes no
 //! rewind. Nodes keep nothing about consumers.
@@ -13,7 +13,7 @@
 //! |---|---|
 //! | `log.rs` | adds entries to this node's logs, and trims them |
 //! | `watchers.rs` | who wants to hear of the next change on this node |
-//! | `serve.rs` | answers the nodes that follow this node's logs |
+//! | `log_page.rs` | reads the next entries of a log, for the server of pages |
 //! | `cursor.rs` | where a consumer is in each log, and when it must resync |
 //! | `page.rs` | the coordinator of a page |
 //! | `names.rs` | the names that one round of a page reads, and how far that takes each log |
@@ -21,8 +21,8 @@
 
 pub(crate) mod cursor;
 pub(crate) mod log;
+pub(crate) mod log_page;
 mod names;
 pub(crate) mod page;
-pub(crate) mod serve;
 pub(crate) mod wait;
 pub(crate) mod watchers;

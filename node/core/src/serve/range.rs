@@ -1,21 +1,32 @@
-//! Queries: a range of the items of one key, or of the terms of a secondary index.
+//! Range reads: one call, one server, and the coordinators of listings and queries.
 //!
-//! An item is an ordinary record, and the items of a key lie together on disk, in order. An index is a
-//! table on each node, with an entry for each term of that node's own records. A query asks owners for the
-//! *rows* in a range of either. It merges and repairs nothing itself: wherever the rows prove too little,
-//! an ordinary read decides. So every promise of a get holds for each item.
+//! A coordinator sends [`ReadRange`](crate::message::range::ReadRange) to some nodes. Each replies with its
+//! first *rows* of the range, and says where it has stopped. The coordinator uses the rows up to the nearest
+//! stop, and asks again from there. No node keeps anything between two pages.
+//!
+//! A *query* reads the items of one key, or the terms of a secondary index. An item is an ordinary record,
+//! and the items of a key lie together on disk, in order. An index is a table on each node, with an entry
+//! for each term of that node's own records. A query merges and repairs nothing itself: wherever the rows
+//! prove too little, an ordinary read decides. So every promise of a get holds for each item.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `plan.rs` | checks a request, and turns its range and cursor into store keys |
-//! | `query.rs` | the coordinator: asks the owners, reads items, and fills a page |
-//! | `serve.rs` | an owner: reads rows from its store |
-//! | `maintain/indexes.rs` | builds the indexes of this node, and deletes dropped ones |
-//! | `storage/index.rs` | terms, and entries on disk |
-//! | `replica/entries.rs` | writes entries together with their record |
+//! | `server.rs` | serves the pages of all kinds: duplicates, backpressure, the epoch fence |
+//! | `read.rs` | fills one page from the store |
+//! | `kinds.rs` | for each kind: what is scanned, when a node must refuse, and what a row has |
+//! | `merge.rs` | lines up the pages of several nodes |
+//! | `cursor.rs` | the envelope of the cursors that clients get |
+//! | `listing.rs` | the coordinator of a listing of keys |
+//! | `plan.rs` | checks a query, and turns its range and cursor into store keys |
+//! | `query.rs` | the coordinator of a query |
+//!
+//! To add a kind of range read, add a variant to `RangeKind`, and its arms in `kinds.rs`.
 
+pub(crate) mod cursor;
+pub(crate) mod kinds;
 pub(crate) mod listing;
-pub(crate) mod local_scan;
+pub(crate) mod merge;
 mod plan;
 pub(crate) mod query;
-pub(crate) mod serve;
+mod read;
+pub(crate) mod server;

@@ -5,10 +5,15 @@
     reason = "a test looks for one kind of message"
 )]
 
+mod feeds;
 mod operators;
+mod pages;
+mod queries;
 mod reads;
 mod strong;
 mod writes;
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_ring::NodeId;
@@ -27,7 +32,7 @@ use crate::{
         versions::tests::sample::{minter, put},
     },
     node::fixture::{Fixture, node, record, record_key, settled},
-    storage::gc_epochs::slot_of,
+    storage::{Table, gc_epochs::slot_of},
 };
 
 /// Takes the `Fetch` requests that the node has sent, except those that only measure the latency of
@@ -41,6 +46,33 @@ fn fetches(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
         } if *full_max != Some(0) => Some(*id),
         _ => None,
     })
+}
+
+/// The peers answer each get with the node's own record. Returns the number of gets.
+fn agree_on_gets(fixture: &mut Fixture) -> usize {
+    let mut gets = BTreeSet::new();
+    loop {
+        let fetches = fixture.take(|message| match message {
+            Message::Fetch { id, request, .. } if request.full_max != Some(0) => {
+                Some((*id, request.key.store_key()))
+            }
+            _ => None,
+        });
+        if fetches.is_empty() {
+            return gets.len();
+        }
+        for (from, (id, wanted)) in fetches {
+            let stored = fixture
+                .table(Table::Objects)
+                .into_iter()
+                .find(|(key, _)| *key == wanted);
+            let state = stored.map_or(ReplicaState::Absent, |(_, record)| {
+                ReplicaState::Present(record)
+            });
+            fixture.answer(from, fetched(id, state));
+            gets.insert(id);
+        }
+    }
 }
 
 /// Takes the writes that the node has forwarded.

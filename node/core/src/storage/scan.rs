@@ -1,10 +1,96 @@
 //! Says which part of a table a scan reads.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{cmp::Ordering, collections::BTreeMap, ops::RangeInclusive, sync::Arc};
 
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
-use crate::model::key::{BucketId, RecordKey};
+use super::gap::token_of;
+use crate::model::key::{BucketId, RecordKey, successor};
+
+/// The direction in which a range is read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScanOrder {
+    /// From the lowest key upwards.
+    Ascending,
+    /// From the highest key downwards.
+    Descending,
+}
+
+impl ScanOrder {
+    /// Compares two store keys. The one that a scan meets first is the lesser.
+    pub(crate) fn compare(self, left: &[u8], right: &[u8]) -> Ordering {
+        match self {
+            Self::Ascending => left.cmp(right),
+            Self::Descending => right.cmp(left),
+        }
+    }
+}
+
+/// A range of store keys. The default is a whole table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreRange {
+    /// The lowest key, included.
+    pub start: Bytes,
+    /// The key to stop before; empty means the end of the table.
+    pub end: Bytes,
+}
+
+impl StoreRange {
+    /// Returns a range without any key.
+    pub(crate) fn empty() -> Self {
+        Self {
+            start: successor(&[]),
+            end: successor(&[]),
+        }
+    }
+
+    /// Returns the range from `start` to the last record that has the token `last`.
+    pub(crate) fn through_token(start: Bytes, last: u64) -> Self {
+        let end = last
+            .checked_add(1)
+            .map(|token| RecordKey::first(token).store_key());
+        Self {
+            start,
+            end: end.unwrap_or_default(),
+        }
+    }
+
+    /// Returns the tokens that records in this range may have.
+    pub(crate) fn tokens(&self) -> RangeInclusive<u64> {
+        let last = match token_of(&self.end) {
+            _ if self.end.is_empty() => u64::MAX,
+            token if self.end <= RecordKey::first(token).store_key() => token.saturating_sub(1),
+            token => token,
+        };
+        token_of(&self.start)..=last
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.contains(&self.start)
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.start <= key && (self.end.is_empty() || self.end > key)
+    }
+
+    /// Takes `key` out of the range, with all that a scan in this order meets before it.
+    pub(crate) fn pass(&mut self, key: &Bytes, order: ScanOrder) {
+        match order {
+            ScanOrder::Ascending => self.start = successor(key).max(self.start.clone()),
+            ScanOrder::Descending => self.end_before(key.clone()),
+        }
+    }
+
+    /// Takes `key` and all higher keys out of the range.
+    pub(crate) fn end_before(&mut self, key: Bytes) {
+        if key.is_empty() {
+            *self = Self::empty();
+        } else if self.end.is_empty() || key < self.end {
+            self.end = key;
+        }
+    }
+}
 
 /// Which part of a table to scan, and how.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,9 +2,12 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::Bytes;
 use quorate_client::Context;
-use quorate_core::{message::Role, serve::listing_position};
+use quorate_core::{
+    message::Role,
+    serve::{CursorScope, cursor_position},
+};
 use quorate_redis::{
     command::{
         CommandSpec, DEL, Joined, KeyCommand, KeyspaceCommand, SMEMBERS, SetOperation, TYPE, join,
@@ -51,15 +54,6 @@ struct ScanPage {
     last: Option<Bytes>,
     /// The memory of the keys.
     _held: ByteLease,
-}
-
-/// Returns the cursor of a `KeysRequest` that starts at this ring token.
-fn cursor(token: u64) -> Bytes {
-    let mut cursor = BytesMut::with_capacity(8);
-    if token != 0 {
-        cursor.put_u64(token);
-    }
-    cursor.freeze()
 }
 
 /// Compiles a pattern. `None` if it lets all keys pass.
@@ -129,7 +123,7 @@ impl RedisSession {
         let _expected = expected.ok_or_else(|| self.frontend.no_room())?;
         let request = Request::Keys(KeysRequest {
             bucket: database.bucket.clone(),
-            cursor: cursor(from),
+            cursor: CursorScope::AnyListing.seal(&from.to_be_bytes()),
             limit,
             timeout_ms: TIMEOUT_MS,
             ..KeysRequest::default()
@@ -138,7 +132,7 @@ impl RedisSession {
         let Response::Keys(mut reply) = answer.map_err(|error| reply_of(&error))? else {
             return Err(unexpected());
         };
-        reply.cursor = reply.cursor.as_ref().map(listing_position);
+        reply.cursor = reply.cursor.as_ref().map(cursor_position);
         // A listing resumes after the cursor's key, or at the cursor's ring token if it has no key.
         let next = |cursor: &Bytes| {
             let token = u64::from_be_bytes(*cursor.first_chunk()?);

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_core::{
     effect::event::Event as NodeEvent,
-    message::{Message, ReplicaState, ring::RingMessage, sync::TreeMessage, wire},
+    message::{Message, ReplicaState, range::RangePage, sync::TreeMessage, wire},
     model::{gc_epoch::GcEpoch, versions::Clock},
     storage::{RecordKey, format},
 };
@@ -200,11 +200,8 @@ fn records(message: &Message, name: &RecordKey, least: GcEpoch) -> Vec<Bytes> {
             }
             _ => {}
         },
-        Message::Ring {
-            message: RingMessage::Page { items, .. },
-            ..
-        } => {
-            for item in items {
+        Message::RangePage { page, .. } => {
+            for item in page.iter().flat_map(RangePage::transferred) {
                 look(&item.key, &item.record, item.gc_epoch);
             }
         }

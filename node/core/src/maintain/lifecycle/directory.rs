@@ -12,7 +12,6 @@ use quorate_ring::{NodeId, NodeUuid, RingEpoch};
 use quorate_wire::QuarantineReason;
 
 use crate::{
-    message::RpcId,
     replica::Replica,
     storage::{
         Table, Ticket, Write, format,
@@ -248,7 +247,6 @@ impl Quarantine {
 /// Why a page of quarantined records is read.
 #[derive(Debug)]
 pub(crate) enum PageUse {
-    Peer(NodeId, RpcId),
     /// To count the quarantined records. Contains the number and bytes counted so far.
     Count(u64, u64),
     /// To compare the page with this node's live records; the next live record is being read.
@@ -272,7 +270,8 @@ pub(crate) struct Comparison {
 /// The reads of quarantined records in progress, and the last count of these records.
 #[derive(Debug, Default)]
 pub(crate) struct Salvage {
-    pub(super) pages: Vec<(Ticket, PageUse)>,
+    /// The scan of the count in progress.
+    pub(super) scan: Option<(Ticket, PageUse)>,
     /// The number and total bytes of quarantined records, as of the last count.
     pub(super) held: (u64, u64),
     /// True if the quarantined records have to be counted again.

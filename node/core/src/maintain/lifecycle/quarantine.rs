@@ -30,10 +30,7 @@ use crate::{
         lifecycle::directory::{Directory, NEVER, QuarantineStep, Unread},
         sync::merkle::forest::edge,
     },
-    message::{
-        Message, hint::HintMessage, maintenance::MaintenanceMessage, query::QueryMessage,
-        ring::RingMessage,
-    },
+    message::{Message, hint::HintMessage, range::RangeKind},
     model::key::successor,
     runtime::context::Cx,
     storage::{
@@ -322,24 +319,14 @@ fn rest_after(unread: &Unread, page: ScanResult<'_>, more: bool) -> Option<Unrea
 
 /// True for messages that only the local store can answer.
 pub(crate) const fn reads_the_store(message: &Message) -> bool {
+    if let Message::ReadRange { request, .. } = message {
+        return !matches!(request.kind, RangeKind::Quarantine);
+    }
     matches!(
         message,
-        Message::Scan(_)
-            | Message::Query {
-                body: QueryMessage::Ask(_),
-                ..
-            }
-            | Message::Tree { .. }
-            | Message::Ring {
-                message: RingMessage::Pull(_),
-                ..
-            }
+        Message::Tree { .. }
             | Message::Hint {
                 body: HintMessage::Ask(_),
-                ..
-            }
-            | Message::Maintenance {
-                body: MaintenanceMessage::Inspect { .. },
                 ..
             }
     )

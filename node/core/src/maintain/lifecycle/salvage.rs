@@ -1,4 +1,4 @@
-//! Lists quarantined records for operators, drops them on request, and counts them.
+//! Counts quarantined records, and drops them when an operator asks.
 //!
 //! While counting, the node deletes each quarantined record whose versions are all in its live record
 //! of the key. That covers most records that a node received after losing its data directory, but
@@ -12,9 +12,7 @@ use crate::{
     maintain::lifecycle::directory::{Comparison, Directory, PageUse},
     message::{
         Class, Message, RpcId,
-        maintenance::{
-            MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX, QuarantinedRecords,
-        },
+        maintenance::{MaintenanceMessage, QUARANTINE_BYTES_MAX, QUARANTINE_ITEMS_MAX},
     },
     model::key::successor,
     replica::Replica,
@@ -25,22 +23,7 @@ use crate::{
     },
 };
 
-/// Maximum number of quarantine pages that this node reads for other nodes at once. Its own count of
-/// the quarantined records may read one more page.
-const PAGES_MAX: usize = 8;
-
 impl Directory {
-    /// Handles a peer's request for a page of this node's quarantined records.
-    pub(crate) fn list_quarantine(
-        &mut self,
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        id: RpcId,
-        first: Bytes,
-    ) {
-        self.read_page(cx, first, PageUse::Peer(from, id));
-    }
-
     /// Handles a peer's request to delete records from this node's quarantine.
     pub(crate) fn drop_quarantined(
         &mut self,
@@ -77,14 +60,13 @@ impl Directory {
 
     /// Schedules a pass that deletes the quarantined records whose versions are all in this node's
     /// live records. Call it once the live records are complete.
-    pub(crate) fn compare_quarantined(&mut self) {
+    pub(crate) const fn compare_quarantined(&mut self) {
         let any = self.salvage.held.0 != 0 || self.is_counting();
         self.salvage.changed |= any;
     }
 
-    fn is_counting(&self) -> bool {
-        let mut pages = self.salvage.pages.iter();
-        pages.any(|(_, reader)| !matches!(reader, PageUse::Peer(..)))
+    const fn is_counting(&self) -> bool {
+        self.salvage.scan.is_some()
     }
 
     /// True if the quarantined records have changed since the last count.
@@ -103,13 +85,8 @@ impl Directory {
         }
     }
 
-    /// Starts reading a page of the quarantine. If `PAGES_MAX` are being read, drops the request;
-    /// the peer retries.
+    /// Starts reading a page of the quarantine.
     fn read_page(&mut self, cx: &mut Cx<'_>, first: Bytes, reader: PageUse) {
-        let for_others = matches!(reader, PageUse::Peer(..));
-        if for_others && self.salvage.pages.len() >= PAGES_MAX {
-            return;
-        }
         let start = first.max(Bytes::from_static(QUARANTINE_PREFIX));
         let end = Bytes::from_static(QUARANTINE_END);
         self.read_for(cx, reader, Table::Meta, start, end, QUARANTINE_ITEMS_MAX);
@@ -125,7 +102,7 @@ impl Directory {
         items_max: usize,
     ) {
         let ticket = cx.out.ticket();
-        self.salvage.pages.push((ticket, reader));
+        self.salvage.scan = Some((ticket, reader));
         cx.out.scan(
             Purpose::Salvage,
             Command::Scan {
@@ -144,11 +121,9 @@ impl Directory {
         page: Result<Vec<(Bytes, Bytes)>, Unreadable>,
         more: bool,
     ) {
-        let mut pages = self.salvage.pages.iter();
-        let Some(at) = pages.position(|(asked, _)| *asked == ticket) else {
+        let Some((_, reader)) = self.salvage.scan.take_if(|(asked, _)| *asked == ticket) else {
             return;
         };
-        let (_, reader) = self.salvage.pages.swap_remove(at);
         if let PageUse::Compare(mut comparison) = reader {
             comparison.take(page.ok().and_then(|mut page| page.pop()));
             self.compare(cx, comparison);
@@ -159,11 +134,6 @@ impl Directory {
         let next = records.last().filter(|_| more);
         let next = next.map_or_else(Bytes::new, |(key, _)| successor(key));
         match reader {
-            PageUse::Peer(to, id) => {
-                let body = MaintenanceMessage::QuarantinePage(QuarantinedRecords { records, next });
-                cx.out
-                    .send(to, Class::Bulk, Message::Maintenance { id, body });
-            }
             PageUse::Count(count, bytes) if cx.replica.counts() => {
                 records.reverse();
                 self.compare(

@@ -12,10 +12,9 @@ use crate::{
         AnnounceAnswer, Message, RpcId, Verdict,
         fetch::Fetch,
         gc::{GcMessage, GcReadiness},
-        ring::{Item, RingMessage},
+        ring::RingMessage,
     },
-    model::gc_epoch::GcEpoch,
-    node::fixture::{Fixture, OWN, node},
+    node::fixture::{Fixture, OWN, node, ranges::row},
     storage::identity::{state::Lifecycle, table::DirectoryVerdict},
 };
 
@@ -274,11 +273,7 @@ fn a_lost_directory_is_refilled_before_it_counts() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key(true);
     let record_key = fixture.record_key(&key);
-    let item = Item {
-        key: record_key,
-        record: fixture.record(&key, "kept"),
-        gc_epoch: GcEpoch::new(u64::MAX),
-    };
+    let item = row(&record_key, fixture.record(&key, "kept"));
     fixture.adopt(&naming(&fixture.config(), NodeUuid::new(99)));
     let suspending = fixture.config().suspending(&[node(1)], "lost".to_owned());
     fixture.adopt(&suspending);

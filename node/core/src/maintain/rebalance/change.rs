@@ -53,7 +53,6 @@ pub(crate) struct RingChange {
     pub(super) fenced: BTreeMap<(NodeId, RpcId), u32>,
     /// This node's messages that peers refused because they have a newer cluster configuration.
     pub(super) refused: Vec<(NodeId, RpcId)>,
-    pub(crate) serving: BTreeMap<crate::storage::Ticket, Serving>,
     pub(crate) transfers: TransferQueue,
     /// `None` if this node is known to hold no records of other owners.
     pub(super) cleanup: Option<Cleanup>,
@@ -109,7 +108,6 @@ impl RingChange {
             stash: VecDeque::new(),
             fenced: BTreeMap::new(),
             refused: Vec::new(),
-            serving: BTreeMap::new(),
             transfers: TransferQueue::resume(config, me, identity.uuid, stored.pulled.as_deref()),
             cleanup: (!is_clean).then(Cleanup::new),
             reported_clean: is_clean,
@@ -160,19 +158,6 @@ impl RingChange {
     pub(crate) fn stashed(&self) -> (usize, usize) {
         (self.stash.len(), STASH_MAX)
     }
-}
-
-#[derive(Debug)]
-pub(crate) struct Serving {
-    pub(crate) to: NodeId,
-    pub(crate) id: RpcId,
-    pub(crate) after: bytes::Bytes,
-    /// The slots that the requested token range overlaps.
-    pub(crate) slots: std::ops::RangeInclusive<u8>,
-    /// Hashes of records that the new owner already holds.
-    pub(crate) held: BTreeSet<u64>,
-    /// This node's GC epochs when the page was requested.
-    pub(crate) gc_epochs: crate::storage::gc_epochs::GcEpochs,
 }
 
 /// A configuration that this node proposes.

@@ -28,13 +28,12 @@ use crate::{
         },
     },
     message::{
-        Message, RpcId, ScanRequest,
-        feed::{FeedMessage, LogRequest},
+        Message, RpcId,
         fetch::Fetch,
         handoff::Handoff,
         hint::HintMessage,
-        query::{QueryMessage, RowSource, RowsRequest},
-        ring::{Confirm, PullRequest, RingMessage},
+        range::EpochFence,
+        ring::{Confirm, RingMessage},
         strong::StrongRequest,
     },
     runtime::{context::Cx, operation::Operations},
@@ -73,8 +72,7 @@ impl RingChange {
             RingMessage::Want => cx.send_config(from),
             RingMessage::Beat(progress) => self.beaten(cx, operations, directory, from, progress),
             RingMessage::Staged(bytes) => self.take_staged(cx, from, id, &bytes),
-            RingMessage::Pull(request) => self.serve_pull(cx, from, id, request),
-            RingMessage::Page { .. } | RingMessage::StagedIs(_) | RingMessage::Confirmed => {
+            RingMessage::StagedIs(_) | RingMessage::Confirmed => {
                 operations.reply(cx, from, id, Message::Ring { id, message });
             }
         }
@@ -83,7 +81,7 @@ impl RingChange {
     /// True if this node may handle a peer's message under its current configuration. Otherwise
     /// postpones the message if its epoch is newer, and refuses it if it is older.
     pub(crate) fn admits(&mut self, cx: &mut Cx<'_>, from: NodeId, message: &Message) -> bool {
-        let (id, epoch, token) = match message {
+        let (id, epoch, fence) = match message {
             Message::Replicate { id, epoch, key, .. }
             | Message::Fetch {
                 id,
@@ -103,23 +101,10 @@ impl RingChange {
                 id,
                 epoch,
                 request: Handoff { key, .. },
-            } => (*id, *epoch, Some(key.token)),
-            Message::Query {
-                id,
-                body: QueryMessage::Ask(RowsRequest { epoch, source, .. }),
-            } => match source {
-                RowSource::Items(collection) => (*id, *epoch, Some(collection.token)),
-                RowSource::Index(_) => (*id, *epoch, None),
-            },
-            Message::Scan(ScanRequest { id, epoch, .. })
-            | Message::Feed {
-                id,
-                body: FeedMessage::Ask(LogRequest { epoch, .. }),
+            } => (*id, *epoch, EpochFence::Token(key.token)),
+            Message::ReadRange { id, epoch, request } if request.fence != EpochFence::Off => {
+                (*id, *epoch, request.fence)
             }
-            | Message::Ring {
-                id,
-                message: RingMessage::Pull(PullRequest { epoch, .. }),
-            } => (*id, *epoch, None),
             Message::Ring {
                 message: RingMessage::Prepare { epoch, .. } | RingMessage::Propose { epoch, .. },
                 ..
@@ -146,9 +131,12 @@ impl RingChange {
             | Message::Receipt { .. }
             | Message::BaseMissing { .. }
             | Message::Fetched { .. }
-            | Message::Scanned { .. }
-            | Message::Query { .. }
-            | Message::Feed { .. }
+            | Message::ReadRange { .. }
+            | Message::RangePage { .. }
+            | Message::StaleEntries { .. }
+            | Message::Watch { .. }
+            | Message::Watching { .. }
+            | Message::Notify { .. }
             | Message::Status { .. }
             | Message::StatusReport { .. }
             | Message::Ring { .. }
@@ -181,11 +169,8 @@ impl RingChange {
                 ..
             }
         );
-        let good = match token {
-            _ if is_fallback && !takes_part(config, cx.cluster.me) => false,
-            Some(token) => config.admits(epoch, Token::new(token)),
-            None => config.epoch == epoch,
-        };
+        let good =
+            fence.admits(config, epoch) && (!is_fallback || takes_part(config, cx.cluster.me));
         if !good {
             cx.refuse_stale(from, id);
         }
@@ -294,7 +279,6 @@ impl RingChange {
         self.accepted_since = None;
         self.acceptor = Some(Acceptor::new(config.epoch.get() + 1));
         self.founders_since = None;
-        self.serving.clear();
         if self.staged.base() < config.epoch {
             let staged = std::mem::replace(&mut self.staged, Staged::new(config.epoch));
             // Keep the operator's staged ring changes if the ring itself is unchanged, or if they

@@ -4,6 +4,5 @@
 //! for n = 3 may not share it for n = 2.
 
 pub(crate) mod forest;
-pub(crate) mod hash;
 pub(crate) mod leaf_set;
 pub(crate) mod leaves;

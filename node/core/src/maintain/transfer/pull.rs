@@ -12,11 +12,14 @@
 //! The new owner also adopts the GC epochs of the source. They are all that is left of
 //! collected keys: the versions of a strong key that is created again begin above them.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_gossip::Instant;
-use quorate_ring::{NodeId, Token};
+use quorate_ring::Token;
 
 use super::plan::{Reason, Transfer};
 use crate::{
@@ -25,20 +28,25 @@ use crate::{
         notice::{InternalEvent, Notice},
         outbox::Purpose,
     },
-    maintain::sync::merkle::hash::Hasher,
     message::{
         Class, Message, RpcId,
         gc::GcMessage,
-        ring::{Item, PullRequest, RingMessage},
+        range::{
+            PageAnnex, RangeKind, RangePage, ReadRange, TRANSFER_PAGE_BYTES, TransferredRecord,
+        },
     },
     model::gc_epoch::GcEpoch,
-    replica::{Caller, Done, Job, Merge, OpHandle, Refusal},
+    replica::{Caller, Done, Job, Merge, OpHandle, Refusal, hash::Hasher},
     runtime::{
         context::Cx,
+        gather::Gather,
         governor::{SHARE_ALL, Work},
-        operation::{Flow, Input, Operation, Reply, ReplyBody, Slots, Tags},
+        operation::{Flow, Input, Operation, Slots, Tags},
     },
-    storage::{Bounds, Command, RecordKey, Table, Ticket, format},
+    storage::{
+        Bounds, Command, RecordKey, Table, Ticket, format,
+        scan::{ScanOrder, StoreRange},
+    },
 };
 
 /// The pause after a transferred page grows with the time that the page took. At most this much of that
@@ -48,8 +56,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 const MERGES_MAX: usize = 8;
 /// Maximum number of records in a page.
 const PAGE_ITEMS: usize = 256;
-/// A page ends with the record that reaches this size, in bytes.
-const PAGE_BYTES: usize = 256 << 10;
 
 /// Number of concurrent transfers if network latency is negligible.
 const PULLS_NEAR: usize = 4;
@@ -76,8 +82,8 @@ enum PullStep {
     Comparing,
     /// This node waits for the page that it has requested from the source.
     Asking,
-    /// A page is being merged. Contains the start of the next page.
-    Merging(Bytes),
+    /// A page is being merged. Contains its stop, unless it is the last page.
+    Merging(Option<Bytes>),
     /// This node pauses before it requests the next page.
     Paused,
     /// All pages are merged. The transfer ends after a pause, which delays the next transfer.
@@ -91,14 +97,14 @@ pub(crate) struct PullOp {
     handle: OpHandle,
     reason: Reason,
     range: Transfer,
-    after: Bytes,
+    /// The part of the range that is not merged yet.
+    left: StoreRange,
+    source: Gather<ReadRange, ()>,
     step: PullStep,
-    /// Hashes of the records that this node already holds in the page's range.
-    held: Vec<u64>,
     /// Records of the page that are not being merged yet.
-    items: VecDeque<Item>,
-    /// The source's GC epochs.
-    gc_epochs: Vec<(u8, GcEpoch)>,
+    items: VecDeque<TransferredRecord>,
+    /// The source's GC epochs by slot, from all pages.
+    gc_epochs: BTreeMap<u8, GcEpoch>,
     outstanding: usize,
     refused: bool,
     /// How many records are merged at once. It halves after a refused page: with a limit of the replica below
@@ -124,11 +130,11 @@ impl PullOp {
             handle,
             reason,
             range,
-            after: Bytes::new(),
+            left: StoreRange::through_token(RecordKey::first(range.first).store_key(), range.last),
+            source: Gather::new(handle),
             step: PullStep::Comparing,
-            held: Vec::new(),
             items: VecDeque::new(),
-            gc_epochs: Vec::new(),
+            gc_epochs: BTreeMap::new(),
             outstanding: 0,
             refused: false,
             window: MERGES_MAX,
@@ -146,35 +152,30 @@ impl PullOp {
     fn compare(&mut self, cx: &mut Cx<'_>) {
         if cx.replica.is_removing() {
             // The cleanup of an earlier ring change may delete a record after the scan has seen it.
-            self.held.clear();
-            return self.ask(cx);
+            return self.ask(cx, BTreeSet::new());
         }
-        let Transfer { first, last, .. } = self.range;
-        scan(
+        let StoreRange { start, end } = self.left.clone();
+        scan_page(
             cx,
             Purpose::Comparison(self.handle),
-            first,
-            last,
-            &self.after,
+            Table::Objects,
+            start,
+            end,
         );
         self.step = PullStep::Comparing;
         self.again = cx.now.mono + cx.limits.timeout_max;
     }
 
-    fn ask(&mut self, cx: &mut Cx<'_>) {
-        let message = RingMessage::Pull(PullRequest {
-            epoch: cx.cluster.ring.epoch(),
-            first: self.range.first,
-            last: self.range.last,
-            after: self.after.clone(),
-            held: self.held.clone(),
-        });
-        let id = RpcId(self.handle.0);
-        cx.out.send(
-            self.range.source,
-            Class::Bulk,
-            Message::Ring { id, message },
-        );
+    /// Asks for the next page, without the records that have these hashes.
+    fn ask(&mut self, cx: &mut Cx<'_>, held: BTreeSet<u64>) {
+        self.empty = held.is_empty();
+        let request = ReadRange::new(RangeKind::Transfer { held }, self.left.clone(), PAGE_ITEMS);
+        self.source.restart();
+        self.source.ask(cx, self.range.source, request);
+        self.await_page(cx);
+    }
+
+    fn await_page(&mut self, cx: &Cx<'_>) {
         self.step = PullStep::Asking;
         self.sent = cx.now.mono;
         self.again = cx.now.mono + cx.limits.replica_limit_max * 2;
@@ -190,7 +191,7 @@ impl PullOp {
         }
     }
 
-    fn merge(&mut self, cx: &mut Cx<'_>, item: Item) {
+    fn merge(&mut self, cx: &mut Cx<'_>, item: TransferredRecord) {
         let cluster = cx.cluster;
         let token = Token::new(item.key.token);
         let placement = cluster.catalogue.placement(item.key.bucket);
@@ -217,7 +218,7 @@ impl PullOp {
     }
 
     fn check(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let PullStep::Merging(next) = &self.step else {
+        let PullStep::Merging(stop) = &self.step else {
             return self.wait();
         };
         if self.outstanding > 0 {
@@ -228,7 +229,7 @@ impl PullOp {
             self.pause(cx, PAUSE_MAX * 5);
             return self.wait();
         }
-        let next = next.clone();
+        let stop = stop.clone();
         let travel = cx.cluster.gossip.round_trip(self.range.source);
         let took = cx.now.mono.since(self.sent).saturating_sub(travel);
         let pause = if self.empty {
@@ -240,8 +241,8 @@ impl PullOp {
                 .pause_with(Work::Transfer, took.min(PAUSE_MAX), share);
             pause.saturating_sub(travel)
         };
-        if !next.is_empty() {
-            self.after = next;
+        if let Some(stop) = stop {
+            self.left.pass(&stop, ScanOrder::Ascending);
             self.pause(cx, pause);
             return self.wait();
         }
@@ -256,7 +257,7 @@ impl PullOp {
     /// Ends the transfer, once this node has stored the source's GC epochs.
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
         if self.is_behind(cx) {
-            for &(slot, gc_epoch) in &self.gc_epochs {
+            for (&slot, &gc_epoch) in &self.gc_epochs {
                 let body = GcMessage::Behind { slot, gc_epoch };
                 cx.out.send(
                     cx.cluster.me,
@@ -304,17 +305,14 @@ impl PullOp {
                     .iter()
                     .flatten()
                     .map(|(key, record)| hasher.stored(key, record));
-                self.held = held.collect();
-                self.ask(cx);
+                self.ask(cx, held.collect());
                 return self.wait();
             }
             Notice::Local(_)
             | Notice::Read(_)
             | Notice::Repaired(_)
             | Notice::MissingBase(_)
-            | Notice::Rows(..)
-            | Notice::Feed(..)
-            | Notice::Due
+            | Notice::Permit
             | Notice::Answered(..)
             | Notice::Page(_) => {
                 return self.wait();
@@ -325,41 +323,24 @@ impl PullOp {
         self.check(cx)
     }
 
-    fn on_ring(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RingMessage) -> Flow {
-        let RingMessage::Page {
-            after,
-            items,
-            next,
-            error,
-            share,
-            gc_epochs,
-        } = answer
-        else {
+    fn take_page(&mut self, cx: &mut Cx<'_>, page: RangePage) -> Flow {
+        let items = page.transferred();
+        let Some(PageAnnex::Transfer { gc_epochs, share }) = page.annex else {
             return self.wait();
         };
-        if from != self.range.source || after != self.after || self.step != PullStep::Asking {
-            return self.wait();
-        }
-        if error.is_some() {
-            self.pause(cx, PAUSE_MAX * 5);
-            return self.wait();
-        }
+        self.source.record(self.range.source, ());
         // A source in another site may have read a full page, and left all of it out.
-        let is_last = next.is_empty();
-        self.step = PullStep::Merging(next);
+        self.empty &= items.is_empty() && page.stop.is_none();
+        self.step = PullStep::Merging(page.stop);
         self.refused = false;
         self.lent = share;
         self.again = cx.now.mono + cx.limits.timeout_max;
-        let mut bytes = 0;
-        for item in &items {
-            bytes += item.record.len() as u64;
-        }
-        self.empty = items.is_empty() && self.held.is_empty() && is_last;
+        let bytes = items.iter().map(|item| item.record.len() as u64).sum();
         if items.len() > MERGES_MAX {
             cx.out.event(Event::Reached(Mark::PageMergedInParts));
         }
         self.items = items.into();
-        self.gc_epochs = gc_epochs;
+        self.gc_epochs.extend(gc_epochs);
         cx.out.emit(InternalEvent::Received(bytes));
         self.merge_some(cx);
         self.check(cx)
@@ -369,7 +350,10 @@ impl PullOp {
         if self.again <= cx.now.mono {
             match self.step {
                 PullStep::Ending | PullStep::Adopting => return self.end(cx),
-                PullStep::Asking => self.ask(cx),
+                PullStep::Asking => {
+                    self.source.resend(cx);
+                    self.await_page(cx);
+                }
                 PullStep::Comparing | PullStep::Paused => self.compare(cx),
                 PullStep::Merging(_) => {}
             }
@@ -381,16 +365,20 @@ impl PullOp {
 impl Operation for PullOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(Reply {
-                from,
-                body: ReplyBody::Message(Message::Ring { message, .. }),
-                ..
-            }) => self.on_ring(cx, from, message),
+            Input::Reply(reply) => match self.source.accept(cx, reply) {
+                Some((_, Ok(page))) => self.take_page(cx, page),
+                Some((source, Err(_))) => {
+                    self.source.record(source, ());
+                    self.pause(cx, PAUSE_MAX * 5);
+                    self.wait()
+                }
+                None => self.wait(),
+            },
             Input::Notice(notice) => self.notice(cx, notice),
             Input::Timeout => self.timeout(cx),
             Input::Refresh => self.refresh(cx),
             // The queue cancels a transfer when the cluster configuration changes.
-            Input::Reply(_) | Input::Cancel | Input::Replan => self.wait(),
+            Input::Cancel | Input::Replan => self.wait(),
         }
     }
 
@@ -406,26 +394,6 @@ impl Operation for PullOp {
     }
 }
 
-/// Reads a page of this node's records in a range of tokens. `after` is where the previous page
-/// ended; empty for the first page.
-pub(crate) fn scan(
-    cx: &mut Cx<'_>,
-    purpose: Purpose,
-    first: u64,
-    last: u64,
-    after: &Bytes,
-) -> Ticket {
-    let start = if after.is_empty() {
-        RecordKey::first(first).store_key()
-    } else {
-        after.clone()
-    };
-    let end = last
-        .checked_add(1)
-        .map_or_else(Bytes::new, |end| RecordKey::first(end).store_key());
-    scan_page(cx, purpose, Table::Objects, start, end)
-}
-
 /// Starts a store scan for one page of a table between two store keys.
 pub(crate) fn scan_page(
     cx: &mut Cx<'_>,
@@ -438,7 +406,7 @@ pub(crate) fn scan_page(
     let command = Command::Scan {
         ticket,
         table,
-        bounds: Bounds::new(start, end, PAGE_ITEMS, PAGE_BYTES),
+        bounds: Bounds::new(start, end, PAGE_ITEMS, TRANSFER_PAGE_BYTES),
     };
     cx.out.scan(purpose, command);
     ticket

@@ -16,11 +16,9 @@ use crate::{
         gc::*,
         handoff::*,
         hint::*,
-        maintenance::{
-            AskCompaction, AskScrub, Discard, Drain, ListQuarantine, QuarantinedRecords, *,
-        },
+        maintenance::{AskCompaction, AskScrub, Discard, Drain, *},
         paxos::{Ballot, Vote},
-        query::*,
+        range::*,
         ring::*,
         strong::*,
         sync::*,
@@ -41,6 +39,7 @@ use crate::{
             Incarnations,
             table::{Announcement, DirectoryVerdict, KnownIncarnation},
         },
+        scan::{ScanOrder, StoreRange},
         trie::Prefix,
     },
 };
@@ -79,6 +78,8 @@ pub(super) fn samples() -> Vec<Message> {
         strong(),
         savings().to_vec(),
         data(),
+        range_reads(),
+        range_pages(),
         vec![Message::Redis {
             note: Bytes::from_static(b"note"),
         }],
@@ -92,38 +93,115 @@ pub(super) fn samples() -> Vec<Message> {
     .concat()
 }
 
-/// The messages of queries, of walks over wide leaves, and of folds.
-fn data() -> Vec<Message> {
-    let step = 2;
-    let epoch = RingEpoch::FIRST;
-    let ask = |source| {
-        QueryMessage::Ask(RowsRequest {
-            step,
-            epoch,
-            source,
-            start: KEY,
-            end: VALUE,
-            reverse: true,
-            limit: 9,
-            values: true,
-        })
+fn range_reads() -> Vec<Message> {
+    let bucket = BucketId(1);
+    let interest = Interest {
+        bucket,
+        first: 2,
+        last: 3,
     };
+    let kinds = [
+        RangeKind::Keys {
+            bucket,
+            prefix: KEY,
+        },
+        RangeKind::Items {
+            collection: record_key(),
+            values: true,
+        },
+        RangeKind::Index(7),
+        RangeKind::Changes(LogRequest {
+            interest,
+            after: Some(LogPosition(4, 5)),
+            watches: true,
+        }),
+        RangeKind::Inspection,
+        RangeKind::Transfer {
+            held: [1, u64::MAX].into(),
+        },
+        RangeKind::Quarantine,
+    ];
+    let mut reads = kinds.map(|kind| {
+        ReadRange::new(
+            kind,
+            StoreRange {
+                start: KEY,
+                end: VALUE,
+            },
+            9,
+        )
+    });
+    reads[1].order = ScanOrder::Descending;
+    reads[1].fence = EpochFence::Token(8);
+    reads[4].fence = EpochFence::Off;
+    let reads = reads.map(|read| Message::ReadRange {
+        id: ID,
+        epoch: RingEpoch::FIRST,
+        request: Box::new(read),
+    });
+    let watch = |request| Message::Watch { id: ID, request };
+    let others = [
+        watch(WatchRequest::Begin(interest)),
+        watch(WatchRequest::Renew(interest)),
+        Message::Watching { id: ID },
+        Message::Notify { id: ID },
+        Message::StaleEntries { entries: vec![KEY] },
+    ];
+    reads.into_iter().chain(others).collect()
+}
+
+fn range_pages() -> Vec<Message> {
     let row = Row {
-        place: KEY,
+        key: KEY,
+        record: RECORD,
         digest: Some(5),
         is_deleted: true,
-        record: RECORD,
+        is_suspect: true,
     };
-    let rows = |rows, end| QueryMessage::Rows(RowsAnswer { step, rows, end });
-    let queries = [
-        ask(RowSource::Items(record_key())),
-        ask(RowSource::Index(7)),
-        rows(vec![row, Row::default()], RowsEnd::Stopped),
-        rows(Vec::new(), RowsEnd::Over),
-        rows(Vec::new(), RowsEnd::Building),
-        rows(Vec::new(), RowsEnd::Refused("why".to_owned())),
-        QueryMessage::Stale { entries: vec![KEY] },
+    let page = |annex| {
+        Ok(RangePage {
+            rows: vec![row.clone(), Row::default()],
+            stop: Some(KEY),
+            annex: Some(annex),
+        })
+    };
+    let position = LogPosition(4, 5);
+    let pages = [
+        Ok(RangePage::default()),
+        page(PageAnnex::Log(LogPage {
+            directory: 7,
+            entries: vec![(position, LoggedName(record_key(), 6))],
+            reached: position,
+            is_head: true,
+        })),
+        page(PageAnnex::Inspection {
+            bytes: 10,
+            unlisted: Some(StoreRange::default()),
+        }),
+        page(PageAnnex::Transfer {
+            gc_epochs: vec![(3, GcEpoch::new(9))],
+            share: 500,
+        }),
+        Err(PageRefusal::Busy),
+        Err(PageRefusal::Incomplete),
+        Err(PageRefusal::Gap),
+        Err(PageRefusal::NotVoting),
+        Err(PageRefusal::IndexBuilding),
+        Err(PageRefusal::NoLog),
+        Err(PageRefusal::LogTrimmed),
+        Err(PageRefusal::Unreadable("why".to_owned())),
     ];
+    pages
+        .map(|page| Message::RangePage {
+            id: ID,
+            page: Box::new(page),
+        })
+        .to_vec()
+}
+
+/// The messages of walks over wide leaves, and of folds.
+fn data() -> Vec<Message> {
+    let epoch = RingEpoch::FIRST;
     let walks = [
         TreeMessage::AskChunks {
             placement: Placement::new(3),
@@ -149,49 +227,11 @@ fn data() -> Vec<Message> {
         candidates,
         again: true,
     };
-    let queries = queries
-        .into_iter()
-        .map(|body| Message::Query { id: ID, body });
     let walks = walks.map(|body| Message::Tree { id: ID, body });
-    queries
-        .chain(walks)
+    walks
+        .into_iter()
         .chain([Message::Gc { id: ID, body }])
-        .chain(feeds())
         .collect()
-}
-
-fn feeds() -> [Message; 7] {
-    let interest = Interest {
-        bucket: BucketId(1),
-        first: 2,
-        last: 3,
-    };
-    let position = LogPosition(4, 5);
-    let name = LoggedName(record_key(), 6);
-    let bodies = [
-        FeedMessage::Watch(interest),
-        FeedMessage::Watching,
-        FeedMessage::Notify,
-        FeedMessage::Ask(LogRequest {
-            epoch: RingEpoch::FIRST,
-            interest,
-            after: Some(position),
-            listing: Some(KEY),
-            limit: 9,
-            watches: true,
-        }),
-        FeedMessage::Log(LogAnswer {
-            directory: 7,
-            entries: vec![(position, name.clone())],
-            reached: position,
-            is_head: true,
-            listed: vec![name],
-            listing: None,
-        }),
-        FeedMessage::Gone,
-        FeedMessage::Renew(interest),
-    ];
-    bodies.map(|body| Message::Feed { id: ID, body })
 }
 
 fn key(token: u64) -> RecordKey {
@@ -355,31 +395,6 @@ fn rare() -> Vec<Message> {
             id: ID,
             response: Response::Error(error),
         },
-        Message::Scan(ScanRequest {
-            id: ID,
-            epoch: RingEpoch::new(0),
-            bucket: BucketId(1),
-            first: 0,
-            last: u64::MAX,
-            after: Some(key(9)),
-            prefix: Bytes::from_static(b"k"),
-            limit: 100,
-        }),
-        Message::Scanned {
-            id: ID,
-            items: vec![ScannedKey {
-                key: key(9),
-                record: RECORD,
-            }],
-            end: Some(key(9)),
-            error: None,
-        },
-        Message::Scanned {
-            id: ID,
-            items: Vec::new(),
-            end: None,
-            error: Some("unreadable".to_owned()),
-        },
         Message::Members {
             members: Bytes::from_static(b"members"),
         },
@@ -451,17 +466,6 @@ fn greetings() -> Vec<Message> {
             counts: true,
         }),
     ]
-}
-
-const fn empty_page(error: Option<String>, gc_epochs: Vec<(u8, GcEpoch)>) -> RingMessage {
-    RingMessage::Page {
-        after: Bytes::new(),
-        items: Vec::new(),
-        next: Bytes::new(),
-        error,
-        share: 0,
-        gc_epochs,
-    }
 }
 
 pub(super) fn record_key() -> RecordKey {
@@ -591,15 +595,6 @@ fn hint() -> Vec<Message> {
 }
 
 fn maintenance() -> Vec<Message> {
-    let seen = |hash, suspect| Seen {
-        record_key: RecordKey {
-            token: u64::MAX,
-            bucket: BucketId(1),
-            key: Bytes::from_static(b"key"),
-        },
-        hash,
-        suspect,
-    };
     let progress = ScrubProgress {
         wished: 2,
         fulfilled: 1,
@@ -614,27 +609,8 @@ fn maintenance() -> Vec<Message> {
     let bodies = [
         MaintenanceMessage::Scrub(AskScrub { begin: true }),
         MaintenanceMessage::Scrubbing(progress),
-        MaintenanceMessage::Inspect {
-            first: Bytes::from_static(b"f"),
-            end: Bytes::new(),
-            look: 2,
-        },
-        MaintenanceMessage::Inspected {
-            look: 2,
-            records: vec![seen(Some(9), false), seen(None, false), seen(Some(0), true)],
-            bytes: 10,
-            next: Bytes::from_static(b"n"),
-            blind_until: Bytes::from_static(b"b"),
-        },
         MaintenanceMessage::Drain(Drain { on: true }),
         MaintenanceMessage::Drained { on: false },
-        MaintenanceMessage::ListQuarantine(ListQuarantine {
-            first: Bytes::from_static(b"f"),
-        }),
-        MaintenanceMessage::QuarantinePage(QuarantinedRecords {
-            records: vec![(Bytes::from_static(b"k"), Bytes::from_static(b"v"))],
-            next: Bytes::from_static(b"n"),
-        }),
         MaintenanceMessage::Discard(Discard {
             keys: vec![Bytes::from_static(b"k"), Bytes::from_static(b"l")],
         }),
@@ -681,11 +657,6 @@ fn ring() -> Vec<Message> {
         clean: true,
         draining: false,
     };
-    let item = |gc_epoch| Item {
-        key: RecordKey::new(u64::MAX, BucketId(1), "key".into()),
-        record: Bytes::from_static(b"\x00record"),
-        gc_epoch,
-    };
     let messages = [
         RingMessage::Prepare {
             epoch,
@@ -708,37 +679,6 @@ fn ring() -> Vec<Message> {
         RingMessage::Beat(progress),
         RingMessage::Staged(VALUE),
         RingMessage::StagedIs(9),
-        RingMessage::Pull(PullRequest {
-            epoch,
-            first: 1,
-            last: u64::MAX,
-            after: VALUE,
-            held: Vec::new(),
-        }),
-        RingMessage::Pull(PullRequest {
-            epoch,
-            first: 0,
-            last: 1,
-            after: Bytes::new(),
-            held: Vec::new(),
-        }),
-        RingMessage::Page {
-            after: VALUE,
-            items: vec![item(GcEpoch::ZERO), item(GcEpoch::new(9))],
-            next: Bytes::from_static(b"next"),
-            error: None,
-            share: 500,
-            gc_epochs: Vec::new(),
-        },
-        empty_page(Some("no".to_owned()), Vec::new()),
-        RingMessage::Pull(PullRequest {
-            epoch,
-            first: 0,
-            last: 1,
-            after: Bytes::new(),
-            held: vec![1, u64::MAX],
-        }),
-        empty_page(None, vec![(3, GcEpoch::new(9))]),
     ];
     let id = ID;
     messages

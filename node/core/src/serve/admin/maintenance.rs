@@ -19,9 +19,7 @@ use crate::{
     cluster::hybrid_clock::no_time,
     message::{
         call::{Call, CountHints},
-        maintenance::{
-            AskCompaction, AskScrub, Discard, Drain, ListQuarantine, QUARANTINE_ITEMS_MAX,
-        },
+        maintenance::{AskCompaction, AskScrub, Discard, Drain, QUARANTINE_ITEMS_MAX},
         sync::AskRoots,
     },
     runtime::{
@@ -73,9 +71,7 @@ pub(crate) fn begin(
             let node = known_node(cx, &node)?;
             // The listing shows each value's remaining time to live, which needs the cluster's time.
             cx.cluster_time_ms().ok_or_else(no_time)?;
-            let call = ListQuarantine {
-                first: after.unwrap_or_default(),
-            };
+            let call = salvage::request(after.unwrap_or_default());
             ask_one(cx, origin, node, &call, deadline, salvage::report);
         }
         MaintenanceRequest::Discard { node, ids } => {
@@ -87,13 +83,13 @@ pub(crate) fn begin(
             }
             let call = Discard { keys: ids };
             ask_one(cx, origin, node, &call, deadline, |_, count| {
-                MaintenanceReply::Discard(*count)
+                Some(MaintenanceReply::Discard(*count))
             });
         }
         MaintenanceRequest::Drain { node, on } => {
             let node = known_node(cx, &node)?;
             ask_one(cx, origin, node, &Drain { on }, soon, |_, ()| {
-                MaintenanceReply::Drain
+                Some(MaintenanceReply::Drain)
             });
         }
     }
@@ -110,21 +106,21 @@ fn known_node(cx: &Cx<'_>, name: &str) -> Result<NodeId, ErrorBody> {
     Ok(node)
 }
 
-/// Makes a call to one node. The request fails if that node does not answer.
+/// Makes a call to one node. The request fails if that node does not answer, or `report` returns `None`.
 fn ask_one<C: Call + Clone>(
     cx: &mut Cx<'_>,
     origin: Origin,
     node: NodeId,
     call: &C,
     deadline: Instant,
-    report: fn(&Cx<'_>, &C::Reply) -> MaintenanceReply,
+    report: fn(&Cx<'_>, &C::Reply) -> Option<MaintenanceReply>,
 ) {
     survey(cx, origin, [node], call, deadline, move |cx, answers| {
-        let Some(answer) = answers.answer(node) else {
+        let Some(reply) = answers.answer(node).and_then(|answer| report(cx, answer)) else {
             let message = format!("{} does not answer; ask again", cx.cluster.name(node));
             return Response::Error(ErrorBody::new(ErrorCode::Unavailable, message));
         };
-        Response::Maintenance(report(cx, answer))
+        Response::Maintenance(reply)
     });
 }
 

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use quorate_ring::{MEMBERS_MAX, NodeId, NodeUuid, Partition, Phase, RingEpoch, Voter};
 use quorate_wire::{ErrorBody, ErrorCode, FeedPart, FeedRequest, decode_body};
 use serde::{Deserialize, Serialize};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
     cluster::{Cluster, buckets::Bucket},
     message::feed::Interest,
     model::quorum::Threshold,
-    serve::validate::invalid,
+    serve::{range::cursor::CursorScope, validate::invalid},
     storage::{KEY_BYTES_MAX, RecordKey, feed::LogPosition},
 };
 
@@ -32,7 +32,7 @@ pub(super) enum FeedStage {
     Current,
 }
 
-/// A consumer's place in one log.
+/// A consumer's position in one log.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Followed {
     pub(super) node: NodeId,
@@ -81,12 +81,6 @@ pub(super) fn resync(why: &str) -> ErrorBody {
     ErrorBody::new(ErrorCode::Resync, message)
 }
 
-/// Binds a cursor to the name of its bucket. A whole cursor of another cluster must not look damaged.
-fn checksum(bucket: &str, body: &[u8]) -> [u8; 8] {
-    let seed = xxh3_64(bucket.as_bytes());
-    xxh3_64_with_seed(body, seed).to_le_bytes()
-}
-
 impl FeedCursor {
     /// Returns the cursor of a request, or a new one.
     pub(super) fn of(
@@ -99,26 +93,27 @@ impl FeedCursor {
             .map(|tokens| tokens.ok_or_else(|| invalid("parts count from 1 to their number")))
             .transpose()?;
         if request.cursor.is_empty() {
-            return Ok(Self::new(
-                cluster,
-                bucket,
-                part.unwrap_or((0, u64::MAX)),
-                request.from_now,
-            ));
+            let (first, last) = part.unwrap_or((0, u64::MAX));
+            let interest = Interest {
+                bucket: bucket.id,
+                first,
+                last,
+            };
+            return Ok(Self::new(cluster, bucket, interest, request.from_now));
         }
-        let parts = request.cursor.split_last_chunk();
-        let body = parts.filter(|(body, sum)| checksum(&request.bucket, body) == **sum);
-        let cursor = body.and_then(|(body, _)| decode_body::<Self>(body).ok());
+        let scope = CursorScope::Feed(&request.bucket);
+        let cursor = decode_body::<Self>(&scope.open(&request.cursor)?).ok();
         let mut cursor = cursor
             .filter(Self::is_sound)
-            .ok_or_else(|| invalid("the cursor is damaged, or of another bucket"))?;
+            .ok_or_else(|| scope.invalid())?;
         if let Some((first, last)) = part {
             if !cursor.interest.covers(first) || !cursor.interest.covers(last) {
                 return Err(invalid(
                     "the cursor is of another part; a part can only be divided further",
                 ));
             }
-            (cursor.interest.first, cursor.interest.last) = (first, last);
+            cursor.interest.first = first;
+            cursor.interest.last = last;
             let start = RecordKey::first(first).store_key();
             for listing in cursor
                 .logs
@@ -149,13 +144,9 @@ impl FeedCursor {
     }
 
     /// Returns a cursor that takes the head of every log, and lists each node's records unless `from_now`.
-    fn new(cluster: &Cluster, bucket: &Bucket, (first, last): (u64, u64), from_now: bool) -> Self {
+    fn new(cluster: &Cluster, bucket: &Bucket, interest: Interest, from_now: bool) -> Self {
         let mut cursor = Self {
-            interest: Interest {
-                bucket: bucket.id,
-                first,
-                last,
-            },
+            interest,
             incarnation: cluster.catalogue.incarnation(),
             forced_in: cluster.catalogue.forced_in(),
             starts: bucket.info.feed_starts,
@@ -174,10 +165,8 @@ impl FeedCursor {
         };
         cursor.follow_members(cluster);
         for log in &mut cursor.logs {
-            (log.after, log.listing) = (
-                None,
-                (!from_now).then(|| RecordKey::first(first).store_key()),
-            );
+            log.after = None;
+            log.listing = (!from_now).then(|| RecordKey::first(interest.first).store_key());
         }
         cursor
     }
@@ -187,7 +176,8 @@ impl FeedCursor {
     pub(super) fn begun(&mut self) {
         let is_covered = self.starts == 0 || self.stage != FeedStage::Snapshot;
         for log in self.logs.iter_mut().filter(|log| log.after.is_none()) {
-            (log.after, log.listing) = (is_covered.then(LogPosition::default), None);
+            log.after = is_covered.then(LogPosition::default);
+            log.listing = None;
         }
     }
 
@@ -236,6 +226,10 @@ impl FeedCursor {
         // Also in the same epoch: a forged cursor that lacks a member's log would never become current.
         self.follow_members(cluster);
         Ok(())
+    }
+
+    pub(super) fn log_of(&self, node: NodeId) -> Option<&Followed> {
+        self.logs.iter().find(|log| log.node == node)
     }
 
     /// Returns the members whose logs the cursor follows.
@@ -293,9 +287,8 @@ impl FeedCursor {
         self.digests.extend(digests);
         self.digests
             .drain(..self.digests.len().saturating_sub(DIGESTS_KEPT));
-        let mut bytes = rmp_serde::to_vec(self).expect("writing to memory cannot fail");
-        bytes.extend(checksum(bucket, &bytes));
-        bytes.into()
+        let position = rmp_serde::to_vec(self).expect("writing to memory cannot fail");
+        CursorScope::Feed(bucket).seal(&position)
     }
 }
 

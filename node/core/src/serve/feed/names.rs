@@ -6,10 +6,37 @@ use quorate_ring::NodeId;
 
 use super::cursor::Followed;
 use crate::{
-    message::feed::LogAnswer,
-    model::quorum::Nodes,
-    storage::{RecordKey, feed::LoggedName},
+    message::{
+        feed::LogPage,
+        range::{PageAnnex, RangePage, ReadRange, Row},
+    },
+    model::{key::successor, quorum::Nodes},
+    runtime::gather::Gather,
+    serve::range::merge::MergedPages,
+    storage::{RecordKey, feed::LoggedName, scan::ScanOrder},
 };
+
+/// What one member has sent in a round.
+#[derive(Debug)]
+pub(super) struct MemberNames {
+    pub(super) log: LogPage,
+    /// The next of the member's records, during a snapshot.
+    listing: RangePage,
+}
+
+impl MemberNames {
+    pub(super) fn of(mut listing: RangePage) -> Option<Self> {
+        let PageAnnex::Log(log) = listing.annex.take()? else {
+            return None;
+        };
+        Some(Self { log, listing })
+    }
+}
+
+/// A listed record counts like an entry of the log.
+fn name_of(row: &Row) -> Option<LoggedName> {
+    Some(LoggedName(RecordKey::parse(&row.key)?, row.digest?))
+}
 
 /// A record to read.
 #[derive(Debug)]
@@ -32,28 +59,28 @@ pub(super) struct Names {
 impl Names {
     /// Takes the entries of all logs and the listed records in turn, so that a short page advances each of
     /// them. The listings advance together: only what lies before the nearest stop is read.
-    pub(super) fn of(answers: &BTreeMap<NodeId, LogAnswer>, handed: &BTreeSet<u64>) -> Self {
-        let stop = answers
-            .values()
-            .filter_map(|answer| answer.listing.as_ref())
-            .min();
-        let mut listed = Vec::new();
-        let mut queues = Vec::new();
-        for (node, answer) in answers {
-            let rows = answer
-                .listed
-                .iter()
-                .take_while(|name| stop.is_none_or(|stop| name.0.store_key() < stop));
-            listed.extend(rows.map(|name| (*node, name)));
-            let logged = answer.entries.iter().map(|(_, name)| (*node, name));
-            queues.push(logged.collect::<Vec<_>>());
+    pub(super) fn of(members: &Gather<ReadRange, MemberNames>, delivered: &BTreeSet<u64>) -> Self {
+        let mut queues: Vec<Vec<(NodeId, LoggedName)>> = Vec::new();
+        for (node, answer) in members.answers() {
+            let entries = answer.log.entries.iter();
+            queues.push(entries.map(|(_, name)| (node, name.clone())).collect());
         }
-        listed.sort_by_key(|(_, name)| &name.0);
-        queues.push(listed);
+        let listings = members
+            .answers()
+            .map(|(node, answer)| (node, &answer.listing));
+        let listed = MergedPages::of(listings, ScanOrder::Ascending)
+            .rows
+            .into_iter();
+        queues.push(
+            listed
+                .filter_map(|(node, row)| Some((node, name_of(row)?)))
+                .collect(),
+        );
         let mut names = Self::default();
         for at in 0..queues.iter().map(Vec::len).max().unwrap_or(0) {
             let next = queues.iter().filter_map(|queue| queue.get(at));
-            for (node, LoggedName(key, _)) in next.filter(|(_, name)| !handed.contains(&name.1)) {
+            for (node, LoggedName(key, _)) in next.filter(|(_, name)| !delivered.contains(&name.1))
+            {
                 names.add(*node, key);
             }
         }
@@ -80,35 +107,33 @@ impl Names {
     pub(super) fn advance(
         &self,
         log: &mut Followed,
-        answer: &LogAnswer,
-        handed: &BTreeSet<u64>,
+        answer: &MemberNames,
+        delivered: &BTreeSet<u64>,
     ) -> bool {
         let is_passed = |LoggedName(key, digest): &LoggedName| {
             let wanted = self.positions.get(key).map(|at| &self.wanted[*at]);
-            handed.contains(digest)
+            delivered.contains(digest)
                 || wanted
                     .is_some_and(|wanted| wanted.is_read && wanted.notifiers.contains(&log.node))
         };
-        let passed = answer
-            .entries
+        let entries = &answer.log.entries;
+        let passed = entries
             .iter()
             .take_while(|(_, name)| is_passed(name))
             .count();
-        let unpassed = answer.listed.iter().find(|name| !is_passed(name));
-        let is_through = passed == answer.entries.len();
-        let last = answer.entries[..passed]
-            .last()
-            .map(|(position, _)| *position);
-        log.after = if is_through {
-            Some(answer.reached)
-        } else {
-            last.or(log.after)
+        let is_through = passed == entries.len();
+        if is_through {
+            log.after = Some(answer.log.reached);
+        } else if let Some((position, _)) = entries[..passed].last() {
+            log.after = Some(*position);
+        }
+        let mut listed = answer.listing.rows.iter().filter_map(name_of);
+        log.listing = match listed.find(|name| !is_passed(name)) {
+            Some(LoggedName(key, _)) => Some(key.store_key()),
+            None => answer.listing.stop.as_deref().map(successor),
         };
-        log.listing = unpassed
-            .map(|name| name.0.store_key())
-            .or_else(|| answer.listing.clone());
-        log.directory = Some(answer.directory);
-        let is_at_head = is_through && answer.is_head && log.listing.is_none();
+        log.directory = Some(answer.log.directory);
+        let is_at_head = is_through && answer.log.is_head && log.listing.is_none();
         log.is_drained |= is_at_head;
         is_at_head
     }

@@ -6,11 +6,7 @@
 //!
 //! A page that is stalled and has nothing for the consumer fails, so that the consumer asks another node.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Token};
@@ -20,34 +16,37 @@ use quorate_wire::{
 };
 
 use super::{
-    cursor::{FeedCursor, FeedStage, resync},
-    names::Names,
+    cursor::{FeedCursor, FeedStage, Followed, resync},
+    names::{MemberNames, Names},
+    watchers::is_notification,
 };
 use crate::{
     cluster::buckets::Bucket,
     effect::{event::Event, notice::Notice},
     message::{
-        Class, Message, RpcId,
-        feed::{FeedMessage, LogAnswer, LogRequest},
+        feed::LogRequest,
+        range::{PAGE_BYTES, PageRefusal, RangeKind, ReadRange},
     },
     model::quorum::Quorum,
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Tags},
+        gather::Gather,
+        operation::{Flow, Input, Operation, Reply, Tags},
         resend::Resend,
     },
     serve::{KEYS_PAGE_MAX, get, validate::invalid},
+    storage::scan::StoreRange,
 };
 
 /// The most reads that one page runs at once.
 const READS_MAX: usize = 32;
-/// A page starts no more reads once it has this many bytes, and takes none once it has four times as many.
-const PAGE_BYTES: usize = 1 << 20;
+/// A page starts no more reads at [`PAGE_BYTES`], and drops the results of running ones at this size.
+const PAGE_BYTES_MAX: usize = 4 * PAGE_BYTES;
 /// How long a round waits for the logs, and then for how long it starts reads.
 const STEP_TIME: Duration = Duration::from_secs(2);
 /// The pause after a round that could not move the cursor to the heads.
-const STALLED: Duration = Duration::from_millis(250);
+const STALL_BACKOFF: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
 enum PageStep {
@@ -68,7 +67,7 @@ enum PageStep {
 /// One page of a feed, coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct FeedOp {
-    key: OpHandle,
+    handle: OpHandle,
     origin: Origin,
     request: FeedRequest,
     bucket: Bucket,
@@ -76,14 +75,12 @@ pub(crate) struct FeedOp {
     /// True until a new consumer has the heads of the logs.
     is_first: bool,
     /// The digests of the states that the consumer has, or gets with this page.
-    handed: BTreeSet<u64>,
+    delivered: BTreeSet<u64>,
     /// The distinct majorities of the partitions that the consumer follows.
     quorums: Arc<BTreeSet<Quorum>>,
-    round: RpcId,
     round_began: Instant,
     step: PageStep,
-    resend: Resend,
-    answers: BTreeMap<NodeId, LogAnswer>,
+    members: Gather<ReadRange, MemberNames>,
     names: Names,
     /// The number of this round's first read. Answers to earlier ones are ignored.
     first_read: usize,
@@ -101,11 +98,15 @@ pub(super) fn end_of_waiting(cx: &Cx<'_>, wait_ms: u32, deadline: Instant) -> In
     cx.now.mono + wait.min(deadline.since(cx.now.mono) / 4 * 3)
 }
 
-/// Takes a permit to be awake. Without one, the operation is queued for a [`Notice::Due`], and the error is
-/// the last instant at which that leaves it time to read.
-pub(super) fn wake_up(cx: &mut Cx<'_>, key: OpHandle, deadline: Instant) -> Result<(), Instant> {
+/// Takes one of the permits that limit how many waiters read at once. Without one, the operation is queued
+/// for a [`Notice::Permit`], and the error is the last instant at which that leaves it time to read.
+pub(super) fn acquire_permit(
+    cx: &mut Cx<'_>,
+    handle: OpHandle,
+    deadline: Instant,
+) -> Result<(), Instant> {
     let now = cx.now.mono;
-    if cx.wakeups.acquire(key, now, cx.limits.awake_max) {
+    if cx.wakeups.acquire(handle, now, cx.limits.awake_max) {
         return Ok(());
     }
     Err(now + deadline.since(now) / 2)
@@ -133,7 +134,7 @@ impl FeedOp {
     /// Starts a page. Fails if the request is invalid, or its cursor can no longer be followed.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
         request: FeedRequest,
     ) -> Result<Self, ErrorBody> {
@@ -148,21 +149,19 @@ impl FeedOp {
         let deadline = cx.cluster.deadline(request.timeout_ms);
         let digests = request.digests.iter().chain(&cursor.digests).copied();
         let mut op = Self {
-            key,
+            handle,
             origin,
             // A new snapshot needs every key, whatever the consumer has seen before.
-            handed: digests.filter(|digest| !is_first && *digest != 0).collect(),
+            delivered: digests.filter(|digest| !is_first && *digest != 0).collect(),
             until: end_of_waiting(cx, request.wait_ms.min(WAIT_MS_MAX), deadline),
             request,
             bucket,
             cursor,
             is_first,
             quorums: Arc::default(),
-            round: key.rpc(),
             round_began: cx.now.mono,
             step: PageStep::Paused(deadline),
-            resend: Resend::new(cx.limits.replica_limit_min),
-            answers: BTreeMap::new(),
+            members: Gather::new(handle),
             names: Names::default(),
             first_read: 0,
             is_notified: false,
@@ -191,19 +190,18 @@ impl FeedOp {
     }
 
     fn begin_round(&mut self, cx: &mut Cx<'_>) {
-        self.round = self.round.next_round();
+        self.members.restart();
         self.is_notified = false;
         self.first_read += std::mem::take(&mut self.names).wanted.len();
-        self.answers.clear();
-        if let Err(until) = wake_up(cx, self.key, self.deadline) {
+        if let Err(until) = acquire_permit(cx, self.handle, self.deadline) {
             self.step = PageStep::Queued(until);
             return;
         }
         let now = cx.now.mono;
         self.round_began = now;
         self.step = PageStep::Asking(now + self.step_time(cx));
-        self.resend = Resend::new(self.rpc_timeout(cx));
-        self.resend.start(now);
+        self.members
+            .set_timer(cx, Resend::new(self.rpc_timeout(cx)));
         self.ask(cx);
     }
 
@@ -214,36 +212,35 @@ impl FeedOp {
     /// Returns how long the slowest member that is still to answer may take. A round that waited less would
     /// never follow the log of a distant member.
     fn rpc_timeout(&self, cx: &Cx<'_>) -> Duration {
-        let members = self.cursor.logs.iter().map(|log| log.node);
-        members
-            .filter(|node| !self.answers.contains_key(node) && cx.cluster.reaches(*node))
+        self.awaited(cx)
             .map(|node| cx.rpc_timeout(node))
             .max()
             .unwrap_or(cx.limits.replica_limit_min)
             .max(cx.limits.replica_limit_min)
     }
 
-    /// Asks the members within reach that have not answered in this round.
-    fn ask(&self, cx: &mut Cx<'_>) {
-        let logs = self.cursor.logs.iter();
-        for log in logs.filter(|log| !self.answers.contains_key(&log.node)) {
-            let body = FeedMessage::Ask(LogRequest {
-                epoch: cx.cluster.config.epoch,
-                interest: self.cursor.interest,
-                after: log.after,
-                listing: log.listing.clone(),
-                limit: self.request.limit,
-                watches: cx.now.mono < self.until,
-            });
-            if cx.cluster.reaches(log.node) {
-                cx.out.send(
-                    log.node,
-                    Class::Data,
-                    Message::Feed {
-                        id: self.round,
-                        body,
-                    },
-                );
+    /// Returns the members within reach that have not answered in this round.
+    fn awaited(&self, cx: &Cx<'_>) -> impl Iterator<Item = NodeId> {
+        let members = self.cursor.logs.iter().map(|log| log.node);
+        members.filter(|node| !self.members.has_answered(*node) && cx.cluster.reaches(*node))
+    }
+
+    /// Asks those members for the next entries of their logs, and the next records of their listings.
+    fn ask(&mut self, cx: &mut Cx<'_>) {
+        let interest = self.cursor.interest;
+        let watches = cx.now.mono < self.until;
+        let limit = self.request.limit as usize;
+        for log in &self.cursor.logs {
+            if !self.members.has_answered(log.node) && cx.cluster.reaches(log.node) {
+                let kind = RangeKind::Changes(LogRequest {
+                    interest,
+                    after: log.after,
+                    watches,
+                });
+                let unlisted = |start| StoreRange::through_token(start, interest.last);
+                let keys = log.listing.clone().map_or_else(StoreRange::empty, unlisted);
+                self.members
+                    .ask(cx, log.node, ReadRange::new(kind, keys, limit));
             }
         }
     }
@@ -252,45 +249,59 @@ impl FeedOp {
         self.quorums.iter().all(|quorum| quorum.is_met(&counts))
     }
 
-    fn take_log(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: LogAnswer) -> Flow {
-        let (PageStep::Asking(until), Some(log)) = (
-            &self.step,
-            self.cursor.logs.iter().find(|log| log.node == from),
-        ) else {
+    fn has_majority(&self) -> bool {
+        self.is_majority(|node| self.members.has_answered(node))
+    }
+
+    fn take_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        if self.members.owns(reply.id) && is_notification(&reply) {
+            return self.notified(cx);
+        }
+        match self.members.accept(cx, reply) {
+            Some((from, Ok(page))) => match MemberNames::of(page) {
+                Some(answer) => self.take_names(cx, from, answer),
+                None => self.wait(),
+            },
+            Some((from, Err(PageRefusal::LogTrimmed))) => {
+                let name = cx.cluster.name(from);
+                let why =
+                    format!("the log of {name} has lost entries that the cursor had not passed");
+                self.fail(cx, resync(&why))
+            }
+            // A member that refuses for another reason counts as silent, and is asked again.
+            Some((_, Err(_))) | None => self.wait(),
+        }
+    }
+
+    fn take_names(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: MemberNames) -> Flow {
+        let PageStep::Asking(until) = self.step else {
             // A log that was too late for this round may have changes for the next.
-            let has_changes = !answer.entries.is_empty() && !self.answers.contains_key(&from);
-            return if has_changes {
-                self.notified(cx)
-            } else {
+            return if answer.log.entries.is_empty() {
                 self.wait()
+            } else {
+                self.notified(cx)
             };
         };
-        if log.directory.is_some_and(|known| known != answer.directory) {
+        // A position means nothing in the log of another data directory.
+        let is_same = |log: &&Followed| {
+            log.directory
+                .is_none_or(|known| known == answer.log.directory)
+        };
+        let Some(log) = self.cursor.log_of(from).filter(is_same) else {
             return self.wait();
-        }
+        };
         if log.after.is_none() && !self.is_first {
-            return self.fail(
-                cx,
-                resync(&format!(
-                    "{} was silent or still joining when the snapshot began",
-                    cx.cluster.name(from)
-                )),
-            );
+            let name = cx.cluster.name(from);
+            let why = format!("{name} was silent or still joining when the snapshot began");
+            return self.fail(cx, resync(&why));
         }
-        let now = cx.now.mono;
-        let until = *until;
-        self.answers.entry(from).or_insert(answer);
-        let has_answered = |node| self.answers.contains_key(&node);
-        if self
-            .cursor
-            .logs
-            .iter()
-            .all(|log| has_answered(log.node) || !cx.cluster.reaches(log.node))
-        {
+        self.members.record(from, answer);
+        if self.awaited(cx).next().is_none() {
             return self.begin_reads(cx);
         }
         // A log that misses the first round may cost a resync later, so that round waits longer.
-        if !self.is_first && self.is_majority(has_answered) {
+        if !self.is_first && self.has_majority() {
+            let now = cx.now.mono;
             self.step = PageStep::Asking(
                 until.min(now + now.since(self.round_began) + self.rpc_timeout(cx)),
             );
@@ -299,10 +310,10 @@ impl FeedOp {
     }
 
     fn begin_reads(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if self.is_first && !self.is_majority(|node| self.answers.contains_key(&node)) {
+        if self.is_first && !self.has_majority() {
             return self.fail_without_majority(cx);
         }
-        self.names = Names::of(&self.answers, &self.handed);
+        self.names = Names::of(&self.members, &self.delivered);
         self.step = PageStep::Reading {
             started: 0,
             open: 0,
@@ -328,17 +339,12 @@ impl FeedOp {
             && cx.now.mono <= *until
         {
             let origin = Origin::Query {
-                query: self.key,
+                query: self.handle,
                 number: self.first_read + *started,
                 bytes: 0,
             };
-            if let Ok(()) = get::for_feed(
-                cx,
-                origin,
-                wanted.key.clone(),
-                wanted.notifiers.clone(),
-                deadline,
-            ) {
+            let notifiers = wanted.notifiers.clone();
+            if get::for_feed(cx, origin, wanted.key.clone(), notifiers, deadline).is_ok() {
                 *open += 1;
             }
             *started += 1;
@@ -351,9 +357,10 @@ impl FeedOp {
     }
 
     fn take_read(&mut self, cx: &mut Cx<'_>, number: usize, answer: Response) -> Flow {
-        let (PageStep::Reading { open, .. }, Some(at)) =
-            (&mut self.step, number.checked_sub(self.first_read))
-        else {
+        let PageStep::Reading { open, .. } = &mut self.step else {
+            return self.wait();
+        };
+        let Some(at) = number.checked_sub(self.first_read) else {
             return self.wait();
         };
         *open -= 1;
@@ -369,9 +376,9 @@ impl FeedOp {
                 version: got.version,
             };
             // The first name is always taken, so that each page makes progress.
-            wanted.is_read = (at == 0 || self.page_bytes < 4 * PAGE_BYTES)
+            wanted.is_read = (at == 0 || self.page_bytes < PAGE_BYTES_MAX)
                 && cx.hold(&mut self.origin, change.bytes()).is_ok();
-            if wanted.is_read && digest.is_none_or(|digest| self.handed.insert(digest)) {
+            if wanted.is_read && digest.is_none_or(|digest| self.delivered.insert(digest)) {
                 self.page_bytes += change.bytes();
                 self.page.changes.push(change);
                 self.page.digests.extend(digest);
@@ -385,11 +392,11 @@ impl FeedOp {
         let mut at_head = BTreeSet::new();
         let mut has_moved = false;
         for log in &mut self.cursor.logs {
-            let Some(answer) = self.answers.get(&log.node) else {
+            let Some(answer) = self.members.answer(log.node) else {
                 continue;
             };
             let before = (log.after, log.listing.clone());
-            if self.names.advance(log, answer, &self.handed) {
+            if self.names.advance(log, answer, &self.delivered) {
                 at_head.insert(log.node);
             } else {
                 has_moved |= before != (log.after, log.listing.clone());
@@ -399,18 +406,13 @@ impl FeedOp {
             self.cursor.begun();
         }
         self.cursor.forgive(cx.cluster, &self.bucket);
-        let is_drained = |node| {
-            self.cursor
-                .logs
-                .iter()
-                .any(|log| log.node == node && log.is_drained)
-        };
+        let is_drained = |node| self.cursor.log_of(node).is_some_and(|log| log.is_drained);
         let before = self.cursor.stage;
         self.page.current = self.is_majority(|node| at_head.contains(&node));
         self.page.snapshot_ends = before == FeedStage::Snapshot && self.is_majority(is_drained);
         self.page.silent = self.silent(cx);
         // A busy minority moves the cursor for ever, and brings the feed no nearer to being current.
-        let gains = has_moved && self.is_majority(|node| self.answers.contains_key(&node));
+        let gains = has_moved && self.has_majority();
         self.page.stalled = !self.page.current && !gains;
         if self.page.current {
             self.cursor.stage = FeedStage::Current;
@@ -420,9 +422,9 @@ impl FeedOp {
         let now = cx.now.mono;
         let has_caught_up =
             self.page.snapshot_ends || self.page.current && before != FeedStage::Current;
+        let are_all_at_head = at_head.len() == self.members.answers().count();
         // The delete of a collected key has no digest, so each page repeats it while its log cannot move.
-        let is_stuck =
-            !has_moved && at_head.len() < self.answers.len() && self.page.digests.is_empty();
+        let is_stuck = !has_moved && !are_all_at_head && self.page.digests.is_empty();
         if is_stuck && !has_caught_up && !self.page.changes.is_empty() {
             self.until = now;
         } else if has_caught_up
@@ -434,16 +436,16 @@ impl FeedOp {
         }
         if has_moved || self.is_notified && self.page.current && now < self.until {
             self.begin_round(cx);
-        } else if self.page.current && at_head.len() == self.answers.len() {
+        } else if self.page.current && are_all_at_head {
             self.pause(cx, self.until);
         } else {
-            self.pause(cx, now + STALLED.min(self.deadline.since(now) / 2));
+            self.pause(cx, now + STALL_BACKOFF.min(self.deadline.since(now) / 2));
         }
         self.wait()
     }
 
     fn pause(&mut self, cx: &mut Cx<'_>, until: Instant) {
-        cx.wakeups.release(self.key);
+        cx.wakeups.release(self.handle);
         self.step = PageStep::Paused(until);
     }
 
@@ -459,7 +461,7 @@ impl FeedOp {
     fn silent(&self, cx: &Cx<'_>) -> Vec<String> {
         let members = self.cursor.voters(cx.cluster).map(|voter| voter.node);
         cx.cluster
-            .names(members.filter(|node| !self.answers.contains_key(node)))
+            .names(members.filter(|node| !self.members.has_answered(*node)))
     }
 
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
@@ -468,9 +470,8 @@ impl FeedOp {
         }
         let mut page = std::mem::take(&mut self.page);
         page.cursor = self.cursor.seal(&self.request.bucket, &page.digests);
-        cx.wakeups.release(self.key);
-        cx.reply(self.origin, Response::Changes(page));
-        Flow::Over
+        cx.wakeups.release(self.handle);
+        cx.finish(self.origin, Response::Changes(page))
     }
 
     fn fail_without_majority(&self, cx: &mut Cx<'_>) -> Flow {
@@ -487,71 +488,36 @@ impl FeedOp {
     }
 
     fn fail(&self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
-        cx.wakeups.release(self.key);
-        cx.reply(self.origin, Response::Error(error));
-        Flow::Over
+        cx.wakeups.release(self.handle);
+        cx.fail(self.origin, error)
     }
 
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
-        if matches!((&self.step, &notice), (PageStep::Queued(_), Notice::Due)) {
-            self.begin_round(cx);
-            self.wait()
-        } else if let Notice::Answered(number, answer) = notice {
-            self.take_read(cx, number, *answer)
-        } else if let Notice::Feed(from, round, answer) = notice
-            && round == self.round
-        {
-            match answer {
-                FeedMessage::Log(answer) => self.take_log(cx, from, answer),
-                FeedMessage::Notify => self.notified(cx),
-                FeedMessage::Gone => {
-                    let why = format!(
-                        "the log of {} has lost entries that the cursor had not passed",
-                        cx.cluster.name(from)
-                    );
-                    self.fail(cx, resync(&why))
-                }
-                FeedMessage::Watch(_)
-                | FeedMessage::Renew(_)
-                | FeedMessage::Watching
-                | FeedMessage::Ask(_) => self.wait(),
-            }
-        } else if matches!(self.step, PageStep::Asking(until) if until <= cx.now.mono) {
-            self.begin_reads(cx)
-        } else {
-            self.wait()
-        }
+    fn fail_incomplete(&self, cx: &mut Cx<'_>) -> Flow {
+        let message = "the page of the feed was not complete in time; try again";
+        self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn time_out(&mut self, cx: &mut Cx<'_>) -> Flow {
         let now = cx.now.mono;
         match self.step {
             PageStep::Queued(_) => {
                 let error = queued_too_long(cx);
                 return self.fail(cx, error);
             }
-            _ if self.deadline <= now => return self.on_cancel(cx),
-            PageStep::Asking(until) if until <= now => cx.out.notify(self.key, Notice::Due),
-            PageStep::Asking(_) => {
-                self.resend.back_off(now);
-                self.ask(cx);
-            }
+            _ if self.deadline <= now => return self.fail_incomplete(cx),
+            PageStep::Asking(until) if until <= now => return self.begin_reads(cx),
+            PageStep::Asking(_) if self.members.tick(cx) => self.ask(cx),
             PageStep::Paused(_) if self.until <= now => return self.end(cx),
             PageStep::Paused(_) => self.begin_round(cx),
-            PageStep::Reading { .. } => {}
+            PageStep::Asking(_) | PageStep::Reading { .. } => {}
         }
         self.wait()
-    }
-
-    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let message = "the page of the feed was not complete in time; try again";
-        self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
     }
 
     /// A page ends in the epoch in which it began. So the round begins again, without what it has read.
     fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
         for digest in std::mem::take(&mut self.page).digests {
-            self.handed.remove(&digest);
+            self.delivered.remove(&digest);
         }
         self.page_bytes = 0;
         match self.plan(cx) {
@@ -564,20 +530,25 @@ impl FeedOp {
 impl Operation for FeedOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Notice(notice) => self.notice(cx, notice),
-            Input::Timeout => self.timeout(cx),
-            Input::Cancel => self.on_cancel(cx),
+            Input::Reply(reply) => self.take_reply(cx, reply),
+            Input::Notice(Notice::Answered(number, answer)) => self.take_read(cx, number, *answer),
+            Input::Notice(Notice::Permit) if matches!(self.step, PageStep::Queued(_)) => {
+                self.begin_round(cx);
+                self.wait()
+            }
+            Input::Timeout => self.time_out(cx),
             Input::Replan => self.replan(cx),
-            Input::Reply(_) | Input::Refresh => self.wait(),
+            Input::Cancel => self.fail_incomplete(cx),
+            Input::Notice(_) | Input::Refresh => self.wait(),
         }
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(match self.step {
-            PageStep::Asking(until) => until.min(self.resend.due()),
-            PageStep::Reading { .. } => self.deadline,
-            PageStep::Queued(until) | PageStep::Paused(until) => until,
-        })
+        match self.step {
+            PageStep::Asking(until) => self.members.wait(until),
+            PageStep::Reading { .. } => Flow::Until(self.deadline),
+            PageStep::Queued(until) | PageStep::Paused(until) => Flow::Until(until),
+        }
     }
 
     fn tags(&self) -> Tags {

@@ -22,23 +22,21 @@ use quorate_wire::{
 };
 
 use super::{
-    page::{end_of_waiting, queued_too_long, wake_up},
-    watchers::RENEWAL_INTERVAL,
+    page::{acquire_permit, end_of_waiting, queued_too_long},
+    watchers::{RENEWAL_INTERVAL, is_notification},
 };
 use crate::{
     effect::notice::Notice,
-    message::{
-        Class, Message, RpcId,
-        feed::{FeedMessage, Interest},
-    },
+    message::feed::{Interest, WatchRequest},
     model::{
-        quorum::{Nodes, Threshold},
+        quorum::Threshold,
         versions::{BadContext, Context, Stamp},
     },
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Tags},
+        gather::Gather,
+        operation::{Flow, Input, Operation, Reply, Tags, cancelled},
     },
     serve::{
         get,
@@ -70,15 +68,16 @@ enum WaitStep {
 /// A client's request that waits on this node.
 #[derive(Debug)]
 pub(crate) struct WaitOp {
-    key: OpHandle,
+    handle: OpHandle,
     origin: Origin,
     watched: Watched,
     record_key: RecordKey,
     /// What the caller has seen of a key. `None` if that was in an earlier bucket or cluster.
     known: Option<Context>,
-    round: u8,
-    rpc: RpcId,
-    confirmed: Nodes,
+    /// The owners that were asked to watch. An answer confirms that.
+    watches: Gather<WatchRequest>,
+    /// How often the waiter has begun.
+    rounds: u8,
     is_notified: bool,
     /// The next round does not begin before this instant.
     earliest: Instant,
@@ -88,7 +87,7 @@ pub(crate) struct WaitOp {
     /// How many records this round's read of a page has examined.
     examined: u32,
     /// After this instant, that read does not go on behind a short page.
-    enough: Instant,
+    soft_deadline: Instant,
     /// When the watchers are renewed, if the waiter sleeps then.
     renewal: Instant,
     until: Instant,
@@ -102,7 +101,7 @@ impl WaitOp {
     /// Starts to wait. Fails if the request is invalid.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
         request: WaitRequest,
     ) -> Result<Self, ErrorBody> {
@@ -139,7 +138,7 @@ impl WaitOp {
             .saturating_sub(waiting)
             .max(RENEWAL_INTERVAL);
         let mut op = Self {
-            key,
+            handle,
             origin,
             renewal: until,
             until,
@@ -147,15 +146,14 @@ impl WaitOp {
             watched: request.watched,
             record_key,
             known,
-            round: 0,
-            rpc: key.rpc(),
-            confirmed: Nodes::new(),
+            watches: Gather::new(handle),
+            rounds: 0,
             is_notified: false,
             earliest: cx.now.mono,
             step: WaitStep::Reading,
             waits: request.wait_ms > 0,
             examined: 0,
-            enough: deadline,
+            soft_deadline: deadline,
             deadline,
         };
         op.watch(cx);
@@ -166,16 +164,17 @@ impl WaitOp {
         let now = cx.now.mono;
         self.deadline = self.until.min(now + RENEWAL_INTERVAL) + self.read_time;
         if self.waits
-            && let Err(until) = wake_up(cx, self.key, self.deadline)
+            && let Err(until) = acquire_permit(cx, self.handle, self.deadline)
         {
             self.step = WaitStep::Queued(until);
             return;
         }
-        (self.round, self.is_notified) = (self.round.wrapping_add(1), false);
-        self.rpc = self.rpc.next_round();
+        self.watches.restart();
+        self.rounds = self.rounds.saturating_add(1);
+        self.is_notified = false;
         // The first notifications are those of one write, at each of its owners.
         self.earliest =
-            now + PAUSE_MAX.min(Duration::from_millis(self.round.saturating_sub(4).into()) * 10);
+            now + PAUSE_MAX.min(Duration::from_millis(self.rounds.saturating_sub(4).into()) * 10);
         let owners = cx.by_speed(&cx.cluster.near_owners(&self.record_key));
         let rpc_timeout = owners
             .iter()
@@ -183,7 +182,7 @@ impl WaitOp {
             .max()
             .unwrap_or_default();
         self.step = WaitStep::Watching(now + rpc_timeout.min(self.deadline.since(now) / 4));
-        self.ask(cx, owners, FeedMessage::Watch);
+        self.ask(cx, owners, WatchRequest::Begin);
     }
 
     /// Goes on sleeping without a read, if the owners can be relied on to notify the waiter.
@@ -194,14 +193,14 @@ impl WaitOp {
             return self.sleep(cx, now);
         }
         let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
-        let is_heard = majority.is_met(|node| self.confirmed.contains(&node));
+        let is_watched = self.watches.meets(&majority);
         // No notification comes for a change in another site, or for a step of the clock towards an expiry.
         let is_remote = matches!(&self.watched, Watched::Key { get, .. } if get.sites.is_some());
-        if !is_heard || is_remote || wake < self.until {
+        if !is_watched || is_remote || wake < self.until {
             return self.sleep(cx, now);
         }
         let owners = cx.by_speed(&cx.cluster.near_owners(&self.record_key));
-        self.ask(cx, owners, FeedMessage::Renew);
+        self.ask(cx, owners, WatchRequest::Renew);
         self.wait()
     }
 
@@ -210,9 +209,10 @@ impl WaitOp {
         &mut self,
         cx: &mut Cx<'_>,
         owners: impl IntoIterator<Item = NodeId>,
-        request: fn(Interest) -> FeedMessage,
+        request: fn(Interest) -> WatchRequest,
     ) {
-        self.confirmed.clear();
+        // A renewal keeps the id of its watch, but needs new confirmations.
+        self.watches.take_answers();
         let latest = cx.now.mono + RENEWAL_INTERVAL;
         self.renewal = if latest < self.until {
             let steps = latest.since(Instant::START).as_millis() / RENEWAL_GRID.as_millis();
@@ -225,20 +225,19 @@ impl WaitOp {
             first: self.record_key.token,
             last: self.record_key.token,
         };
-        for node in owners {
-            let body = request(interest);
-            cx.out
-                .send(node, Class::Data, Message::Feed { id: self.rpc, body });
-        }
+        self.watches.ask_all(cx, owners, &request(interest));
     }
 
-    fn confirm(&mut self, cx: &mut Cx<'_>, from: NodeId) -> Flow {
-        self.confirmed.push(from);
+    fn take_reply(&mut self, cx: &mut Cx<'_>, reply: Reply) -> Flow {
+        if self.watches.owns(reply.id) && is_notification(&reply) {
+            return self.notified(cx);
+        }
+        self.watches.collect(cx, reply);
         if !matches!(self.step, WaitStep::Watching(_)) {
             return self.wait();
         }
         let majority = cx.cluster.quorum(&self.record_key, Threshold::Majority);
-        let has_confirmed = |node| self.confirmed.contains(&node);
+        let has_confirmed = |node| self.watches.has_answered(node);
         let is_enough = majority.is_met(has_confirmed)
             || majority
                 .missing(has_confirmed)
@@ -251,38 +250,34 @@ impl WaitOp {
     }
 
     fn read(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if !matches!(self.step, WaitStep::Watching(_)) {
-            return self.wait();
-        }
         self.step = WaitStep::Reading;
         self.examined = 0;
-        self.enough = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
+        self.soft_deadline = cx.now.mono + self.deadline.since(cx.now.mono) / 4 * 3;
         self.spawn_read(cx, None)
     }
 
     /// Starts the read, or the rest of it after a `short` page.
     fn spawn_read(&self, cx: &mut Cx<'_>, short: Option<QueryReply>) -> Flow {
         let origin = Origin::Query {
-            query: self.key,
+            query: self.handle,
             number: 0,
             bytes: 0,
         };
         let read = match &self.watched {
             Watched::Key { get, .. } => get::begin(cx, origin, get, self.deadline),
             Watched::Items { query, .. } => {
-                let key = cx.out.op_key();
+                let handle = cx.out.op_key();
                 let op = match short {
-                    Some(page) => QueryOp::resume(cx, key, origin, query, page, self.deadline),
-                    None => QueryOp::start(cx, key, origin, query, self.deadline),
+                    Some(page) => QueryOp::resume(cx, handle, origin, query, page, self.deadline),
+                    None => QueryOp::start(cx, handle, origin, query, self.deadline),
                 };
-                op.map(|op| cx.spawn(key, op))
+                op.map(|op| cx.spawn(handle, op))
             }
         };
         match read {
-            Ok(()) => {}
-            Err(error) => return self.end(cx, Response::Error(error)),
+            Ok(()) => self.wait(),
+            Err(error) => self.end(cx, Response::Error(error)),
         }
-        self.wait()
     }
 
     /// Returns the values in an answer, if it is what the caller has seen.
@@ -318,7 +313,7 @@ impl WaitOp {
             matches!(&self.watched, Watched::Items { query, .. } if is_short(query, &page));
         if !is_part {
             self.take_answer(cx, Response::Found(page))
-        } else if cx.now.mono < self.enough {
+        } else if cx.now.mono < self.soft_deadline {
             self.spawn_read(cx, Some(page))
         } else {
             // Nobody knows whether the rest has changed. The cursor tells the caller so.
@@ -361,7 +356,7 @@ impl WaitOp {
             }
             return self.end(cx, Response::Unchanged);
         }
-        cx.wakeups.release(self.key);
+        cx.wakeups.release(self.handle);
         self.step = WaitStep::Sleeping(wake.min(self.until));
         if wake <= cx.now.mono {
             self.watch(cx);
@@ -389,66 +384,42 @@ impl WaitOp {
     }
 
     fn end(&self, cx: &mut Cx<'_>, response: Response) -> Flow {
-        cx.wakeups.release(self.key);
-        cx.reply(self.origin, response);
-        Flow::Over
+        cx.wakeups.release(self.handle);
+        cx.finish(self.origin, response)
     }
 
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
-        if let Notice::Answered(_, answer) = notice {
-            if let Response::Found(page) = *answer {
-                return self.take_page(cx, page);
-            }
-            self.take_answer(cx, *answer)
-        } else if let Notice::Feed(from, round, answer) = notice {
-            match (round == self.rpc, answer == FeedMessage::Notify) {
-                (true, true) => self.notified(cx),
-                (true, false) => self.confirm(cx, from),
-                (false, _) => self.wait(),
-            }
-        } else if matches!(self.step, WaitStep::Queued(_)) {
-            self.watch(cx);
-            self.wait()
-        } else {
-            self.read(cx)
-        }
-    }
-
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn time_out(&mut self, cx: &mut Cx<'_>) -> Flow {
         match self.step {
             WaitStep::Queued(_) => {
                 let error = queued_too_long(cx);
-                return self.end(cx, Response::Error(error));
+                self.end(cx, Response::Error(error))
             }
-            WaitStep::Watching(_) => cx.out.notify(self.key, Notice::Due),
-            WaitStep::Reading => return self.on_cancel(cx),
-            WaitStep::Sleeping(wake) if cx.now.mono < wake => return self.renew(cx, wake),
-            WaitStep::Sleeping(wake) => return self.sleep(cx, wake),
+            WaitStep::Watching(_) => self.read(cx),
+            WaitStep::Reading => self.end(cx, Response::Error(cancelled())),
+            WaitStep::Sleeping(wake) if cx.now.mono < wake => self.renew(cx, wake),
+            WaitStep::Sleeping(wake) => self.sleep(cx, wake),
         }
-        self.wait()
-    }
-
-    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let message = "given up by whoever asked for it";
-        self.end(
-            cx,
-            Response::Error(ErrorBody::new(ErrorCode::Unavailable, message)),
-        )
-    }
-
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.notified(cx)
     }
 }
 
 impl Operation for WaitOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Notice(notice) => self.notice(cx, notice),
-            Input::Timeout => self.timeout(cx),
-            Input::Cancel => self.on_cancel(cx),
-            Input::Replan => self.replan(cx),
-            Input::Reply(_) | Input::Refresh => self.wait(),
+            Input::Reply(reply) => self.take_reply(cx, reply),
+            Input::Notice(Notice::Answered(_, answer)) => {
+                if let Response::Found(page) = *answer {
+                    return self.take_page(cx, page);
+                }
+                self.take_answer(cx, *answer)
+            }
+            Input::Notice(Notice::Permit) if matches!(self.step, WaitStep::Queued(_)) => {
+                self.watch(cx);
+                self.wait()
+            }
+            Input::Timeout => self.time_out(cx),
+            Input::Replan => self.notified(cx),
+            Input::Cancel => self.end(cx, Response::Error(cancelled())),
+            Input::Notice(_) | Input::Refresh => self.wait(),
         }
     }
 

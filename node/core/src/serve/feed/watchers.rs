@@ -9,10 +9,13 @@ use quorate_wire::feed::WAIT_MS_MAX;
 use crate::{
     message::{
         Class, Message, RpcId,
-        feed::{FeedMessage, Interest},
+        feed::{Interest, WatchRequest},
     },
     replica::{OpHandle, RecordChange},
-    runtime::context::Cx,
+    runtime::{
+        context::Cx,
+        operation::{Reply, ReplyBody},
+    },
     storage::{BucketId, feed::state_digest},
 };
 
@@ -27,6 +30,11 @@ type WatcherKey = (BucketId, Option<u64>, NodeId, OpHandle);
 fn key_of(from: NodeId, id: RpcId, interest: Interest) -> WatcherKey {
     let token = (interest.first == interest.last).then_some(interest.first);
     (interest.bucket, token, from, OpHandle::of(id))
+}
+
+/// True if a message to an operation is no reply, but the notification that follows one.
+pub(super) const fn is_notification(reply: &Reply) -> bool {
+    matches!(reply.body, ReplyBody::Message(Message::Notify { .. }))
 }
 
 #[derive(Debug)]
@@ -46,8 +54,29 @@ impl Watchers {
         self.0.len()
     }
 
+    /// Begins or renews a watch, and replies.
+    pub(crate) fn serve(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        id: RpcId,
+        request: WatchRequest,
+    ) {
+        let reply = match request {
+            WatchRequest::Begin(interest) if self.add(cx, from, id, interest) => {
+                Message::Watching { id }
+            }
+            WatchRequest::Begin(_) => return,
+            WatchRequest::Renew(interest) if self.renew(cx.now.mono, from, id, interest) => {
+                Message::Watching { id }
+            }
+            WatchRequest::Renew(_) => Message::Notify { id },
+        };
+        cx.out.send(from, Class::Data, reply);
+    }
+
     /// Adds a watcher, in place of an earlier one of its operation. False if there are too many.
-    pub(super) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: Interest) -> bool {
+    pub(crate) fn add(&mut self, cx: &Cx<'_>, from: NodeId, id: RpcId, interest: Interest) -> bool {
         let key = key_of(from, id, interest);
         let until = cx.now.mono + LIFETIME;
         let has_room = self.len() < cx.limits.watchers_max || self.0.contains_key(&key);
@@ -65,13 +94,7 @@ impl Watchers {
     }
 
     /// Prolongs a watcher. False if there is none, so that a change may have gone unheard.
-    pub(super) fn renew(
-        &mut self,
-        now: Instant,
-        from: NodeId,
-        id: RpcId,
-        interest: Interest,
-    ) -> bool {
+    fn renew(&mut self, now: Instant, from: NodeId, id: RpcId, interest: Interest) -> bool {
         let watcher = self.0.get_mut(&key_of(from, id, interest));
         let Some(watcher) = watcher.filter(|watcher| watcher.id == id) else {
             return false;
@@ -103,14 +126,7 @@ impl Watchers {
         }
         for at @ (_, _, node, _) in hearing {
             if let Some(Watcher { id, .. }) = self.0.remove(&at) {
-                cx.out.send(
-                    node,
-                    Class::Data,
-                    Message::Feed {
-                        id,
-                        body: FeedMessage::Notify,
-                    },
-                );
+                cx.out.send(node, Class::Data, Message::Notify { id });
             }
         }
     }

@@ -1,9 +1,7 @@
 //! Lists the keys of a bucket in token order, one page at a time.
 //!
-//! A page is read in *steps*. Each step asks the owners of some neighbouring partitions. The
-//! records of each key are merged as in a read, so a key is listed if a read with that quorum would
-//! find it. A replica may stop its answer early, at a limit of records or bytes. Only the keys
-//! before the earliest such stop are used, because beyond it there may be no quorum.
+//! Each round asks the owners of some neighbouring partitions. The records of each key are merged as in a
+//! read, so a key is listed if a read with that quorum would find it.
 //!
 //! A page ends at its limit, at its time, or after many deleted and expired keys. So it may be empty.
 //!
@@ -12,391 +10,270 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition, Token};
-use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, Response};
+use quorate_wire::{ErrorBody, ErrorCode, KeyItem, KeysReply, KeysRequest, Response};
 
+use super::{
+    cursor::CursorScope,
+    merge::{MergedPages, RowCopies},
+};
 use crate::{
-    cluster::buckets::Bucket,
-    message::{BucketId, Class, Message, RpcId, ScanRequest, ScannedKey},
+    cluster::buckets::{Bucket, check_quorum},
+    message::range::{RangeKind, RangePage, ReadRange},
     model::{
-        quorum::{Quorum, Threshold},
+        key::successor,
+        quorum::{Nodes, Quorum, Threshold},
         versions::{VersionSet, listed_digest},
     },
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Reply, ReplyBody},
+        gather::Gather,
+        operation::{Flow, Input, Operation},
+        resend::Resend,
     },
-    storage::{RecordKey, format},
+    serve::{KEYS_PAGE_MAX, validate::invalid, version},
+    storage::{
+        BucketId, RecordKey, format,
+        scan::{ScanOrder, StoreRange},
+    },
 };
 
-/// Maximum number of nodes that a key listing asks at once. A small cluster lists a page in one step.
+/// The most nodes that one round asks. A small cluster lists a page in one round.
 const ASKED_MAX: usize = 8;
-
-#[derive(Debug)]
-struct ScanAnswer {
-    items: Vec<ScannedKey>,
-    end: Option<RecordKey>,
-}
-
-/// The merged answers for one key.
-#[derive(Debug, Default)]
-struct MergedKey {
-    version_set: VersionSet,
-    /// The replicas whose copy is unreadable or suspect (may lack versions).
-    damaged: Vec<NodeId>,
-}
-
-#[derive(Debug)]
-pub(crate) struct ScanOp {
-    rpc: RpcId,
-    origin: Origin,
-    bucket: Bucket,
-    r: Option<u8>,
-    prefix: Bytes,
-    limit: usize,
-    after: Option<RecordKey>,
-    first: u64,
-    last: u64,
-    answers: BTreeMap<NodeId, ScanAnswer>,
-    asked: BTreeSet<NodeId>,
-    /// The distinct read quorums of the partitions that the listing is currently reading.
-    quorums: BTreeSet<Quorum>,
-    found: Vec<KeyItem>,
-    /// How many deleted and expired keys the page has passed.
-    dead: usize,
-    again: Instant,
-    /// The instant after which the page is returned even if it is not full.
-    enough: Instant,
-    deadline: Instant,
-}
-
-/// The checked arguments of a listing.
-#[derive(Debug)]
-pub(crate) struct ScanArguments {
-    pub(crate) bucket: Bucket,
-    /// The read quorum; the bucket's if absent.
-    pub(crate) r: Option<u8>,
-    pub(crate) prefix: Bytes,
-    pub(crate) limit: usize,
-    pub(crate) after: Option<RecordKey>,
-}
-
-/// Returns the end of each cursor of a bucket. The ring's seed tells the default buckets of clusters apart.
-fn cursor_suffix(seed: u32, bucket: BucketId) -> [u8; 8] {
-    (bucket.0 ^ u64::from(seed)).to_be_bytes()
-}
 
 /// Returns the cursor of a listing that has ended at `position`, in a ring with this seed.
 #[must_use]
 pub fn listing_cursor(seed: u32, position: &RecordKey) -> Bytes {
-    let mut out = BytesMut::with_capacity(16 + position.key.len());
-    out.put_u64(position.token);
-    out.put_slice(&position.key);
-    out.put_slice(&cursor_suffix(seed, position.bucket));
-    out.freeze()
-}
-
-/// Returns the position in the cursor of a listing: the token in big-endian order, then the key.
-#[must_use]
-pub fn listing_position(cursor: &Bytes) -> Bytes {
-    cursor.slice(..cursor.len().saturating_sub(8))
-}
-
-/// Decodes a cursor of [`listing_cursor`], or a bare token at which a listing begins.
-pub(crate) fn parse_cursor(
-    seed: u32,
-    bucket: BucketId,
-    cursor: &Bytes,
-) -> Result<RecordKey, ErrorBody> {
-    let mut position = match cursor.len() {
-        8 => cursor.clone(),
-        16.. if cursor.ends_with(&cursor_suffix(seed, bucket)) => listing_position(cursor),
-        _ => {
-            let message = "the cursor is damaged, or of another bucket, an earlier one of this name, or \
-                           another cluster; begin again without it";
-            return Err(ErrorBody::new(ErrorCode::InvalidArgument, message));
-        }
+    let scope = CursorScope::Listing {
+        seed,
+        bucket: position.bucket,
     };
-    Ok(RecordKey::new(position.get_u64(), bucket, position))
+    scope.seal(&[&position.token.to_be_bytes(), &position.key[..]].concat())
 }
 
-impl ScanOp {
+/// Returns the position after which a page begins.
+fn open_cursor(seed: u32, bucket: BucketId, cursor: &Bytes) -> Result<RecordKey, ErrorBody> {
+    if cursor.is_empty() {
+        return Ok(RecordKey::new(0, bucket, Bytes::new()));
+    }
+    let scope = CursorScope::Listing { seed, bucket };
+    let mut position = scope
+        .open(cursor)
+        .or_else(|_| CursorScope::AnyListing.open(cursor))?;
+    let token = position.try_get_u64().map_err(|_| scope.invalid())?;
+    Ok(RecordKey::new(token, bucket, position))
+}
+
+/// One page of a listing, coordinated by this node.
+#[derive(Debug)]
+pub(crate) struct ListingOp {
+    origin: Origin,
+    request: KeysRequest,
+    bucket: Bucket,
+    /// All keys up to this one are passed. With an empty key, it stands before the records of its token.
+    position: RecordKey,
+    /// The last token of this round's partitions.
+    last: u64,
+    /// The distinct read quorums of those partitions.
+    quorums: BTreeSet<Quorum>,
+    pages: Gather<ReadRange, RangePage>,
+    found: Vec<KeyItem>,
+    /// How many deleted and expired keys the page has passed.
+    dead: usize,
+    /// After this instant, the page is returned even if it is not full.
+    soft_deadline: Instant,
+    deadline: Instant,
+}
+
+impl ListingOp {
+    /// Starts a page. Fails if the request is invalid.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
-        listing: ScanArguments,
-        deadline: Instant,
-    ) -> Self {
-        let ScanArguments {
-            bucket,
-            r,
-            prefix,
-            limit,
-            after,
-        } = listing;
-        let first = after.as_ref().map_or(0, |key| key.token);
+        request: KeysRequest,
+    ) -> Result<Self, ErrorBody> {
+        let bucket = cx.cluster.catalogue.find(&request.bucket)?;
+        check_quorum("r", request.r.unwrap_or(bucket.info.r), 1, bucket.info.n)?;
+        if !(1..=KEYS_PAGE_MAX).contains(&request.limit) {
+            return Err(invalid(format!(
+                "limit is 1 to {KEYS_PAGE_MAX}, not {}",
+                request.limit
+            )));
+        }
+        let deadline = cx.cluster.deadline(request.timeout_ms);
         let mut op = Self {
-            rpc: key.rpc(),
             origin,
+            position: open_cursor(cx.cluster.ring.seed(), bucket.id, &request.cursor)?,
+            request,
             bucket,
-            r,
-            prefix,
-            limit,
-            after,
-            first,
-            last: first,
-            answers: BTreeMap::new(),
-            asked: BTreeSet::new(),
+            last: 0,
             quorums: BTreeSet::new(),
+            pages: Gather::new(handle),
             found: Vec::new(),
             dead: 0,
-            again: deadline,
-            enough: cx.now.mono + deadline.since(cx.now.mono) / 4 * 3,
+            soft_deadline: cx.now.mono + deadline.since(cx.now.mono) / 4 * 3,
             deadline,
         };
-        op.ask(cx);
-        op
+        op.begin_round(cx);
+        Ok(op)
     }
 
-    /// Returns the read quorum of a partition.
     fn quorum(&self, cx: &Cx<'_>, partition: Partition) -> Quorum {
-        let info = &self.bucket.info;
+        let threshold = Threshold::read(&self.bucket.info, self.request.r, Some(0));
         cx.cluster
-            .partition_quorum(info, partition, Threshold::read(info, self.r, Some(0)))
+            .partition_quorum(&self.bucket.info, partition, threshold)
     }
 
-    /// Asks for the keys of the next partitions: as many consecutive ones, from `first`, as have at
-    /// most `ASKED_MAX` owners together.
-    fn ask(&mut self, cx: &mut Cx<'_>) {
+    /// Asks for as many of the next partitions as have at most `ASKED_MAX` owners together.
+    fn begin_round(&mut self, cx: &mut Cx<'_>) {
         let partitions = cx.cluster.ring.partitions();
-        self.answers.clear();
-        self.asked.clear();
+        let first = partitions.of(Token::new(self.position.token));
+        let mut owners = BTreeSet::new();
         self.quorums.clear();
-        let first = partitions.of(Token::new(self.first));
         for partition in (first.0..partitions.count()).map(Partition) {
             let quorum = self.quorum(cx, partition);
-            let new = quorum.missing(|node| self.asked.contains(&node)).count();
-            if partition != first && self.asked.len() + new > ASKED_MAX {
+            let new = quorum.missing(|node| owners.contains(&node)).count();
+            if partition != first && owners.len() + new > ASKED_MAX {
                 break;
             }
-            self.asked.extend(quorum.voters());
+            owners.extend(quorum.voters());
             self.quorums.insert(quorum);
             self.last = *partitions.tokens(partition).end();
         }
-        self.send(cx);
-    }
-
-    /// True if the nodes for which `agreed` is true form a read quorum for every partition being listed.
-    fn are_enough(&self, agreed: impl Fn(NodeId) -> bool) -> bool {
-        self.quorums.iter().all(|quorum| quorum.is_met(&agreed))
-    }
-
-    fn send(&mut self, cx: &mut Cx<'_>) {
-        for node in self.asked.clone() {
-            if self.answers.contains_key(&node) {
-                continue;
-            }
-            let message = Message::Scan(ScanRequest {
-                id: self.rpc,
-                epoch: cx.cluster.ring.epoch(),
-                bucket: self.bucket.id,
-                first: self.first,
-                last: self.last,
-                after: self.after.clone(),
-                prefix: self.prefix.clone(),
-                // More dead keys are likely to follow those so far, so the steps grow with them.
-                limit: u32::try_from(self.limit + self.dead).unwrap_or(u32::MAX),
-            });
-            // The local node is asked by a message too, so that all scans go through the store.
-            cx.out.send(node, Class::Data, message);
-        }
-        self.again = cx.now.mono + cx.limits.replica_limit_max;
-    }
-
-    /// Asks for the next partitions under a new request id, so that late answers for the previous
-    /// partitions are ignored. Such an answer would look as if its replica had no keys in the new range.
-    fn ask_anew(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.rpc = self.rpc.next_round();
-        self.ask(cx);
-        self.wait()
-    }
-
-    fn merge(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let ends = self.answers.values();
-        let end = ends.filter_map(|answered| answered.end.clone()).min();
-        let mut merged: BTreeMap<RecordKey, MergedKey> = BTreeMap::new();
-        let partitions = cx.cluster.ring.partitions();
-        for (node, answered) in &self.answers {
-            for item in &answered.items {
-                let position = item.key.clone();
-                if end.as_ref().is_some_and(|end| *end < position) {
-                    break;
-                }
-                let partition = partitions.of(Token::new(item.key.token));
-                if !self.quorum(cx, partition).has_voter(*node) {
-                    // The node does not own this partition. Its record is left over from an earlier
-                    // ring.
-                    continue;
-                }
-                let merged = merged.entry(position).or_default();
-                match format::decode(&item.key, &item.record) {
-                    Ok(record) => {
-                        // Merging fails only if equal dots have different values, and these records
-                        // carry no values.
-                        let _ = merged.version_set.sync(&record.version_set);
-                        merged.damaged.extend(record.suspect.then_some(*node));
-                    }
-                    Err(_) => merged.damaged.push(*node),
-                }
-            }
-        }
-        let mut last = end;
-        let done = last.is_none();
-        for (position, merged) in merged {
-            if self.is_full(cx) {
-                let end = self.after.clone();
-                return self.end(cx, end);
-            }
-            match self.item(cx, &position, &merged) {
-                Some(item) => self.found.push(item),
-                None => self.dead += 1,
-            }
-            self.after = Some(position);
-        }
-        if self.is_full(cx) {
-            let end = self.after.clone();
-            return self.end(cx, end);
-        }
-        if done && self.last == u64::MAX {
-            return self.end(cx, None);
-        }
-        if done {
-            self.first = self.last + 1;
-            self.after = None;
-        } else if let Some(position) = last.take() {
-            self.first = position.token;
-            self.after = Some(position);
-        }
-        if self.enough <= cx.now.mono {
-            // Time is short, so return a partial page with a cursor. Otherwise a bucket with few
-            // keys in many partitions could time out on every attempt.
-            let here = self.after.clone();
-            return self.end(
-                cx,
-                here.or_else(|| Some(RecordKey::new(self.first, self.bucket.id, Bytes::new()))),
-            );
-        }
-        self.ask_anew(cx)
-    }
-
-    fn is_full(&self, cx: &Cx<'_>) -> bool {
-        self.found.len() >= self.limit || self.dead >= cx.limits.query_records_max
-    }
-
-    /// Returns the entry of a key in the page. None if the key certainly has no value.
-    fn item(&self, cx: &Cx<'_>, key: &RecordKey, merged: &MergedKey) -> Option<KeyItem> {
-        let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
-        let is_sound = |node| self.answers.contains_key(&node) && !merged.damaged.contains(&node);
-        let now_ms = cx.time_for(&merged.version_set);
-        let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
-        let state = merged.version_set.at(now_ms.unwrap_or(0));
-        let mut live = state.shown_values(now_ms.unwrap_or(0)).peekable();
-        let (key, sort) = key.parts();
-        (live.peek().is_some() || !is_sure).then(|| KeyItem {
-            key,
-            sort,
-            digest: is_sure.then(|| {
-                listed_digest(live.map(|(dot, value)| crate::serve::version(dot, value, false)))
-            }),
-        })
-    }
-
-    fn end(&mut self, cx: &mut Cx<'_>, position: Option<RecordKey>) -> Flow {
-        let reply = KeysReply {
-            items: std::mem::take(&mut self.found),
-            cursor: position.map(|position| listing_cursor(cx.cluster.ring.seed(), &position)),
+        let kind = RangeKind::Keys {
+            bucket: self.bucket.id,
+            prefix: self.request.prefix.clone(),
         };
-        cx.reply(self.origin, Response::Keys(reply));
-        Flow::Over
+        let keys = StoreRange::through_token(successor(&self.position.store_key()), self.last);
+        // More dead keys are likely to follow those so far, so the rounds grow with them.
+        let limit = self.request.limit as usize + self.dead;
+        self.pages.restart();
+        self.pages
+            .ask_all(cx, owners, &ReadRange::new(kind, keys, limit));
+        self.pages
+            .set_timer(cx, Resend::every(cx.limits.replica_limit_max));
     }
 
-    fn on_stale(&mut self, cx: &mut Cx<'_>, _: NodeId, _: RpcId) -> Flow {
-        self.again = cx.now.mono;
+    /// Adds the keys of this round to the page. Then ends the page, or begins the next round.
+    fn end_round(&mut self, cx: &mut Cx<'_>) -> Flow {
+        let pages = self.pages.take_answers();
+        let merged = MergedPages::of(
+            pages.iter().map(|(node, page)| (*node, page)),
+            ScanOrder::Ascending,
+        );
+        for (store_key, copies) in merged.by_key() {
+            let Some(key) = RecordKey::parse(store_key) else {
+                continue;
+            };
+            self.take(cx, key, copies, &pages);
+            if self.found.len() >= self.request.limit as usize
+                || self.dead >= cx.limits.query_records_max
+            {
+                return self.end(cx, Some(self.cursor(cx)));
+            }
+        }
+        self.position = match merged.stop.as_ref().and_then(RecordKey::parse) {
+            Some(stop) => stop,
+            None if self.last == u64::MAX => return self.end(cx, None),
+            None => RecordKey::new(self.last + 1, self.bucket.id, Bytes::new()),
+        };
+        // Otherwise a bucket with few keys in many partitions could time out on every attempt.
+        if self.soft_deadline <= cx.now.mono {
+            return self.end(cx, Some(self.cursor(cx)));
+        }
+        self.begin_round(cx);
         self.wait()
     }
 
-    fn on_scanned(
+    /// Passes a key, and lists it unless it certainly has no value.
+    fn take(
         &mut self,
-        cx: &mut Cx<'_>,
-        from: NodeId,
-        items: Vec<ScannedKey>,
-        end: Option<RecordKey>,
-    ) -> Flow {
-        if self.asked.contains(&from) {
-            self.answers.insert(from, ScanAnswer { items, end });
+        cx: &Cx<'_>,
+        key: RecordKey,
+        copies: &RowCopies<'_>,
+        pages: &BTreeMap<NodeId, RangePage>,
+    ) {
+        let quorum = self.quorum(cx, cx.cluster.ring.partitions().of(Token::new(key.token)));
+        let mut merged = VersionSet::default();
+        let mut damaged = Nodes::new();
+        // A copy on another node is left over from an earlier ring.
+        for (node, row) in copies.iter().filter(|(node, _)| quorum.has_voter(*node)) {
+            match format::decode(&key, &row.record) {
+                Ok(record) => {
+                    // A merge fails only if equal dots have different values, and rows have no values.
+                    let _ = merged.sync(&record.version_set);
+                    damaged.extend(record.suspect.then_some(*node));
+                }
+                Err(_) => damaged.push(*node),
+            }
         }
-        if self.are_enough(|node| self.answers.contains_key(&node)) {
-            self.merge(cx)
+        let is_sound = |node| pages.contains_key(&node) && !damaged.contains(&node);
+        let now_ms = cx.time_for(&merged);
+        let is_sure = quorum.is_met(is_sound) && now_ms.is_some();
+        let state = merged.at(now_ms.unwrap_or(0));
+        let mut live = state.shown_values(now_ms.unwrap_or(0)).peekable();
+        if live.peek().is_some() || !is_sure {
+            let (key, sort) = key.parts();
+            let digest =
+                is_sure.then(|| listed_digest(live.map(|(dot, value)| version(dot, value, false))));
+            self.found.push(KeyItem { key, sort, digest });
         } else {
-            self.wait()
+            self.dead += 1;
         }
+        self.position = key;
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let may_answer = |node| self.answers.contains_key(&node) || cx.cluster.reaches(node);
-        if self.deadline <= cx.now.mono || !self.are_enough(may_answer) {
-            let silent = self
-                .asked
-                .iter()
-                .filter(|node| !self.answers.contains_key(node));
-            let silent = cx.cluster.names(silent.copied()).join(", ");
-            let message = format!(
-                "too few replicas of bucket {:?} answered in time, r={} needed \
-                 (no usable answer from {silent})",
-                self.bucket.info.name,
-                self.r.unwrap_or(self.bucket.info.r),
-            );
-            let error = ErrorBody::new(ErrorCode::Unavailable, message);
-            cx.reply(self.origin, Response::Error(error));
-            return Flow::Over;
-        }
-        if self.again <= cx.now.mono {
-            self.send(cx);
-        }
-        self.wait()
+    fn cursor(&self, cx: &Cx<'_>) -> Bytes {
+        listing_cursor(cx.cluster.ring.seed(), &self.position)
     }
 
-    /// After a ring change, asks the new owners for the partitions that were being listed.
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        self.ask_anew(cx)
+    fn end(&mut self, cx: &mut Cx<'_>, cursor: Option<Bytes>) -> Flow {
+        let items = std::mem::take(&mut self.found);
+        cx.finish(self.origin, Response::Keys(KeysReply { items, cursor }))
+    }
+
+    fn can_succeed(&self, cx: &Cx<'_>) -> bool {
+        let may_answer = |node| self.pages.has_answered(node) || cx.cluster.reaches(node);
+        cx.now.mono < self.deadline && self.quorums.iter().all(|quorum| quorum.is_met(may_answer))
+    }
+
+    fn unanswered(&self, cx: &Cx<'_>) -> ErrorBody {
+        let message = format!(
+            "too few replicas of bucket {:?} answered in time, r={} needed (no usable answer from {})",
+            self.bucket.info.name,
+            self.request.r.unwrap_or(self.bucket.info.r),
+            cx.cluster.names(self.pages.pending()).join(", "),
+        );
+        ErrorBody::new(ErrorCode::Unavailable, message)
     }
 }
 
-impl Operation for ScanOp {
+impl Operation for ListingOp {
     fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
         match input {
-            Input::Reply(Reply {
-                from,
-                body: ReplyBody::Message(Message::Scanned { id, items, end, .. }),
-                ..
-            }) if id == self.rpc => self.on_scanned(cx, from, items, end),
-            Input::Reply(Reply {
-                from,
-                id,
-                body: ReplyBody::Stale,
-            }) => self.on_stale(cx, from, id),
-            Input::Timeout => self.timeout(cx),
-            Input::Replan => self.replan(cx),
-            Input::Reply(_) | Input::Notice(_) | Input::Cancel | Input::Refresh => self.wait(),
+            Input::Reply(reply) => {
+                // A node that refuses counts as silent, and is asked again.
+                if let Some((node, Ok(page))) = self.pages.accept(cx, reply) {
+                    self.pages.record(node, page);
+                    if self.quorums.iter().all(|quorum| self.pages.meets(quorum)) {
+                        return self.end_round(cx);
+                    }
+                }
+            }
+            Input::Timeout if self.can_succeed(cx) => self.pages.resend_if_due(cx),
+            Input::Timeout => return cx.fail(self.origin, self.unanswered(cx)),
+            Input::Replan => self.begin_round(cx),
+            Input::Notice(_) | Input::Cancel | Input::Refresh => {}
         }
+        self.wait()
     }
 
     fn wait(&self) -> Flow {
-        Flow::Until(self.again.min(self.deadline))
+        self.pages.wait(self.deadline)
     }
 }
 

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use quorate_wire::{
     ErrorBody, ErrorCode, GetReply, IndexInfo, QueryRequest, Range, Source, TermKind,
 };
-use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::cursor::CursorScope;
 use crate::{
     cluster::buckets::Bucket,
-    message::query::RowSource,
+    message::range::{EpochFence, RangeKind, ReadRange},
     model::key::{past_prefix, successor},
     runtime::context::Cx,
     serve::{
@@ -16,7 +16,10 @@ use crate::{
         get::{self, plain::ReadRules},
         validate::{check_sort_key, invalid, locate, not_sorted},
     },
-    storage::{RecordKey, index},
+    storage::{
+        RecordKey, index,
+        scan::{ScanOrder, StoreRange},
+    },
 };
 
 /// A range of sort keys or terms.
@@ -62,24 +65,38 @@ impl Interval {
     }
 }
 
+/// What the rows of a query are.
+#[derive(Debug)]
+pub(super) enum RowSource {
+    /// The items of a collection, which this key with an empty sort key names.
+    Items(RecordKey),
+    /// The entries of an index.
+    Index(IndexInfo),
+}
+
+impl RowSource {
+    /// Returns the bytes with which the store keys of all rows begin.
+    fn prefix(&self) -> Bytes {
+        match self {
+            Self::Items(collection) => collection.store_key(),
+            Self::Index(index) => Bytes::copy_from_slice(&index.id.to_be_bytes()),
+        }
+    }
+}
+
 /// A valid query, and the part of its range that is left.
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) bucket: Bucket,
     pub(super) source: RowSource,
-    pub(super) index: Option<IndexInfo>,
     pub(super) rules: ReadRules,
-    pub(super) reverse: bool,
+    pub(super) order: ScanOrder,
     pub(super) limit: usize,
-    /// The lowest store key that is left, and the one after the highest.
-    pub(super) left: (Bytes, Bytes),
-    /// What was left when this page began.
-    begun: (Bytes, Bytes),
     wanted: Interval,
-    /// The beginning of the store keys of all rows.
-    prefix: Bytes,
-    /// A hash of the source, the range and the direction. It binds a cursor to this query.
-    identity: u64,
+    /// The store keys of the whole query, those that were left when this page began, and those left now.
+    whole: StoreRange,
+    begun: StoreRange,
+    pub(super) left: StoreRange,
 }
 
 impl Plan {
@@ -91,7 +108,7 @@ impl Plan {
             )));
         }
         let bucket = cx.cluster.catalogue.find(&request.bucket)?;
-        let (source, index, wanted) = match &request.source {
+        let (source, wanted) = match &request.source {
             Source::Items(_) if !bucket.info.sorted => return Err(not_sorted(&bucket)),
             Source::Items(_) if request.range.skipped => {
                 return Err(invalid(
@@ -103,101 +120,104 @@ impl Plan {
                 let read = |bound: &Bytes| check_sort_key(bound).map(|()| bound.clone());
                 (
                     RowSource::Items(collection),
-                    None,
                     Interval::of(&request.range, read)?,
                 )
             }
             Source::Index(name) => {
                 let index = bucket.index(name)?.clone();
                 let wanted = terms(&index, &request.range)?;
-                (RowSource::Index(index.id), Some(index), wanted)
+                (RowSource::Index(index), wanted)
             }
         };
-        let prefix = source.prefix();
         let mut rules = get::rules(cx, &bucket, request.r, None)?;
         // Fallbacks have only recent writes, so their answers say nothing about a range.
         rules.sloppy = false;
-        let left = store_keys(&source, &wanted);
-        let parts = [&prefix, &left.0, &left.1].into_iter();
-        let identity = parts.fold(request.reverse.into(), |seed, part| {
-            xxh3_64_with_seed(part, seed)
-        });
-        let mut plan = Self {
+        let order = if request.reverse {
+            ScanOrder::Descending
+        } else {
+            ScanOrder::Ascending
+        };
+        let whole = store_keys(&source, &wanted);
+        let mut left = whole.clone();
+        if !request.cursor.is_empty() {
+            let position = CursorScope::Query(&whole, order).open(&request.cursor)?;
+            left.pass(&[source.prefix(), position].concat().into(), order);
+        }
+        Ok(Self {
             bucket,
             source,
-            index,
             rules,
-            reverse: request.reverse,
+            order,
             limit: limit as usize,
+            wanted,
+            whole,
             begun: left.clone(),
             left,
-            wanted,
-            prefix,
-            identity,
-        };
-        if !request.cursor.is_empty() {
-            let place = request
-                .cursor
-                .split_last_chunk::<8>()
-                .map(|(place, _)| place);
-            let place = place.filter(|place| plan.cursor(place) == request.cursor);
-            plan.pass(place.ok_or_else(|| {
-                invalid(
-                    "the cursor is damaged, or belongs to another query; begin again without it",
-                )
-            })?);
-            plan.begun = plan.left.clone();
+        })
+    }
+
+    pub(super) const fn index(&self) -> Option<&IndexInfo> {
+        match &self.source {
+            RowSource::Items(_) => None,
+            RowSource::Index(index) => Some(index),
         }
-        Ok(plan)
+    }
+
+    /// Returns the request for the next rows. Without `values`, an owner sends only the digests of items.
+    pub(super) fn request(&self, limit: usize, values: bool) -> ReadRange {
+        let (kind, fence) = match &self.source {
+            RowSource::Items(key) => {
+                let collection = key.clone();
+                (
+                    RangeKind::Items { collection, values },
+                    EpochFence::Token(key.token),
+                )
+            }
+            RowSource::Index(index) => (RangeKind::Index(index.id), EpochFence::Ring),
+        };
+        ReadRange {
+            kind,
+            keys: self.left.clone(),
+            order: self.order,
+            limit,
+            fence,
+        }
     }
 
     /// Fails if the bucket or the index has been dropped since the query began.
     pub(super) fn check_exists(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
         let now = cx.cluster.catalogue.find(&self.bucket.info.name)?;
         let index = self
-            .index
-            .as_ref()
+            .index()
             .map(|index| now.index(&index.name))
             .transpose()?;
-        if now.id != self.bucket.id || index != self.index.as_ref() {
+        if now.id != self.bucket.id || index != self.index() {
             let message = "the bucket or the index was dropped and created again during the query";
             return Err(ErrorBody::new(ErrorCode::Unavailable, message));
         }
         Ok(())
     }
 
-    /// Returns the cursor for what follows a place.
-    pub(super) fn cursor(&self, place: &[u8]) -> Bytes {
-        let check = xxh3_64_with_seed(place, self.identity);
-        [place, &check.to_le_bytes()].concat().into()
+    /// Returns the cursor for what follows a row.
+    pub(super) fn cursor(&self, store_key: &[u8]) -> Bytes {
+        let position = store_key
+            .get(self.source.prefix().len()..)
+            .unwrap_or_default();
+        CursorScope::Query(&self.whole, self.order).seal(position)
     }
 
-    /// Takes a place, and all that comes before it, out of the range that is left.
-    pub(super) fn pass(&mut self, place: &[u8]) {
-        let key = self.store_key(place);
-        let (start, end) = &mut self.left;
-        if self.reverse {
-            *end = key.min(end.clone());
-        } else {
-            *start = successor(&key).max(start.clone());
-        }
-    }
-
-    pub(super) fn store_key(&self, place: &[u8]) -> Bytes {
-        [&self.prefix, place].concat().into()
-    }
-
-    /// Returns the record that the row at a place stands for.
-    pub(super) fn record_at(&self, place: &[u8]) -> Option<RecordKey> {
+    /// Returns the record that a row stands for; `None` if the row was not asked for.
+    pub(super) fn record_of(&self, store_key: &Bytes) -> Option<RecordKey> {
         match self.source {
-            RowSource::Items(_) => RecordKey::parse(&self.store_key(place)),
-            RowSource::Index(_) => index::record_of(&self.store_key(place)),
+            _ if !self.left.contains(store_key) => None,
+            RowSource::Items(_) => RecordKey::parse(store_key),
+            RowSource::Index(_) => index::record_of(store_key),
         }
     }
 
     /// Decides whether the record that was read for a row belongs into the page.
-    pub(super) fn judge(&self, place: &[u8], record: &RecordKey, got: &GetReply) -> Verdict {
-        let Some(index) = &self.index else {
+    pub(super) fn judge(&self, store_key: &Bytes, record: &RecordKey, got: &GetReply) -> Verdict {
+        let Some(index) = self.index() else {
             return if got.siblings.is_empty() {
                 Verdict::Passed
             } else {
@@ -218,18 +238,15 @@ impl Plan {
             .flat_map(|value| index::terms(index, value))
             .map(entry_of)
             .collect();
-        let this = self.store_key(place);
-        if entries.iter().all(|(entry, _)| *entry != this) {
+        if entries.iter().all(|(entry, _)| entry != store_key) {
             return Verdict::Stale;
         }
         // A record with several terms in the range is a hit only in the first page that has one of them.
         let mut wanted = entries
             .iter()
             .filter_map(|(entry, is_wanted)| is_wanted.then_some(entry));
-        let is_new = wanted
-            .clone()
-            .all(|entry| (&self.begun.0..&self.begun.1).contains(&entry));
-        if is_new && wanted.any(|entry| *entry == this) {
+        let is_new = wanted.clone().all(|entry| self.begun.contains(entry));
+        if is_new && wanted.any(|entry| entry == store_key) {
             Verdict::Hit
         } else {
             Verdict::Passed
@@ -285,11 +302,11 @@ fn terms(index: &IndexInfo, range: &Range) -> Result<Interval, ErrorBody> {
 }
 
 /// Returns the range of store keys that has all rows of an interval.
-fn store_keys(source: &RowSource, Interval { low, high }: &Interval) -> (Bytes, Bytes) {
+fn store_keys(source: &RowSource, Interval { low, high }: &Interval) -> StoreRange {
     let prefix = source.prefix();
     let key_of = |bound: &[u8]| match source {
         RowSource::Items(_) => Bytes::from([&prefix, bound].concat()),
-        RowSource::Index(id) => index::term_prefix(*id, bound).into(),
+        RowSource::Index(index) => index::term_prefix(index.id, bound).into(),
     };
     let is_cut =
         |high: &Bytes| matches!(source, RowSource::Index(_)) && high.len() > index::TERM_BYTES_MAX;
@@ -298,5 +315,8 @@ fn store_keys(source: &RowSource, Interval { low, high }: &Interval) -> (Bytes, 
         Some(high) if is_cut(high) => past_prefix(&key_of(high)),
         Some(high) => key_of(high),
     };
-    (key_of(low), end)
+    StoreRange {
+        start: key_of(low),
+        end,
+    }
 }

@@ -1,8 +1,8 @@
-//! The coordinator's side of a query: fills one page, in *steps*.
+//! The coordinator of a query: fills one page, in rounds.
 //!
-//! Each step asks a read quorum of the owners for their first rows in the range that is left. Each owner says
-//! where it has stopped. Only the rows up to the nearest stop count, because beyond it there is no quorum. An
-//! item on which all answers agree is taken from them. Every other row is a *candidate* for a get.
+//! Each round asks a read quorum of the owners for their first rows in the range that is left. The rows up to
+//! the nearest stop are the *candidates*. An item on which all owners agree is taken from their rows. Every
+//! other candidate is read with a get.
 //!
 //! A page ends at its limit, its size, its number of examined rows or its time. It may be empty: only a
 //! missing cursor means the end. A page is no snapshot.
@@ -12,18 +12,20 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use quorate_gossip::Instant;
 use quorate_ring::{NodeId, Partition};
-use quorate_wire::{ErrorBody, ErrorCode, FoundItem, GetReply, QueryReply, QueryRequest, Response};
+use quorate_wire::{
+    ErrorBody, ErrorCode, FoundItem, GetReply, IndexInfo, QueryReply, QueryRequest, Response,
+};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    plan::{Plan, Verdict},
-    serve::PAGE_BYTES,
+    merge::{MergedPages, RowCopies},
+    plan::{Plan, RowSource, Verdict},
 };
 use crate::{
     effect::{event::Event, notice::Notice},
     message::{
-        Class, Message, RpcId,
-        query::{QueryMessage, Row, RowSource, RowsAnswer, RowsEnd, RowsRequest},
+        Class, Message,
+        range::{PAGE_BYTES, PageRefusal, RangePage, ReadRange},
     },
     model::{
         quorum::{Nodes, Quorum},
@@ -32,14 +34,15 @@ use crate::{
     replica::OpHandle,
     runtime::{
         context::{Cx, Origin},
-        operation::{Flow, Input, Operation, Reply, ReplyBody, Tags},
+        gather::Gather,
+        operation::{Flow, Input, Operation, Tags, cancelled},
         resend::Resend,
     },
     serve::{
         get::{self, plain},
         strong,
     },
-    storage::{RecordKey, format},
+    storage::{RecordKey, format, index},
 };
 
 /// The most gets that one query runs at once.
@@ -48,7 +51,7 @@ const READS_MAX: usize = 32;
 /// A row that counts.
 #[derive(Debug)]
 struct Candidate {
-    place: Bytes,
+    store_key: Bytes,
     record: RecordKey,
     /// The owners that have sent the row.
     holders: Nodes,
@@ -59,25 +62,25 @@ struct Candidate {
 /// One page of a query, coordinated by this node.
 #[derive(Debug)]
 pub(crate) struct QueryOp {
-    key: OpHandle,
+    handle: OpHandle,
     origin: Origin,
     plan: Plan,
-    /// The number of the current step, and how many rows it asks for.
-    step: (u32, usize),
+    /// How many rows this round asks for.
+    rows_max: usize,
     /// The distinct quorums of the partitions that the query reads.
     quorums: BTreeSet<Quorum>,
-    /// The nodes that this step has asked, each with its answer. Empty while the candidates are read.
-    asked: BTreeMap<NodeId, Option<RowsAnswer>>,
-    resend: Resend,
-    /// The rows of this step that are not examined yet. The first of them has the number `page.examined`.
+    pages: Gather<ReadRange, RangePage>,
+    /// Why nodes have refused in this round. They stay pending, and are asked again.
+    refusals: BTreeMap<NodeId, PageRefusal>,
+    /// The rows of this round that are not examined yet. The first of them has the number `page.examined`.
     candidates: VecDeque<Candidate>,
     /// The candidates below this number need no further get.
     started: usize,
     /// How many gets the query has started.
     reads: u64,
-    /// The nearest stop of this step; `None` if the range is over after its candidates.
+    /// The nearest stop of this round; `None` if the range is over after its candidates.
     stop: Option<Bytes>,
-    /// The last place that was examined.
+    /// The last store key that was examined.
     reached: Option<Bytes>,
     page: QueryReply,
     page_bytes: usize,
@@ -88,7 +91,7 @@ pub(crate) struct QueryOp {
     /// The entries of an index that were found stale, by the node that has sent them.
     stale: BTreeMap<NodeId, Vec<Bytes>>,
     /// The instant after which the page is returned even if it is not full.
-    enough: Instant,
+    soft_deadline: Instant,
     deadline: Instant,
 }
 
@@ -96,7 +99,7 @@ impl QueryOp {
     /// Starts a query. Fails if it is invalid, or too few owners are within reach.
     pub(crate) fn start(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
         request: &QueryRequest,
         deadline: Instant,
@@ -104,13 +107,13 @@ impl QueryOp {
         let plan = Plan::of(cx, request)?;
         let now = cx.now.mono;
         let mut op = Self {
-            key,
+            handle,
             origin,
-            step: (0, plan.limit.min(cx.limits.query_step_max)),
+            rows_max: plan.limit.min(cx.limits.query_step_max),
             plan,
             quorums: BTreeSet::new(),
-            asked: BTreeMap::new(),
-            resend: Resend::new(cx.limits.replica_limit_min),
+            pages: Gather::new(handle),
+            refusals: BTreeMap::new(),
             candidates: VecDeque::new(),
             started: 0,
             reads: 0,
@@ -121,17 +124,17 @@ impl QueryOp {
             examined_bytes: 0,
             hits: BTreeSet::new(),
             stale: BTreeMap::new(),
-            enough: now + deadline.since(now) / 4 * 3,
+            soft_deadline: now + deadline.since(now) / 4 * 3,
             deadline,
         };
-        op.begin_step(cx)?;
+        op.begin_round(cx)?;
         Ok(op)
     }
 
     /// Starts to fill up a page of a collection that [is short](is_short), from its cursor on.
     pub(crate) fn resume(
         cx: &mut Cx<'_>,
-        key: OpHandle,
+        handle: OpHandle,
         origin: Origin,
         request: &QueryRequest,
         short: QueryReply,
@@ -141,7 +144,7 @@ impl QueryOp {
             cursor: short.cursor.unwrap_or_default(),
             ..request.clone()
         };
-        let mut op = Self::start(cx, key, origin, &rest, deadline)?;
+        let mut op = Self::start(cx, handle, origin, &rest, deadline)?;
         op.page_bytes = short.items.iter().map(FoundItem::bytes).sum();
         op.page.items = short.items;
         op.page.digest = short.digest;
@@ -150,9 +153,9 @@ impl QueryOp {
     }
 
     /// Asks enough owners for the next rows: of an index, all of them.
-    fn begin_step(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
-        self.step.0 += 1;
-        self.asked.clear();
+    fn begin_round(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
+        self.pages.restart();
+        self.refusals.clear();
         self.quorums = self.quorums_now(cx);
         self.check_reach(cx)?;
         let mut first = self.unasked(cx);
@@ -160,10 +163,11 @@ impl QueryOp {
             first = quorum.first_enough(first);
         }
         let rpc_timeout = first.iter().map(|node| cx.rpc_timeout(*node)).max();
-        self.resend = Resend::new(rpc_timeout.unwrap_or(cx.limits.replica_limit_min));
-        self.resend.start(cx.now.mono);
+        let pause = rpc_timeout.unwrap_or(cx.limits.replica_limit_min);
+        self.pages.set_timer(cx, Resend::new(pause));
         for (at, node) in first.into_iter().enumerate() {
-            self.ask(cx, node, at == 0);
+            self.pages
+                .ask(cx, node, self.plan.request(self.rows_max, at == 0));
         }
         Ok(())
     }
@@ -188,7 +192,7 @@ impl QueryOp {
     }
 
     fn check_reach(&self, cx: &Cx<'_>) -> Result<(), ErrorBody> {
-        let may_count = |node| self.counts(node) || cx.cluster.reaches(node);
+        let may_count = |node| self.may_answer(cx, node);
         match self.quorums.iter().find(|quorum| !quorum.is_met(may_count)) {
             Some(_) if self.plan.bucket.rules().uses_consensus() => Err(self.unanswered(cx)),
             Some(short) => Err(cx.cluster.unavailable(
@@ -205,139 +209,127 @@ impl QueryOp {
         self.quorums.iter().flat_map(Quorum::voters).collect()
     }
 
-    /// Returns the owners within reach that this step has not asked, the best first.
+    /// Returns the owners within reach that this round has not asked, the best first.
     fn unasked(&self, cx: &Cx<'_>) -> Nodes {
         let voters = self.voters().into_iter();
-        let unasked: Nodes = voters
-            .filter(|node| !self.asked.contains_key(node))
-            .collect();
+        let unasked: Nodes = voters.filter(|node| !self.pages.is_asked(*node)).collect();
         cx.by_speed(&unasked)
     }
 
-    fn ask(&mut self, cx: &mut Cx<'_>, node: NodeId, values: bool) {
-        self.asked.entry(node).or_default();
-        let body = QueryMessage::Ask(RowsRequest {
-            step: self.step.0,
-            epoch: cx.cluster.ring.epoch(),
-            source: self.plan.source.clone(),
-            start: self.plan.left.0.clone(),
-            end: self.plan.left.1.clone(),
-            reverse: self.plan.reverse,
-            limit: u32::try_from(self.step.1).unwrap_or(u32::MAX),
-            values,
-        });
-        let id = RpcId(self.key.0);
-        cx.out.send(node, Class::Data, Message::Query { id, body });
+    /// Asks owners in place of one that is slow or refuses. That may be the one that should send the values.
+    fn hedge(&mut self, cx: &mut Cx<'_>, nodes: impl IntoIterator<Item = NodeId>) {
+        self.pages
+            .ask_all(cx, nodes, &self.plan.request(self.rows_max, true));
     }
 
-    fn end_of(&self, node: NodeId) -> Option<&RowsEnd> {
-        Some(&self.asked.get(&node)?.as_ref()?.end)
+    fn take_page(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        page: RangePage,
+    ) -> Result<Flow, ErrorBody> {
+        cx.hold(&mut self.origin, page.bytes())?;
+        self.refusals.remove(&from);
+        self.pages.record(from, page);
+        if !self.quorums.iter().all(|quorum| self.pages.meets(quorum)) {
+            return Ok(self.wait());
+        }
+        self.choose_candidates(cx);
+        self.examine(cx)
     }
 
-    fn counts(&self, node: NodeId) -> bool {
-        matches!(self.end_of(node), Some(RowsEnd::Over | RowsEnd::Stopped))
+    fn take_refusal(
+        &mut self,
+        cx: &mut Cx<'_>,
+        from: NodeId,
+        refusal: PageRefusal,
+    ) -> Result<(), ErrorBody> {
+        self.refusals.insert(from, refusal);
+        // A build takes longer than a request may wait.
+        let is_lost = |node| self.is_building(node) || !self.may_answer(cx, node);
+        if self.is_building(from) && !self.quorums.iter().all(|quorum| quorum.can_be_met(is_lost)) {
+            return Err(self.unanswered(cx));
+        }
+        let next = self.unasked(cx).first().copied();
+        self.hedge(cx, next);
+        Ok(())
     }
 
-    fn take_rows(&mut self, cx: &mut Cx<'_>, from: NodeId, answer: RowsAnswer) -> Flow {
-        if answer.step != self.step.0 || !self.asked.contains_key(&from) || self.counts(from) {
-            return self.wait();
-        }
-        let sizes = answer
-            .rows
-            .iter()
-            .map(|row| row.place.len() + row.record.len());
-        if let Err(error) = cx.hold(&mut self.origin, sizes.sum()) {
-            return self.fail(cx, error);
-        }
-        self.asked.insert(from, Some(answer));
-        if self
-            .quorums
-            .iter()
-            .all(|quorum| quorum.is_met(|node| self.counts(node)))
-        {
-            self.choose_candidates(cx);
-            return self.examine(cx);
-        }
-        let is_building = |node| self.end_of(node) == Some(&RowsEnd::Building);
-        let is_lost = |node| !self.counts(node) && (is_building(node) || !cx.cluster.reaches(node));
-        if is_building(from) && !self.quorums.iter().all(|quorum| quorum.can_be_met(is_lost)) {
-            let error = self.unanswered(cx);
-            return self.fail(cx, error);
-        }
-        if let Some(next) = self.unasked(cx).first().filter(|_| !self.counts(from)) {
-            self.ask(cx, *next, true);
-        }
-        self.wait()
+    fn is_building(&self, node: NodeId) -> bool {
+        self.refusals.get(&node) == Some(&PageRefusal::IndexBuilding)
     }
 
-    /// Makes the union of the answers' rows, up to the nearest stop, the candidates.
+    fn may_answer(&self, cx: &Cx<'_>, node: NodeId) -> bool {
+        self.pages.has_answered(node) || cx.cluster.reaches(node)
+    }
+
+    fn time_out(&mut self, cx: &mut Cx<'_>) -> Result<(), ErrorBody> {
+        if self.ends_at() <= cx.now.mono {
+            return Err(self.unanswered(cx));
+        }
+        if self.pages.tick(cx) {
+            self.check_reach(cx)?;
+            let mut nodes = self.unasked(cx);
+            if nodes.is_empty() {
+                nodes = self.pages.pending().collect();
+            }
+            self.hedge(cx, nodes);
+        }
+        Ok(())
+    }
+
+    /// A page that has made progress is returned early.
+    const fn ends_at(&self) -> Instant {
+        if self.reached.is_some() {
+            self.soft_deadline
+        } else {
+            self.deadline
+        }
+    }
+
+    /// Makes the union of the owners' rows the candidates.
     fn choose_candidates(&mut self, cx: &Cx<'_>) {
-        let answers = std::mem::take(&mut self.asked).into_iter();
-        let mut answers: Vec<_> = answers
-            .filter_map(|(node, answer)| Some((node, answer?)))
-            .collect();
-        answers.retain(|(_, answer)| matches!(answer.end, RowsEnd::Over | RowsEnd::Stopped));
-        let stopped = answers
-            .iter()
-            .filter(|(_, answer)| answer.end == RowsEnd::Stopped);
-        let stops = stopped.filter_map(|(_, answer)| Some(answer.rows.last()?.place.clone()));
-        let reverse = self.plan.reverse;
-        self.stop = if reverse { stops.max() } else { stops.min() };
-        let is_beyond = |row: &Row| match &self.stop {
-            Some(stop) if reverse => row.place < stop,
-            Some(stop) => row.place > stop,
-            None => false,
-        };
-        let mut rows: Vec<(&Row, NodeId)> = Vec::new();
-        for (node, answer) in &answers {
-            rows.extend(
-                answer
-                    .rows
-                    .iter()
-                    .filter(|row| !is_beyond(row))
-                    .map(|row| (row, *node)),
-            );
-        }
-        rows.sort_by_key(|(row, _)| &row.place);
-        if reverse {
-            rows.reverse();
-        }
-        for copies in rows.chunk_by(|(a, _), (b, _)| a.place == b.place) {
-            let place = copies[0].0.place.clone();
-            let Some(record) = self.plan.record_at(&place) else {
+        let pages = self.pages.take_answers();
+        let merged = MergedPages::of(
+            pages.iter().map(|(node, page)| (*node, page)),
+            self.plan.order,
+        );
+        for (store_key, copies) in merged.by_key() {
+            let Some(record) = self.plan.record_of(store_key) else {
                 continue;
             };
             // An entry on another node is left over from an earlier ring.
-            let holders = copies.iter().map(|(_, node)| *node);
+            let holders = copies.iter().map(|(node, _)| *node);
             let holders: Nodes = holders
                 .filter(|node| cx.cluster.belongs_to(*node, &record))
                 .collect();
             if !holders.is_empty() {
-                let is_everywhere = copies.len() == answers.len();
+                let is_everywhere = copies.len() == pages.len();
                 let got = is_everywhere
                     .then(|| self.agreed(cx, &record, copies))
                     .flatten();
                 self.candidates.push_back(Candidate {
-                    place,
+                    store_key: store_key.clone(),
                     record,
                     holders,
                     got: got.map(Ok),
                 });
             }
         }
+        self.stop = merged.stop;
     }
 
     /// Returns what a get would answer, if the copies of an item prove it.
-    fn agreed(&self, cx: &Cx<'_>, key: &RecordKey, copies: &[(&Row, NodeId)]) -> Option<GetReply> {
-        let (first, _) = copies.first()?;
+    fn agreed(&self, cx: &Cx<'_>, key: &RecordKey, copies: &RowCopies<'_>) -> Option<GetReply> {
+        let (_, first) = copies.first()?;
         let digest = first.digest?;
-        if copies.iter().any(|(row, _)| row.digest != Some(digest)) {
+        if copies.iter().any(|(_, row)| row.digest != Some(digest)) {
             return None;
         }
         if first.is_deleted {
             return Some(GetReply::default());
         }
-        let (full, _) = copies.iter().find(|(row, _)| !row.record.is_empty())?;
+        let (_, full) = copies.iter().find(|(_, row)| !row.record.is_empty())?;
         let state = format::decode(key, &full.record).ok()?.version_set;
         if !self.plan.bucket.rules().uses_consensus() {
             return plain::got(cx, key, &state).ok();
@@ -349,52 +341,44 @@ impl QueryOp {
     }
 
     /// Moves the candidates that are known into the page, in order. Then ends the page, or goes on.
-    fn examine(&mut self, cx: &mut Cx<'_>) -> Flow {
+    fn examine(&mut self, cx: &mut Cx<'_>) -> Result<Flow, ErrorBody> {
         while let Some(candidate) = self.candidates.pop_front_if(|first| first.got.is_some()) {
-            if let Err(error) = self.take(candidate) {
-                return self.fail(cx, error);
-            }
+            self.take(candidate)?;
             if self.is_full(cx) && !self.candidates.is_empty() {
-                return self.end(cx);
+                return Ok(self.end(cx));
             }
         }
         if !self.candidates.is_empty() {
             self.read_candidates(cx);
-            return self.wait();
+            return Ok(self.wait());
         }
         self.reached = self.stop.take();
         let Some(stop) = self.reached.as_ref().filter(|_| !self.is_full(cx)) else {
-            return self.end(cx);
+            return Ok(self.end(cx));
         };
-        self.plan.pass(stop);
-        // The step was too short, because of tombstones or differences. More of those are likely.
+        self.plan.left.pass(stop, self.plan.order);
+        // The round was too short, because of tombstones or differences. More of those are likely.
         let left = cx.limits.query_records_max - self.page.examined as usize;
-        self.step.1 = (2 * self.step.1).min(cx.limits.query_step_max).min(left);
-        self.next_step(cx)
-    }
-
-    fn next_step(&mut self, cx: &mut Cx<'_>) -> Flow {
-        match self.begin_step(cx) {
-            Ok(()) => self.wait(),
-            Err(error) => self.fail(cx, error),
-        }
+        self.rows_max = (2 * self.rows_max).min(cx.limits.query_step_max).min(left);
+        self.begin_round(cx)?;
+        Ok(self.wait())
     }
 
     fn take(&mut self, candidate: Candidate) -> Result<(), ErrorBody> {
         let Candidate {
-            place,
+            store_key,
             record,
             holders,
             got,
         } = candidate;
         let got = got.transpose()?.unwrap_or_default();
         self.examined_bytes += bytes_of(&got);
-        match self.plan.judge(&place, &record, &got) {
-            Verdict::Hit if self.plan.index.is_some() && !self.hits.insert(record.clone()) => {}
+        match self.plan.judge(&store_key, &record, &got) {
+            Verdict::Hit if self.plan.index().is_some() && !self.hits.insert(record.clone()) => {}
             Verdict::Hit => {
                 let (key, sort) = record.parts();
                 let item = FoundItem {
-                    key: self.plan.index.as_ref().map_or_else(Bytes::new, |_| key),
+                    key: self.plan.index().map_or_else(Bytes::new, |_| key),
                     sort,
                     siblings: got.siblings,
                     context: got.context.unwrap_or_default(),
@@ -407,15 +391,12 @@ impl QueryOp {
             Verdict::Passed => {}
             Verdict::Stale => {
                 for node in holders {
-                    self.stale
-                        .entry(node)
-                        .or_default()
-                        .push(self.plan.store_key(&place));
+                    self.stale.entry(node).or_default().push(store_key.clone());
                 }
             }
         }
         self.page.examined += 1;
-        self.reached = Some(place);
+        self.reached = Some(store_key);
         Ok(())
     }
 
@@ -424,7 +405,7 @@ impl QueryOp {
             || self.page_bytes >= PAGE_BYTES
             || self.examined_bytes >= 4 * PAGE_BYTES
             || self.page.examined as usize >= cx.limits.query_records_max
-            || self.enough <= cx.now.mono
+            || self.soft_deadline <= cx.now.mono
     }
 
     /// Starts gets for the next candidates that need one.
@@ -439,13 +420,12 @@ impl QueryOp {
             }
             self.reads += 1;
             let origin = Origin::Query {
-                query: self.key,
+                query: self.handle,
                 number,
                 bytes: 0,
             };
             let record = candidate.record.clone();
-            let rules = self.plan.rules;
-            if let Err(error) = get::start(cx, origin, record, rules, self.deadline) {
+            if let Err(error) = get::start(cx, origin, record, self.plan.rules, self.deadline) {
                 cx.reply(origin, Response::Error(error));
             }
         }
@@ -478,129 +458,113 @@ impl QueryOp {
     /// Returns the page, with a cursor unless `reached` is `None`.
     fn end(&mut self, cx: &mut Cx<'_>) -> Flow {
         for (node, entries) in std::mem::take(&mut self.stale) {
-            let body = QueryMessage::Stale { entries };
             cx.out
-                .send(node, Class::Bulk, Message::Query { id: RpcId(0), body });
+                .send(node, Class::Bulk, Message::StaleEntries { entries });
         }
         let mut page = std::mem::take(&mut self.page);
-        page.cursor = self.reached.as_ref().map(|place| self.plan.cursor(place));
+        page.cursor = self.reached.as_ref().map(|key| self.plan.cursor(key));
         cx.out.event(Event::Queried {
             examined: page.examined.into(),
             read: self.reads,
             found: page.items.len() as u64,
         });
-        cx.reply(self.origin, Response::Found(page));
-        Flow::Over
+        cx.finish(self.origin, Response::Found(page))
     }
 
-    /// Returns the error, or else the page so far. The next page then meets the error, if it lasts.
-    fn fail(&mut self, cx: &mut Cx<'_>, error: ErrorBody) -> Flow {
-        if self.reached.is_some() {
-            return self.end(cx);
-        }
-        cx.reply(self.origin, Response::Error(error));
-        Flow::Over
-    }
-
-    /// Returns the error for a step that has too few answers.
+    /// Returns the error for a round that has too few answers.
     fn unanswered(&self, cx: &Cx<'_>) -> ErrorBody {
-        let mut troubles = Vec::new();
-        let mut is_building = false;
-        for node in self.voters().into_iter().filter(|node| !self.counts(*node)) {
-            let why = match self.end_of(node) {
-                Some(RowsEnd::Refused(why)) => why,
-                Some(RowsEnd::Building) => "builds the index",
-                _ if !cx.cluster.reaches(node) => "out of reach",
-                _ if self.asked.contains_key(&node) => "silent",
-                _ => continue,
-            };
-            is_building |= self.end_of(node) == Some(&RowsEnd::Building);
-            troubles.push(format!("{}: {why}", cx.cluster.name(node)));
-        }
         let bucket = &self.plan.bucket.info.name;
+        if !self.candidates.is_empty() {
+            let message = format!(
+                "the replicas of an item in bucket {bucket:?} did not answer in time. Try again"
+            );
+            return ErrorBody::new(ErrorCode::Unavailable, message);
+        }
+        let mut troubles = Vec::new();
+        for node in self
+            .voters()
+            .into_iter()
+            .filter(|node| !self.pages.has_answered(*node))
+        {
+            let name = cx.cluster.name(node);
+            troubles.push(match self.refusals.get(&node) {
+                Some(refusal) => format!("{name}: {refusal}"),
+                None if !cx.cluster.reaches(node) => format!("{name}: out of reach"),
+                None if self.pages.is_asked(node) => format!("{name}: silent"),
+                None => continue,
+            });
+        }
         let troubles = troubles.join(", ");
-        if let Some(index) = self.plan.index.as_ref().filter(|_| is_building) {
-            let name = &index.name;
+        if let Some(IndexInfo { name, .. }) = self.plan.index()
+            && self.pages.pending().any(|node| self.is_building(node))
+        {
             let message = format!(
                 "index {name:?} of bucket {bucket:?} is not built yet ({troubles}). Wait for it with \
                  `quorate index wait {bucket} {name}`"
             );
             return ErrorBody::new(ErrorCode::IndexBuilding, message);
         }
-        let message = if self.asked.is_empty() && !self.candidates.is_empty() {
-            format!(
-                "the replicas of an item in bucket {bucket:?} did not answer in time. Try again"
-            )
-        } else {
-            format!(
-                "too few replicas in bucket {bucket:?} answered the query ({troubles}). Try again"
-            )
-        };
+        let message = format!(
+            "too few replicas in bucket {bucket:?} answered the query ({troubles}). Try again"
+        );
         ErrorBody::new(ErrorCode::Unavailable, message)
     }
 
-    fn notice(&mut self, cx: &mut Cx<'_>, notice: Notice) -> Flow {
-        if let Notice::Rows(from, answer) = notice {
-            self.take_rows(cx, from, answer)
-        } else if let Notice::Answered(number, answer) = notice {
-            match self.take_answer(cx, number, *answer) {
-                Ok(()) => self.examine(cx),
-                Err(error) => self.fail(cx, error),
+    fn try_step(&mut self, cx: &mut Cx<'_>, input: Input) -> Result<Flow, ErrorBody> {
+        match input {
+            Input::Reply(reply) => match self.pages.accept(cx, reply) {
+                Some((from, Ok(page))) => return self.take_page(cx, from, page),
+                Some((from, Err(refusal))) => self.take_refusal(cx, from, refusal)?,
+                None => {}
+            },
+            Input::Notice(Notice::Answered(number, answer)) => {
+                self.take_answer(cx, number, *answer)?;
+                return self.examine(cx);
             }
-        } else {
-            self.wait()
+            Input::Timeout => self.time_out(cx)?,
+            Input::Replan => {
+                self.plan.check_exists(cx)?;
+                // Candidates that are chosen stay valid. Otherwise the new owners are asked.
+                if self.candidates.is_empty() {
+                    self.begin_round(cx)?;
+                }
+            }
+            Input::Cancel => return Err(cancelled()),
+            Input::Notice(_) | Input::Refresh => {}
+        }
+        Ok(self.wait())
+    }
+}
+
+impl Operation for QueryOp {
+    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
+        match self.try_step(cx, input) {
+            Ok(flow) => flow,
+            // The client gets the page so far. The next page meets the error, if it lasts.
+            Err(_) if self.reached.is_some() => self.end(cx),
+            Err(error) => cx.fail(self.origin, error),
         }
     }
 
-    fn on_stale(&mut self, cx: &mut Cx<'_>, from: NodeId, _: RpcId) -> Flow {
-        if self.asked.contains_key(&from) && !self.counts(from) {
-            self.ask(cx, from, true);
-        }
-        self.wait()
+    fn wait(&self) -> Flow {
+        self.pages.wait(self.ends_at())
     }
 
-    fn timeout(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let now = cx.now.mono;
-        if self.deadline <= now || self.enough <= now && self.reached.is_some() {
-            let error = self.unanswered(cx);
-            return self.fail(cx, error);
-        }
-        if self.asked.is_empty() || !self.resend.is_due(now) {
-            return self.wait();
-        }
-        if let Err(error) = self.check_reach(cx) {
-            return self.fail(cx, error);
-        }
-        self.resend.back_off(now);
-        let mut nodes = self.unasked(cx);
-        if nodes.is_empty() {
-            nodes = self
-                .asked
-                .keys()
-                .copied()
-                .filter(|node| !self.counts(*node))
-                .collect();
-        }
-        for node in nodes {
-            self.ask(cx, node, true);
-        }
-        self.wait()
+    fn tags(&self) -> Tags {
+        Tags::cancellable(self.origin)
     }
+}
 
-    fn on_cancel(&mut self, cx: &mut Cx<'_>) -> Flow {
-        let message = "given up by whoever asked for it";
-        self.fail(cx, ErrorBody::new(ErrorCode::Unavailable, message))
-    }
-
-    /// After a change of the configuration, asks the new owners. Candidates that are chosen stay valid.
-    fn replan(&mut self, cx: &mut Cx<'_>) -> Flow {
-        if let Err(error) = self.plan.check_exists(cx) {
-            return self.fail(cx, error);
+/// Deletes the index entries that a query has found stale, unless this node's own records have their terms.
+pub(crate) fn delete_stale_entries(cx: &mut Cx<'_>, entries: Vec<Bytes>) {
+    // The next query finds again what is left, so this work need not take much room.
+    for entry in entries
+        .into_iter()
+        .take(cx.limits.replica_keys_max / 64 + 1)
+    {
+        if let Some(record) = index::record_of(&entry) {
+            cx.unindex(&record, entry);
         }
-        if self.asked.is_empty() {
-            return self.wait();
-        }
-        self.next_step(cx)
     }
 }
 
@@ -632,33 +596,4 @@ fn bytes_of(got: &GetReply) -> usize {
         .map(Bytes::len)
         .chain(types.map(|text| text.as_str().len()))
         .sum()
-}
-
-impl Operation for QueryOp {
-    fn step(&mut self, cx: &mut Cx<'_>, input: Input) -> Flow {
-        match input {
-            Input::Reply(Reply {
-                from,
-                id,
-                body: ReplyBody::Stale,
-            }) => self.on_stale(cx, from, id),
-            Input::Notice(notice) => self.notice(cx, notice),
-            Input::Timeout => self.timeout(cx),
-            Input::Cancel => self.on_cancel(cx),
-            Input::Replan => self.replan(cx),
-            Input::Reply(_) | Input::Refresh => self.wait(),
-        }
-    }
-
-    fn wait(&self) -> Flow {
-        let end = self.reached.as_ref().map_or(self.deadline, |_| self.enough);
-        if self.asked.is_empty() {
-            return Flow::Until(end);
-        }
-        Flow::Until(self.resend.due().min(end))
-    }
-
-    fn tags(&self) -> Tags {
-        Tags::cancellable(self.origin)
-    }
 }

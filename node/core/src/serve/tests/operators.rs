@@ -11,29 +11,25 @@ use super::*;
 use crate::{cluster::buckets::tests::ring_for, message::hint::HeldHints};
 use crate::{
     message::{
-        ScanRequest, ScannedKey,
-        maintenance::{MaintenanceMessage, QUARANTINE_ITEMS_MAX, Seen},
+        maintenance::QUARANTINE_ITEMS_MAX,
+        range::{PageAnnex, RangePage, Row},
     },
-    model::gc_epoch::GcEpoch,
-    node::fixture::{member, moving},
+    model::{gc_epoch::GcEpoch, key::successor},
+    node::fixture::{
+        member, moving,
+        ranges::{last_page, row},
+    },
     serve::KEYS_PAGE_MAX,
     storage::RecordKey,
 };
 
-fn list(fixture: &mut Fixture, limit: u32) -> u64 {
+pub(super) fn list(fixture: &mut Fixture, limit: u32) -> u64 {
     fixture.ask(Request::Keys(KeysRequest {
         bucket: "default".to_owned(),
         limit,
         timeout_ms: 5_000,
         ..KeysRequest::default()
     }))
-}
-
-fn scans(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
-    fixture.take(|message| match message {
-        Message::Scan(ScanRequest { id, .. }) => Some(*id),
-        _ => None,
-    })
 }
 
 #[test]
@@ -49,7 +45,7 @@ fn a_page_has_at_least_one_key_and_not_too_many() {
 fn a_listing_asks_only_some_nodes_of_a_large_cluster_at_a_time() {
     let mut fixture = Fixture::new(12);
     list(&mut fixture, 10);
-    assert!((2..=8).contains(&scans(&mut fixture).len()));
+    assert!((2..=8).contains(&fixture.range_reads().len()));
 }
 
 #[test]
@@ -76,7 +72,7 @@ fn a_listing_asks_all_replicas_of_a_partition_however_many_they_are() {
         timeout_ms: 5_000,
         ..KeysRequest::default()
     }));
-    assert_eq!(scans(&mut fixture).len(), 8);
+    assert_eq!(fixture.range_reads().len(), 8);
 }
 
 #[test]
@@ -90,18 +86,10 @@ fn a_page_has_no_key_beyond_the_end_of_a_replicas_answer() {
     for key in &keys[..2] {
         let record_key = fixture.record_key(key);
         let record = fixture.record(key, "");
-
-        let (from, id) = scans(&mut fixture)[0];
-        let scanned = Message::Scanned {
-            id,
-            end: Some(record_key.clone()),
-            items: vec![ScannedKey {
-                key: record_key,
-                record,
-            }],
-            error: None,
-        };
-        fixture.answer(from, scanned);
+        let read = fixture.range_reads().remove(0);
+        let mut page = last_page(vec![row(&record_key, record)]);
+        page.stop = Some(record_key.store_key());
+        fixture.send_page(&read, Ok(page));
     }
     let Some(Response::Keys(page)) = fixture.reply(request) else {
         panic!("the page is full");
@@ -179,32 +167,24 @@ fn a_node_that_has_read_its_store_and_has_no_peers_has_converged() {
 }
 
 /// Runs `verify` on a page with a key that all other nodes hold, and this node lacks. `verify` checks a
-/// page several times; `end` gives the key at which the other nodes' answers end in each check.
-fn verify(fixture: &mut Fixture, key: &str, end: fn(u32) -> Bytes) -> Verified {
+/// page several times; `stop` gives the key at which the other nodes' answers end in each check.
+fn verify(fixture: &mut Fixture, key: &str, stop: fn(u32) -> Option<Bytes>) -> Verified {
     let request = fixture.ask(MaintenanceRequest::Verify { after: None }.within(8_000));
-    for _ in 0..3 {
-        let asked = fixture.take(|message| match message {
-            Message::Maintenance {
-                id,
-                body: MaintenanceMessage::Inspect { look, .. },
-            } => Some((*id, *look)),
-            _ => None,
-        });
-        for (from, (id, look)) in asked {
-            let record_key = fixture.record_key(key);
-            let hash = Some(7);
-            let body = MaintenanceMessage::Inspected {
-                look,
-                records: vec![Seen {
-                    record_key,
-                    hash,
-                    suspect: false,
-                }],
-                bytes: 1,
-                next: end(look),
-                blind_until: Bytes::new(),
+    for round in 1..=3 {
+        for read in fixture.range_reads() {
+            let row = Row {
+                digest: Some(7),
+                ..row(&fixture.record_key(key), Bytes::new())
             };
-            fixture.answer(from, Message::Maintenance { id, body });
+            let page = RangePage {
+                rows: vec![row],
+                stop: stop(round),
+                annex: Some(PageAnnex::Inspection {
+                    bytes: 1,
+                    unlisted: None,
+                }),
+            };
+            fixture.send_page(&read, Ok(page));
         }
         fixture.pass(600);
     }
@@ -219,7 +199,7 @@ fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
     let mut fixture = Fixture::new(4);
     let key = fixture.key(true);
     let found = |fixture: &mut Fixture| {
-        let differences = verify(fixture, &key, |_| Bytes::new()).differences;
+        let differences = verify(fixture, &key, |_| None).differences;
         differences
             .into_iter()
             .map(|it| it.what)
@@ -234,6 +214,9 @@ fn verify_finds_missing_copies_and_misplaced_ones_unless_the_ring_changes() {
 fn a_page_of_verify_ends_where_its_shortest_answer_has_ended() {
     let mut fixture = Fixture::new(3);
     let key = fixture.key_with(|record_key, _| record_key.token < 1 << 60);
-    let end = |look: u32| RecordKey::first(u64::MAX >> look).store_key();
-    assert_eq!(verify(&mut fixture, &key, end).next, Some(end(3)));
+    let stop = |round: u32| Some(RecordKey::first(u64::MAX >> round).store_key());
+    assert_eq!(
+        verify(&mut fixture, &key, stop).next,
+        stop(3).as_deref().map(successor)
+    );
 }

@@ -3,27 +3,23 @@
 
 use std::time::Duration;
 
-use quorate_ring::NodeUuid;
 use quorate_wire::{FeedRequest, WriteReply};
 
 use super::*;
 use crate::{
     maintain::gc::GcCandidate,
     message::{
-        feed::{FeedMessage, LogAnswer},
         fetch::Fetched,
         gc::{Candidate, GcReadiness, Goal},
-        query::{QueryMessage, RowSource, RowsRequest},
+        range::{RangeKind, ReadRange, Row},
         strong::{StrongRequest, StrongVote},
     },
     model::{
         gc_epoch::GcEpoch,
-        key::successor,
         versions::{Clock, Stamp, VersionSet, digest, strong::Round},
     },
     node::fixture::moving,
-    serve::feed::cursor::directory_hash,
-    storage::{RecordKey, Table, Write, feed::LoggedName, format},
+    storage::{RecordKey, Table, Write, format, scan::StoreRange},
 };
 
 /// The address and the owners of a strong key.
@@ -409,25 +405,12 @@ fn a_repaired_state_counts_as_accepted_only_if_no_higher_round_was_promised() {
 fn a_row_of_a_query_has_a_digest_only_if_its_state_was_accepted() {
     let (fixtures, record_key) = repaired();
     let proves = fixtures.map(|mut fixture| {
-        let body = QueryMessage::Ask(RowsRequest {
-            step: 1,
-            epoch: fixture.config().epoch,
-            source: RowSource::Items(record_key.clone()),
-            start: record_key.store_key(),
-            end: successor(&record_key.store_key()),
-            reverse: false,
-            limit: 1,
+        let kind = RangeKind::Items {
+            collection: record_key.clone(),
             values: true,
-        });
-        fixture.hear(2, Message::Query { id: RpcId(2), body });
-        let answers = fixture.take(|message| match message {
-            Message::Query {
-                body: QueryMessage::Rows(answer),
-                ..
-            } => Some(answer.rows[0].digest),
-            _ => None,
-        });
-        answers[0].1.is_some()
+        };
+        let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 1));
+        page.unwrap().rows[0].digest.is_some()
     });
     assert_eq!(proves, [true, false]);
 }
@@ -442,26 +425,20 @@ fn a_feed_hands_out_no_state_below_that_of_the_node_that_names_it() {
         ..BucketOptions::default()
     };
     let mut fixture = with_options("strong", options);
-    let name = LoggedName(locate(&fixture, &key).0, 1);
+    let name = Row {
+        key: locate(&fixture, &key).0.store_key(),
+        digest: Some(1),
+        ..Row::default()
+    };
     let page = fixture.ask(Request::Feed(FeedRequest {
         bucket: "strong".to_owned(),
         limit: 10,
         timeout_ms: 5_000,
         ..FeedRequest::default()
     }));
-    let asked = fixture.take(|message| match message {
-        Message::Feed { id, .. } => Some(*id),
-        _ => None,
-    });
-    let id = asked[0].1;
-    for (number, listed) in [(2, vec![name]), (3, Vec::new())] {
-        let body = FeedMessage::Log(LogAnswer {
-            directory: directory_hash(NodeUuid::new(number as u128)),
-            is_head: true,
-            listed,
-            ..LogAnswer::default()
-        });
-        fixture.hear(number, Message::Feed { id, body });
+    for read in fixture.range_reads() {
+        let listed = Vec::from_iter((read.to == node(2)).then(|| name.clone()));
+        fixture.send_page(&read, Ok(feeds::peer_page(read.to, listed)));
     }
     // The read asks a majority, and then the third owner.
     for _ in 0..2 {

@@ -1,19 +1,21 @@
 //! Tests of how data moves to its new owners, and of requests during the move.
 
-use bytes::Bytes;
 use quorate_ring::{Placement, Token};
 use quorate_wire::{Limit, RingRequest};
 
 use super::*;
 use crate::{
-    maintain::sync::merkle::hash::Hasher,
     message::{
         Verdict,
-        ring::{Item, PullRequest},
+        range::{PageAnnex, RangeKind, ReadRange},
     },
     model::{gc_epoch::GcEpoch, versions::Clock},
-    node::fixture::moving,
-    storage::gc_epochs::slot_of,
+    node::fixture::{
+        moving,
+        ranges::{SentRead, row, transfer_page},
+    },
+    replica::hash::Hasher,
+    storage::{gc_epochs::slot_of, scan::StoreRange},
 };
 
 /// Delivers a copy of the key's record that another node has replicated under ring epoch `epoch`.
@@ -79,28 +81,23 @@ fn a_new_owner_pulls_from_every_old_owner_that_is_not_dead() {
 fn a_source_that_goes_down_holds_up_no_transfer_from_the_others() {
     let mut fixture = Fixture::new(5);
     fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
-    let (down, (_, stalled, _)) = pulls(&mut fixture).remove(0);
-    fixture.stop(down);
+    let stalled = fixture.range_reads().remove(0);
+    fixture.stop(stalled.to);
     fixture.pass(300);
-    let started = pulls(&mut fixture);
+    let started = fixture.range_reads();
     assert!(
         started
             .iter()
-            .any(|(source, (_, first, _))| *source != down && *first == stalled)
+            .any(|pull| pull.to != stalled.to && pull.request.keys == stalled.request.keys)
     );
 }
 
-/// A pull request's id, its first token, and the hashes of the records that the node already holds.
-type Pulled = (RpcId, u64, Vec<u64>);
-
-fn pulls(fixture: &mut Fixture) -> Vec<(NodeId, Pulled)> {
-    fixture.take(|message| match message {
-        Message::Ring {
-            id,
-            message: RingMessage::Pull(PullRequest { first, held, .. }),
-        } => Some((*id, *first, held.clone())),
-        _ => None,
-    })
+/// Returns how many records the node says it has already.
+fn held(pull: &SentRead) -> usize {
+    let RangeKind::Transfer { held } = &pull.request.kind else {
+        panic!("no transfer: {pull:?}")
+    };
+    held.len()
 }
 
 #[test]
@@ -116,38 +113,15 @@ fn what_one_old_owner_has_sent_is_not_transferred_from_the_next() {
                 .contains(&node(1))
     });
     let record_key = fixture.record_key(&key);
-    let item = Item {
-        key: record_key,
-        record: fixture.record(&key, "value"),
-        gc_epoch: GcEpoch::ZERO,
-    };
+    let row = row(&record_key, fixture.record(&key, "value"));
     fixture.adopt(&config);
-    let mut sent = 0;
     let mut known = Vec::new();
-    while sent < 3 {
-        for (from, (id, first, held)) in pulls(&mut fixture) {
-            let tokens = config
-                .ring
-                .partitions()
-                .tokens(config.ring.partitions().of(Token::new(item.key.token)));
-            let is_its = first == *tokens.start();
-            if is_its {
-                known.push(held.len());
-                sent += 1;
-            }
-            let message = RingMessage::Page {
-                after: Bytes::new(),
-                next: Bytes::new(),
-                items: if is_its && held.is_empty() {
-                    vec![item.clone()]
-                } else {
-                    Vec::new()
-                },
-                error: None,
-                share: 0,
-                gc_epochs: Vec::new(),
-            };
-            fixture.answer(from, Message::Ring { id, message });
+    while known.len() < 3 {
+        for pull in fixture.range_reads() {
+            let is_its = pull.request.keys.contains(&row.key);
+            known.extend(is_its.then(|| held(&pull)));
+            let rows = Vec::from_iter((is_its && held(&pull) == 0).then(|| row.clone()));
+            fixture.send_page(&pull, Ok(transfer_page(rows)));
         }
         fixture.pass(300);
     }
@@ -165,29 +139,12 @@ fn an_old_owner_leaves_out_what_the_new_one_holds() {
     let mut hasher = Hasher::new(&fixture.node.shared.cluster.context_key, node(9));
     let store_key = record_key.store_key();
     let hash = hasher.stored(&store_key, &record);
-    for (held, expected) in [(vec![hash ^ 1], 1), (vec![hash], 0)] {
-        let message = RingMessage::Pull(PullRequest {
-            epoch: fixture.config().epoch,
-            after: Bytes::new(),
-            first: 0,
-            last: u64::MAX,
-            held,
-        });
-        fixture.hear(
-            2,
-            Message::Ring {
-                id: RpcId(1),
-                message,
-            },
-        );
-        let pages = fixture.take(|message| match message {
-            Message::Ring {
-                message: RingMessage::Page { items, .. },
-                ..
-            } => Some(items.len()),
-            _ => None,
-        });
-        assert_eq!(pages, [(node(2), expected)]);
+    for (held, expected) in [(hash ^ 1, 1), (hash, 0)] {
+        let kind = RangeKind::Transfer {
+            held: [held].into(),
+        };
+        let page = fixture.own_page(&ReadRange::new(kind, StoreRange::default(), 10));
+        assert_eq!(page.unwrap().transferred().len(), expected);
     }
 }
 
@@ -317,54 +274,16 @@ fn a_node_that_owns_a_record_again_does_not_claim_it_while_its_deletion_waits() 
     // Only the read before the deletion hangs.
     assert_eq!(fixture.lose_held(), 1);
     fixture.adopt(&moving(&fixture.config(), &[1, 2, 3]));
-    let token = fixture.record_key(&key).token;
-    let partitions = fixture.config().ring.partitions();
-    let its_first = *partitions.tokens(partitions.of(Token::new(token))).start();
+    let store_key = fixture.record_key(&key).store_key();
     let mut claimed = Vec::new();
     for _ in 0..20 {
-        for (from, (id, first, held)) in pulls(&mut fixture) {
-            claimed.extend((first == its_first).then_some(held.len()));
-            let message = RingMessage::Page {
-                after: Bytes::new(),
-                next: Bytes::new(),
-                items: Vec::new(),
-                error: None,
-                share: 0,
-                gc_epochs: Vec::new(),
-            };
-            fixture.answer(from, Message::Ring { id, message });
+        for pull in fixture.range_reads() {
+            claimed.extend(pull.request.keys.contains(&store_key).then(|| held(&pull)));
+            fixture.send_page(&pull, Ok(transfer_page(Vec::new())));
         }
         fixture.pass(300);
     }
     assert_eq!(claimed, [0, 0, 0], "each old owner must send the record");
-}
-
-#[test]
-fn a_repeated_request_for_a_page_starts_no_second_scan() {
-    let mut fixture = Fixture::new(3);
-    fixture.hold_disk();
-    for _ in 0..3 {
-        let message = RingMessage::Pull(PullRequest {
-            epoch: fixture.config().epoch,
-            after: Bytes::new(),
-            first: 0,
-            last: u64::MAX,
-            held: Vec::new(),
-        });
-        fixture.hear(
-            2,
-            Message::Ring {
-                id: RpcId(1),
-                message,
-            },
-        );
-    }
-    fixture.release_disk();
-    let said = said(&mut fixture);
-    let pages = said
-        .iter()
-        .filter(|(_, message)| matches!(message, RingMessage::Page { .. }));
-    assert_eq!(pages.count(), 1);
 }
 
 #[test]
@@ -386,16 +305,18 @@ fn a_new_owner_adopts_the_gc_epochs_of_the_old_ones() {
     let mut fixture = Fixture::new(5);
     let gc_epoch = GcEpoch::ZERO.next(fixture.config().epoch);
     fixture.adopt(&moving(&fixture.config(), &[1, 2, 3, 4]));
-    let (from, (id, first, _)) = pulls(&mut fixture).remove(0);
-    let message = RingMessage::Page {
-        after: Bytes::new(),
-        next: Bytes::new(),
-        items: Vec::new(),
-        error: None,
-        share: 0,
+    let pull = fixture.range_reads().remove(0);
+    let first = *pull.request.keys.tokens().start();
+    let mut page = transfer_page(Vec::new());
+    page.annex = Some(PageAnnex::Transfer {
         gc_epochs: vec![(slot_of(first), gc_epoch)],
-    };
-    fixture.answer(from, Message::Ring { id, message });
+        share: 0,
+    });
+    // The next page names only the slots from its own start on.
+    page.stop = Some(pull.request.keys.start.clone());
+    fixture.send_page(&pull, Ok(page));
+    fixture.pass(300);
+    fixture.transfer(&[]);
     fixture.pass(1_000);
     assert_eq!(fixture.node.shared.replica.gc_epoch(first), gc_epoch);
 }

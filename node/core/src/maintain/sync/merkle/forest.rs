@@ -22,7 +22,7 @@ use bytes::Bytes;
 use quorate_ring::{NodeId, NodeUuid, Placement};
 
 use self::saved::Saved;
-use super::{hash::Hasher, leaf_set::LeafSet};
+use super::leaf_set::LeafSet;
 use crate::{
     cluster::buckets::Catalogue,
     maintain::gc::GcCandidate,
@@ -31,7 +31,7 @@ use crate::{
         key::successor,
         versions::{ContextKey, VersionSet},
     },
-    replica::{Held, RecordChange, Replica},
+    replica::{Held, RecordChange, Replica, hash::Hasher},
     storage::{
         Bounds, Command, RecordKey, ScanResult, Table, Ticket,
         trie::{LEAVES, Span, Trie, first_token, leaf_of},

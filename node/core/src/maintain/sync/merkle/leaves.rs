@@ -9,12 +9,12 @@
 use bytes::Bytes;
 use quorate_ring::{NodeUuid, Placement};
 
-use super::{forest::edge, hash::Hasher};
+use super::forest::edge;
 use crate::{
     cluster::buckets::Catalogue,
     message::sync::{ASK_CHUNKS_MAX, KeyRange, LeafKey, RecordSummary},
     model::key::successor,
-    replica::Held,
+    replica::{Held, hash::Hasher},
     storage::{Bounds, Command, RecordKey, ScanResult, Table, Ticket, trie::leaf_of},
 };
 

@@ -7,23 +7,49 @@ use bytes::Bytes;
 use quorate_wire::{MaintenanceReply, QuarantinePage, QuarantineRow};
 
 use crate::{
-    message::maintenance::QuarantinedRecords,
+    message::{
+        maintenance::QUARANTINE_ITEMS_MAX,
+        range::{EpochFence, PageRefusal, RangeKind, RangePage, ReadRange},
+    },
+    model::key::successor,
     runtime::context::Cx,
     serve::version,
     storage::{
         format,
         quarantine::{self, Quarantined},
+        scan::StoreRange,
     },
 };
 
-pub(super) fn report(cx: &Cx<'_>, page: &QuarantinedRecords) -> MaintenanceReply {
-    let records = page.records.iter();
-    MaintenanceReply::Quarantine(QuarantinePage {
-        rows: records
-            .filter_map(|(id, value)| row(cx, id, value))
+/// Returns the request for the page of quarantined records that begins at `start`.
+pub(super) fn request(start: Bytes) -> ReadRange {
+    let keys = StoreRange {
+        start,
+        end: Bytes::new(),
+    };
+    ReadRange {
+        fence: EpochFence::Off,
+        ..ReadRange::new(RangeKind::Quarantine, keys, QUARANTINE_ITEMS_MAX)
+    }
+}
+
+pub(super) fn report(
+    cx: &Cx<'_>,
+    page: &Result<RangePage, PageRefusal>,
+) -> Option<MaintenanceReply> {
+    let page = match page {
+        Ok(page) => page,
+        // A page that the store cannot read ends the list.
+        Err(PageRefusal::Unreadable(_)) => &RangePage::default(),
+        Err(_) => return None,
+    };
+    let stored = page.rows.iter();
+    Some(MaintenanceReply::Quarantine(QuarantinePage {
+        rows: stored
+            .filter_map(|stored| row(cx, &stored.key, &stored.record))
             .collect(),
-        next: (!page.next.is_empty()).then(|| page.next.clone()),
-    })
+        next: page.stop.as_deref().map(successor),
+    }))
 }
 
 /// Describes a quarantined record. Returns `None` if its store key is invalid, or the cluster's time

@@ -27,7 +27,7 @@ fn following() -> (Fixture, FeedCursor) {
         fixture.written(put);
     }
     let first = page(&mut fixture, Bytes::new(), 1).unwrap().cursor;
-    let cursor = decode_body(&first[..first.len() - 8]).unwrap();
+    let cursor = decode_body(&CursorScope::Feed(BUCKET).open(&first).unwrap()).unwrap();
     (fixture, cursor)
 }
 
@@ -51,8 +51,7 @@ fn page(fixture: &mut Fixture, cursor: Bytes, limit: u32) -> Result<FeedReply, E
 
 /// Asks for a page with these bytes as the body of the cursor. Returns whether the page is current.
 fn forged(fixture: &mut Fixture, body: &[u8]) -> Result<bool, ErrorCode> {
-    let sum = checksum(BUCKET, body);
-    page(fixture, [body, &sum].concat().into(), 10).map(|page| page.current)
+    page(fixture, CursorScope::Feed(BUCKET).seal(body), 10).map(|page| page.current)
 }
 
 #[test]

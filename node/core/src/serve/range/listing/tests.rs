@@ -1,18 +1,12 @@
 //! How the keys of a bucket are listed.
 
-#![allow(
-    clippy::wildcard_enum_match_arm,
-    reason = "a test looks for one kind of message"
-)]
-
 use quorate_ring::{NodeUuid, Voter};
 use quorate_wire::{BucketChange, BucketOptions, KeysReply, KeysRequest, Request, Response};
 
 use super::*;
-use crate::{
-    message::ScanRequest,
-    node::fixture::{Fixture, node},
-    storage::RecordKey,
+use crate::node::fixture::{
+    Fixture, node,
+    ranges::{last_page, row},
 };
 
 /// Sends a client's request for the page of keys that begins at `cursor`.
@@ -24,25 +18,6 @@ fn list(fixture: &mut Fixture, cursor: Bytes) -> u64 {
         timeout_ms: 5_000,
         ..KeysRequest::default()
     }))
-}
-
-/// Takes the scan requests that the node has sent.
-fn questions(fixture: &mut Fixture) -> Vec<(NodeId, RpcId)> {
-    fixture.take(|message| match message {
-        Message::Scan(ScanRequest { id, .. }) => Some(*id),
-        _ => None,
-    })
-}
-
-/// A replica answers with these keys.
-fn answer(fixture: &mut Fixture, (from, id): (NodeId, RpcId), items: Vec<ScannedKey>) {
-    let scanned = Message::Scanned {
-        id,
-        items,
-        end: None,
-        error: None,
-    };
-    fixture.answer(from, scanned);
 }
 
 fn page(fixture: &Fixture, request: u64) -> KeysReply {
@@ -93,63 +68,6 @@ fn an_answer_may_end_at_any_record() {
     pages_have_every_live_key(fixture);
 }
 
-/// Returns another node's request for all keys of the default bucket after `after`.
-fn question(fixture: &Fixture, id: u64, after: Option<RecordKey>) -> Message {
-    Message::Scan(ScanRequest {
-        id: RpcId(id),
-        epoch: fixture.config().epoch,
-        bucket: fixture.record_key("any").bucket,
-        first: 0,
-        last: u64::MAX,
-        after,
-        prefix: Bytes::new(),
-        limit: 1_000,
-    })
-}
-
-/// Takes the scan answers that the node has sent: the number of keys in each, and the key at which it
-/// stopped.
-fn answers(fixture: &mut Fixture) -> Vec<(usize, Option<RecordKey>)> {
-    let answers = fixture.take(|message| match message {
-        Message::Scanned { items, end, .. } => Some((items.len(), end.clone())),
-        _ => None,
-    });
-    answers.into_iter().map(|(_, answer)| answer).collect()
-}
-
-#[test]
-fn a_replica_answers_before_it_has_read_all_large_values() {
-    let mut fixture = Fixture::new(3);
-    fixture.node.shared.cluster.limits.listing_bytes_max = 1 << 20;
-    let value = "x".repeat(1 << 20);
-    for key in ["a", "b", "c", "d", "e", "f"] {
-        fixture.plant(key, fixture.record(key, &value));
-    }
-    fixture.hear(2, question(&fixture, 1, None));
-    let (first, end) = answers(&mut fixture).remove(0);
-    assert!(first < 6 && end.is_some());
-    fixture.hear(2, question(&fixture, 2, end));
-    assert_eq!(answers(&mut fixture), [(6 - first, None)]);
-}
-
-#[test]
-fn a_repeated_question_starts_no_second_scan() {
-    let mut fixture = Fixture::new(3);
-    fixture.hold_disk();
-    for (from, id) in [(2, 1), (2, 1), (3, 1)] {
-        fixture.hear(from, question(&fixture, id, None));
-    }
-    assert_eq!(fixture.node.parts.listings.len(), 2);
-    fixture.release_disk();
-    assert_eq!(answers(&mut fixture).len(), 2);
-    fixture.hear(2, question(&fixture, 1, None));
-    assert_eq!(
-        answers(&mut fixture).len(),
-        1,
-        "the answer may have been lost"
-    );
-}
-
 fn pages_have_every_live_key(mut fixture: Fixture) {
     for key in ["a", "b", "c", "d", "e"] {
         fixture.put(key, |write| write.w = Some(1));
@@ -174,13 +92,10 @@ fn a_key_is_listed_if_one_replica_of_the_quorum_has_it() {
     let mut fixture = Fixture::new(3);
     let request = list(&mut fixture, Bytes::new());
     assert!(fixture.reply(request).is_none(), "r is 2");
-    let asked = questions(&mut fixture);
+    let asked = fixture.range_reads();
     let record_key = fixture.record_key("cart");
-    let items = vec![ScannedKey {
-        key: record_key,
-        record: fixture.record("cart", ""),
-    }];
-    answer(&mut fixture, asked[0], items);
+    let items = vec![row(&record_key, fixture.record("cart", ""))];
+    fixture.send_page(&asked[0], Ok(last_page(items)));
     assert_eq!(page(&fixture, request).items[0].key, "cart");
 }
 
@@ -188,17 +103,14 @@ fn a_key_is_listed_if_one_replica_of_the_quorum_has_it() {
 fn a_small_cluster_is_asked_once_and_each_node_counts_for_its_own_keys() {
     let mut fixture = Fixture::new(5);
     let request = list(&mut fixture, Bytes::new());
-    let asked = questions(&mut fixture);
+    let asked = fixture.range_reads();
     assert_eq!(asked.len(), 4, "and this node");
-    let key = fixture.key_with(|_, owners| !owners.contains(&asked[0].0));
+    let key = fixture.key_with(|_, owners| !owners.contains(&asked[0].to));
     let record_key = fixture.record_key(&key);
-    let items = vec![ScannedKey {
-        key: record_key,
-        record: fixture.record(&key, ""),
-    }];
-    answer(&mut fixture, asked[0], items);
+    let items = vec![row(&record_key, fixture.record(&key, ""))];
+    fixture.send_page(&asked[0], Ok(last_page(items)));
     for asked in &asked[1..] {
-        answer(&mut fixture, *asked, Vec::new());
+        fixture.send_page(asked, Ok(last_page(Vec::new())));
     }
     let page = page(&fixture, request);
     assert_eq!(page.items, [], "that node is no replica any more");
@@ -209,32 +121,35 @@ fn a_small_cluster_is_asked_once_and_each_node_counts_for_its_own_keys() {
 fn a_late_answer_for_one_range_does_not_count_for_the_next() {
     let mut fixture = Fixture::new(2 * ASKED_MAX);
     list(&mut fixture, Bytes::new());
-    let first = questions(&mut fixture);
+    let first = fixture.range_reads();
     for asked in &first {
-        answer(&mut fixture, *asked, Vec::new());
+        fixture.send_page(asked, Ok(last_page(Vec::new())));
     }
-    assert!(!questions(&mut fixture).is_empty(), "the next range");
+    assert!(!fixture.range_reads().is_empty(), "the next range");
     for asked in first {
-        answer(&mut fixture, asked, Vec::new());
+        fixture.send_page(&asked, Ok(last_page(Vec::new())));
     }
-    assert_eq!(questions(&mut fixture), [], "nobody has answered for it");
+    assert!(
+        fixture.range_reads().is_empty(),
+        "nobody has answered for it"
+    );
 }
 
 #[test]
 fn a_page_ends_in_time_although_it_is_not_full() {
     let mut fixture = Fixture::new(2 * ASKED_MAX);
     let request = list(&mut fixture, Bytes::new());
-    let asked = questions(&mut fixture);
+    let asked = fixture.range_reads();
     fixture.pass(4_000);
     // The answers for the first partitions arrive late, so the node leaves the others to the next page.
     for asked in asked {
-        answer(&mut fixture, asked, Vec::new());
+        fixture.send_page(&asked, Ok(last_page(Vec::new())));
     }
     let page = page(&fixture, request);
     assert!(page.items.is_empty() && page.cursor.is_some(), "{page:?}");
     let next = list(&mut fixture, page.cursor.unwrap_or_default());
     assert!(fixture.reply(next).is_none());
-    assert!(!questions(&mut fixture).is_empty());
+    assert!(!fixture.range_reads().is_empty());
 }
 
 #[test]
@@ -262,9 +177,9 @@ fn a_listing_waits_for_as_many_replicas_as_the_client_asks_for() {
     let [none, one, all] = [0, 1, 3].map(&mut list);
     assert_eq!(fixture.code(none), "invalid_argument");
     assert_eq!(page(&fixture, one).cursor, None, "this node is enough");
-    for asked in questions(&mut fixture) {
+    for asked in fixture.range_reads() {
         assert!(fixture.reply(all).is_none());
-        answer(&mut fixture, asked, Vec::new());
+        fixture.send_page(&asked, Ok(last_page(Vec::new())));
     }
     assert_eq!(page(&fixture, all).cursor, None);
 }
@@ -279,13 +194,13 @@ fn a_replica_that_may_lack_records_does_not_count() {
     };
     fixture.adopt(&fixture.config().naming(&[lost], "lost".to_owned()));
     let request = list(&mut fixture, Bytes::new());
-    let asked = questions(&mut fixture);
-    answer(&mut fixture, asked[0], Vec::new());
+    let asked = fixture.range_reads();
+    fixture.send_page(&asked[0], Ok(last_page(Vec::new())));
     assert!(
         fixture.reply(request).is_none(),
         "the third replica may have the only copy"
     );
-    answer(&mut fixture, asked[1], Vec::new());
+    fixture.send_page(&asked[1], Ok(last_page(Vec::new())));
     assert_eq!(page(&fixture, request).items, []);
 }
 
@@ -294,8 +209,8 @@ fn a_key_with_too_few_sound_copies_is_listed_without_a_digest() {
     let mut fixture = Fixture::new(3);
     fixture.plant("cart", Bytes::from_static(b"rotten"));
     let request = list(&mut fixture, Bytes::new());
-    let asked = questions(&mut fixture);
-    answer(&mut fixture, asked[0], Vec::new());
+    let asked = fixture.range_reads();
+    fixture.send_page(&asked[0], Ok(last_page(Vec::new())));
     let key = Bytes::from_static(b"cart");
     let digest = None;
     assert_eq!(

@@ -1,0 +1,259 @@
+//! The call by which a node reads one page of a range from the store of a peer, or from its own.
+//!
+//! Listings, queries, feeds, transfers and `verify` all use it. They differ in their [`RangeKind`], which
+//! says what the rows are, and in their [`EpochFence`].
+
+use std::{collections::BTreeSet, fmt};
+
+use bytes::Bytes;
+use quorate_ring::{ClusterConfig, RingEpoch, Token};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    basics::Class,
+    feed::{LogPage, LogRequest},
+};
+use crate::{
+    model::gc_epoch::GcEpoch,
+    storage::{
+        BucketId, RecordKey,
+        gc_epochs::slot_of,
+        scan::{ScanOrder, StoreRange},
+    },
+};
+
+/// A page ends with the row that brings it to this many bytes.
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
+/// The same for a transfer, which shares its link with other background work.
+pub(crate) const TRANSFER_PAGE_BYTES: usize = 256 << 10;
+
+/// Asks for the first rows of a range. The reply is a [`RangePage`] or a [`PageRefusal`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadRange {
+    /// What the rows are.
+    pub kind: RangeKind,
+    /// The range.
+    pub keys: StoreRange,
+    /// The order of the rows.
+    pub order: ScanOrder,
+    /// The maximum number of rows. The receiver may stop earlier.
+    pub limit: usize,
+    /// Which changes of the configuration void the page.
+    pub fence: EpochFence,
+}
+
+impl ReadRange {
+    /// Returns a read in ascending order, which any change of the configuration voids.
+    #[must_use]
+    pub const fn new(kind: RangeKind, keys: StoreRange, limit: usize) -> Self {
+        Self {
+            kind,
+            keys,
+            order: ScanOrder::Ascending,
+            limit,
+            fence: EpochFence::Ring,
+        }
+    }
+}
+
+/// How closely the receiver's configuration must match the ring epoch of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EpochFence {
+    /// Not at all: the sender wants what is on the disk, whoever owns it.
+    Off,
+    /// The owners of this token must not have changed since.
+    Token(u64),
+    /// The epochs must be equal.
+    Ring,
+}
+
+impl EpochFence {
+    /// True if a node with `config` may answer a request that was sent in `epoch`.
+    pub(crate) fn admits(self, config: &ClusterConfig, epoch: RingEpoch) -> bool {
+        match self {
+            Self::Off => true,
+            Self::Token(token) => config.admits(epoch, Token::new(token)),
+            Self::Ring => config.epoch == epoch,
+        }
+    }
+}
+
+/// What a range is read for, and so what each [`Row`] has. Tombstones are always rows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RangeKind {
+    /// For a listing: a bucket's records without their values.
+    Keys {
+        /// The bucket.
+        bucket: BucketId,
+        /// Only the keys that begin with these bytes.
+        prefix: Bytes,
+    },
+    /// For a query: the digests of the items of a collection.
+    Items {
+        /// The key of the collection, with an empty sort key.
+        collection: RecordKey,
+        /// True to get the records of live items too.
+        values: bool,
+    },
+    /// For a query: the keys of the entries of the index with this id.
+    Index(u64),
+    /// For a feed: the digests of a bucket's records, and a [`PageAnnex::Log`] that was read before them.
+    Changes(LogRequest),
+    /// For `verify`: the Merkle hashes of all records, and a [`PageAnnex::Inspection`].
+    Inspection,
+    /// For a new owner: whole records, and a [`PageAnnex::Transfer`].
+    Transfer {
+        /// The hashes of the records that the new owner has already. They are left out.
+        held: BTreeSet<u64>,
+    },
+    /// For an operator: quarantined records, as they are stored.
+    Quarantine,
+}
+
+impl RangeKind {
+    /// Returns the priority of the request and of its reply.
+    pub(crate) const fn class(&self) -> Class {
+        match self {
+            Self::Keys { .. } | Self::Items { .. } | Self::Index(_) | Self::Changes(_) => {
+                Class::Data
+            }
+            Self::Inspection | Self::Transfer { .. } | Self::Quarantine => Class::Bulk,
+        }
+    }
+}
+
+/// The first rows of a range, as one node has them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RangePage {
+    /// In the order of the request.
+    pub rows: Vec<Row>,
+    /// The last store key that the page covers; `None` if it covers the whole range. The number of rows
+    /// says nothing about that.
+    pub stop: Option<Bytes>,
+    /// What the page has besides its rows.
+    pub annex: Option<PageAnnex>,
+}
+
+impl RangePage {
+    /// Returns the size of the rows' keys and records.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.rows.iter().map(Row::bytes).sum()
+    }
+
+    /// Returns the records that the page transfers. Pages of other kinds have none.
+    #[must_use]
+    pub fn transferred(&self) -> Vec<TransferredRecord> {
+        let Some(PageAnnex::Transfer { gc_epochs, .. }) = &self.annex else {
+            return Vec::new();
+        };
+        let record_of = |row: &Row| {
+            let key = RecordKey::parse(&row.key)?;
+            let raised = gc_epochs
+                .iter()
+                .find(|(slot, _)| *slot == slot_of(key.token));
+            Some(TransferredRecord {
+                key,
+                record: row.record.clone(),
+                gc_epoch: raised.map(|(_, gc_epoch)| *gc_epoch).unwrap_or_default(),
+            })
+        };
+        self.rows.iter().filter_map(record_of).collect()
+    }
+}
+
+/// A record or an index entry. Only the fields that its [`RangeKind`] names are set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Row {
+    /// The store key.
+    #[serde(rename = "k")]
+    pub key: Bytes,
+    /// The record, in the format of `storage::format`. Empty if it is unreadable.
+    #[serde(rename = "r", skip_serializing_if = "Bytes::is_empty")]
+    pub record: Bytes,
+    /// A hash of the versions and the clock. Absent if the copy proves nothing, such as a damaged one.
+    #[serde(rename = "d", skip_serializing_if = "Option::is_none")]
+    pub digest: Option<u64>,
+    /// Of an item: true if it has no value.
+    #[serde(rename = "t", skip_serializing_if = "std::ops::Not::not")]
+    pub is_deleted: bool,
+    /// In an inspection: true if the node may have lost an earlier state of the key.
+    #[serde(rename = "s", skip_serializing_if = "std::ops::Not::not")]
+    pub is_suspect: bool,
+}
+
+impl Row {
+    pub(crate) const fn bytes(&self) -> usize {
+        self.key.len() + self.record.len()
+    }
+}
+
+/// What some kinds of pages have besides their rows.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PageAnnex {
+    /// The next entries of the node's log.
+    Log(LogPage),
+    /// How an inspection went.
+    Inspection {
+        /// The bytes that the node has read from its disk.
+        bytes: u64,
+        /// The part of the page that may lack rows, because of damage.
+        unlisted: Option<StoreRange>,
+    },
+    /// What a new owner needs to merge the rows, and to pace itself.
+    Transfer {
+        /// The slots of the range with their GC epochs from before the scan. Initial ones are left out.
+        gc_epochs: Vec<(u8, GcEpoch)>,
+        /// The share of its time that the source grants to background work, in thousandths.
+        share: u32,
+    },
+}
+
+/// A record on its way to a new owner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TransferredRecord {
+    /// The record's key.
+    pub key: RecordKey,
+    /// The record, in the format of `storage::format`.
+    pub record: Bytes,
+    /// The source's GC epoch from before it read the record.
+    pub gc_epoch: GcEpoch,
+}
+
+/// Why a node sends no page. All reasons but `LogTrimmed` may pass.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PageRefusal {
+    /// The node reads too many pages of this kind.
+    Busy,
+    /// The node is being rebuilt, or the members have not accepted its data directory.
+    Incomplete,
+    /// The node has lost records of the range with a damaged block.
+    Gap,
+    /// The node may not vote on this strong key yet.
+    NotVoting,
+    /// The node has not built the index.
+    IndexBuilding,
+    /// The node has not begun the bucket's log.
+    NoLog,
+    /// Entries after the requested position of the log are gone.
+    LogTrimmed,
+    /// The store has failed to read the range, for this reason.
+    Unreadable(String),
+}
+
+/// Follows the name of the node in an error message.
+impl fmt::Display for PageRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Busy => "reads too many ranges at once",
+            Self::Incomplete => "may lack records",
+            Self::Gap => "has lost records with a damaged block",
+            Self::NotVoting => "does not vote yet",
+            Self::IndexBuilding => "builds the index",
+            Self::NoLog => "has no log yet",
+            Self::LogTrimmed => "has trimmed its log",
+            Self::Unreadable(reason) => reason,
+        })
+    }
+}

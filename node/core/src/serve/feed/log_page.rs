@@ -1,0 +1,84 @@
+//! Reads the entries of this node's log that follow a consumer's position, for the server of pages.
+
+use bytes::Bytes;
+
+use super::{cursor::directory_hash, log::Logs};
+use crate::{
+    message::{
+        feed::{LogPage, LogRequest},
+        range::{PAGE_BYTES, PageRefusal},
+    },
+    model::key::successor,
+    runtime::context::Cx,
+    storage::{Bounds, feed::LogEntry},
+};
+
+/// Returns a page that reaches the present head of the log, and has no entries yet.
+pub(crate) fn at_head(
+    cx: &Cx<'_>,
+    logs: &Logs,
+    request: &LogRequest,
+) -> Result<LogPage, PageRefusal> {
+    Ok(LogPage {
+        directory: directory_hash(cx.replica.identity().uuid),
+        entries: Vec::new(),
+        reached: logs
+            .head(request.interest.bucket)
+            .ok_or(PageRefusal::NoLog)?,
+        is_head: true,
+    })
+}
+
+/// Returns the scan for up to `limit` entries before the present head; `None` if there are certainly none.
+pub(crate) fn bounds(
+    logs: &Logs,
+    request: &LogRequest,
+    limit: usize,
+) -> Result<Option<Bounds>, PageRefusal> {
+    check_floor(logs, request)?;
+    let bucket = request.interest.bucket;
+    let head = logs.head(bucket).ok_or(PageRefusal::NoLog)?;
+    let after = request
+        .after
+        .filter(|after| *after < head && logs.may_go_on(bucket, *after));
+    Ok(after.map(|after| {
+        let start = successor(&after.store_key(bucket));
+        let end = successor(&head.store_key(bucket));
+        Bounds {
+            is_urgent: true,
+            ..Bounds::new(start, end, limit, PAGE_BYTES)
+        }
+    }))
+}
+
+/// Adds the scanned entries to a page. `more` is true if the scan has stopped before the head.
+pub(crate) fn fill(
+    page: &mut LogPage,
+    logs: &Logs,
+    request: &LogRequest,
+    pairs: &[(Bytes, Bytes)],
+    more: bool,
+) -> Result<(), PageRefusal> {
+    // A trim may have overtaken the scan.
+    check_floor(logs, request)?;
+    for (key, value) in pairs {
+        let entry = LogEntry::parse(key, value).ok_or(PageRefusal::LogTrimmed)?;
+        if more {
+            page.reached = entry.position;
+            page.is_head = false;
+        }
+        if request.interest.covers(entry.name.0.token) {
+            page.entries.push((entry.position, entry.name));
+        }
+    }
+    Ok(())
+}
+
+fn check_floor(logs: &Logs, request: &LogRequest) -> Result<(), PageRefusal> {
+    match request.after {
+        Some(after) if !logs.is_whole(request.interest.bucket, after) => {
+            Err(PageRefusal::LogTrimmed)
+        }
+        Some(_) | None => Ok(()),
+    }
+}

@@ -1,0 +1,127 @@
+//! The envelope of the cursors that clients get from listings, queries and feeds.
+//!
+//! A cursor is a position, followed by a checksum of that position and its [`CursorScope`]. So a cursor that
+//! is damaged, or comes with another request, is refused and not misread. The checksum is no signature: a
+//! client can forge any position, and whoever opens a cursor must cope with that.
+
+use bytes::Bytes;
+use quorate_wire::{ErrorBody, ErrorCode};
+use serde::Serialize;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
+
+use crate::storage::{
+    BucketId,
+    scan::{ScanOrder, StoreRange},
+};
+
+const CHECKSUM_BYTES: usize = 8;
+
+/// The requests for which a cursor is valid.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub enum CursorScope<'a> {
+    /// The listings of one bucket. The position is a token in big-endian order, and then a key.
+    Listing {
+        /// The ring's seed, which tells the default buckets of two clusters apart.
+        seed: u32,
+        /// The bucket.
+        bucket: BucketId,
+    },
+    /// The listings of any bucket, for a caller that has only a token to begin at, such as Redis's `SCAN`.
+    AnyListing,
+    /// The queries of this range in this order.
+    Query(&'a StoreRange, ScanOrder),
+    /// The feeds of buckets with this name. The cursor of an earlier bucket or of another cluster opens, so
+    /// that its consumer can be told to resync.
+    Feed(&'a str),
+}
+
+impl CursorScope<'_> {
+    /// Returns the cursor of a position.
+    #[must_use]
+    pub fn seal(self, position: &[u8]) -> Bytes {
+        [position, &self.checksum(position)].concat().into()
+    }
+
+    /// Returns the position in a cursor. Fails if the cursor is damaged, or of another scope.
+    pub(crate) fn open(self, cursor: &Bytes) -> Result<Bytes, ErrorBody> {
+        let position = cursor_position(cursor);
+        if cursor.ends_with(&self.checksum(&position)) {
+            Ok(position)
+        } else {
+            Err(self.invalid())
+        }
+    }
+
+    /// Returns the error for a cursor that no node has made for this scope.
+    pub(crate) fn invalid(self) -> ErrorBody {
+        let other = match self {
+            Self::Listing { .. } | Self::AnyListing => {
+                "of another bucket, an earlier one of this name, or another cluster"
+            }
+            Self::Query(..) => "belongs to another query",
+            Self::Feed(_) => "of another bucket",
+        };
+        let message = format!("the cursor is damaged, or {other}; begin again without it");
+        ErrorBody::new(ErrorCode::InvalidArgument, message)
+    }
+
+    fn checksum(self, position: &[u8]) -> [u8; CHECKSUM_BYTES] {
+        let scope = rmp_serde::to_vec(&self).expect("writing to memory cannot fail");
+        xxh3_64_with_seed(position, xxh3_64(&scope)).to_le_bytes()
+    }
+}
+
+/// Returns the position in a cursor that a node has just made. Checks nothing.
+#[must_use]
+pub fn cursor_position(cursor: &Bytes) -> Bytes {
+    cursor.slice(..cursor.len().saturating_sub(CHECKSUM_BYTES))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cursor_opens_only_whole_and_in_its_own_scope() {
+        let listing = |seed, id| CursorScope::Listing {
+            seed,
+            bucket: BucketId(id),
+        };
+        let all = StoreRange::default();
+        let none = StoreRange::empty();
+        let scopes = [
+            listing(1, 1),
+            listing(1, 2),
+            listing(2, 1),
+            CursorScope::AnyListing,
+            CursorScope::Query(&all, ScanOrder::Ascending),
+            CursorScope::Query(&all, ScanOrder::Descending),
+            CursorScope::Query(&none, ScanOrder::Ascending),
+            CursorScope::Feed("a"),
+            CursorScope::Feed("b"),
+        ];
+        for scope in scopes {
+            let cursor = scope.seal(b"position");
+            assert_eq!(scope.open(&cursor).unwrap(), "position");
+            assert_eq!(
+                scopes
+                    .iter()
+                    .filter(|any| any.open(&cursor).is_ok())
+                    .count(),
+                1
+            );
+            for at in 0..cursor.len() {
+                let mut damaged = cursor.to_vec();
+                damaged[at] ^= 1;
+                assert!(scope.open(&damaged.into()).is_err());
+                assert!(scope.open(&cursor.slice(..at)).is_err());
+            }
+        }
+    }
+
+    /// Consumers keep their cursors across upgrades.
+    #[test]
+    fn the_cursor_of_a_feed_has_these_bytes() {
+        assert_eq!(CursorScope::Feed("a").seal(b"p")[..], *b"pGOLDEN__");
+    }
+}

@@ -1,0 +1,324 @@
+//! What the kinds of range reads differ in: what is scanned, when a node must refuse, and what a row has.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use crate::{
+    message::range::{
+        PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, ReadRange, Row, TRANSFER_PAGE_BYTES,
+    },
+    model::{gc_epoch::GcEpoch, limits::Limits, versions::digest},
+    replica::{Caller, Held, Job, hash::Hasher},
+    runtime::context::Cx,
+    serve::{
+        KEYS_PAGE_MAX,
+        feed::{log::Logs, log_page},
+        indexes::Indexes,
+    },
+    storage::{
+        BucketId, RecordKey, Table,
+        feed::state_digest,
+        format,
+        gc_epochs::slot_of,
+        quarantine::{QUARANTINE_END, QUARANTINE_PREFIX},
+        scan::StoreRange,
+    },
+};
+
+/// The records in one scan of a listing.
+const LISTING_SCAN_RECORDS: usize = 1_024;
+/// The bytes in one scan of a listing. Most are values, which its rows leave out.
+const LISTING_SCAN_BYTES: usize = 4 << 20;
+/// The bytes in one scan for an operator.
+const INSPECTION_SCAN_BYTES: usize = 512 << 10;
+/// The pages that a node reads for operators at once.
+const INSPECTIONS_MAX: usize = 8;
+
+/// The state of the derived tables from which pages are read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PageSources<'a> {
+    pub(crate) indexes: &'a Indexes,
+    pub(crate) logs: &'a Logs,
+}
+
+/// Reads that share a limit. The pools are bulkheads: a flood of listings cannot stop a transfer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ReadPool {
+    Listings,
+    Queries,
+    Feeds,
+    Transfers,
+    Inspections,
+}
+
+impl ReadPool {
+    /// Each pool, with the name of its limit.
+    pub(crate) const ALL: [(Self, &str); 5] = [
+        (Self::Listings, "scans"),
+        (Self::Queries, "queries"),
+        (Self::Feeds, "log_reads"),
+        (Self::Transfers, "transfer_reads"),
+        (Self::Inspections, "inspections"),
+    ];
+
+    /// Returns how many reads may be in progress.
+    pub(crate) const fn max(self, limits: &Limits) -> usize {
+        match self {
+            Self::Listings | Self::Transfers => limits.scans_max,
+            Self::Queries | Self::Feeds => limits.queries_max,
+            Self::Inspections => INSPECTIONS_MAX,
+        }
+    }
+}
+
+/// How the store is scanned for one page.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ScanRules {
+    pub(super) pool: ReadPool,
+    pub(super) table: Table,
+    /// The only bucket whose records are wanted. The store may jump over the others.
+    pub(super) bucket: Option<BucketId>,
+    pub(super) rows_max: usize,
+    /// One scan reads this many records, or about `scan_bytes`.
+    pub(super) scan_records: usize,
+    pub(super) scan_bytes: usize,
+    /// True if further scans fill up a page that one has left short.
+    pub(super) scans_until_full: bool,
+    /// True if the scan goes before background work. It must then stay short, also among deleted keys.
+    pub(super) is_urgent: bool,
+}
+
+impl ScanRules {
+    pub(super) fn of(cx: &Cx<'_>, request: &ReadRange) -> Self {
+        let rows = request.limit.clamp(1, KEYS_PAGE_MAX as usize);
+        let one_scan = |pool, rows, scan_bytes| Self {
+            pool,
+            table: Table::Objects,
+            bucket: None,
+            rows_max: rows,
+            scan_records: rows,
+            scan_bytes,
+            scans_until_full: false,
+            is_urgent: false,
+        };
+        let query_rows = request.limit.clamp(1, cx.limits.query_step_max);
+        let query = Self {
+            is_urgent: true,
+            ..one_scan(ReadPool::Queries, query_rows, PAGE_BYTES)
+        };
+        let inspection = one_scan(ReadPool::Inspections, rows, INSPECTION_SCAN_BYTES);
+        match &request.kind {
+            RangeKind::Keys { bucket, .. } => Self {
+                bucket: Some(*bucket),
+                scan_records: LISTING_SCAN_RECORDS.min(cx.limits.listing_records_max),
+                scans_until_full: true,
+                ..one_scan(ReadPool::Listings, rows, LISTING_SCAN_BYTES)
+            },
+            RangeKind::Items { .. } => query,
+            RangeKind::Index(_) => Self {
+                table: Table::Index,
+                ..query
+            },
+            RangeKind::Changes(log) => Self {
+                bucket: Some(log.interest.bucket),
+                ..one_scan(ReadPool::Feeds, rows, PAGE_BYTES)
+            },
+            RangeKind::Transfer { .. } => one_scan(ReadPool::Transfers, rows, TRANSFER_PAGE_BYTES),
+            RangeKind::Inspection => inspection,
+            RangeKind::Quarantine => Self {
+                table: Table::Meta,
+                ..inspection
+            },
+        }
+    }
+}
+
+/// Returns the requested keys that a peer may read. The quarantine shares a table with the node's own state.
+pub(super) fn readable_keys(request: &ReadRange) -> StoreRange {
+    let mut keys = request.keys.clone();
+    if request.kind == RangeKind::Quarantine {
+        keys.start = keys.start.max(QUARANTINE_PREFIX.into());
+        keys.end_before(QUARANTINE_END.into());
+    }
+    keys
+}
+
+/// Fails if this node may lack rows, and the caller would take those for never written.
+pub(super) fn check_complete(
+    cx: &Cx<'_>,
+    sources: PageSources<'_>,
+    request: &ReadRange,
+) -> Result<(), PageRefusal> {
+    let refusal = match &request.kind {
+        // These callers want whatever the disk has.
+        RangeKind::Inspection | RangeKind::Transfer { .. } | RangeKind::Quarantine => None,
+        _ if !cx.replica.counts() => Some(PageRefusal::Incomplete),
+        RangeKind::Keys { .. } | RangeKind::Items { .. } if has_gap(cx, &request.keys.tokens()) => {
+            Some(PageRefusal::Gap)
+        }
+        RangeKind::Keys { .. } => None,
+        RangeKind::Items { collection, .. } => (uses_consensus(cx, collection)
+            && !cx.may_vote(collection))
+        .then_some(PageRefusal::NotVoting),
+        RangeKind::Index(id) => {
+            (!sources.indexes.is_built(*id)).then_some(PageRefusal::IndexBuilding)
+        }
+        RangeKind::Changes(log) => {
+            // A consumer that begins, or is told to resync, needs a listing too.
+            let follows = log
+                .after
+                .is_some_and(|after| sources.logs.is_whole(log.interest.bucket, after));
+            let needs_records = !follows || !request.keys.is_empty();
+            let tokens = log.interest.first..=log.interest.last;
+            (needs_records && has_gap(cx, &tokens)).then_some(PageRefusal::Gap)
+        }
+    };
+    refusal.map_or(Ok(()), Err)
+}
+
+/// True if the store has lost a block with some of these tokens.
+pub(super) fn has_gap(cx: &Cx<'_>, tokens: &RangeInclusive<u64>) -> bool {
+    let mut gaps = cx.cluster.gaps.iter();
+    gaps.any(|gap| gap.overlaps(*tokens.start(), *tokens.end()))
+}
+
+fn uses_consensus(cx: &Cx<'_>, key: &RecordKey) -> bool {
+    cx.cluster.catalogue.consensus_bucket(key.bucket).is_some()
+}
+
+/// Returns the annex of a page, with the facts that must be older than its rows.
+pub(super) fn annex(
+    cx: &Cx<'_>,
+    sources: PageSources<'_>,
+    request: &ReadRange,
+) -> Result<Option<PageAnnex>, PageRefusal> {
+    Ok(match &request.kind {
+        RangeKind::Keys { .. }
+        | RangeKind::Items { .. }
+        | RangeKind::Index(_)
+        | RangeKind::Quarantine => None,
+        // Whatever the rows miss is in the log after this head.
+        RangeKind::Changes(log) => Some(PageAnnex::Log(log_page::at_head(cx, sources.logs, log)?)),
+        RangeKind::Inspection => Some(PageAnnex::Inspection {
+            bytes: 0,
+            unlisted: None,
+        }),
+        // With a later GC epoch, a row could bring back a value whose tombstone is collected during the scan.
+        RangeKind::Transfer { .. } => {
+            let tokens = request.keys.tokens();
+            let gc_epochs = (slot_of(*tokens.start())..=slot_of(*tokens.end()))
+                .map(|slot| (slot, cx.replica.gc_epochs.of(slot)))
+                .filter(|(_, gc_epoch)| *gc_epoch != GcEpoch::ZERO)
+                .collect();
+            Some(PageAnnex::Transfer {
+                gc_epochs,
+                share: 0,
+            })
+        }
+    })
+}
+
+/// Turns pairs of the store into the rows of one kind.
+#[derive(Debug)]
+pub(super) struct Projection<'a> {
+    kind: &'a RangeKind,
+    receiver: NodeId,
+    /// Made when it is first needed, because that derives a secret.
+    hasher: Option<Hasher>,
+}
+
+impl<'a> Projection<'a> {
+    pub(super) const fn new(kind: &'a RangeKind, receiver: NodeId) -> Self {
+        Self {
+            kind,
+            receiver,
+            hasher: None,
+        }
+    }
+
+    /// Returns the row of a pair; `None` if the page leaves it out.
+    pub(super) fn row(&mut self, cx: &mut Cx<'_>, store_key: &Bytes, value: &Bytes) -> Option<Row> {
+        let record_key = || RecordKey::parse(store_key);
+        let mut row = Row::default();
+        match self.kind {
+            RangeKind::Keys { bucket, prefix } => {
+                let key = record_key()
+                    .filter(|key| key.bucket == *bucket && key.parts().0.starts_with(prefix))?;
+                // An unreadable record is a row too, so that its key does not look absent.
+                if let Ok(mut record) = format::decode(&key, value) {
+                    record.version_set = record.version_set.without_values();
+                    row.record = format::encode(&key, &record);
+                }
+            }
+            RangeKind::Items { values, .. } => {
+                row = proven_item(cx, &record_key()?, value).unwrap_or_default();
+                if *values && row.digest.is_some() && !row.is_deleted {
+                    row.record = value.clone();
+                }
+            }
+            RangeKind::Index(_) => {}
+            RangeKind::Changes(log) => {
+                let key = record_key().filter(|key| key.bucket == log.interest.bucket)?;
+                let held = cx.replica.decoded(&(&key).into(), value);
+                row.digest = Some(state_digest(&key, held.version_set()));
+            }
+            RangeKind::Inspection => {
+                // The cache would hide damage on the disk.
+                let key = record_key()?;
+                let held = Held::decode(&key, value);
+                row.is_suspect = matches!(&held, Held::Present(stored) if stored.record.suspect);
+                row.digest = held
+                    .version_set()
+                    .map(|state| self.hasher(cx).state(&key, state));
+            }
+            RangeKind::Transfer { held } => {
+                let is_held =
+                    !held.is_empty() && held.contains(&self.hasher(cx).stored(store_key, value));
+                if is_held || !self.may_transfer(cx, &record_key()?, value) {
+                    return None;
+                }
+                row.record = value.clone();
+            }
+            RangeKind::Quarantine => row.record = value.clone(),
+        }
+        // A slice would keep the store's buffer in memory, values included.
+        row.key = Bytes::copy_from_slice(store_key);
+        Some(row)
+    }
+
+    /// True if the receiver gets this record. It gets a damaged one from the other replicas.
+    fn may_transfer(&self, cx: &mut Cx<'_>, key: &RecordKey, value: &Bytes) -> bool {
+        if format::decode(key, value).is_err() {
+            // The read finds the damage, and starts the recovery.
+            cx.submit_for(Caller::Nobody, key, Job::Read);
+            return false;
+        }
+        // The range has all buckets, also those that must not leave this site.
+        !cx.cluster.is_in_remote_site(self.receiver) || cx.cluster.belongs_to(self.receiver, key)
+    }
+
+    fn hasher(&mut self, cx: &Cx<'_>) -> &mut Hasher {
+        self.hasher
+            .get_or_insert_with(|| Hasher::new(&cx.cluster.context_key, cx.cluster.me))
+    }
+}
+
+/// Returns a row with the digest of an item; `None` if this copy would not count in a get.
+fn proven_item(cx: &Cx<'_>, key: &RecordKey, value: &Bytes) -> Option<Row> {
+    let is_strong = uses_consensus(cx, key);
+    // A scan sees a write before the node hears that it is complete. Until then, this node answers gets with
+    // the older state, so a later get could go back behind this row.
+    if is_strong && cx.replica.is_storing(key) {
+        return None;
+    }
+    let held = cx.replica.decoded(&key.into(), value);
+    let proves = !held.is_suspect() && (!is_strong || cx.has_accepted(key, &held));
+    let state = held.version_set().filter(|_| proves)?;
+    Some(Row {
+        digest: Some(u64::try_from(digest(state) >> 64).expect("half of 128 bits")),
+        is_deleted: state.live_values(0).next().is_none(),
+        ..Row::default()
+    })
+}

@@ -1,0 +1,50 @@
+//! Lines up the pages that several nodes have sent for one range.
+//!
+//! Each node stops where its own limits say. Beyond the nearest stop, a key that a page lacks may be absent
+//! or merely unread. So only the rows up to there count. Cassandra calls this short read protection.
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use crate::{
+    message::range::{RangePage, Row},
+    storage::scan::ScanOrder,
+};
+
+/// The rows that nodes have sent for one store key.
+pub(crate) type RowCopies<'a> = [(NodeId, &'a Row)];
+
+/// The rows in the part of a range that all pages cover.
+#[derive(Debug)]
+pub(crate) struct MergedPages<'a> {
+    /// The last store key of that part; `None` if it is the whole range.
+    pub(crate) stop: Option<Bytes>,
+    /// The rows in order, each with its sender.
+    pub(crate) rows: Vec<(NodeId, &'a Row)>,
+}
+
+impl<'a> MergedPages<'a> {
+    pub(crate) fn of(
+        pages: impl Iterator<Item = (NodeId, &'a RangePage)>,
+        order: ScanOrder,
+    ) -> Self {
+        let mut stops = Vec::new();
+        let mut rows = Vec::new();
+        for (node, page) in pages {
+            stops.extend(page.stop.clone());
+            rows.extend(page.rows.iter().map(|row| (node, row)));
+        }
+        let stop = stops.into_iter().min_by(|a, b| order.compare(a, b));
+        if let Some(stop) = &stop {
+            rows.retain(|(_, row)| order.compare(&row.key, stop).is_le());
+        }
+        rows.sort_by(|(_, a), (_, b)| order.compare(&a.key, &b.key));
+        Self { stop, rows }
+    }
+
+    /// Returns each store key once, in order, with its copies.
+    pub(crate) fn by_key(&self) -> impl Iterator<Item = (&Bytes, &RowCopies<'a>)> {
+        let copies = self.rows.chunk_by(|(_, a), (_, b)| a.key == b.key);
+        copies.map(|copies| (&copies[0].1.key, copies))
+    }
+}

@@ -1,0 +1,187 @@
+//! Fills one page from this node's store.
+//!
+//! Most pages take one scan. A feed's page begins with a scan of the log. A listing scans on while its
+//! prefix leaves the page short. An inspection skips what the store cannot read, and scans again.
+
+use bytes::Bytes;
+use quorate_ring::NodeId;
+
+use super::kinds::{self, PageSources, Projection, ScanRules};
+use crate::{
+    message::range::{PAGE_BYTES, PageAnnex, PageRefusal, RangeKind, RangePage, ReadRange},
+    model::key::successor,
+    runtime::context::Cx,
+    serve::feed::log_page,
+    storage::{
+        Bounds, RecordKey, ScanResult, Table, Unreadable,
+        gap::token_of,
+        scan::{OneBucket, ScanOrder, StoreRange},
+        trie::{LEAVES, first_token, leaf_of},
+    },
+};
+
+/// The scan that a page needs next; `None` if the page is complete.
+pub(super) type NextScan = Result<Option<(Table, Bounds)>, PageRefusal>;
+
+/// A page that is being read.
+#[derive(Debug)]
+pub(super) struct PageRead {
+    receiver: NodeId,
+    pub(super) request: ReadRange,
+    pub(super) rules: ScanRules,
+    /// The part of the range that is still to scan.
+    left: StoreRange,
+    is_reading_log: bool,
+    scanned_records: usize,
+    scanned_bytes: usize,
+    /// How many Merkle leaves are skipped if the next scan fails.
+    leap: u32,
+    page: RangePage,
+}
+
+impl PageRead {
+    pub(super) fn new(receiver: NodeId, request: ReadRange, rules: ScanRules) -> Self {
+        Self {
+            receiver,
+            left: kinds::readable_keys(&request),
+            request,
+            rules,
+            is_reading_log: false,
+            scanned_records: 0,
+            scanned_bytes: 0,
+            leap: 1,
+            page: RangePage::default(),
+        }
+    }
+
+    pub(super) fn begin(&mut self, cx: &Cx<'_>, sources: PageSources<'_>) -> NextScan {
+        kinds::check_complete(cx, sources, &self.request)?;
+        self.page.annex = kinds::annex(cx, sources, &self.request)?;
+        if let RangeKind::Changes(log) = &self.request.kind
+            && let Some(bounds) = log_page::bounds(sources.logs, log, self.rules.rows_max)?
+        {
+            self.is_reading_log = true;
+            return Ok(Some((Table::Feed, bounds)));
+        }
+        Ok(self.scan_rows(cx))
+    }
+
+    /// Adds the result of a scan to the page. `more` is true if the scan has stopped at a limit.
+    pub(super) fn take(
+        &mut self,
+        cx: &mut Cx<'_>,
+        sources: PageSources<'_>,
+        scanned: ScanResult<'_>,
+        more: bool,
+    ) -> NextScan {
+        // The node may have lost records during the scan.
+        kinds::check_complete(cx, sources, &self.request)?;
+        let pairs = match scanned {
+            Ok(pairs) => pairs,
+            Err(unreadable) => return self.skip(cx, unreadable),
+        };
+        if std::mem::take(&mut self.is_reading_log)
+            && let RangeKind::Changes(log) = &self.request.kind
+            && let Some(PageAnnex::Log(page)) = &mut self.page.annex
+        {
+            log_page::fill(page, sources.logs, log, pairs, more)?;
+            return Ok(self.scan_rows(cx));
+        }
+        let taken = self.add_rows(cx, pairs);
+        let is_full = taken < pairs.len();
+        let Some((last, _)) = pairs[..taken].last().filter(|_| more || is_full) else {
+            return Ok(None);
+        };
+        if self.has_room(self.page.bytes()) && self.has_budget(cx) {
+            self.left.pass(last, self.request.order);
+            return Ok(self.scan_rows(cx));
+        }
+        self.page.stop = match self.rules.bucket {
+            // The stop ends up in a cursor, so it must not reveal a key of another bucket. In place of such a
+            // key, this gives the bucket's next empty key, which no record has.
+            Some(bucket) => OneBucket::anywhere(bucket).next(last),
+            None => Some(last.clone()),
+        };
+        Ok(None)
+    }
+
+    /// Adds the rows of the first pairs, while there is room. Returns the number of those pairs.
+    fn add_rows(&mut self, cx: &mut Cx<'_>, pairs: &[(Bytes, Bytes)]) -> usize {
+        let mut projection = Projection::new(&self.request.kind, self.receiver);
+        let mut page_bytes = self.page.bytes();
+        for (at, (key, value)) in pairs.iter().enumerate() {
+            if !self.has_room(page_bytes) {
+                return at;
+            }
+            self.scanned_records += 1;
+            self.scanned_bytes += key.len() + value.len();
+            if let Some(row) = projection.row(cx, key, value) {
+                page_bytes += row.bytes();
+                self.page.rows.push(row);
+            }
+        }
+        pairs.len()
+    }
+
+    const fn has_room(&self, page_bytes: usize) -> bool {
+        self.page.rows.len() < self.rules.rows_max && page_bytes < PAGE_BYTES
+    }
+
+    /// True if another scan would not outlast the caller's timeout.
+    fn has_budget(&self, cx: &Cx<'_>) -> bool {
+        self.rules.scans_until_full
+            && self.scanned_records < cx.limits.listing_records_max
+            && self.scanned_bytes < cx.limits.listing_bytes_max
+    }
+
+    fn scan_rows(&self, cx: &Cx<'_>) -> Option<(Table, Bounds)> {
+        let rules = &self.rules;
+        let bounds = Bounds {
+            start: self.left.start.clone(),
+            end: self.left.end.clone(),
+            items_max: rules.scan_records,
+            bytes_max: rules.scan_bytes,
+            reverse: self.request.order == ScanOrder::Descending,
+            only: rules.bucket.map(|bucket| cx.replica.occupancy.only(bucket)),
+            is_urgent: rules.is_urgent,
+            // A deleted key at which the store stops becomes a row that proves nothing, so a get decides.
+            markers_max: rules.is_urgent.then_some(cx.limits.query_records_max),
+        };
+        (!self.left.is_empty()).then_some((rules.table, bounds))
+    }
+
+    /// Skips an unreadable part in doubling steps, if the page can report that. Otherwise refuses the page.
+    fn skip(&mut self, cx: &Cx<'_>, unreadable: &Unreadable) -> NextScan {
+        let Some(PageAnnex::Inspection { unlisted, .. }) = &mut self.page.annex else {
+            return Err(PageRefusal::Unreadable(unreadable.reason.clone()));
+        };
+        let unlisted = unlisted.insert(self.request.keys.clone());
+        let leaf = leaf_of(token_of(&self.left.start)).saturating_add(self.leap);
+        let Some(token) = first_token(leaf.min(LEAVES)) else {
+            return Ok(None);
+        };
+        self.leap = self.leap.saturating_mul(2);
+        self.left.start = RecordKey::first(token).store_key();
+        unlisted.end_before(self.left.start.clone());
+        Ok(self.scan_rows(cx))
+    }
+
+    /// Returns the page, with those parts of its annex that are known only now.
+    pub(super) fn finish(mut self, cx: &mut Cx<'_>) -> RangePage {
+        match &mut self.page.annex {
+            Some(PageAnnex::Inspection { bytes, unlisted }) => {
+                *bytes = self.scanned_bytes as u64;
+                let mut covered = self.request.keys;
+                if let Some(stop) = &self.page.stop {
+                    covered.end_before(successor(stop));
+                }
+                if kinds::has_gap(cx, &covered.tokens()) {
+                    *unlisted = Some(covered);
+                }
+            }
+            Some(PageAnnex::Transfer { share, .. }) => *share = cx.governor.lend(),
+            Some(PageAnnex::Log(_)) | None => {}
+        }
+        self.page
+    }
+}

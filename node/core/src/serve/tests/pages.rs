@@ -1,0 +1,199 @@
+//! The server of pages, with each kind of range read.
+
+use super::*;
+use crate::{
+    message::{
+        feed::{Interest, LogRequest},
+        range::{EpochFence, PageAnnex, PageRefusal, RangeKind, ReadRange},
+        ring::RingMessage,
+    },
+    serve::range::kinds::ReadPool,
+    storage::{
+        Table,
+        gap::Gap,
+        scan::{ScanOrder, StoreRange},
+    },
+};
+
+fn whole(kind: RangeKind) -> ReadRange {
+    ReadRange::new(kind, StoreRange::default(), 1_000)
+}
+
+fn listing(fixture: &Fixture) -> ReadRange {
+    whole(RangeKind::Keys {
+        bucket: fixture.record_key("any").bucket,
+        prefix: Bytes::new(),
+    })
+}
+
+fn transfer() -> ReadRange {
+    whole(RangeKind::Transfer { held: [].into() })
+}
+
+/// Returns a node, and a read of each kind whose caller takes a missing record for never written.
+fn quorum_reads() -> (Fixture, [ReadRange; 3]) {
+    let fixture = feeds::with_feed();
+    let bucket = fixture
+        .node
+        .shared
+        .cluster
+        .catalogue
+        .find("siblings")
+        .unwrap()
+        .id;
+    let interest = Interest {
+        bucket,
+        first: 0,
+        last: u64::MAX,
+    };
+    let reads = [
+        listing(&fixture),
+        whole(RangeKind::Items {
+            collection: fixture.record_key("any"),
+            values: true,
+        }),
+        whole(RangeKind::Changes(LogRequest {
+            interest,
+            after: None,
+            watches: false,
+        })),
+    ];
+    (fixture, reads)
+}
+
+/// Lets the epoch change while the store scans. True if the node then refuses the read as stale.
+fn is_fenced(fixture: &mut Fixture, request: &ReadRange) -> bool {
+    fixture.hold_disk();
+    let config = fixture.config().naming(&[], "next".to_owned());
+    fixture.adopt(&config);
+    fixture.read_range(2, request);
+    fixture.release_disk();
+    assert_eq!(fixture.config().epoch, config.epoch);
+    let refusals = fixture.take(|message| {
+        matches!(
+            message,
+            Message::Ring {
+                message: RingMessage::Stale(_),
+                ..
+            }
+        )
+        .then_some(())
+    });
+    assert_eq!(refusals.len() + fixture.pages().len(), 1);
+    !refusals.is_empty()
+}
+
+#[test]
+fn a_listing_gets_no_page_that_was_read_across_a_change_of_the_epoch() {
+    let mut fixture = Fixture::new(3);
+    operators::list(&mut fixture, 10);
+    let read = fixture.range_reads().remove(0);
+    assert!(is_fenced(&mut fixture, &read.request));
+}
+
+#[test]
+fn the_fence_alone_decides_whether_a_new_epoch_voids_a_page() {
+    let (mut fixture, reads) = quorum_reads();
+    for mut read in reads
+        .into_iter()
+        .chain([transfer(), whole(RangeKind::Inspection)])
+    {
+        assert!(is_fenced(&mut fixture, &read), "{read:?}");
+        read.fence = EpochFence::Off;
+        assert!(!is_fenced(&mut fixture, &read), "{read:?}");
+    }
+}
+
+#[test]
+fn records_that_are_lost_during_a_scan_do_not_look_absent() {
+    let (mut fixture, reads) = quorum_reads();
+    let mut read_with_loss = |read: &ReadRange| {
+        fixture.node.shared.cluster.gaps.clear();
+        fixture.hold_disk();
+        fixture.read_range(2, read);
+        fixture
+            .node
+            .shared
+            .cluster
+            .gaps
+            .push(Gap { first: 7, last: 9 });
+        fixture.release_disk();
+        fixture.pages().remove(0)
+    };
+    for read in &reads {
+        assert_eq!(read_with_loss(read), Err(PageRefusal::Gap));
+    }
+    let before_gap = ReadRange {
+        keys: StoreRange::through_token(Bytes::new(), 6),
+        ..reads[0].clone()
+    };
+    assert!(read_with_loss(&before_gap).is_ok());
+    let annex = read_with_loss(&whole(RangeKind::Inspection)).unwrap().annex;
+    assert!(matches!(
+        annex,
+        Some(PageAnnex::Inspection {
+            unlisted: Some(_),
+            ..
+        })
+    ));
+}
+
+#[test]
+fn a_replica_answers_before_it_has_read_all_large_values() {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.listing_bytes_max = 1 << 20;
+    let value = "x".repeat(1 << 20);
+    for key in ["a", "b", "c", "d", "e", "f"] {
+        fixture.plant(key, fixture.record(key, &value));
+    }
+    let mut read = listing(&fixture);
+    let first = fixture.own_page(&read).unwrap();
+    assert!(first.rows.len() < 6);
+    read.keys.pass(&first.stop.unwrap(), ScanOrder::Ascending);
+    let second = fixture.own_page(&read).unwrap();
+    assert_eq!(first.rows.len() + second.rows.len(), 6);
+    assert_eq!(second.stop, None);
+}
+
+#[test]
+fn a_repeated_question_starts_no_second_scan() {
+    let mut fixture = Fixture::new(3);
+    let read = listing(&fixture);
+    fixture.hold_disk();
+    for from in [2, 2, 3] {
+        fixture.read_range(from, &read);
+    }
+    fixture.release_disk();
+    assert_eq!(fixture.pages().len(), 2);
+    assert!(
+        fixture.own_page(&read).is_ok(),
+        "the answer may have been lost"
+    );
+}
+
+#[test]
+fn listings_at_their_limit_stop_no_transfer() {
+    let mut fixture = Fixture::new(3);
+    fixture.node.shared.cluster.limits.scans_max = 1;
+    let read = listing(&fixture);
+    fixture.hold_disk();
+    fixture.read_range(3, &read);
+    assert_eq!(fixture.own_page(&read), Err(PageRefusal::Busy));
+    fixture.read_range(2, &transfer());
+    fixture.release_disk();
+    assert!(matches!(fixture.pages()[..], [Ok(_), Ok(_)]));
+    assert_eq!(fixture.node.parts.pages.reading(ReadPool::Listings), 0);
+}
+
+#[test]
+fn a_page_of_the_quarantine_has_nothing_else_of_its_table() {
+    let mut fixture = Fixture::new(3);
+    assert!(!fixture.table(Table::Meta).is_empty());
+    assert_eq!(
+        fixture
+            .own_page(&whole(RangeKind::Quarantine))
+            .unwrap()
+            .rows,
+        []
+    );
+}

@@ -1,0 +1,225 @@
+//! Queries with three owners, of which two must answer.
+
+use quorate_wire::{IndexInfo, QueryReply, QueryRequest, Range, Source, TermKind};
+
+use super::*;
+use crate::{
+    message::range::{PageRefusal, RangeKind, RangePage, Row},
+    node::fixture::ranges::last_page,
+    storage::{RecordKey, Table, index},
+};
+
+const BUCKET: &str = "siblings";
+
+/// Returns a node that has an item for each letter. The value of `a` is `{"t":"a"}`, and `/t` is indexed.
+fn with_items(letters: &str) -> Fixture {
+    let mut fixture = with_options(
+        BUCKET,
+        BucketOptions {
+            sorted: Some(true),
+            ..BucketOptions::default()
+        },
+    );
+    let index = IndexInfo {
+        name: "t".to_owned(),
+        pointer: "/t".to_owned(),
+        kind: TermKind::Text,
+        id: 0,
+    };
+    let mut catalogue = fixture.node.shared.cluster.catalogue.clone();
+    catalogue.create_index(node(2), BUCKET, &index).unwrap();
+    fixture.adopt(
+        &fixture
+            .config()
+            .defining(catalogue.to_bytes().into(), String::new()),
+    );
+    fixture.pass(5_000);
+    for letter in letters.chars() {
+        let put = fixture.put("key", |write| {
+            BUCKET.clone_into(&mut write.bucket);
+            write.sort = letter.to_string().into();
+            write.value = Some(format!(r#"{{"t":"{letter}"}}"#).into());
+        });
+        for (from, id) in fixture.copies() {
+            fixture.durable(from, id);
+        }
+        fixture.written(put);
+    }
+    fixture
+}
+
+fn query(fixture: &mut Fixture, change: impl FnOnce(&mut QueryRequest)) -> u64 {
+    let mut request = QueryRequest {
+        bucket: BUCKET.to_owned(),
+        source: Source::Items("key".into()),
+        range: Range::default(),
+        reverse: false,
+        cursor: Bytes::new(),
+        limit: 10,
+        r: None,
+        timeout_ms: 4_000,
+    };
+    change(&mut request);
+    fixture.ask(Request::Query(request))
+}
+
+fn of_index(request: &mut QueryRequest) {
+    request.source = Source::Index("t".to_owned());
+}
+
+/// The peers that were asked reply with this node's own page, after `change`.
+fn reply(fixture: &mut Fixture, change: impl Fn(&mut RangePage)) {
+    for read in fixture.range_reads() {
+        let mut page = fixture.own_page(&read.request).unwrap();
+        change(&mut page);
+        fixture.send_page(&read, Ok(page));
+    }
+}
+
+fn stop_after_first_row(page: &mut RangePage) {
+    page.rows.truncate(1);
+    page.stop = Some(page.rows[0].key.clone());
+}
+
+fn found(fixture: &Fixture, request: u64) -> &QueryReply {
+    match fixture.reply(request) {
+        Some(Response::Found(page)) => page,
+        other => panic!("no page: {other:?}"),
+    }
+}
+
+fn letters(fixture: &Fixture, request: u64) -> String {
+    found(fixture, request)
+        .items
+        .iter()
+        .map(|item| char::from(item.sort[0]))
+        .collect()
+}
+
+#[test]
+fn only_the_items_on_which_owners_differ_are_read_with_a_get() {
+    let mut fixture = with_items("abcd");
+    let agreed = query(&mut fixture, |_| {});
+    reply(&mut fixture, |_| {});
+    assert_eq!(letters(&fixture, agreed), "abcd");
+
+    let disputed = query(&mut fixture, |_| {});
+    reply(&mut fixture, |page| {
+        page.rows[0].digest = Some(7);
+        page.rows[1].digest = None;
+        page.rows.pop();
+    });
+    assert!(fixture.reply(disputed).is_none());
+    assert_eq!(agree_on_gets(&mut fixture), 3);
+    assert_eq!(letters(&fixture, disputed), "abcd");
+}
+
+#[test]
+fn cursors_lead_through_a_range_in_both_directions() {
+    let mut fixture = with_items("abcdefg");
+    for (reverse, expected) in [(false, ["bc", "de", "f"]), (true, ["fe", "dc", "b"])] {
+        let mut cursor = Some(Bytes::new());
+        for expected in expected {
+            let page = query(&mut fixture, |request| {
+                request.range.from = Some("b".into());
+                request.range.to = Some("g".into());
+                request.reverse = reverse;
+                request.limit = 2;
+                request.cursor = cursor.take().unwrap();
+            });
+            reply(&mut fixture, |_| {});
+            assert_eq!(letters(&fixture, page), expected);
+            cursor.clone_from(&found(&fixture, page).cursor);
+        }
+        assert_eq!(cursor, None);
+    }
+}
+
+#[test]
+fn rows_beyond_the_nearest_stop_are_asked_for_again() {
+    let mut fixture = with_items("abcd");
+    for (reverse, expected) in [(false, "abc"), (true, "dcb")] {
+        let page = query(&mut fixture, |request| {
+            request.reverse = reverse;
+            request.limit = 3;
+        });
+        reply(&mut fixture, stop_after_first_row);
+        assert!(fixture.reply(page).is_none());
+        reply(&mut fixture, |page| assert_eq!(page.rows.len(), 3));
+        assert_eq!(letters(&fixture, page), expected);
+    }
+}
+
+#[test]
+fn a_query_that_runs_out_of_time_returns_what_it_has() {
+    let mut fixture = with_items("ab");
+    let begun = query(&mut fixture, |_| {});
+    reply(&mut fixture, stop_after_first_row);
+    let unanswered = query(&mut fixture, |_| {});
+    fixture.pass(4_000);
+    assert_eq!(letters(&fixture, begun), "a");
+    assert!(found(&fixture, begun).cursor.is_some());
+    assert_eq!(fixture.code(unanswered), "unavailable");
+}
+
+#[test]
+fn another_owner_is_asked_for_one_that_refuses() {
+    let mut fixture = with_items("");
+    let page = query(&mut fixture, |_| {});
+    let [first] = &fixture.range_reads()[..] else {
+        panic!("r is 2")
+    };
+    fixture.send_page(first, Err(PageRefusal::Incomplete));
+    assert!(fixture.reply(page).is_none());
+    let second = fixture.range_reads().remove(0);
+    assert_ne!(second.to, first.to);
+    fixture.send_page(&second, Ok(last_page(Vec::new())));
+    assert_eq!(found(&fixture, page).cursor, None);
+}
+
+#[test]
+fn a_page_from_before_a_new_configuration_does_not_count() {
+    let mut fixture = with_items("");
+    let page = query(&mut fixture, |_| {});
+    let early = fixture.range_reads().remove(0);
+    fixture.name_directories();
+    fixture.send_page(&early, Ok(last_page(Vec::new())));
+    assert!(fixture.reply(page).is_none());
+    reply(&mut fixture, |_| {});
+    assert_eq!(found(&fixture, page).cursor, None);
+}
+
+#[test]
+fn a_query_fails_at_once_if_too_many_owners_build_its_index() {
+    let mut fixture = with_items("a");
+    let page = query(&mut fixture, of_index);
+    for read in fixture.range_reads() {
+        assert!(fixture.reply(page).is_none());
+        fixture.send_page(&read, Err(PageRefusal::IndexBuilding));
+    }
+    assert_eq!(fixture.code(page), "index_building");
+}
+
+#[test]
+fn one_owners_entry_is_enough_for_a_hit_and_a_stale_entry_is_reported() {
+    let mut fixture = with_items("a");
+    let page = query(&mut fixture, of_index);
+    let read = fixture.range_reads().remove(0);
+    let RangeKind::Index(id) = read.request.kind else {
+        panic!("{read:?}")
+    };
+    let record = RecordKey::parse(&fixture.table(Table::Objects)[0].0).unwrap();
+    let stale = index::entry(id, b"z", &record);
+    let row = Row {
+        key: stale.clone(),
+        ..Row::default()
+    };
+    fixture.send_page(&read, Ok(last_page(vec![row])));
+    agree_on_gets(&mut fixture);
+    assert_eq!(letters(&fixture, page), "a");
+    let reports = fixture.take(|message| match message {
+        Message::StaleEntries { entries } => Some(entries.clone()),
+        _ => None,
+    });
+    assert_eq!(reports, [(read.to, vec![stale])]);
+}
